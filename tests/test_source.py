@@ -152,3 +152,23 @@ def test_what_a_table_lists_is_reached_through_it(table):
                 named = {node.module, *(f"{node.module}.{alias.name}" for alias in node.names)}
                 found += [f"{path.name} imports {m}" for m in named & listed if m.rpartition(".")[0] != package]
     assert not found
+
+
+def test_every_public_method_has_a_docstring_or_inherits_one():
+    classes = [node for path in FILES for node in ast.parse(path.read_text()).body if isinstance(node, ast.ClassDef)]
+
+    def methods(kind):
+        return [node for node in kind.body if isinstance(node, ast.FunctionDef) and not node.name.startswith("_")]
+
+    def documented(kind, seen=()):
+        names = {ast.unparse(base).partition("[")[0].rpartition(".")[2] for base in kind.bases}
+        bases = [base for base in classes if base.name in names and base not in (kind, *seen)]
+        own = {method.name for method in methods(kind) if ast.get_docstring(method)}
+        return own.union(*(documented(base, (kind, *seen)) for base in bases))
+
+    # A class implements a protocol without naming it, and torch documents `forward` and `backward`.
+    protocols = [kind for kind in classes if "Protocol" in map(ast.unparse, kind.bases)]
+    known = {"forward", "backward", "extra_repr"}.union(*map(documented, protocols))
+    public = [kind for kind in classes if not kind.name.startswith("_")]
+    missing = {kind.name: {m.name for m in methods(kind)} - known - documented(kind) for kind in public}
+    assert not {name: names for name, names in missing.items() if names}
