@@ -9,6 +9,7 @@ import contextlib
 import dataclasses
 import math
 import time
+from collections.abc import Iterator
 from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import Any
@@ -27,17 +28,19 @@ from manyhands.training.checkpoints.save_and_resume import keep_plan, newest, ne
 from manyhands.training.conclusion import conclude, record
 from manyhands.training.cost import Cost
 from manyhands.training.evaluation import to_device
-from manyhands.training.nonfinite import blamed, may_skip, said, skip
+from manyhands.training.nonfinite import blame_text, blamed, may_skip, skip
 from manyhands.training.preparation import prepare, sampler_of, total_steps
 from manyhands.training.progress import Progress
 from manyhands.training.recorder import Recorder
 from manyhands.training.run import Options, Run, device_of, replicas
 from manyhands.training.run_log import MetricsLog, Sink
 from manyhands.training.samples.feeding import fed
-from manyhands.training.samples.sampler import Cursor
+from manyhands.training.samples.sampler import Cursor, Share
 from manyhands.training.step_log import StepLog
 from manyhands.training.trackers import trackers
 from manyhands.training.workers.member import Member
+
+_UNTRACED = contextlib.nullcontext()
 
 
 def work(member: Member, options: dict[str, Any], tables: dict[str, Any] | None) -> dict[str, Any]:
@@ -60,206 +63,210 @@ def work(member: Member, options: dict[str, Any], tables: dict[str, Any] | None)
         if not (run.options.resume and run.finished):
             keep_plan(run)
         with logged(run) as metrics:
-            return train(run, metrics, member)
+            return Loop(run, metrics, member).train()
 
 
-class logged:
+@contextlib.contextmanager
+def logged(run: Run) -> Iterator[MetricsLog]:
     """The run's log on rank 0; it is closed at the end, after an event if the run failed."""
-
-    def __init__(self, run: Run) -> None:
-        folder = run.options.out
-        rank = run.comm.rank if folder is not None else 1
-        resumed = run.cursor.step if run.options.resume else None
-        log, sinks = run.options.log, list[Sink]()
-        if log and rank == 0:
-            about = {"task": run.task.as_table(), "plan": run.plan.as_table()}
-            sinks = trackers(log, Path(folder or "."), resumed=run.options.resume, about=about)
-        board = log is None or "tensorboard" in log
-        self.metrics = MetricsLog(Path(folder or "."), rank=rank, resumed_step=resumed, tensorboard=board, more=sinks)
-        self._run = run
-
-    def __enter__(self) -> MetricsLog:
-        if self._run.resumed is not None:
-            self.metrics.event("resumed", **self._run.resumed)
-        return self.metrics
-
-    def __exit__(self, _: object, error: BaseException | None, __: object) -> None:
-        if error is not None:
-            self.metrics.event("failed", step=self._run.comm.step, error=type(error).__name__, message=str(error))
-        self.metrics.close()
+    folder, rank = Path(run.options.out or "."), run.comm.rank if run.options.out is not None else 1
+    resumed = run.cursor.step if run.options.resume else None
+    log, sinks = run.options.log, list[Sink]()
+    if log and rank == 0:
+        about = {"task": run.task.as_table(), "plan": run.plan.as_table()}
+        sinks = trackers(log, folder, resumed=run.options.resume, about=about)
+    board = log is None or "tensorboard" in log
+    with MetricsLog(folder, rank=rank, resumed_step=resumed, tensorboard=board, more=sinks) as metrics:
+        if run.resumed is not None:
+            metrics.event("resumed", **run.resumed)
+        try:
+            yield metrics
+        except BaseException as error:
+            metrics.event("failed", step=run.comm.step, error=type(error).__name__, message=str(error))
+            raise
 
 
-def train(run: Run, metrics: MetricsLog, member: Member) -> dict[str, Any]:
-    """Train until the task's length is reached; return what the launcher makes a `Result` of."""
-    task, comm, worker, replica, since = run.task, run.comm, run.worker, run.replica, run.since
-    device = device_of(run.plan, comm)
-    clock = time.perf_counter
-    good = Kept()  # buffers as they were before the current step
-    good.take(replica.places)
-    policy = run.plan.buffers if run.plan.strategy.identical else "local"
-    state = running_state(lambda: replica.places, replicas(comm), policy)
-    recorder = None if run.options.trace is None else Recorder.of(run)
-    cost, counters = Cost.begun(run), comm.counters
-    log = StepLog(run, metrics, cost)
-    saved_step = cost.first_step if run.options.resume else -1
-    recorded_step = cost.first_step
-    with (
-        contextlib.closing(fed(run)) as steps,
-        Progress(
-            total_steps(task, run.sampler),
-            epochs=task.length["epochs"],
-            first_step=cost.first_step,
-            rank=comm.rank if run.options.progress else 1,
-        ) as progress,
-    ):
-        for share, inputs, target, t0 in steps:
-            if member.halt.due(share.before.step):
-                return halted(run, good, metrics, member, saved_step=saved_step)
-            comm.step = share.before.step
-            fetched = clock()
-            run.fetch_s += fetched - t0
-            if recorder is not None:
-                recorder.add("fetch", "fetch", t0, fetched)
-            count = len(share.indices)
-            if device != "cpu":
-                inputs, target = to_device(inputs, device), to_device(target, device)
-            if replica.places and not worker.stands_still:
-                good.take(replica.places)
-            if state is not None:
-                state.begin()
-            moved_before = counters.moved_B
-            at_end = share.after.epoch != share.before.epoch
-            record_due = _record_is_due(run.options.evaluate, share.after, at_end=at_end)
-            checkpoint_due = _checkpoint_is_due(run.options.checkpoint, share.after, at_end=at_end)
-            skipped = False
-            try:
-                try:
-                    loss = worker.step(Batch(inputs, target, count, share.global_count))
-                    if state is not None:
-                        state.join(count)
-                except NonFiniteLoss as e:
-                    follow(run, metrics)  # the workers may have met, and lost some of them
-                    samples = blamed(run, share, inputs, target) if e.rank is None else []
-                    if not may_skip(run, e):
-                        e.samples = said(samples)
-                        raise
-                    skip(run, good, samples, metrics)
-                    loss, skipped = torch.tensor(math.nan), True
+class Loop:
+    """The steps of a run on one rank, and what happens between them."""
+
+    def __init__(self, run: Run, metrics: MetricsLog, member: Member) -> None:
+        self._run, self._metrics, self._member = run, metrics, member
+        self._device = device_of(run.plan, run.comm)
+        self._good = Kept()  # buffers as they were before the current step
+        self._good.take(run.replica.places)
+        policy = run.plan.buffers if run.plan.strategy.identical else "local"
+        self._state = running_state(lambda: run.replica.places, replicas(run.comm), policy)
+        self._recorder = None if run.options.trace is None else Recorder.of(run)
+        self._cost = Cost.begun(run)
+        self._log = StepLog(run, metrics, self._cost)
+        self._saved_step = run.cursor.step if run.options.resume else -1
+        self._recorded_step = run.cursor.step
+
+    def train(self) -> dict[str, Any]:
+        """Train until the task's length is reached; return what the launcher makes a `Result` of."""
+        run, cost = self._run, self._cost
+        try:
+            if not self._all_steps():
+                return self._halt()
+            measured = cost.measured(run, time.perf_counter() - cost.began)
+            if run.cursor.step not in (self._recorded_step, cost.first_step):
+                self._meet()
+        except NonFiniteLoss as e:
+            raise self._stop(e) from None
+        if self._recorded_step != run.cursor.step:  # a run that ends within an epoch, or between two evaluations
+            self._record(run.cursor.epoch, cut_short=True)
+        if self._saved_step != run.cursor.step:
+            self._save()
+        untraced = "" if self._recorder is None else self._recorder.write(run, Path(run.options.trace or ""))
+        outcome = conclude(run, measured, self._metrics, self._member)
+        return outcome and outcome | {"untraced": untraced}
+
+    def _all_steps(self) -> bool:
+        """Take the remaining steps; False if the launcher has interrupted them."""
+        run, cost, comm = self._run, self._cost, self._run.comm
+        length, rank = total_steps(run.task, run.sampler), comm.rank if run.options.progress else 1
+        with (
+            contextlib.closing(fed(run)) as steps,
+            Progress(length, epochs=run.task.length["epochs"], first_step=cost.first_step, rank=rank) as progress,
+        ):
+            for share, inputs, target, began in steps:
+                if self._member.halt.due(share.before.step):
+                    return False
+                comm.step, moved_before = share.before.step, comm.counters.moved_B
+                at_end = share.after.epoch != share.before.epoch
+                record_due = _record_is_due(run.options.evaluate, share.after, at_end=at_end)
+                checkpoint_due = _checkpoint_is_due(run.options.checkpoint, share.after, at_end=at_end)
                 together = record_due or checkpoint_due
+                loss = self._step(share, inputs, target, began)
                 if together or _time_check_is_due(run, share.after) or run.callbacks.meet_at(share.after.step):
-                    meet(run, metrics)
-            except NonFiniteLoss as e:
-                raise stopped(run, e, share.before, good, metrics, saved_step=saved_step) from None
-            if not skipped:
-                run.skipped_in_a_row = 0
-            if run.average is not None and not worker.stands_still and not skipped:
-                run.average.step(run.comm)
-            if run.schedule is not None:
-                advance(run.schedule)
-            cost.moved_B += counters.moved_B - moved_before
-            t1 = clock()
-            run.trained_s += t1 - t0
-            cost.took(run, t1 - t0)
-            cursor = run.cursor = share.after
-            cost.seen += share.global_count
-            counted = 0.0 if skipped else count if since.sums else replica.count
-            if not skipped:
-                since.add(float(loss), counted)
-            progress.update(cursor.step, share.before.epoch, cost.seen, loss)
-            loss_of_all = log.add(float(loss), counted, share, step_s=t1 - t0)
-            if run.callbacks:
-                run.callbacks.tell("on_step", step=cursor.step, epoch=share.before.epoch, loss=loss_of_all, lr=run.lr)
-            reason, better = "", False
-            if record_due:
-                with cost.aside(run), _recorded_as("evaluate", recorder):
-                    record(run, share.before.epoch, metrics)
-                recorded_step = cursor.step
-                reason = "target_accuracy" if run.reached_target else "patience" if run.out_of_patience else ""
-                better = run.options.keep_best is not None and run.best is not None and run.best.step == cursor.step
-            if checkpoint_due or better:
-                with cost.aside(run), _recorded_as("checkpoint", recorder):
-                    if run.at_full_length and recorded_step != cursor.step:  # the last checkpoint needs a record
-                        record(run, cursor.epoch, metrics, cut_short=True)
-                        recorded_step = cursor.step
-                    save(run, cursor, metrics)
-                saved_step = cursor.step
-            reason = reason or ("seconds" if _out_of_time(run) else "")
-            if reason or run.callbacks.end(run.comm, cursor.step, together=together):
-                metrics.event("ended_early", step=cursor.step, why=reason or "callback")
-                break
-    measured = cost.measured(run, clock() - cost.began)
-    if run.cursor.step not in (recorded_step, cost.first_step):
+                    self._meet()
+                if run.average is not None and not run.worker.stands_still and loss is not None:
+                    run.average.step(run.comm)
+                if run.schedule is not None:
+                    advance(run.schedule)
+                cost.moved_B += comm.counters.moved_B - moved_before
+                self._count(share, loss, time.perf_counter() - began, progress)
+                reason = self._look(share, record_due=record_due, checkpoint_due=checkpoint_due) if together else ""
+                reason = reason or ("seconds" if _out_of_time(run) else "")
+                if reason or run.callbacks.end(run.comm, run.cursor.step, together=together):
+                    self._metrics.event("ended_early", step=run.cursor.step, why=reason or "callback")
+                    break
+        return True
+
+    def _step(self, share: Share, inputs: Any, target: Any, began: float) -> torch.Tensor | None:
+        """Take one step; return this worker's loss, or None if the step was skipped."""
+        run, count, fetched = self._run, len(share.indices), time.perf_counter()
+        run.fetch_s += fetched - began
+        if self._recorder is not None:
+            self._recorder.add("fetch", "fetch", began, fetched)
+        if self._device != "cpu":
+            inputs, target = to_device(inputs, self._device), to_device(target, self._device)
+        if run.replica.places and not run.worker.stands_still:
+            self._good.take(run.replica.places)
+        if self._state is not None:
+            self._state.begin()
         try:
-            meet(run, metrics)
+            with self._traced_as("strategy"):
+                loss = run.worker.step(Batch(inputs, target, count, share.global_count))
         except NonFiniteLoss as e:
-            raise stopped(run, e, run.cursor, good, metrics, saved_step=saved_step) from None
-    if recorded_step != run.cursor.step:  # a run that ends within an epoch, or between two evaluations
-        with _recorded_as("evaluate", recorder):
-            record(run, run.cursor.epoch, metrics, cut_short=True)
-    if saved_step != run.cursor.step:
-        with _recorded_as("checkpoint", recorder):
-            save(run, run.cursor, metrics)
-    untraced = "" if recorder is None else recorder.write(run, Path(run.options.trace or ""))
-    outcome = conclude(run, measured, metrics, member)
-    return outcome and outcome | {"untraced": untraced}
+            self._follow()  # the workers may have met, and lost some of them
+            samples = blamed(run, share, inputs, target) if e.rank is None else []
+            if not may_skip(run, e):
+                e.samples = blame_text(samples)
+                raise
+            skip(run, self._good, samples, self._metrics)
+            return None
+        if self._state is not None:
+            self._state.join(count)
+        run.skipped_in_a_row = 0
+        return loss
 
+    def _count(self, share: Share, loss: torch.Tensor | None, step_s: float, progress: Progress) -> None:
+        """Add a finished step to the run's figures, and tell progress bar, log and callbacks."""
+        run, cost, epoch = self._run, self._cost, share.before.epoch
+        run.trained_s += step_s
+        cost.took(run, step_s)
+        run.cursor = share.after
+        cost.seen += share.global_count
+        if loss is None:
+            loss, counted = torch.tensor(math.nan), 0.0
+        else:
+            counted = len(share.indices) if run.since.sums else run.replica.count
+            run.since.add(float(loss), counted)
+        progress.update(run.cursor.step, epoch, cost.seen, loss)
+        loss_of_all = self._log.add(float(loss), counted, share, step_s=step_s)
+        if run.callbacks:
+            run.callbacks.tell("on_step", step=run.cursor.step, epoch=epoch, loss=loss_of_all, lr=run.lr)
 
-def _recorded_as(kind: str, recorder: Recorder | None) -> AbstractContextManager[None]:
-    return contextlib.nullcontext() if recorder is None else recorder.during(kind)
+    def _look(self, share: Share, *, record_due: bool, checkpoint_due: bool) -> str:
+        """Evaluate and save after a step; return why the run ends here, or an empty text."""
+        run, step, reason, better = self._run, share.after.step, "", False
+        if record_due:
+            self._record(share.before.epoch)
+            reason = "target_accuracy" if run.reached_target else "patience" if run.out_of_patience else ""
+            better = run.options.keep_best is not None and run.best is not None and run.best.step == step
+        if checkpoint_due or better:
+            if run.at_full_length and self._recorded_step != step:  # the last checkpoint needs a record
+                self._record(run.cursor.epoch, cut_short=True)
+            self._save()
+        return reason
 
+    def _record(self, epoch: int, *, cut_short: bool = False) -> None:
+        with self._cost.aside(self._run), self._traced_as("evaluate"):
+            record(self._run, epoch, self._metrics, cut_short=cut_short)
+        self._recorded_step = self._run.cursor.step
 
-def meet(run: Run, metrics: MetricsLog) -> None:
-    """Let all workers meet; raises `NonFiniteLoss` as `Worker.meet` does."""
-    run.worker.meet()
-    follow(run, metrics)
+    def _save(self) -> None:
+        with self._cost.aside(self._run), self._traced_as("checkpoint"):
+            save(self._run, self._run.cursor, self._metrics)
+        self._saved_step = self._run.cursor.step
 
+    def _traced_as(self, kind: str) -> AbstractContextManager[None]:
+        return _UNTRACED if self._recorder is None else self._recorder.during(kind)
 
-def follow(run: Run, metrics: MetricsLog) -> None:
-    """Update the run if workers were lost when they last met.
+    def _meet(self) -> None:
+        """Let all workers meet; raises `NonFiniteLoss` as `Worker.meet` does."""
+        self._run.worker.meet()
+        self._follow()
 
-    From the next step on, the remaining workers divide the whole batch. What a lost worker has learned since the
-    previous meeting is lost.
-    """
-    if run.met is run.worker.comm:
-        return
-    ranks_before, run.ranks, run.met, run.comm = run.ranks, run.worker.ranks, run.worker.comm, run.worker.comm
-    strategy = run.plan.strategy
-    run.replica.regroup(run.comm)
-    fewest = run.sampler.fewest
-    run.sampler = sampler_of(run.task, run.splits, strategy, run.comm, processes=run.fetchers, fewest=fewest)
-    lost = [rank for rank in ranks_before if rank not in run.ranks]
-    metrics.event("workers_lost", step=run.comm.step, ranks=lost, left=run.ranks)
+    def _follow(self) -> None:
+        """Update the run if workers were lost when they last met.
 
+        From the next step on, the remaining workers divide the whole batch. What a lost worker has learned since the
+        previous meeting is lost.
+        """
+        run = self._run
+        if run.met is run.worker.comm:
+            return
+        ranks_before, run.ranks, run.met, run.comm = run.ranks, run.worker.ranks, run.worker.comm, run.worker.comm
+        strategy, fewest = run.plan.strategy, run.sampler.fewest
+        run.replica.regroup(run.comm)
+        run.sampler = sampler_of(run.task, run.splits, strategy, run.comm, processes=run.fetchers, fewest=fewest)
+        lost = [rank for rank in ranks_before if rank not in run.ranks]
+        self._metrics.event("workers_lost", step=run.comm.step, ranks=lost, left=run.ranks)
 
-def halted(run: Run, good: Kept, metrics: MetricsLog, member: Member, *, saved_step: int) -> dict[str, Any]:
-    """Save the state that the workers have reached, because they are about to be ended; collective."""
-    member.report("halted")
-    step = run.cursor.step
-    if step not in (0, saved_step):
-        try:
-            meet(run, metrics)
-        except NonFiniteLoss as e:
-            raise stopped(run, e, run.cursor, good, metrics, saved_step=saved_step) from None
-        save(run, run.cursor, metrics)
-    metrics.event("interrupted", step=step)
-    return {}
+    def _halt(self) -> dict[str, Any]:
+        """Save the state that the workers have reached, because they are about to be ended; collective."""
+        self._member.report("halted")
+        if self._run.cursor.step not in (0, self._saved_step):
+            self._meet()
+            self._save()
+        self._metrics.event("interrupted", step=self._run.cursor.step)
+        return {}
 
-
-def stopped(
-    run: Run, e: NonFiniteLoss, before: Cursor, good: Kept, metrics: MetricsLog, *, saved_step: int
-) -> NonFiniteLoss:
-    """Save the last good state, and return the error to raise. Collective; ``good``: the buffers of that state."""
-    follow(run, metrics)  # workers may also meet within a step
-    good.put_back()  # the forward pass has put the bad batch into running statistics
-    spoilt = _parameters_are_spoilt(run)
-    if not spoilt and saved_step != before.step:
-        save(run, before, metrics)  # ends with a barrier, so the newest is the same for every rank
-    kept = newest_finite(run) if spoilt else newest(run)
-    steadier = run.plan.strategy.steadier
-    step = before.step if e.rank is None else e.step
-    return NonFiniteLoss(
-        step, kept or "", what=e.what, spoilt=spoilt, rank=e.rank, steadier=steadier, samples=e.samples
-    )
+    def _stop(self, e: NonFiniteLoss) -> NonFiniteLoss:
+        """Save the last good state, and return the error to raise. Collective."""
+        run = self._run
+        self._follow()  # workers may also meet within a step
+        self._good.put_back()  # the forward pass has put the bad batch into running statistics
+        spoilt = _parameters_are_spoilt(run)
+        if not spoilt and self._saved_step != run.cursor.step:
+            self._save()  # ends with a barrier, so the newest is the same for every rank
+        kept = newest_finite(run) if spoilt else newest(run)
+        step, steadier = run.cursor.step if e.rank is None else e.step, run.plan.strategy.steadier
+        return NonFiniteLoss(
+            step, kept or "", what=e.what, spoilt=spoilt, rank=e.rank, steadier=steadier, samples=e.samples
+        )
 
 
 def advance(schedule: Any) -> None:

@@ -53,10 +53,10 @@ def skip(run: Run, good: Kept, samples: list[int], metrics: MetricsLog) -> None:
     run.skipped_in_a_row += 1
     metrics.event("skipped", step=run.comm.step, samples=samples)
     if run.comm.rank == 0:
-        log.warning("step %s is skipped: its loss is not finite%s", run.comm.step, said(samples))
+        log.warning("step %s is skipped: its loss is not finite%s", run.comm.step, blame_text(samples))
 
 
-def said(samples: list[int]) -> str:
+def blame_text(samples: list[int]) -> str:
     """Return the end of a sentence, which names the samples to blame."""
     if not samples:
         return ""

@@ -55,7 +55,7 @@ class Recorder:
 
         Replaces methods of the run's worker and replica, so that a run without a trace has nothing in its way.
         """
-        comm, replica, worker = run.comm, run.replica, run.worker
+        comm, replica = run.comm, run.replica
         self = cls(comm.context, MOST // comm.size)
         with comm.counting("control"):
             comm.barrier()
@@ -66,7 +66,6 @@ class Recorder:
         else:
             replica.gradients = self._recorded(replica.gradients, "compute")  # type: ignore[method-assign]
         replica.apply = self._recorded(replica.apply, "update")  # type: ignore[method-assign]
-        worker.step = self._recorded(worker.step, "strategy")  # type: ignore[method-assign]
         return self
 
     def add(self, kind: str, name: str, begun: float, ended: float) -> None:
@@ -148,7 +147,6 @@ class _Watched(Counters):
 
     @property
     def wait_s(self) -> float:
-        """See `Counters`."""
         return self._wait_s
 
     @wait_s.setter
@@ -160,7 +158,6 @@ class _Watched(Counters):
 
     @property
     def communicate_s(self) -> float:
-        """See `Counters`."""
         return self._communicate_s
 
     @communicate_s.setter

@@ -88,7 +88,7 @@ class Run:
     sampler: Sampler
     since: Since
     ranks: list[int]  # the remaining workers, by their numbers at the start
-    met: Communicator  # the group that the worker meets, as of the last `loop.follow`
+    met: Communicator  # the group that the worker meets, as of the last meeting
     whole: dict[str, Signature]  # shapes of the user's whole ``state_dict``
     parameters: int  # elements of the user's model
     metrics: Mapping[str, Any] = field(default_factory=dict)  # of the test set, by name

@@ -88,15 +88,12 @@ class Beside:
         self._calls.put(call)
 
     def metrics(self, step: int, values: Mapping[str, Scalar]) -> None:
-        """See `Sink`."""
         self._put(lambda sink: sink.metrics(step, values))
 
     def event(self, kind: str, values: Mapping[str, Any]) -> None:
-        """See `Sink`."""
         self._put(lambda sink: sink.event(kind, values))
 
     def summary(self, values: Mapping[str, Any]) -> None:
-        """See `Sink`."""
         self._put(lambda sink: sink.summary(values))
 
     def close(self) -> None:

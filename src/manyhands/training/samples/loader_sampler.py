@@ -29,7 +29,6 @@ class LoaderSampler(Sampler):
 
     @property
     def epoch_steps(self) -> int | None:
-        """See `Sampler.epoch_steps`."""
         return self._steps
 
     def _batches(self, before: Cursor, epochs: int | None, steps: int | None) -> Iterator[Share]:

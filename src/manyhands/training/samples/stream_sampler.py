@@ -32,7 +32,6 @@ class StreamSampler(Sampler):
 
     @property
     def epoch_steps(self) -> int | None:
-        """See `Sampler.epoch_steps`."""
         return None if self.n == UNKNOWN else super().epoch_steps
 
     def seen(self, cursor: Cursor) -> int:
@@ -44,14 +43,12 @@ class StreamSampler(Sampler):
         return float(cursor.epoch) if self.n == UNKNOWN else super().epochs(cursor)
 
     def place(self, cursor: Cursor) -> Any:
-        """See `Sampler.place`."""
         return list(self._mark(cursor))
 
     def _mark(self, cursor: Cursor) -> tuple[int, Any]:
         return self._marks.get(cursor, self._first)
 
     def take_up(self, place: Any) -> None:
-        """See `Sampler.take_up`."""
         if place is not None:
             ended, at = place
             self._first = ended, at

@@ -28,7 +28,6 @@ class InProcessTeam(Team):
         self._halts = [Halt() for _ in range(size)]
 
     def halt(self) -> bool:
-        """See `Team.halt`."""
         return halt_together(self._halts)
 
     def run(

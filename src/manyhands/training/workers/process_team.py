@@ -172,7 +172,6 @@ class ProcessTeam(Team):
         }
 
     def dismiss(self) -> None:
-        """See `Team.dismiss`."""
         if not self._closed:
             for connection in self._connections:
                 with contextlib.suppress(OSError):
