@@ -95,7 +95,7 @@ def test_of_two_batches_the_one_counts_with_which_one_process_learns_best():
 def test_the_task_may_say_its_target():
     task = {"target_accuracy": 0.9}
     advice = advise(Runs().add(task=task).add(workers=2, task=task, speed=1.8, ends=0.91).contenders)
-    assert (advice.target.value, advice.target.told) == (0.9, True)
+    assert (advice.target.value, advice.target.from_task) == (0.9, True)
     assert advice.use.plan.workers == 2
 
 

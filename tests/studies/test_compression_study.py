@@ -118,8 +118,8 @@ def test_the_table_of_cells_has_columns_for_it_where_something_was_compressed():
     rows = list(rows_of(study.cells()))
     lines = summarize(study.cells(), rows)
     head, body = table(lines).head, table(lines).body
-    at = head.index(COMPRESSION[0])
-    assert head[at : at + 4] == COMPRESSION
+    at = head.index("fewer bytes")
+    assert head[at : at + 4] == tuple(COMPRESSION)
     told = {row[at : at + 4] for row in body}
     assert told == {("–", "–", "–", "–"), ("115.8×", "0.5", "0.25", "2.00")}
     dense = [line for line in lines if line.cell.plan["compress"] == "none"]

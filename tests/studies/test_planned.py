@@ -2,7 +2,8 @@
 
 import pytest
 
-from manyhands.studies import planned, summary
+from manyhands.studies import summary
+from manyhands.studies.grid import Cell
 from manyhands.studies.planned import Planned, names
 from manyhands.studies.summary import summarize
 from tests.studies.made import row, study
@@ -24,7 +25,7 @@ def cells(n):
 @pytest.mark.parametrize(
     ("module", "function", "work"),
     [
-        (planned, "_value", lambda some: names([Planned(cell) for cell in some])),
+        (Cell, "value", lambda some: names([Planned(cell) for cell in some])),
         (summary, "_task", lambda some: summarize(some, [row(cell) for cell in some])),
     ],
     ids=["names", "summary"],

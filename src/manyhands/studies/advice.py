@@ -26,30 +26,9 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Literal
 
-from manyhands.studies.contenders import (
-    ALIKE,
-    NOISY,
-    SEEDS,
-    Contender,
-    Ratio,
-    Run,
-    by_seed,
-    by_task,
-    mean_of,
-    ratio,
-    task_of,
-)
-from manyhands.studies.curves import (
-    LOSS_SHARE,
-    POINT,
-    Scale,
-    last,
-    no_worse,
-    reached_at,
-    result_in_words,
-    scale_of,
-    tested,
-)
+from manyhands.studies import curves
+from manyhands.studies.contenders import ALIKE, NOISY, SEEDS, Contender, Ratio, Run, by_seed, by_task, mean_of, ratio
+from manyhands.studies.curves import LOSS_SHARE, Scale, last, reached_at, signed
 from manyhands.task import DEFAULT_EPOCHS, Task
 
 Learning = Literal["as much", "less", "unknown"]
@@ -61,16 +40,16 @@ class Target:
 
     value: float
     scale: Scale
-    told: bool  # whether the task sets it
+    from_task: bool  # whether the task sets it
     batch: int | None = None  # the batch with which one process learns best
 
     def __str__(self) -> str:
-        return result_in_words(self.value, self.scale)
+        return curves.result_in_words(self.value, self.scale)
 
     @property
     def why(self) -> str:
         """The reason for this value."""
-        if self.told:
+        if self.from_task:
             return "the task's target_accuracy"
         allowance = "one point" if self.scale == "test_accuracy" else f"{100 * LOSS_SHARE:.0f} %"
         return f"what every run of one process at batch {self.batch} reached at its end, minus {allowance}"
@@ -111,19 +90,19 @@ class Advice:
         return self.use is not None and not self.use.plan.alone
 
 
-def advise(found: Sequence[Contender]) -> Advice:
+def advise(plans: Sequence[Contender]) -> Advice:
     """Choose a plan by the rules at the top of this file."""
-    scale = _scale(found)
-    target = _target(found, scale)
-    judged = [_against_target(candidate, target, scale) for candidate in found]
-    standard = _standard(judged, scale)
+    scale = _scale(plans)
+    target = _target(plans, scale)
+    singles = [final for plan in plans if plan.alone and (final := _finals(plan, scale))]
+    standard = max(singles, key=lambda final: signed(scale, statistics.fmean(final.values())), default={})
+    judged = [_against_target(plan, target, scale) for plan in plans]
     judged = [replace(candidate, learns=_learns(candidate, standard, target, scale)) for candidate in judged]
-    alone = _best_alone(judged)
-    plans = sum(_allowed(candidate) and not candidate.plan.alone for candidate in judged)
-    judged = [_compared(candidate, alone, target, plans) for candidate in judged]
-    alone = next((candidate for candidate in judged if alone is not None and candidate.plan is alone.plan), None)
-    able = [candidate for candidate in judged if not candidate.plan.alone and _allowed(candidate)]
-    fastest = max(able, key=lambda j: _sort_key(j, target), default=None)
+    if alone := min(_eligible(judged, alone=True), key=_cost_s, default=None):
+        rivals = len(_eligible(judged, alone=False))
+        judged = [replace(candidate, gain=_gain(candidate, alone, rivals)) for candidate in judged]
+        alone = min(_eligible(judged, alone=True), key=_cost_s)
+    fastest = max(_eligible(judged, alone=False), key=_rank, default=None)
     return Advice(target, scale, tuple(judged), alone, fastest, _chosen(alone, fastest))
 
 
@@ -137,16 +116,10 @@ def _chosen(alone: Judged | None, fastest: Judged | None) -> Judged | None:
     return fastest if surely else alone
 
 
-def _sort_key(judged: Judged, target: Target | None) -> float:
-    if judged.gain is not None:
-        return judged.gain.value
-    # No gain: no single process reached the target.
-    return -statistics.fmean(judged.seconds.values()) if target is not None else judged.plan.samples_per_s
-
-
-def _allowed(judged: Judged) -> bool:
-    """Whether the plan may be advised at all."""
-    return judged.learns != "less" and judged.reached and not judged.plan.oversubscribed and judged.plan.step_s > 0
+def _eligible(judged: Sequence[Judged], *, alone: bool) -> list[Judged]:
+    """The plans that may be advised at all, of one process or of several."""
+    timed = [j for j in judged if j.plan.alone == alone and not j.plan.oversubscribed and j.plan.step_s > 0]
+    return [j for j in timed if j.learns != "less" and j.reached]
 
 
 # -- the target --------------------------------------------------------------------------------------------------------
@@ -155,7 +128,7 @@ def _allowed(judged: Judged) -> bool:
 def _scale(contenders: Sequence[Contender]) -> Scale | None:
     if contenders and all(plan.accuracies for plan in contenders):
         return "test_accuracy"
-    return scale_of(row for plan in contenders for row in plan.rows.values())
+    return curves.scale_of(row for plan in contenders for row in plan.rows.values())
 
 
 def _finals(contender: Contender, scale: Scale | None) -> dict[Run, float]:
@@ -168,9 +141,9 @@ def _finals(contender: Contender, scale: Scale | None) -> dict[Run, float]:
 
 
 def _target(contenders: Sequence[Contender], scale: Scale | None) -> Target | None:
-    task_target = next((v for plan in contenders if (v := task_of(plan).get("target_accuracy")) is not None), None)
+    task_target = next((v for plan in contenders if (v := plan.task.get("target_accuracy")) is not None), None)
     if task_target is not None:
-        return Target(float(task_target), "test_accuracy", told=True)
+        return Target(float(task_target), "test_accuracy", from_task=True)
     if scale is None:
         return None
     groups = by_task(plan for plan in contenders if plan.alone)
@@ -181,13 +154,8 @@ def _target(contenders: Sequence[Contender], scale: Scale | None) -> Target | No
     known = {group: [v for v in values if v is not None] for group, values in ends.items() if None not in values}
     if not known:
         return None
-    if scale == "test_accuracy":
-        chosen = max(known, key=lambda g: statistics.fmean(known[g]))
-        value = min(known[chosen]) - POINT
-    else:
-        chosen = min(known, key=lambda g: statistics.fmean(known[g]))
-        value = max(known[chosen]) * (1 + LOSS_SHARE)
-    return Target(value, scale, told=False, batch=groups[chosen][0].batch)
+    chosen = max(known, key=lambda group: signed(scale, statistics.fmean(known[group])))
+    return Target(curves.default_target(known[chosen], scale), scale, from_task=False, batch=groups[chosen][0].batch)
 
 
 def _against_target(contender: Contender, target: Target | None, scale: Scale | None) -> Judged:
@@ -206,55 +174,41 @@ def _against_target(contender: Contender, target: Target | None, scale: Scale | 
 # -- what is learned ---------------------------------------------------------------------------------------------------
 
 
-def _standard(judged: Sequence[Judged], scale: Scale | None) -> Mapping[Run, float]:
-    """The final values of the single process that learns best."""
-    alone = [candidate for candidate in judged if candidate.plan.alone and candidate.final]
-    if not alone or scale is None:
-        return {}
-    pick = max if scale == "test_accuracy" else min
-    return pick(alone, key=lambda j: j.mean_final or 0.0).final
-
-
 def _learns(judged: Judged, standard: Mapping[Run, float], target: Target | None, scale: Scale | None) -> Learning:
-    if target is not None and target.told:
+    """``standard`` has the final values of the single process that learns best."""
+    if target is not None and target.from_task:
         return "as much" if judged.reached else "less"
     if scale is None or not judged.final or not standard:
         return "unknown"
     mean = statistics.fmean(judged.final.values())
-    if no_worse(mean, statistics.fmean(standard.values()), scale, tested(judged.plan.lines[0])):
+    if curves.no_worse(mean, statistics.fmean(standard.values()), scale, curves.tested(judged.plan.lines[0])):
         return "as much"
     own, base = by_seed(judged.final), by_seed(standard)
     apart = {(seed, 0): own[seed] - base[seed] for seed in own if seed in base}
-    offset = mean_of(apart)
-    return "as much" if offset is not None and len(apart) >= SEEDS and offset.contains(0.0) else "less"
+    return "as much" if len(apart) >= SEEDS and mean_of(apart).contains(0.0) else "less"
 
 
 # -- speed -------------------------------------------------------------------------------------------------------------
 
 
-def pace(judged: Judged, target: Target | None) -> Mapping[Run, float]:
-    """What plans are ranked by, lower is better: seconds to the target, or seconds per sample without a target."""
-    if target is not None:
-        return judged.seconds
-    return {run: 1 / speed for run, speed in judged.plan.speeds.items()}
+def _cost_s(judged: Judged) -> float:
+    """Seconds to the target, or seconds per sample without a target."""
+    return statistics.fmean(judged.seconds.values()) if judged.seconds else 1 / judged.plan.samples_per_s
 
 
-def _best_alone(judged: Sequence[Judged]) -> Judged | None:
-    able = [candidate for candidate in judged if candidate.plan.alone and _allowed(candidate)]
-    if not able:
+def _rank(judged: Judged) -> float:
+    if judged.gain is not None:
+        return judged.gain.value
+    # No gain: no single process reached the target.
+    return -_cost_s(judged) if judged.seconds else judged.plan.samples_per_s
+
+
+def _gain(judged: Judged, alone: Judged, rivals: int) -> Ratio | None:
+    if judged.plan.oversubscribed or not judged.reached:
         return None
-    return min(
-        able,
-        key=lambda j: statistics.fmean(j.seconds.values()) if j.seconds else 1 / j.plan.samples_per_s,
-    )
-
-
-def _compared(judged: Judged, alone: Judged | None, target: Target | None, plans: int) -> Judged:
-    if alone is None or judged.plan.oversubscribed or not judged.reached:
-        return judged
-    noisy = alone.plan.noisy | judged.plan.noisy
-    gain = ratio(pace(alone, target), pace(judged, target), noisy=noisy, plans=plans)
-    return replace(judged, gain=gain)
+    if not alone.seconds:  # there is no target
+        return judged.plan.speed_over(alone.plan, plans=rivals)
+    return ratio(alone.seconds, judged.seconds, noisy=alone.plan.noisy | judged.plan.noisy, plans=rivals)
 
 
 # -- the command -------------------------------------------------------------------------------------------------------

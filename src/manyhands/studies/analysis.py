@@ -1,17 +1,15 @@
 """The types of an analysis: sentences, verdicts on claims, tables and charts.
 
-`general`, `compare`, `compression` and `xin_ma` compute them, `report` draws them.
+`general`, `compare`, `compression` and `xin_ma` compute them, each by a pure function
+``analyse(study, rows, lines)``; `report` draws them.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Literal
 
-from manyhands.studies.grid import Study
-from manyhands.studies.row import Row
-from manyhands.studies.summary import Line
+from manyhands.studies.fits import Estimate
 
 #: What the rows say about a claim.
 Outcome = Literal["supported", "not supported", "undecided"]
@@ -30,6 +28,11 @@ class Point:
     y: float
     low: float | None = None
     high: float | None = None
+
+    @classmethod
+    def at(cls, x: float | str, y: Estimate) -> Point:
+        """The point of an estimate."""
+        return cls(x, y.value, y.low, y.high)
 
 
 @dataclass(frozen=True)
@@ -91,7 +94,3 @@ class Analysis:
     command: str = ""  # the recommended command
     notes: tuple[str, ...] = ()  # further findings, in full
     tables: tuple[Listing, ...] = ()
-
-
-#: A pure function from a study, its rows and its lines (one per cell) to an analysis.
-Analyse = Callable[[Study, Sequence[Row], Sequence[Line]], Analysis]

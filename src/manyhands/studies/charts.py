@@ -7,14 +7,18 @@ are appear in no chart of speed. `manyhands.studies.report` draws the charts.
 
 from __future__ import annotations
 
+import functools
 import re
 import statistics
 from collections.abc import Callable, Iterable, Sequence
+from dataclasses import replace
+from typing import Any
 
 from manyhands.studies import fits
 from manyhands.studies.analysis import Chart, Point, Series
-from manyhands.studies.contenders import ALIKE, Contender, by_task, of_each_strategy, task_of
+from manyhands.studies.contenders import ALIKE, Contender, by_task, of_each_strategy
 from manyhands.studies.curves import (
+    AXES,
     Cost,
     Learned,
     Scale,
@@ -26,6 +30,7 @@ from manyhands.studies.curves import (
     tested,
 )
 from manyhands.studies.grid import PER_WORKER
+from manyhands.studies.grouping import all_but, group_by
 from manyhands.studies.summary import paired_s
 from manyhands.studies.words import counted, in_bytes, seconds
 
@@ -39,6 +44,7 @@ _PARTS = {
     "update": "updating",
     "fetch": "fetching samples",
 }
+SPEED_UP = "speed-up, samples/s over those of one worker"
 _RUNS = "Means over runs; bars show the lowest and the highest run, not a confidence interval."
 
 
@@ -58,28 +64,36 @@ def left_out(plans: int, which: str) -> str:
     return f" {counted(plans, f'{which} plan')} {'is' if plans == 1 else 'are'} left out." if plans else ""
 
 
-def _for_each_task(
-    contenders: Iterable[Contender], build: Callable[[str, Sequence[Contender]], Chart | None]
-) -> tuple[Chart, ...]:
-    charts = (build(group, plans) for group, plans in by_task(contenders).items())
-    return tuple(chart for chart in charts if chart is not None)
+def scaling_note(weak: bool) -> str:
+    """A sentence for a note: how the batch depends on the workers."""
+    return "The batch grows with the workers (weak scaling)." if weak else "The batch is the same for all."
+
+
+def _for_each_task(build: Callable[..., Chart | None]) -> Callable[..., tuple[Chart, ...]]:
+    """Turn a function that charts the plans of one task into one that charts each task, and names it in the chart."""
+
+    @functools.wraps(build)
+    def charts(plans: Iterable[Contender], **options: Any) -> tuple[Chart, ...]:
+        return tuple(
+            replace(chart, name=slug(chart.name, group), title=titled(chart.title, group))
+            for group, of_task in by_task(plans).items()
+            if (chart := build(of_task, **options)) is not None
+        )
+
+    return charts
 
 
 # -- speed -------------------------------------------------------------------------------------------------------------
 
 
-def speed_up(found: Sequence[Contender]) -> tuple[Chart, ...]:
+@_for_each_task
+def speed_up(plans: Sequence[Contender]) -> Chart | None:
     """Speed-up against workers: samples/s over those of one worker of the same strategy, beside the ideal."""
-    return _for_each_task(found, _speed_up)
-
-
-def _speed_up(group: str, plans: Sequence[Contender]) -> Chart | None:
     lines: dict[str, list[tuple[Contender, Point]]] = {}
     for plan in plans:
-        gain = None if plan.oversubscribed else speed_up_of(plan)
-        if gain is not None:
-            point = Point(plan.workers, gain.value, gain.low, gain.high)
-            lines.setdefault(_without_workers(plan, plans), []).append((plan, point))
+        gain = fits.bootstrap(speed_ups_of(plan))
+        if isinstance(gain, fits.Estimate) and not plan.oversubscribed:
+            lines.setdefault(_without_workers(plan, plans), []).append((plan, Point.at(plan.workers, gain)))
     lines = {name: line for name, line in lines.items() if any(not plan.alone for plan, _ in line)}
     if not lines:
         return None
@@ -90,29 +104,15 @@ def _speed_up(group: str, plans: Sequence[Contender]) -> Chart | None:
     if others:
         title += ", {1} {0:.2f}×".format(*min(others))
     workers = {1, *(plan.workers for plan, _ in parallel)}
-    weak = any(PER_WORKER in task_of(plan) for plan in plans)
-    return Chart(
-        slug("speed-up", group),
-        titled(title, group),
-        "workers",
-        "speed-up, samples/s over those of one worker",
-        (
-            *(Series(name, tuple(sorted((p for _, p in line), key=lambda p: p.x))) for name, line in lines.items()),
-            Series("ideal", tuple(Point(n, n) for n in sorted(workers)), "ideal"),
-        ),
-        note=(
-            "Medians over runs, each against the base's run of the same seed and round; bars are 95 % bootstrap "
-            "intervals, which are never wider than the spread of the runs. "
-            + ("The batch grows with the workers (weak scaling). " if weak else "The batch is the same for all. ")
-            + "Plans of more workers × threads than cores are left out."
-        ),
+    weak = any(PER_WORKER in plan.task for plan in plans)
+    series = [Series(name, tuple(sorted((p for _, p in line), key=lambda p: p.x))) for name, line in lines.items()]
+    ideal = Series("ideal", tuple(Point(n, n) for n in sorted(workers)), "ideal")
+    note = (
+        "Medians over runs, each against the base's run of the same seed and round; bars are 95 % bootstrap "
+        f"intervals, which are never wider than the spread of the runs. {scaling_note(weak)} Plans of more workers × "
+        "threads than cores are left out."
     )
-
-
-def speed_up_of(plan: Contender) -> fits.Estimate | None:
-    """The median speed-up over runs against each line's base, as in the table."""
-    estimate = fits.bootstrap(speed_ups_of(plan))
-    return None if isinstance(estimate, fits.CannotFit) else estimate
+    return Chart("speed-up", title, "workers", SPEED_UP, (*series, ideal), note=note)
 
 
 def speed_ups_of(plan: Contender) -> list[float]:
@@ -132,16 +132,13 @@ def _without_workers(plan: Contender, plans: Iterable[Contender]) -> str:
     """The name of a line over workers: the strategy, and the transport if there are several."""
     if plan.alone:
         return plan.strategy + (f", {counted(plan.threads, 'thread')}" if plan.threads > 1 else "")
-    transports = {p.lines[0].transport for p in plans if p.strategy == plan.strategy and not p.alone}
-    return plan.strategy + (f" on {plan.lines[0].transport}" if len(transports) > 1 else "")
+    transports = {p.transport for p in plans if p.strategy == plan.strategy and not p.alone}
+    return plan.strategy + (f" on {plan.transport}" if len(transports) > 1 else "")
 
 
-def parts(found: Sequence[Contender]) -> tuple[Chart, ...]:
+@_for_each_task
+def parts(plans: Sequence[Contender]) -> Chart | None:
     """The parts of each plan's step."""
-    return _for_each_task(found, _parts)
-
-
-def _parts(group: str, plans: Sequence[Contender]) -> Chart | None:
     able = [plan for plan in plans if not plan.oversubscribed and _step_s(plan) > 0]
     if not able:
         return None
@@ -150,20 +147,16 @@ def _parts(group: str, plans: Sequence[Contender]) -> Chart | None:
     if len(ordered) > 1:
         title += f", {ordered[-1].short} {100 * overhead(ordered[-1]):.0f} %"
     shown = able[:MOST_BARS]
-    return Chart(
-        slug("step-parts", group),
-        titled(title, group),
-        "plan",
-        "time of a step, ms",
-        tuple(
-            Series(name, tuple(Point(plan.short, 1e3 * getattr(plan.parts_s, part)) for plan in shown))
-            for part, name in _PARTS.items()
-            if part != "fetch" or any(plan.parts_s.fetch for plan in shown)  # rows of earlier versions have none
-        ),
-        kind="stack",
-        note="Means over the steps of worker 0, medians over runs. Waiting is for slower workers, communicating is "
-        "moving and adding what they send." + left_out(len(able) - len(shown), "further"),
+    series = tuple(
+        Series(name, tuple(Point(plan.short, 1e3 * getattr(plan.parts_s, part)) for plan in shown))
+        for part, name in _PARTS.items()
+        if part != "fetch" or any(plan.parts_s.fetch for plan in shown)  # rows of earlier versions have none
     )
+    note = (
+        "Means over the steps of worker 0, medians over runs. Waiting is for slower workers, communicating is "
+        "moving and adding what they send." + left_out(len(able) - len(shown), "further")
+    )
+    return Chart("step-parts", title, "plan", "time of a step, ms", series, "stack", note=note)
 
 
 def overhead(plan: Contender) -> float:
@@ -176,12 +169,9 @@ def _step_s(plan: Contender) -> float:
     return float(sum(getattr(plan.parts_s, part) for part in _PARTS))
 
 
-def throughput(found: Sequence[Contender]) -> tuple[Chart, ...]:
+@_for_each_task
+def throughput(plans: Sequence[Contender]) -> Chart | None:
     """Samples per second of every plan, the fastest first."""
-    return _for_each_task(found, _throughput)
-
-
-def _throughput(group: str, plans: Sequence[Contender]) -> Chart | None:
     able = sorted((p for p in plans if not p.oversubscribed and p.speeds), key=lambda p: -p.samples_per_s)
     if len(able) < 2:
         return None
@@ -191,29 +181,17 @@ def _throughput(group: str, plans: Sequence[Contender]) -> Chart | None:
     for plan in able[:MOST_BARS]:
         middle = fits.bootstrap(plan.speeds.values())
         assert isinstance(middle, fits.Estimate)
-        points.append(Point(plan.short, middle.value, middle.low, middle.high))
-    return Chart(
-        slug("throughput", group),
-        titled(
-            f"{best.short} trains on {best.samples_per_s:,.0f} samples a second, {second.short} on "
-            f"{second.samples_per_s:,.0f}",
-            group,
-        ),
-        "plan",
-        "samples/s",
-        (Series("samples/s", tuple(points)),),
-        "bars",
-        note="Global batch over the median step, medians over runs with 95 % bootstrap intervals."
-        + left_out(len(able) - len(points), "slower"),
-    )
+        points.append(Point.at(plan.short, middle))
+    title = f"{best.short} trains on {best.samples_per_s:,.0f} samples a second"
+    title += f", {second.short} on {second.samples_per_s:,.0f}"
+    note = "Global batch over the median step, medians over runs with 95 % bootstrap intervals."
+    note += left_out(len(able) - len(points), "slower")
+    return Chart("throughput", title, "plan", "samples/s", (Series("samples/s", tuple(points)),), "bars", note=note)
 
 
-def sent(found: Sequence[Contender]) -> tuple[Chart, ...]:
+@_for_each_task
+def sent(plans: Sequence[Contender]) -> Chart | None:
     """Bytes that one worker sends in a step, for each strategy at the largest number of workers."""
-    return _for_each_task(found, _sent)
-
-
-def _sent(group: str, plans: Sequence[Contender]) -> Chart | None:
     most = max((plan.workers for plan in plans), default=1)
     sent_B = {plan.strategy: plan.sent_B_per_step for plan in plans if plan.workers == most > 1}
     if not any(sent_B.values()):
@@ -223,32 +201,26 @@ def _sent(group: str, plans: Sequence[Contender]) -> Chart | None:
     if sent_B[high] > sent_B[low] * (1 + ALIKE):
         title += f", {low} {in_bytes(sent_B[low])}"
     unit, size = next((u, d) for u, d in (("GB", 1e9), ("MB", 1e6), ("kB", 1e3), ("B", 0.0)) if sent_B[high] >= d)
-    return Chart(
-        slug("bytes-per-step", group),
-        titled(title, group),
-        "strategy",
-        f"sent by a worker in a step, {unit}",
-        (Series("sent", tuple(Point(name, value / (size or 1.0)) for name, value in sent_B.items())),),
-        "bars",
-        note="Payload, counted as the reference algorithms send it: the same on every transport and at every batch.",
-    )
+    bars = Series("sent", tuple(Point(name, value / (size or 1.0)) for name, value in sent_B.items()))
+    note = "Payload, counted as the reference algorithms send it: the same on every transport and at every batch."
+    return Chart("bytes-per-step", title, "strategy", f"sent by a worker in a step, {unit}", (bars,), "bars", note=note)
 
 
 # -- learning ----------------------------------------------------------------------------------------------------------
 
 
-def against_samples(found: Sequence[Contender], *, target: float | None = None) -> tuple[Chart, ...]:
+def against_samples(contenders: Sequence[Contender], *, target: float | None = None) -> tuple[Chart, ...]:
     """Accuracy or test loss against samples: for each strategy its plan with most workers, and one process."""
-    return _for_each_task(found, lambda group, plans: _curves(group, plans, "samples", target))
+    return _curves(contenders, cost="samples", target=target)
 
 
-def against_seconds(found: Sequence[Contender], *, target: float | None = None) -> tuple[Chart, ...]:
+def against_seconds(contenders: Sequence[Contender], *, target: float | None = None) -> tuple[Chart, ...]:
     """Accuracy or test loss against seconds of training: for each strategy its fastest plan, and one process."""
-    able = [plan for plan in found if not plan.oversubscribed]
-    return _for_each_task(able, lambda group, plans: _curves(group, plans, "train_s", target))
+    return _curves([plan for plan in contenders if not plan.oversubscribed], cost="train_s", target=target)
 
 
-def _curves(group: str, plans: Sequence[Contender], cost: Cost, target: float | None) -> Chart | None:
+@_for_each_task
+def _curves(plans: Sequence[Contender], cost: Cost, target: float | None) -> Chart | None:
     scale = scale_of(row for plan in plans for row in plan.rows.values())
     if scale is None:
         return None
@@ -263,7 +235,7 @@ def _curves(group: str, plans: Sequence[Contender], cost: Cost, target: float | 
         return None
     curves = {plan.short: curves[plan.short] for plan in shown}
     title = _ends(curves, scale, tested(shown[0].lines[0])) if by_samples else _first_there(curves, scale, target)
-    unit = 100.0 if scale == "test_accuracy" else 1.0
+    axis, unit = AXES[scale]
     series = []
     for name, curve in curves.items():
         values = [[unit * value for value in (at.value, at.low, at.high)] for at in curve]
@@ -273,18 +245,14 @@ def _curves(group: str, plans: Sequence[Contender], cost: Cost, target: float | 
         places = [float(p.x) for s in series for p in s.points]
         ends = (Point(min(places), unit * target), Point(max(places), unit * target))
         series.append(Series("target", ends, "ideal"))
-    return Chart(
-        slug(
-            "accuracy" if scale == "test_accuracy" else "test-loss", "by samples" if by_samples else "by seconds", group
-        ),
-        titled(title, group),
-        "samples seen" if by_samples else "training, s",
-        "test accuracy, %" if scale == "test_accuracy" else "test loss",
-        tuple(series),
-        note=f"Each strategy is shown by its {'plan with most workers' if by_samples else 'fastest plan'}. "
-        + (_RUNS if any(at.runs > 1 for c in curves.values() for at in c) else "One run.")
-        + ("" if by_samples else " Seconds of training by worker 0's clock, which stops during evaluations."),
-    )
+    name = "accuracy" if scale == "test_accuracy" else "test loss"
+    runs = _RUNS if any(at.runs > 1 for curve in curves.values() for at in curve) else "One run."
+    if by_samples:
+        note = f"Each strategy is shown by its plan with most workers. {runs}"
+        return Chart(f"{name} by samples", title, "samples seen", axis, tuple(series), note=note)
+    note = f"Each strategy is shown by its fastest plan. {runs} "
+    note += "Seconds of training by worker 0's clock, which stops during evaluations."
+    return Chart(f"{name} by seconds", title, "training, s", axis, tuple(series), note=note)
 
 
 def _point(x: float, values: Sequence[float], runs: int) -> Point:
@@ -325,43 +293,34 @@ def _first_there(curves: dict[str, tuple[Learned, ...]], scale: Scale, target: f
     return f"{title}; {other} " + (f"needs {seconds(reached_s[other])}" if other in reached_s else "does not reach it")
 
 
-def against_batch(found: Sequence[Contender]) -> tuple[Chart, ...]:
+def against_batch(contenders: Sequence[Contender]) -> tuple[Chart, ...]:
     """Final accuracy against the global batch: for each strategy its plan with most workers, and one process."""
-    same: dict[tuple[str, bool, str], list[Contender]] = {}  # plans that differ only in the batch
-    for plan in found:
-        rest = {k: v for k, v in task_of(plan).items() if k not in ("batch_size", PER_WORKER)}
-        if plan.accuracies:
-            same.setdefault((repr(sorted(rest.items())), PER_WORKER in task_of(plan), plan.short), []).append(plan)
+    same = group_by(  # plans that differ only in the batch
+        (plan for plan in contenders if plan.accuracies),
+        lambda plan: (all_but(plan.task, "batch_size", PER_WORKER), PER_WORKER in plan.task, plan.short),
+    )
     lines = {id(plans[0]): plans for plans in same.values() if len({plan.batch for plan in plans}) > 1}
-    kinds = [[p[0] for p in lines.values() if (PER_WORKER in task_of(p[0])) == weak] for weak in (False, True)]
+    kinds = [[p[0] for p in lines.values() if (PER_WORKER in p[0].task) == weak] for weak in (False, True)]
     series = []
     for first in (plan for kind in kinds for plan in of_each_strategy(kind, _most_workers)):
         points = []
         for plan in sorted(lines[id(first)], key=lambda p: p.batch):
             right = [100 * accuracy for accuracy in plan.accuracies.values()]
             points.append(_point(plan.batch, (statistics.fmean(right), min(right), max(right)), len(right)))
-        per_worker = all(kinds) and PER_WORKER in task_of(first)
+        per_worker = all(kinds) and PER_WORKER in first.task
         series.append(Series(first.short + (", batch per worker" if per_worker else ""), tuple(points)))
     if not series:
         return ()
     most = max(series, key=lambda s: abs(s.points[-1].y - s.points[0].y))
     title = ", ".join(f"{p.y:.1f} % accuracy at batch {p.x:g}" for p in (most.points[0], most.points[-1]))
-    return (
-        Chart(
-            "accuracy-by-batch",
-            titled(f"{most.name}: {title}"),
-            "global batch, samples",
-            "test accuracy, %",
-            tuple(series),
-            log_x=True,
-            note=f"{_length([plan for plans in lines.values() for plan in plans])} {_RUNS}",
-        ),
-    )
+    note = f"{_length([plan for plans in lines.values() for plan in plans])} {_RUNS}"
+    axes = "global batch, samples", "test accuracy, %"
+    return (Chart("accuracy-by-batch", titled(f"{most.name}: {title}"), *axes, tuple(series), log_x=True, note=note),)
 
 
 def _length(plans: Sequence[Contender]) -> str:
     """What ends a run, and how that treats larger batches."""
-    tasks = [task_of(plan) for plan in plans]
+    tasks = [plan.task for plan in plans]
     if any(key in task for task in tasks for key in ("seconds", "target_accuracy")):
         return "Runs may differ in length, as a time or a target ends them too."
     if all("steps" in task for task in tasks):

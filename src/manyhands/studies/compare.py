@@ -5,23 +5,23 @@
 
 from __future__ import annotations
 
+import dataclasses
 import math
 import statistics
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 
 from manyhands.studies import charts
 from manyhands.studies.advice import Advice, Judged, advise, command
 from manyhands.studies.analysis import Analysis, Chart, Listing, Point, Series
 from manyhands.studies.charts import MOST_BARS, left_out, titled
-from manyhands.studies.contenders import ALIKE, WIDE, Contender, Run, contenders, mean_of, ratio, useless
-from manyhands.studies.curves import result_in_words
+from manyhands.studies.contenders import ALIKE, WIDE, Run, contenders, mean_of, ratio, useless
+from manyhands.studies.curves import result_in_words, signed
 from manyhands.studies.fits import Estimate
 from manyhands.studies.grid import Study
 from manyhands.studies.row import Row
 from manyhands.studies.sentences import limits, trust, wrong
 from manyhands.studies.summary import Line
-from manyhands.studies.table import disturbed
-from manyhands.studies.words import NONE, counted, in_bytes, in_ms, percent, seconds
+from manyhands.studies.words import NONE, counted, in_bytes, in_ms, or_none, percent, seconds
 
 
 def analyse(study: Study, rows: Sequence[Row], lines: Sequence[Line]) -> Analysis:
@@ -29,7 +29,13 @@ def analyse(study: Study, rows: Sequence[Row], lines: Sequence[Line]) -> Analysi
     plans = contenders(lines, rows)
     advice = advise(plans)
     target = advice.target.value if advice.target is not None else None
-    sentences = [recommendation(advice), *learning(advice), *_limits(advice), *trust(lines), *wrong(lines)]
+    sentences = [
+        recommendation(advice),
+        *learning(advice),
+        *limits(advice.fastest.plan if advice.fastest else None),
+        *trust(lines),
+        *wrong(lines),
+    ]
     figures = (
         *time_to_target(advice),
         *charts.against_seconds(plans, target=target),
@@ -63,10 +69,11 @@ def recommendation(advice: Advice) -> str:
     assert alone is not None
     if use is fastest:
         return (
-            f"Use {use.plan.name}{_time_of_plan(use, advice)}, {gained(use)} as the best single process "
+            f"Use {use.plan.name}{_time_of_plan(use, advice)}, {_gain_text(use)} as the best single process "
             f"({alone.plan.name}{_time_alone(alone, advice)}), because {_reason(use, alone)}{_doubt(use)}."
         )
-    return f"Stay with one process ({_alone_name(alone.plan)}{_time_alone(alone, advice)}): {_why_stay(advice, alone)}."
+    name = alone.plan.name.removeprefix("one process with ").replace(" at ", ", ")
+    return f"Stay with one process ({name}{_time_alone(alone, advice)}): {_why_stay(advice)}."
 
 
 def _time_of_plan(use: Judged, advice: Advice) -> str:
@@ -81,11 +88,7 @@ def _time_alone(alone: Judged, advice: Advice) -> str:
     return f", {seconds(_mean(alone.seconds))} to {advice.target}"
 
 
-def _alone_name(plan: Contender) -> str:
-    return plan.name.removeprefix("one process with ").replace(" at ", ", ")
-
-
-def gained(judged: Judged) -> str:
+def _gain_text(judged: Judged) -> str:
     """How many times as fast, with the interval if it is narrow enough to be useful."""
     gain = judged.gain
     assert gain is not None
@@ -104,7 +107,7 @@ def _doubt(judged: Judged) -> str:
 
 def _reason(use: Judged, alone: Judged) -> str:
     """Whether speed or learning makes the difference: time to target = samples to target / samples per second."""
-    speed = ratio(use.plan.speeds, alone.plan.speeds, noisy=use.plan.noisy | alone.plan.noisy)
+    speed = use.plan.speed_over(alone.plan)
     fewer_samples = ratio(alone.samples, use.samples)
     reasons = []
     if speed is not None and abs(math.log(speed.value)) > math.log(1 + ALIKE):
@@ -114,12 +117,12 @@ def _reason(use: Judged, alone: Judged) -> str:
     return " and ".join(reasons) or "it is slightly better in both speed and learning"
 
 
-def _why_stay(advice: Advice, alone: Judged) -> str:
+def _why_stay(advice: Advice) -> str:
     fastest = advice.fastest
     if fastest is None or fastest.gain is None:
         return _why_none(advice)
     gain = fastest.gain
-    text = f"the best plan of several workers that learns as much, {fastest.plan.name}, is {gained(fastest)}"
+    text = f"the best plan of several workers that learns as much, {fastest.plan.name}, is {_gain_text(fastest)}"
     if gain.high is not None and gain.high < 1:
         overhead = charts.overhead(fastest.plan)
         why = f", as communication and waiting are {100 * overhead:.0f} % of its step" if overhead >= 0.1 else ""
@@ -139,23 +142,14 @@ def _why_none(advice: Advice) -> str:
     many = [candidate for candidate in advice.judged if not candidate.plan.alone]
     if not many:
         return "none was measured" if not advice.judged else "no plan of several workers was measured"
-    crowded = [candidate for candidate in many if candidate.plan.oversubscribed]
-    less = [candidate for candidate in many if candidate.learns == "less" and candidate not in crowded]
-    missed = [
-        candidate for candidate in many if not candidate.reached and candidate not in crowded and candidate not in less
-    ]
-    reasons = []
-    if less:
-        reasons.append(f"{_count(less)} of several workers learn{'s' if len(less) == 1 else ''} less than one process")
-    if missed:
-        reasons.append(f"{_count(missed)} did not reach the target in every run")
-    if crowded:
-        reasons.append(f"{_count(crowded)} would need more cores than there are")
-    return ", ".join(reasons) or "no time was measured"
-
-
-def _count(plans: Sequence[Judged]) -> str:
-    return counted(len(plans), "plan")
+    timed = [candidate for candidate in many if not candidate.plan.oversubscribed]
+    less = sum(candidate.learns == "less" for candidate in timed)
+    reasons = {
+        f"of several workers learn{'s' if less == 1 else ''} less than one process": less,
+        "did not reach the target in every run": sum(not j.reached and j.learns != "less" for j in timed),
+        "would need more cores than there are": len(many) - len(timed),
+    }
+    return ", ".join(f"{counted(n, 'plan')} {reason}" for reason, n in reasons.items() if n) or "no time was measured"
 
 
 def _no_single(advice: Advice) -> str:
@@ -179,7 +173,7 @@ def learning(advice: Advice) -> list[str]:
     less = [candidate for candidate in advice.judged if candidate.learns == "less"]
     many = [candidate for candidate in advice.judged if not candidate.plan.alone]
     if less:
-        worst = (min if scale == "test_accuracy" else max)(less, key=lambda j: j.mean_final or 0.0)
+        worst = min(less, key=lambda j: signed(scale, j.mean_final or 0.0))
         parts.append(
             f"{counted(len(less), 'plan')} of {len(advice.judged)} learn{'s' if len(less) == 1 else ''} less than one "
             f"process, {worst.plan.name} least ({_final(worst, advice)})"
@@ -195,11 +189,6 @@ def _final(judged: Judged, advice: Advice) -> str:
     if judged.mean_final is None:
         return "never evaluated"
     return result_in_words(judged.mean_final, advice.scale)
-
-
-def _limits(advice: Advice) -> list[str]:
-    shown = advice.use if advice.parallel else advice.fastest
-    return limits(shown.plan) if shown is not None else []
 
 
 def _method(advice: Advice) -> list[str]:
@@ -255,15 +244,12 @@ def listing(advice: Advice, lines: Sequence[Line]) -> Listing:
         for line in lines
         if line.status != "done" and line.cell.measure == "train"
     ]
-    alone = advice.alone.plan.name if advice.alone is not None else None
-    note = (
-        f"Speed-up and gain compare with the best single process, {alone}: in samples a second, and in time to the "
-        "target. "
-        if alone is not None
-        else "There is no single process to compare with. "
-    )
-    if alone is not None and advice.target is None:
-        note += "This task has no target. "
+    note = "There is no single process to compare with. "
+    if advice.alone is not None:
+        note = (
+            f"Speed-up and gain compare with the best single process, {advice.alone.plan.name}: in samples a second, "
+        )
+        note += "and in time to the target. " + ("This task has no target. " if advice.target is None else "")
     if advice.target is not None:
         note += f"Target: {advice.target}, {advice.target.why}. "
     note += (
@@ -277,80 +263,49 @@ def listing(advice: Advice, lines: Sequence[Line]) -> Listing:
 
 
 def _table_row(judged: Judged, advice: Advice) -> tuple[str, ...]:
-    plan = judged.plan
-    p = plan.parts_s
-    speed_up = None
-    if advice.alone is not None and not plan.oversubscribed:
-        speed_up = ratio(plan.speeds, advice.alone.plan.speeds, noisy=plan.noisy | advice.alone.plan.noisy)
-    timed = advice.target is not None and judged.reached
+    plan, alone, final = judged.plan, advice.alone, judged.mean_final
     return (
         plan.name,
         in_ms(plan.step_s),
-        " + ".join(in_ms(part) for part in (p.compute, p.communicate, p.wait, p.update, p.fetch)),
-        _interval(speed_up, "×"),
-        _interval(_geometric_mean(judged.samples), digits=0)
-        if timed
-        else NONE
-        if advice.target is None
-        else "not reached",
-        NONE if not timed or plan.oversubscribed else _duration(_geometric_mean(judged.seconds)),
-        _interval(judged.gain, "×"),
+        " + ".join(map(in_ms, dataclasses.astuple(plan.parts_s))),
+        _interval(plan.speed_over(alone.plan), unit="×") if alone and not plan.oversubscribed else NONE,
+        _interval(_geometric_mean(judged.samples), "{:,.0f}".format) if judged.reached else "not reached",
+        _interval(_geometric_mean(judged.seconds), seconds) if judged.reached and not plan.oversubscribed else NONE,
+        _interval(judged.gain, unit="×"),
         in_bytes(plan.sent_B_per_step),
         in_bytes(plan.peak_memory_B),
-        NONE
-        if judged.mean_final is None
-        else percent(judged.mean_final)
-        if advice.scale == "test_accuracy"
-        else f"{judged.mean_final:.3g}",
+        percent(final) if advice.scale == "test_accuracy" else or_none(final, "{:.3g}"),
         _remark(judged, advice),
     )
 
 
 def _remark(judged: Judged, advice: Advice) -> str:
-    remarks = []
-    if advice.use is judged:
-        remarks.append("recommended")
-    if advice.alone is judged:
-        remarks.append("best single process")
-    if judged.plan.oversubscribed:
-        remarks.append("oversubscribed: no speed")
-    if judged.learns == "less":
-        remarks.append("learns less")
-    elif not judged.reached:
-        remarks.append(f"target in {len(judged.seconds)} of {len(judged.plan.rows)} runs")
-    if judged.plan.noisy:
-        remarks.append(disturbed(len(judged.plan.noisy), len(judged.plan.rows)))
-    if judged.plan.failures:
-        remarks.append(f"{judged.plan.failures} failed")
-    return ", ".join(remarks)
+    plan = judged.plan
+    remarks = {
+        "recommended": advice.use is judged,
+        "best single process": advice.alone is judged,
+        "oversubscribed: no speed": plan.oversubscribed,
+        "learns less": judged.learns == "less",
+        f"target in {len(judged.seconds)} of {len(plan.rows)} runs": judged.learns != "less" and not judged.reached,
+        f"{len(plan.noisy)} of {len(plan.rows)} disturbed": plan.noisy,
+        f"{plan.failures} failed": plan.failures,
+    }
+    return ", ".join(remark for remark, applies in remarks.items() if applies)
 
 
 def _geometric_mean(values: Mapping[Run, float]) -> Estimate | None:
     """The geometric mean of times or counts; values of 0 are left out."""
-    return mean_of({run: v for run, v in values.items() if v > 0}, form=math.log, back=math.exp)
+    logs = {run: math.log(value) for run, value in values.items() if value > 0}
+    return mean_of(logs).map(math.exp) if logs else None
 
 
-def _interval(estimate: Estimate | None, unit: str = "", *, digits: int = 2) -> str:
+def _interval(estimate: Estimate | None, text: Callable[[float], str] = "{:,.2f}".format, unit: str = "") -> str:
     if estimate is None:
         return NONE
-    text = f"{estimate.value:,.{digits}f}{unit}"
-    if estimate.low is None or estimate.high is None:
-        return text
-    if useless(estimate):
-        return f"{text} [?]"
-    if estimate.low == estimate.high:
-        return text
-    return f"{text} [{estimate.low:,.{digits}f} … {estimate.high:,.{digits}f}]"
-
-
-def _duration(estimate: Estimate | None) -> str:
-    if estimate is None:
-        return NONE
-    if estimate.low is None or estimate.high is None:
-        return seconds(estimate.value)
-    if useless(estimate):
-        return f"{seconds(estimate.value)} [?]"
-    return f"{seconds(estimate.value)} [{seconds(estimate.low)} … {seconds(estimate.high)}]"
+    value = text(estimate.value) + unit
+    if estimate.low == estimate.high:  # also without an interval
+        return value
+    return f"{value} [{'?' if useless(estimate) else estimate.range_text(text)}]"
 
 
 def _mean(values: Mapping[Run, float]) -> float:
@@ -366,12 +321,9 @@ def time_to_target(advice: Advice) -> tuple[Chart, ...]:
     target = advice.target
     if target is None:
         return ()
-    timed = [
-        (candidate, _geometric_mean(candidate.seconds))
-        for candidate in advice.judged
-        if candidate.reached and not candidate.plan.oversubscribed and candidate.seconds
-    ]
-    shown = sorted(((j, e) for j, e in timed if e is not None), key=lambda x: x[1].value)
+    timed = [candidate for candidate in advice.judged if not candidate.plan.oversubscribed]
+    means = [(j, mean) for j in timed if j.reached and (mean := _geometric_mean(j.seconds))]
+    shown = sorted(means, key=lambda pair: pair[1].value)
     if not shown:
         return ()
     first, time = shown[0]
@@ -380,20 +332,11 @@ def time_to_target(advice: Advice) -> tuple[Chart, ...]:
     if advice.alone is not None and advice.alone is not first:
         title += f"; the best single process needs {seconds(_mean(advice.alone.seconds))}"
         title += "" if advice.use is first else ", which is no clear difference"
-    missing = [candidate for candidate in advice.judged if not candidate.reached and not candidate.plan.oversubscribed]
+    missing = [candidate for candidate in timed if not candidate.reached]
     note = f"Target: {goal}, {target.why}. Geometric means over runs with Student's 95 % interval; lower is better."
     if missing:
         note += f" Left out: {counted(len(missing), 'plan')} that did not reach it in every run."
-    points = tuple(Point(j.plan.name, e.value, e.low, e.high) for j, e in shown[:MOST_BARS])
+    points = tuple(Point.at(j.plan.name, mean) for j, mean in shown[:MOST_BARS])
     note += left_out(len(shown) - len(points), "slower")
-    return (
-        Chart(
-            "time-to-target",
-            titled(title),
-            "plan",
-            "training until the target, s",
-            (Series("time to target", points),),
-            "bars",
-            note=note,
-        ),
-    )
+    bars = Series("time to target", points)
+    return (Chart("time-to-target", titled(title), "plan", "training until the target, s", (bars,), "bars", note=note),)

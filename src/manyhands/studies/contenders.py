@@ -10,14 +10,16 @@ from __future__ import annotations
 import math
 import statistics
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field, fields
+from dataclasses import dataclass, field
 from typing import Any
 
 from manyhands.contract import StepParts
-from manyhands.studies.fits import Estimate, student_t
+from manyhands.studies.fits import Estimate
+from manyhands.studies.fits.estimate import student_mean
 from manyhands.studies.grid import PER_WORKER
+from manyhands.studies.grouping import all_but, by_key, group_by, varying_keys
 from manyhands.studies.row import Row
-from manyhands.studies.summary import Line, quiet
+from manyhands.studies.summary import Line, median_fields, quiet
 from manyhands.studies.words import counted
 
 #: One run of a contender: its seed and its round.
@@ -65,9 +67,14 @@ class Contender:
         return self.lines[0].threads or 1
 
     @property
-    def cores_used(self) -> int:
-        """Workers × threads."""
-        return self.lines[0].cores_used
+    def transport(self) -> str | None:
+        """The transport, as decided."""
+        return self.lines[0].transport
+
+    @property
+    def task(self) -> dict[str, Any]:
+        """The task's table without the seed."""
+        return {k: v for k, v in self.lines[0].cell.task.items() if k != "seed"}
 
     @property
     def oversubscribed(self) -> bool:
@@ -97,8 +104,7 @@ class Contender:
     @property
     def parts_s(self) -> StepParts:
         """The parts of a step, medians over seeds."""
-        parts = [line.parts_s for line in self.lines if line.parts_s is not None]
-        return StepParts(*(statistics.median(getattr(p, f.name) for p in parts) for f in fields(StepParts)))
+        return median_fields([line.parts_s for line in self.lines if line.parts_s is not None])
 
     @property
     def sent_B_per_step(self) -> float:
@@ -119,12 +125,12 @@ class Contender:
     @property
     def speeds(self) -> dict[Run, float]:
         """Samples per second of each run, at its median step."""
-        speeds = {}
-        for run, row in self.rows.items():
-            assert row.measurement is not None
-            if row.measurement.step_s.median > 0:
-                speeds[run] = row.measurement.global_batch / row.measurement.step_s.median
-        return speeds
+        measured = {run: row.measurement for run, row in self.rows.items() if row.measurement is not None}
+        return {run: m.global_batch / m.step_s.median for run, m in measured.items() if m.step_s.median > 0}
+
+    def speed_over(self, base: Contender, *, plans: int = 1) -> Ratio | None:
+        """Its samples per second over those of ``base``, see `ratio`."""
+        return ratio(self.speeds, base.speeds, noisy=self.noisy | base.noisy, plans=plans)
 
     @property
     def noisy(self) -> frozenset[Run]:
@@ -139,21 +145,12 @@ class Contender:
 
 def contenders(lines: Sequence[Line], rows: Iterable[Row]) -> tuple[Contender, ...]:
     """Join lines into contenders; those without a finished run are left out. The order of the lines is kept."""
-    by_cell: dict[str, list[Row]] = {}
-    for row in rows:
-        if row.status == "done" and row.measurement is not None and row.measure == "train":
-            by_cell.setdefault(row.cell, []).append(row)
-    pooled: dict[str, list[Line]] = {}
-    for line in lines:
-        if line.measured is not None and line.cell.id in by_cell:
-            pooled.setdefault(plan_of(line), []).append(line)
+    trained = [row for row in rows if row.status == "done" and row.measurement is not None and row.measure == "train"]
+    by_cell = group_by(sorted(trained, key=lambda row: row.repeat), lambda row: row.cell)
+    measured = [line for line in lines if line.measured is not None and line.cell.id in by_cell]
     joined = []
-    for group in pooled.values():
-        runs = {
-            (_seed(line), row.repeat): row
-            for line in group
-            for row in sorted(by_cell[line.cell.id], key=lambda r: r.repeat)
-        }
+    for group in group_by(measured, plan_of).values():
+        runs = {(_seed(line), row.repeat): row for line in group for row in by_cell[line.cell.id]}
         joined.append(Contender(tuple(group), runs))
     return _with_names(joined)
 
@@ -163,76 +160,47 @@ def _seed(line: Line) -> int:
     return seed if isinstance(seed, int) else 0
 
 
-def task_of(of: Contender) -> dict[str, Any]:
-    """The task's table without the seed."""
-    return {k: v for k, v in of.lines[0].cell.task.items() if k != "seed"}
-
-
-def plan_of(line: Line) -> str:
+def plan_of(line: Line) -> tuple[str, str]:
     """What all lines of a contender share: task and plan without the seed."""
-    task = {k: v for k, v in line.cell.task.items() if k != "seed"}
-    return repr((sorted(task.items()), sorted(line.cell.plan.items())))
+    return all_but(line.cell.task, "seed"), all_but(line.cell.plan)
 
 
-def by_task(found: Iterable[Contender]) -> dict[str, list[Contender]]:
+def by_task(plans: Iterable[Contender]) -> dict[str, list[Contender]]:
     """Contenders grouped by the name of their task."""
-    groups: dict[str, list[Contender]] = {}
-    for contender in found:
-        groups.setdefault(contender.group, []).append(contender)
-    return groups
+    return group_by(plans, lambda plan: plan.group)
 
 
 def of_each_strategy(plans: Sequence[Contender], key: Callable[[Contender], Any]) -> list[Contender]:
     """The best single process by ``key``, then the best plan of each strategy."""
-    kinds: dict[str, list[Contender]] = {}
-    for plan in plans:
-        kinds.setdefault("" if plan.alone else plan.strategy, []).append(plan)
+    kinds = group_by(plans, lambda plan: "" if plan.alone else plan.strategy)
     return [max(kinds[kind], key=key) for kind in sorted(kinds, key=bool)]
 
 
 # -- names -------------------------------------------------------------------------------------------------------------
 
 
-def _with_names(joined: Sequence[Contender]) -> tuple[Contender, ...]:
+def _with_names(plans: Sequence[Contender]) -> tuple[Contender, ...]:
     """Give every contender the shortest name that tells it from the others."""
-    tasks = _varying([task_of(contender) for contender in joined])
-    plans = [
-        k for k in _varying([dict(contender.lines[0].cell.plan) for contender in joined]) if k not in _ALWAYS_NAMED
-    ]
-    several = len({contender.strategy for contender in joined if contender.alone}) > 1
-    threads = len({contender.threads for contender in joined if not contender.alone}) > 1
-    transports = len({contender.lines[0].transport for contender in joined if not contender.alone}) > 1
+    task_keys = varying_keys([plan.task for plan in plans])
+    plan_keys = [k for k in varying_keys([plan.lines[0].cell.plan for plan in plans]) if k not in _ALWAYS_NAMED]
+    single_strategies = {plan.strategy for plan in plans if plan.alone}
+    threads = {plan.threads for plan in plans if not plan.alone}
+    transports = {plan.transport for plan in plans if not plan.alone}
     named = []
-    for contender in joined:
-        short = _short_name(contender, several=several, threads=threads, transports=transports, plans=plans)
-        group = ", ".join(_setting_text(k, task_of(contender).get(k)) for k in tasks)
-        name = (
-            f"{short} at {group}"
-            if tasks in (["batch_size"], [PER_WORKER])
-            else f"{short} ({group})"
-            if group
-            else short
-        )
-        named.append(Contender(contender.lines, contender.rows, name, short, group))
+    for plan in plans:
+        short = f"{plan.strategy} with {counted(plan.workers, 'worker')}"
+        if plan.alone and len(single_strategies) == 1:
+            short = f"one process with {counted(plan.threads, 'thread')}"
+        elif len(threads) > 1 or (plan.alone and plan.threads > 1):
+            short += f" of {counted(plan.threads, 'thread')}"
+        if len(transports) > 1 and not plan.alone:
+            short += f" on {plan.transport}"
+        table = plan.lines[0].cell.plan
+        short += "".join(f", {k}={table[k]}" for k in plan_keys if k in table)
+        group = ", ".join(_setting_text(k, plan.task.get(k)) for k in task_keys)
+        name = f"{short} at {group}" if task_keys in (["batch_size"], [PER_WORKER]) else f"{short} ({group})"
+        named.append(Contender(plan.lines, plan.rows, name if group else short, short, group))
     return tuple(named)
-
-
-def _short_name(contender: Contender, *, several: bool, threads: bool, transports: bool, plans: Sequence[str]) -> str:
-    plan = contender.lines[0].cell.plan
-    if contender.alone and not several:
-        text = f"one process with {counted(contender.threads, 'thread')}"
-    else:
-        text = f"{contender.strategy} with {counted(contender.workers, 'worker')}"
-        if threads or (contender.alone and contender.threads > 1):
-            text += f" of {counted(contender.threads, 'thread')}"
-    if transports and not contender.alone:
-        text += f" on {contender.lines[0].transport}"
-    return ", ".join([text, *(f"{k}={plan[k]}" for k in plans if k in plan)])
-
-
-def _varying(tables: Sequence[Mapping[str, Any]]) -> list[str]:
-    keys = dict.fromkeys(k for table in tables for k in table)
-    return [k for k in keys if len({repr(table.get(k)) for table in tables}) > 1]
 
 
 def _setting_text(key: str, value: Any) -> str:
@@ -280,24 +248,15 @@ def ratio(
     """
     both = [run for run in of if run in to and of[run] > 0 and to[run] > 0]
     logs = {run: math.log(of[run] / to[run]) for run in quiet(both, noisy)}
-    estimate = mean_of(logs, plans=plans)
-    if estimate is None:
+    if not logs:
         return None
-    low, high = (None if end is None else math.exp(end) for end in (estimate.low, estimate.high))
+    estimate = mean_of(logs, plans=plans).map(math.exp)
     seeds = {seed: math.exp(mean) for seed, mean in by_seed(logs).items()}
-    return Ratio(math.exp(estimate.value), low, high, pairs=len(logs), seeds=seeds)
+    return Ratio(estimate.value, estimate.low, estimate.high, pairs=len(logs), seeds=seeds)
 
 
-def mean_of(
-    values: Mapping[Run, float],
-    *,
-    form: Callable[[float], float] = float,
-    back: Callable[[float], float] = float,
-    plans: int = 1,
-) -> Estimate | None:
-    """The mean with Student's 95 % interval. One value has no interval; no value gives None.
-
-    ``form`` transforms the values to a scale on which they are normal; ``back`` undoes it.
+def mean_of(values: Mapping[Run, float], *, plans: int = 1) -> Estimate:
+    """The mean with Student's 95 % interval. One value has no interval.
 
     With three seeds or more the interval is over the seeds' means. With fewer it is over runs, and runs of one seed
     count as independent: it then says how well times repeat, not what another seed would give.
@@ -305,22 +264,11 @@ def mean_of(
     If the plan was picked as the best of m ``plans``, the interval has 1 − 0.05/m instead of 95 % (Bonferroni), so that
     all m hold together.
     """
-    if not values:
-        return None
-    formed = {run: form(value) for run, value in values.items()}
-    seeds = by_seed(formed)
-    sample = list(seeds.values() if len(seeds) >= SEEDS else formed.values())
-    mean = statistics.fmean(sample)
-    if len(sample) == 1:
-        return Estimate(back(mean))
-    t = student_t(len(sample) - 1, 1 - 0.025 / max(plans, 1))
-    half = t * statistics.stdev(sample) / math.sqrt(len(sample))
-    return Estimate(back(mean), back(mean - half), back(mean + half))
+    seeds = by_seed(values)
+    return student_mean(list(seeds.values() if len(seeds) >= SEEDS else values.values()), 1 - 0.025 / max(plans, 1))
 
 
 def by_seed(values: Mapping[Run, float]) -> dict[int, float]:
     """The mean of each seed's runs."""
-    seeds: dict[int, list[float]] = {}
-    for (seed, _), value in values.items():
-        seeds.setdefault(seed, []).append(value)
+    seeds = by_key((seed, value) for (seed, _), value in values.items())
     return {seed: statistics.fmean(runs) for seed, runs in seeds.items()}

@@ -21,6 +21,8 @@ from manyhands.studies.summary import Line
 
 #: How learning is measured: accuracy (higher is better) or loss (lower is better).
 Scale = Literal["test_accuracy", "test_loss"]
+#: The axis of each scale in charts, and the factor of its unit.
+AXES = {"test_accuracy": ("test accuracy, %", 100.0), "test_loss": ("test loss", 1.0)}
 #: What learning costs.
 Cost = Literal["samples", "train_s"]
 
@@ -34,9 +36,14 @@ TESTED = {"digits": 360, "mnist": 10_000}
 LOSS_SHARE = 0.02
 
 
-def better(scale: Scale, a: float, b: float) -> bool:
-    """Whether ``a`` is at least as good as ``b``."""
-    return a >= b if scale == "test_accuracy" else a <= b
+def signed(scale: Scale | None, value: float) -> float:
+    """The value with a sign that makes more better."""
+    return value if scale == "test_accuracy" else -value
+
+
+def default_target(finals: Sequence[float], scale: Scale) -> float:
+    """A target that all runs with these final values reach: the worst, less one point or plus `LOSS_SHARE`."""
+    return min(finals) - POINT if scale == "test_accuracy" else max(finals) * (1 + LOSS_SHARE)
 
 
 def points(history: History, scale: Scale, cost: Cost) -> list[tuple[float, float]]:
@@ -54,7 +61,7 @@ def crossing(curve: Iterable[tuple[float, float]], target: float, scale: Scale) 
     """The cost at which a curve of (cost, value) points first reaches the target, or None."""
     before: tuple[float, float] | None = None
     for x, y in curve:
-        if better(scale, y, target):
+        if signed(scale, y) >= signed(scale, target):
             if before is None:
                 return x
             x0, y0 = before
@@ -135,7 +142,7 @@ def alike(a: float, b: float, scale: Scale, samples: int | None = None) -> bool:
 
 def no_worse(a: float, b: float, scale: Scale, samples: int | None = None) -> bool:
     """Whether ``a`` is at least as good as ``b``, or alike."""
-    return better(scale, a, b) or alike(a, b, scale, samples)
+    return signed(scale, a) >= signed(scale, b) or alike(a, b, scale, samples)
 
 
 def result_in_words(value: float, scale: Scale) -> str:

@@ -8,6 +8,7 @@ from manyhands.studies import charts, fits, sentences, simulating
 from manyhands.studies.analysis import Analysis
 from manyhands.studies.contenders import Contender, contenders
 from manyhands.studies.grid import PER_WORKER, Study
+from manyhands.studies.grouping import all_but, by_key, group_by
 from manyhands.studies.row import Row
 from manyhands.studies.summary import Line
 
@@ -17,10 +18,11 @@ def analyse(study: Study, rows: Sequence[Row], lines: Sequence[Line]) -> Analysi
     trained = [line for line in lines if line.cell.measure == "train"]
     plans = contenders(trained, rows)
     fastest = sentences.fastest(plans)
+    parallel = [plan for plan in plans if not plan.alone and not plan.oversubscribed]
     summary = [
         *fastest[:1],
         *sentences.learning(trained),
-        *_limits(plans),
+        *sentences.limits(max(parallel, key=lambda plan: plan.samples_per_s, default=None)),
         *sentences.trust(trained),
         *sentences.wrong(trained),
     ]
@@ -38,22 +40,12 @@ def analyse(study: Study, rows: Sequence[Row], lines: Sequence[Line]) -> Analysi
     return Analysis(tuple(summary[:5]), figures, notes=notes)
 
 
-def _limits(plans: Sequence[Contender]) -> list[str]:
-    """What limits the fastest plan of several workers."""
-    many = [plan for plan in plans if not plan.alone and not plan.oversubscribed]
-    best = max(many, key=lambda plan: plan.samples_per_s, default=None)
-    return sentences.limits(best) if best is not None else []
-
-
-def laws(found: Sequence[Contender]) -> list[str]:
+def laws(plans: Sequence[Contender]) -> list[str]:
     """Fits of Amdahl's, Gustafson's and the universal scaling law to each strategy's speeds, or why there is no fit.
 
     Strategies with the same sentence share it.
     """
-    names_by_sentence: dict[str, list[str]] = {}
-    for name, plans in _scalings(found).items():
-        for sentence in _laws(plans):
-            names_by_sentence.setdefault(sentence, []).append(name)
+    names_by_sentence = by_key((text, name) for name, series in _scalings(plans).items() for text in _laws(series))
     return [f"{_list_of_names(names)}: {sentence}" for sentence, names in names_by_sentence.items()]
 
 
@@ -64,21 +56,16 @@ def _list_of_names(names: Sequence[str]) -> str:
 
 def _scalings(all_plans: Sequence[Contender]) -> dict[str, list[Contender]]:
     """Plans that differ only in the number of workers, by name; at least one has several workers."""
-    alone: dict[tuple[object, ...], list[Contender]] = {}
-    series: dict[tuple[object, ...], list[Contender]] = {}
-    for plan in all_plans:
-        if plan.oversubscribed or charts.speed_up_of(plan) is None:
-            continue
-        if plan.alone:
-            alone.setdefault((plan.group, plan.threads, plan.strategy), []).append(plan)
-        else:
-            rest = {k: v for k, v in plan.lines[0].cell.plan.items() if k not in ("workers", "threads", "mesh")}
-            key = (plan.group, plan.threads, plan.strategy, repr(sorted(rest.items())))
-            series.setdefault(key, []).append(plan)
-    transports = len({plan.lines[0].transport for plans in series.values() for plan in plans}) > 1
+    able = [plan for plan in all_plans if not plan.oversubscribed and charts.speed_ups_of(plan)]
+    alone = group_by((plan for plan in able if plan.alone), lambda p: (p.group, p.threads, p.strategy))
+    series = group_by(
+        (plan for plan in able if not plan.alone),
+        lambda p: (p.group, p.threads, p.strategy, all_but(p.lines[0].cell.plan, "workers", "threads", "mesh")),
+    )
+    transports = len({plan.transport for plans in series.values() for plan in plans}) > 1
     named: dict[str, list[Contender]] = {}
     for (group, threads, strategy, _), plans in series.items():
-        on = f" on {plans[0].lines[0].transport}" if transports else ""
+        on = f" on {plans[0].transport}" if transports else ""
         name = f"{strategy}{on}" + (f" ({group})" if group else "")
         named[name] = [*alone.get((group, threads, strategy), []), *plans]
     return named

@@ -112,6 +112,20 @@ class Cell:
         words = re.sub(r"[^A-Za-z0-9_]+", "-", "-".join(parts)).strip("-")[:60]
         return f"{words or 'cell'}-{hashlib.sha256(text.encode()).hexdigest()[:8]}"
 
+    @property
+    def strategy(self) -> str:
+        """The strategy with its options."""
+        return str(self.plan.get("strategy", "synchronous"))
+
+    def value(self, factor: str) -> Value | None:
+        """The value of a factor such as ``plan.workers``; None if the cell does not set it."""
+        kind, _, key = factor.partition(".")
+        return (self.task if kind == "task" else self.plan).get(key)
+
+    def factors_text(self) -> str:
+        """What its grid varies, e.g. ``strategy=local, workers=2``."""
+        return ", ".join(f"{factor.partition('.')[2]}={self.value(factor)}" for factor in self.factors)
+
     def make(self) -> tuple[Task, Plan]:
         """The task and the plan; raises `BadInput` if they are not valid."""
         plan = from_table(Plan, self.plan, "[plan]")
@@ -156,8 +170,7 @@ class Study:
     def __post_init__(self) -> None:
         if not str(self.name).strip() or type(self.name) is not str:
             raise BadInput(f'name={self.name!r} in [study]: it must be a text. E.g. name = "scaling".')
-        if not is_whole(self.repeats, 1):
-            raise BadInput(f"repeats={self.repeats!r} in [study]: it must be a whole number from 1. E.g. repeats = 3.")
+        _check_repeats("[study]", self.repeats)
         if self.limit_s is not None and not is_positive(self.limit_s):
             raise BadInput(
                 f"limit_s={self.limit_s!r} in [study]: it must be a positive number of seconds. E.g. limit_s = 600."
@@ -174,10 +187,8 @@ class Study:
                 f'cluster={self.cluster!r} in [study]: it must be a name or a file. E.g. cluster = "ethernet_1g".'
             )
         for grid in self.grids:
-            if grid.repeats is not None and not is_whole(grid.repeats, 1):
-                raise BadInput(
-                    f"repeats={grid.repeats!r} in [grid]: it must be a whole number from 1. E.g. repeats = 3."
-                )
+            if grid.repeats is not None:
+                _check_repeats("[grid]", grid.repeats)
             if type(grid.timed) is not bool:
                 raise BadInput(f"timed={grid.timed!r} in [grid]: it must be true or false.")
             if grid.evaluate is not None:
@@ -201,8 +212,12 @@ class Study:
             for values in itertools.product(*grid.factors.values()):
                 settings = dict(zip(grid.factors, values, strict=True))
                 cell = Cell(
-                    over(self.task, {k.removeprefix("task."): v for k, v in settings.items() if k.startswith("task.")}),
-                    over(self.plan, {k.removeprefix("plan."): v for k, v in settings.items() if k.startswith("plan.")}),
+                    overridden(
+                        self.task, {k.removeprefix("task."): v for k, v in settings.items() if k.startswith("task.")}
+                    ),
+                    overridden(
+                        self.plan, {k.removeprefix("plan."): v for k, v in settings.items() if k.startswith("plan.")}
+                    ),
                     tuple(grid.factors),
                     grid.measure,
                     self.repeats if grid.repeats is None else grid.repeats,
@@ -217,20 +232,15 @@ class Study:
         """The study as TOML."""
         import tomli_w
 
-        head: dict[str, Value] = {"name": self.name, "repeats": self.repeats}
-        if self.limit_s is not None:
-            head["limit_s"] = self.limit_s
-        if self.evaluate != "end":
-            head["evaluate"] = self.evaluate
-        if self.analysis != "general":
-            head["analysis"] = self.analysis
-        if self.keep != "runs":
-            head["keep"] = self.keep
-        if self.cluster:
-            head["cluster"] = self.cluster
-        grids = [_table(grid) for grid in self.grids]
+        head = {"name": self.name, "repeats": self.repeats} | _not_default(self, HEAD)
+        grids = [_not_default(grid, GRID_HEAD) | dict(grid.factors) for grid in self.grids]
         tables = {"study": head, "task": dict(self.task), "plan": dict(self.plan), "grid": grids}
         return tomli_w.dumps({k: v for k, v in tables.items() if v})
+
+
+def _check_repeats(where: str, repeats: object) -> None:
+    if not is_whole(repeats, 1):
+        raise BadInput(f"repeats={repeats!r} in {where}: it must be a whole number from 1. E.g. repeats = 3.")
 
 
 def _check_evaluate(where: str, evaluate: object) -> None:
@@ -257,21 +267,20 @@ def _joined(first: Cell, again: Cell) -> Cell:
     )
 
 
-def _table(grid: Grid) -> dict[str, Any]:
-    default = Grid()
-    head = {k: getattr(grid, k) for k in GRID_HEAD if getattr(grid, k) != getattr(default, k)}
-    return head | {factor: list(values) for factor, values in grid.factors.items()}
+def _not_default(of: Study | Grid, keys: tuple[str, ...]) -> dict[str, Any]:
+    fields = [f for f in dataclasses.fields(of) if f.name in keys]
+    return {f.name: getattr(of, f.name) for f in fields if getattr(of, f.name) != f.default}
 
 
-def over(base: Mapping[str, Value], said: Mapping[str, Value]) -> dict[str, Value]:
-    """``base`` with the values of ``said``, which also remove the keys that they are alternatives to."""
-    replaced = with_alternatives(said)
-    return {k: v for k, v in base.items() if k not in replaced} | dict(said)
+def overridden(base: Mapping[str, Value], changes: Mapping[str, Value]) -> dict[str, Value]:
+    """``base`` with the values of ``changes``, which also remove the keys that they are alternatives to."""
+    replaced = with_alternatives(changes)
+    return {k: v for k, v in base.items() if k not in replaced} | dict(changes)
 
 
-def with_alternatives(said: Iterable[str]) -> set[str]:
-    """The keys of ``[task]`` that ``said`` replaces: the same ones and their alternatives."""
-    keys = set(said)
+def with_alternatives(changes: Iterable[str]) -> set[str]:
+    """The keys of ``[task]`` that ``changes`` replaces: the same ones and their alternatives."""
+    keys = set(changes)
     return keys.union(*(pair for pair in ALTERNATIVES if pair & keys))
 
 
@@ -299,17 +308,11 @@ def parse(text: str, *, name: str = "study", where: str = "the study") -> Study:
     for part in [*table.values(), *grids]:
         if not isinstance(part, dict):
             raise BadInput(f"{where} has {part!r} where a table must be: [study], [task], [plan] or [grid].")
-    head = table.get("study", {})
+    head = {"name": name} | table.get("study", {})
     for key in head:
         if key not in HEAD:
             raise UnknownName("key in [study]", key, HEAD)
-    return Study(
-        name=head.get("name", name),
-        task=table.get("task", {}),
-        plan=table.get("plan", {}),
-        grids=tuple(_grid(grid) for grid in grids),
-        **{k: v for k, v in head.items() if k != "name"},
-    )
+    return Study(task=table.get("task", {}), plan=table.get("plan", {}), grids=tuple(map(_grid, grids)), **head)
 
 
 def _grid(table: Mapping[str, Any]) -> Grid:

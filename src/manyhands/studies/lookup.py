@@ -12,7 +12,8 @@ from manyhands import text_files
 from manyhands.errors import BadInput, UnknownName
 from manyhands.number_checks import is_whole
 from manyhands.studies import studies
-from manyhands.studies.grid import Study, Value, over, parse, with_alternatives
+from manyhands.studies.grid import Study, Value, overridden, parse, with_alternatives
+from manyhands.studies.words import counted
 
 #: For analyses that depend on what their own study varies: the only keys of the task that may be changed.
 CHANGEABLE = {"xin-ma": ("data",)}
@@ -32,7 +33,7 @@ def find(
     """
     if workers is not None and not is_whole(workers, 1):
         raise BadInput(f"workers={workers!r}: the largest number of workers must be a whole number from 1.")
-    study = _load(name_or_file, workers, quick=quick, task=task or {})
+    study = _load("default" if name_or_file is None else name_or_file, workers, quick=quick, task=task or {})
     if not task:
         return study
     changeable = CHANGEABLE.get(study.analysis)
@@ -48,23 +49,17 @@ def find(
         dataclasses.replace(grid, factors={k: v for k, v in grid.factors.items() if k not in fixed_factors})
         for grid in study.grids
     )
-    return dataclasses.replace(study, task=over(study.task, task), grids=tuple(grids))
+    return dataclasses.replace(study, task=overridden(study.task, task), grids=tuple(grids))
 
 
 def _load(
-    name_or_file: str | os.PathLike[str] | Study | None,
-    workers: int | None,
-    *,
-    quick: bool,
-    task: Mapping[str, Value],
+    asked: str | os.PathLike[str] | Study, workers: int | None, *, quick: bool, task: Mapping[str, Value]
 ) -> Study:
-    asked = "default" if name_or_file is None else name_or_file
     if isinstance(asked, str) and asked in studies:
         return _preset(asked, workers, quick=quick, task=task)
     if quick:
-        raise BadInput(
-            f"quick with {_name_of(asked)}: only built-in studies have a short form, e.g. default (--quick)."
-        )
+        name = f"study {asked.name}" if isinstance(asked, Study) else os.fspath(asked)
+        raise BadInput(f"quick with {name}: only built-in studies have a short form, e.g. default (--quick).")
     if isinstance(asked, Study):
         return _at_most(asked, workers)
     asked = os.fspath(asked)
@@ -91,10 +86,6 @@ def _preset(name: str, workers: int | None, *, quick: bool, task: Mapping[str, V
     return study
 
 
-def _name_of(asked: str | os.PathLike[str] | Study) -> str:
-    return f"study {asked.name}" if isinstance(asked, Study) else os.fspath(asked)
-
-
 def _at_most(study: Study, workers: int | None) -> Study:
     """The study without the plans that have more workers."""
     if workers is None:
@@ -109,14 +100,12 @@ def _at_most(study: Study, workers: int | None) -> Study:
     ]
     # The plan's own number applies to grids that do not set workers.
     too_many = "workers" in study.plan and not _up_to([study.plan["workers"]], workers)
-    kept = tuple(
+    remaining = tuple(
         grid for grid in grids if all(grid.factors.values()) and ("plan.workers" in grid.factors or not too_many)
     )
-    if not kept and (study.grids or too_many):
-        raise BadInput(
-            f"study {study.name} has no plan of at most {workers} worker{'s' * (workers > 1)}. Give a larger number."
-        )
-    return dataclasses.replace(study, grids=kept)
+    if not remaining and (study.grids or too_many):
+        raise BadInput(f"study {study.name} has no plan of at most {counted(workers, 'worker')}. Give a larger number.")
+    return dataclasses.replace(study, grids=remaining)
 
 
 def _up_to(values: Iterable[Value], most: int) -> tuple[Value, ...]:

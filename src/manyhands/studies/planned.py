@@ -16,9 +16,10 @@ from manyhands.cluster import Cluster
 from manyhands.errors import BadInput
 from manyhands.plan import Decided
 from manyhands.studies.analysis import Chart, Point, Series
-from manyhands.studies.grid import Cell, Value
+from manyhands.studies.grid import Cell
+from manyhands.studies.grouping import group_by
 from manyhands.studies.row import Row
-from manyhands.studies.summary import Line, called
+from manyhands.studies.summary import Line, cell_name
 from manyhands.studies.words import counted, rounded_percent
 from manyhands.task import Task
 
@@ -48,30 +49,23 @@ def planned(cell: Cell, cluster: Cluster | None = None) -> Planned:
 
 def names(cells: Sequence[Planned]) -> dict[str, str]:
     """The name of each cell for progress and estimates, by cell id: its plan, and what else varies in its grid."""
-    grids: dict[str, list[Planned]] = {}
-    for plan in cells:
-        grids.setdefault((plan.cell.grids or ("",))[0], []).append(plan)
+    grids = group_by(cells, lambda plan: plan.cell.grids[:1])
     varying = {name: _varying(grid) for name, grid in grids.items()}
     return {plan.cell.id: _name(plan, varying[name]) for name, grid in grids.items() for plan in grid}
 
 
 def _name(planned_cell: Planned, varying: Sequence[str]) -> str:
     cell, plan = planned_cell.cell, planned_cell.plan
-    parts = [called(cell, plan.workers, plan.threads, plan.transport) if plan else called(cell, None, None, None)]
+    parts = [cell_name(cell, plan.workers, plan.threads, plan.transport) if plan else cell_name(cell, None, None, None)]
     named_factors = ALWAYS_NAMED if plan else ALWAYS_NAMED[:1]
-    values = {factor: _value(cell, factor) for factor in varying if factor not in named_factors}
+    values = {factor: cell.value(factor) for factor in varying if factor not in named_factors}
     parts += [f"{factor.partition('.')[2]}={value}" for factor, value in values.items() if value is not None]
     return ", ".join(parts + ([cell.measure] if cell.measure != "train" else []))
 
 
 def _varying(cells: Sequence[Planned]) -> list[str]:
     factors = dict.fromkeys(factor for plan in cells for factor in plan.cell.factors)
-    return [factor for factor in factors if len({_value(plan.cell, factor) for plan in cells}) > 1]
-
-
-def _value(cell: Cell, factor: str) -> Value | None:
-    kind, _, key = factor.partition(".")
-    return (cell.task if kind == "task" else cell.plan).get(key)
+    return [factor for factor in factors if len({plan.cell.value(factor) for plan in cells}) > 1]
 
 
 @dataclass(frozen=True)
@@ -140,23 +134,12 @@ def prediction_charts(lines: Sequence[Line]) -> tuple[Chart, ...]:
     values = [value for points in series.values() for p in points for value in (float(p.x), p.y)]
     ends = (min(values), max(values))
     errors = [abs(line.prediction_off) for line in lines if line.prediction_off is not None]
-    return (
-        Chart(
-            "predicted-against-measured",
-            f"Predictions are off by {rounded_percent(sum(errors) / len(errors))} on average",
-            "measured step, ms",
-            "predicted step, ms",
-            (
-                *(Series(name, tuple(points)) for name, points in series.items()),
-                Series("ideal: as measured", tuple(Point(end, end) for end in ends), "ideal"),
-            ),
-            kind="points",
-            log_x=True,
-            log_y=True,
-            note=(
-                "Each point is a plan, with medians over its runs; the prediction was made before them. Above the line "
-                "a step was shorter than predicted. Bars are the predictions' own error bars. Both axes are "
-                "logarithmic."
-            ),
-        ),
+    title = f"Predictions are off by {rounded_percent(sum(errors) / len(errors))} on average"
+    ideal = Series("ideal: as measured", tuple(Point(end, end) for end in ends), "ideal")
+    shown = (*(Series(name, tuple(points)) for name, points in series.items()), ideal)
+    note = (
+        "Each point is a plan, with medians over its runs; the prediction was made before them. Above the line a step "
+        "was shorter than predicted. Bars are the predictions' own error bars. Both axes are logarithmic."
     )
+    axes = "measured step, ms", "predicted step, ms"
+    return (Chart("predicted-against-measured", title, *axes, shown, "points", log_x=True, log_y=True, note=note),)

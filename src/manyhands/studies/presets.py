@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from manyhands.communication import futex
 from manyhands.consistency import strategies
 from manyhands.errors import ManyhandsError
-from manyhands.studies.grid import ALTERNATIVES, PER_WORKER, Grid, Study, Value
+from manyhands.studies.grid import PER_WORKER, Grid, Study, Value, overridden
 
 Factors = dict[str, tuple[Value, ...]]
 
@@ -90,9 +90,8 @@ def compare(most: int | None = None, *, quick: bool = False, task: Mapping[str, 
     evaluated about `LOOKS` times. ``quick``: one batch size, one seed and one round.
     """
     cores, workers = futex.cores(), _few(_workers(most))
-    changes = dict(task or {})
-    table = _without_alternatives(
-        {"model": "perceptron", "data": "digits", "optimizer": "sgd(lr=0.1)", "epochs": LOOKS}, changes
+    table = overridden(
+        {"model": "perceptron", "data": "digits", "optimizer": "sgd(lr=0.1)", "epochs": LOOKS}, task or {}
     )
     batch_key = PER_WORKER if PER_WORKER in table else "batch_size"
     batches = (table.pop(batch_key),) if batch_key in table else (100,) if quick else (50, 200)
@@ -128,12 +127,6 @@ def _few(counts: tuple[int, ...], most: int = 4) -> tuple[int, ...]:
     if len(counts) <= most:
         return counts
     return tuple(counts[round(i * (len(counts) - 1) / (most - 1))] for i in range(most))
-
-
-def _without_alternatives(table: Mapping[str, Value], changes: Mapping[str, Value]) -> dict[str, Value]:
-    """``table`` with the values of ``changes``, which also remove their alternatives: steps replace epochs."""
-    replaced = {key for pair in ALTERNATIVES if pair & changes.keys() for key in pair}
-    return {key: value for key, value in table.items() if key not in replaced} | dict(changes)
 
 
 def _when_to_evaluate(table: Mapping[str, Value], batch: Value | None) -> str | int:

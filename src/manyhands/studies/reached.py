@@ -15,13 +15,14 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from manyhands.errors import BadInput
-from manyhands.studies.curves import LOSS_SHARE, POINT, Scale, last, reached_at, scale_of
+from manyhands.studies.curves import Scale, default_target, last, reached_at, scale_of
+from manyhands.studies.grouping import by_key
 from manyhands.studies.row import Row
 from manyhands.studies.rows import read
 from manyhands.task import Task
 
 #: Fields of a task that decide how much is learned from a sample.
-_SAME = ("model", "data", "loss", "optimizer", "schedule", "clip")
+_SAME = ("model", "data", "loss", "optimizer", "schedule", "clip", "batch_size")
 
 
 @dataclass(frozen=True)
@@ -41,20 +42,18 @@ def samples_to_target(folder: str | os.PathLike[str], task: Task) -> Reached:
     """
     asked = task.as_table()
     trained = [row for row in read(Path(folder)) if row.status == "done" and row.measure == "train" and row.measurement]
-    rows = [row for row in trained if _same(row, asked)]
+    rows = [row for row in trained if all(_task_of(row).get(name) == asked.get(name) for name in _SAME)]
     if not rows:
+        others = "; ".join(sorted({_in_words(_task_of(row)) for row in trained})[:3]) or "no finished runs"
         raise BadInput(
-            f"{folder} has no finished run of {asked['model']} on {asked['data']} with {asked['optimizer']} and batch "
-            f"size {task.batch_size}; it has {_tasks_of(trained)}. Name a study of this task, or leave study out."
+            f"{folder} has no finished run of {_in_words(asked)}; it has {others}. Name a study of this task, or "
+            "leave study out."
         )
     target, scale = _target(rows, task, folder)
-    runs: dict[tuple[str, int], list[float | None]] = {}
-    for row in rows:
-        assert row.measurement is not None
-        at = reached_at(row.history, target, scale, "samples")
-        runs.setdefault((row.measurement.strategy, row.measurement.workers), []).append(at)
+    runs = by_key(((row.measurement.strategy, row.measurement.workers), row) for row in rows if row.measurement)
     samples: dict[str, dict[int, float]] = {}
-    for (strategy, workers), needed in runs.items():
+    for (strategy, workers), of_plan in runs.items():
+        needed = [reached_at(row.history, target, scale, "samples") for row in of_plan]
         reached = [at for at in needed if at is not None]
         if len(reached) == len(needed):
             samples.setdefault(strategy, {})[workers] = statistics.fmean(reached)
@@ -80,24 +79,13 @@ def _target(rows: Sequence[Row], task: Task, folder: str | os.PathLike[str]) -> 
             f"{folder} has no evaluated run of one worker on this task, from which a target could be taken. Give the "
             "task a target_accuracy (--target-accuracy), or leave study out."
         )
-    return (min(ends) - POINT, scale) if scale == "test_accuracy" else (max(ends) * (1 + LOSS_SHARE), scale)
+    return default_target(ends, scale), scale
 
 
-def _same(row: Row, task: dict[str, object]) -> bool:
+def _task_of(row: Row) -> dict[str, object]:
     assert row.measurement is not None
-    default = Task().as_table()
-    same_fields = all(row.task.get(name, default.get(name)) == task.get(name) for name in _SAME)
-    return same_fields and row.measurement.global_batch == task["batch_size"]
+    return Task().as_table() | row.task | {"batch_size": row.measurement.global_batch}
 
 
-def _tasks_of(rows: Sequence[Row]) -> str:
-    default = Task().as_table()
-    tasks = sorted(
-        {
-            f"{row.task.get('model', default['model'])} on {row.task.get('data', default['data'])} with "
-            f"{row.task.get('optimizer', default['optimizer'])} and batch size {row.measurement.global_batch}"
-            for row in rows
-            if row.measurement is not None
-        }
-    )
-    return "; ".join(tasks[:3]) or "no finished runs"
+def _in_words(task: dict[str, object]) -> str:
+    return f"{task['model']} on {task['data']} with {task['optimizer']} and batch size {task['batch_size']}"

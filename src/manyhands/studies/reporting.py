@@ -171,7 +171,7 @@ def write_page(result: StudyResult) -> None:
     for figure in figures:
         write(result.folder / FIGURES, f"{figure.name}.svg", figure.wide)
         write(result.folder / FIGURES, f"{figure.name}.csv", figure.csv)
-    write(result.folder, REPORT, html.html(page))
+    write(result.folder, REPORT, page)
 
 
 def command(folder: Path) -> str:

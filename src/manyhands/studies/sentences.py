@@ -8,9 +8,9 @@ from collections.abc import Sequence
 from manyhands.contract import StepParts
 from manyhands.errors import BadInput
 from manyhands.plan import strategy_from
-from manyhands.studies.contenders import ALIKE, NOISY, Contender, Ratio, by_task, plan_of, ratio, useless
-from manyhands.studies.curves import margin, tested
-from manyhands.studies.fits import Estimate
+from manyhands.studies.contenders import ALIKE, NOISY, Contender, Ratio, by_task, plan_of, useless
+from manyhands.studies.curves import no_worse, tested
+from manyhands.studies.grouping import by_key
 from manyhands.studies.summary import Line
 from manyhands.studies.words import counted, percent
 
@@ -23,9 +23,9 @@ SUPERLINEAR = 1.1
 # -- sentences for the top of a report, at most one each ---------------------------------------------------------------
 
 
-def fastest(found: Sequence[Contender]) -> list[str]:
+def fastest(contenders: Sequence[Contender]) -> list[str]:
     """For each task the fastest plan of several workers that learns, compared with the best single process."""
-    return [sentence for plans in by_task(found).values() for sentence in _fastest(plans)]
+    return [sentence for plans in by_task(contenders).values() for sentence in _fastest(plans)]
 
 
 def surprises(lines: Sequence[Line]) -> list[str]:
@@ -54,8 +54,10 @@ def learning(lines: Sequence[Line]) -> list[str]:
     return [f"Every plan learns as much as one worker: the accuracy at the end is {accuracy}."]
 
 
-def limits(of: Contender) -> list[str]:
+def limits(of: Contender | None) -> list[str]:
     """The largest part of a plan's step, and the shares of the others."""
+    if of is None:
+        return []
     step = of.parts_s
     shares = {
         "computing": step.compute,
@@ -93,9 +95,7 @@ def trust(lines: Sequence[Line]) -> list[str]:
 
 
 def _repeats(done: Sequence[Line]) -> str:
-    plans: dict[str, list[int]] = {}  # the runs of each seed
-    for line in done:
-        plans.setdefault(plan_of(line), []).append(line.repeats)
+    plans = by_key((plan_of(line), line.repeats) for line in done)  # the runs of each seed
     seeds = [len(runs) for runs in plans.values()]
     if max(seeds) == min(seeds):
         often = _often([n_runs for runs in plans.values() for n_runs in runs])
@@ -150,7 +150,7 @@ def _fastest(plans: Sequence[Contender]) -> list[str]:
     if not many:
         return [f"Nothing here is faster than {single.name}."]
     best, others = many[0], many[1:]
-    gain = _faster(best, single, plans=len(many))
+    gain = best.speed_over(single, plans=len(many))
     if gain is None:
         return []
     if useless(gain):
@@ -163,15 +163,11 @@ def _fastest(plans: Sequence[Contender]) -> list[str]:
     text = f"Fastest: {best.name}, {_gain_text(gain)} as fast as {single.name}"
     accuracy = statistics.fmean(best.accuracies.values()) if best.accuracies else None
     text += f", {percent(accuracy)} accuracy" if accuracy is not None else ""
-    same = [plan.name for plan in others if (other_gain := _faster(best, plan)) is not None and _alike(other_gain)]
+    same = [plan.name for plan in others if (other_gain := best.speed_over(plan)) is not None and _alike(other_gain)]
     if same:
         text += f"; {same[0] if len(same) == 1 else counted(len(same), 'other plan')} "
         text += "is as fast" if len(same) == 1 else "are as fast"
     return [f"{text}."]
-
-
-def _faster(plan: Contender, base: Contender, *, plans: int = 1) -> Ratio | None:
-    return ratio(plan.speeds, base.speeds, noisy=plan.noisy | base.noisy, plans=plans)
 
 
 def _alike(gain: Ratio) -> bool:
@@ -181,7 +177,7 @@ def _alike(gain: Ratio) -> bool:
 
 
 def _gain_text(gain: Ratio) -> str:
-    return f"{gain.value:.2f}×{_interval(gain)}"
+    return f"{gain.value:.2f}×" + (f" [{gain.low:.2f} … {gain.high:.2f}]" if gain.ends else "")
 
 
 def _sentences(line: Line) -> list[str]:
@@ -196,11 +192,12 @@ def _sentences(line: Line) -> list[str]:
         sentences.append(
             f"{line.name} learns less: {percent(line.accuracy)} accuracy against {percent(base)} of one worker."
         )
-    if line.speed_up is None or line.efficiency is None or line.cores_used == 1:
+    if line.base is None or line.speed_up is None or line.efficiency is None or line.cores_used == 1:
         return sentences
     if line.speed_up < 1 - ALIKE:
+        threads = counted(line.base.threads or 1, "thread")
         sentences.append(
-            f"{line.name} is slower than one worker with {_threads(line.base)} ({line.speed_up:.2f}×): {_cause(line)}."
+            f"{line.name} is slower than one worker with {threads} ({line.speed_up:.2f}×): {_cause(line)}."
         )
     elif line.efficiency < EFFICIENT:
         sentences.append(f"{line.name} gains only {line.speed_up:.2f}× from {line.cores_used} cores: {_cause(line)}.")
@@ -213,13 +210,7 @@ def _sentences(line: Line) -> list[str]:
 
 
 def _factors_text(line: Line) -> str:
-    table = {k.removeprefix("plan.").removeprefix("task."): v for k, v in _factors(line).items()}
-    return ", ".join(f"{k}={v}" for k, v in table.items()) or line.name
-
-
-def _factors(line: Line) -> dict[str, object]:
-    tables = {"task": line.cell.task, "plan": line.cell.plan}
-    return {f: tables[f.partition(".")[0]].get(f.partition(".")[2]) for f in line.cell.factors}
+    return line.cell.factors_text() or line.name
 
 
 def _cause(line: Line) -> str:
@@ -259,19 +250,7 @@ def _learns_less(*lines: Line) -> bool:
     if not known:
         return False
     own, base = (statistics.fmean(values) for values in zip(*known, strict=True))
-    return base - own > margin(own, base, tested(lines[0])) * (1 + 1e-9)  # rounding: 0.95 − 0.94 > 0.01
-
-
-def _interval(estimate: Estimate | None) -> str:
-    return (
-        f" [{estimate.low:.2f} … {estimate.high:.2f}]"
-        if estimate is not None and estimate.low is not None and estimate.high is not None
-        else ""
-    )
-
-
-def _threads(line: Line | None) -> str:
-    return counted(line.threads or 1 if line else 1, "thread")
+    return not no_worse(own, base, "test_accuracy", tested(lines[0]))
 
 
 def _noise(line: Line) -> float:

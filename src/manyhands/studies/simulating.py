@@ -33,8 +33,10 @@ from manyhands.plan.engines import EAGER
 from manyhands.simulation import values
 from manyhands.simulation.pace import StepCost
 from manyhands.studies.analysis import Chart, Point, Series
-from manyhands.studies.charts import slug, titled
+from manyhands.studies.charts import SPEED_UP, scaling_note, slug, titled
+from manyhands.studies.fits import Estimate
 from manyhands.studies.grid import PER_WORKER, Cell, Grid, Study, Value
+from manyhands.studies.grouping import all_but, group_by, varying_keys
 from manyhands.studies.planned import planned
 from manyhands.studies.row import Row, Started
 from manyhands.studies.summary import Line, summarize
@@ -215,26 +217,23 @@ def simulated_sentences(lines: Sequence[Line]) -> tuple[str, ...]:
     """What was simulated, the speed-up, and how it compares with what was measured."""
     sentences = []
     for name, group in _tasks(lines).items():
-        for strategy, line in _largest(group).items():
+        for strategy, simulated in _by_strategy(group, "simulate").items():
+            line, knee = _largest(simulated), _knee(simulated)
             text = f"{titled('simulated', name)}: {strategy} with {line.workers:,} workers does {_times(line)} "
             text += "the work of one"
-            knee = _knee(group, strategy)
             if knee is not None:
                 text += f", and up to {knee:,} workers at least half of the ideal"
             sentences.append(f"{text}. On {line.simulated_on}.")
-            sentences += _comparisons(group, strategy)
+            sentences += _comparisons(simulated, _by_strategy(group, "train").get(strategy, []))
     return tuple(sentences)
 
 
 def _tasks(lines: Sequence[Line]) -> dict[str, list[Line]]:
     """The lines with a speed-up for each task that was simulated, by the task's name."""
-    groups: dict[str, list[Line]] = {}
-    for line in lines:
-        if line.speed_up is not None and line.cell.measure in ("train", "simulate") and not line.oversubscribed:
-            groups.setdefault(repr(sorted(line.cell.task.items())), []).append(line)
+    groups = group_by((line for line in lines if line.speed_up is not None), lambda line: all_but(line.cell.task))
     simulated = [group for group in groups.values() if any(line.cell.measure == "simulate" for line in group)]
     tables = [dict(group[0].cell.task) for group in simulated]
-    keys = [k for k in dict.fromkeys(k for t in tables for k in t) if len({repr(t.get(k)) for t in tables}) > 1]
+    keys = varying_keys(tables)
     return {
         ", ".join(f"{k.replace('_', ' ')} {t[k]}" for k in keys if k in t): group
         for t, group in zip(tables, simulated, strict=True)
@@ -244,10 +243,9 @@ def _tasks(lines: Sequence[Line]) -> dict[str, list[Line]]:
 def _simulated_chart(name: str, lines: Sequence[Line]) -> Chart:
     measured, simulated = _simulated_series(lines, "train"), _simulated_series(lines, "simulate")
     most = max(line.workers or 1 for line in lines)
-    best = max(_largest(lines).items(), key=lambda item: item[1].speed_up or 0.0)
-    strategy, line = best
-    knee = _knee(lines, strategy)
-    title = f"simulated, {line.workers:,} workers of {strategy} do {_times(line)} the work of one"
+    best = max(_by_strategy(lines, "simulate").values(), key=lambda group: _largest(group).speed_up or 0.0)
+    line, knee = _largest(best), _knee(best)
+    title = f"simulated, {line.workers:,} workers of {line.strategy} do {_times(line)} the work of one"
     if knee is not None and knee < most:
         title += f"; with more than {knee:,} it is less than half of the ideal"
     weak = any(PER_WORKER in any_line.cell.task for any_line in lines)
@@ -255,26 +253,20 @@ def _simulated_chart(name: str, lines: Sequence[Line]) -> Chart:
         slug("speed-up-simulated", name),
         titled(title, name),
         "workers",
-        "speed-up, samples/s over those of one worker",
+        SPEED_UP,
         (*measured, *simulated, Series("ideal", (Point(1, 1), Point(most, most)), "ideal")),
         log_x=True,
         log_y=True,
-        note=(
-            "Filled points are measured, with 95 % bootstrap intervals; hollow ones are simulated on "
-            f"{line.simulated_on}. "
-            + ("The batch grows with the workers (weak scaling). " if weak else "The batch is the same for all. ")
-            + "Both axes are logarithmic. Fits use no simulated points."
-        ),
+        note="Filled points are measured, with 95 % bootstrap intervals; hollow ones are simulated on "
+        f"{line.simulated_on}. {scaling_note(weak)} Both axes are logarithmic. Fits use no simulated points.",
     )
 
 
 def _simulated_series(lines: Sequence[Line], measure: str) -> list[Series]:
     """A series for each strategy and measured transport; the point of one worker is in all series of its strategy."""
     wanted = [line for line in lines if line.cell.measure == measure]
-    groups: dict[tuple[str, str], list[Line]] = {}
-    for line in wanted:
-        if measure == "simulate" or line.workers != 1:
-            groups.setdefault((line.strategy, line.transport or ""), []).append(line)
+    parallel = [line for line in wanted if measure == "simulate" or line.workers != 1]
+    groups = group_by(parallel, lambda line: (line.strategy, line.transport or ""))
     several = len({transport for _, transport in groups}) > 1
     series = []
     for (strategy, transport), group in groups.items():
@@ -288,45 +280,31 @@ def _simulated_series(lines: Sequence[Line], measure: str) -> list[Series]:
 
 
 def _speed_up_point(line: Line) -> Point:
-    interval = line.speed_up_interval
-    return Point(
-        line.workers or 1, line.speed_up or 0.0, interval.low if interval else None, interval.high if interval else None
-    )
+    return Point.at(line.workers or 1, line.speed_up_interval or Estimate(line.speed_up or 0.0))
 
 
-def _largest(lines: Sequence[Line]) -> dict[str, Line]:
-    """The line with most workers of each simulated strategy."""
-    largest: dict[str, Line] = {}
-    for line in lines:
-        if line.cell.measure == "simulate" and (line.workers or 1) >= (largest.get(line.strategy, line).workers or 1):
-            largest[line.strategy] = line
-    return largest
+def _by_strategy(lines: Sequence[Line], measure: str) -> dict[str, list[Line]]:
+    return group_by((line for line in lines if line.cell.measure == measure), lambda line: line.strategy)
 
 
-def _knee(lines: Sequence[Line], strategy: str) -> int | None:
-    """The largest simulated number of workers with at least half of the ideal speed-up."""
-    worthwhile = [
-        line.workers or 1
-        for line in lines
-        if line.cell.measure == "simulate"
-        and line.strategy == strategy
-        and (line.speed_up or 0.0) >= WORTH * (line.workers or 1)
-    ]
-    return max(worthwhile, default=None)
+def _largest(lines: Sequence[Line]) -> Line:
+    """The last line with most workers."""
+    return max(reversed(lines), key=lambda line: line.workers or 1)
 
 
-def _comparisons(lines: Sequence[Line], strategy: str) -> list[str]:
+def _knee(lines: Sequence[Line]) -> int | None:
+    """The largest number of workers with at least half of the ideal speed-up."""
+    worthwhile = [line for line in lines if (line.speed_up or 0.0) >= WORTH * (line.workers or 1)]
+    return _largest(worthwhile).workers if worthwhile else None
+
+
+def _comparisons(simulated: Sequence[Line], measured: Sequence[Line]) -> list[str]:
     """A comparison for each number of workers that was both simulated and measured."""
-    measured = {
-        line.workers: line
-        for line in lines
-        if line.cell.measure == "train" and line.strategy == strategy and (line.workers or 1) > 1
-    }
-    simulated = [line for line in lines if line.cell.measure == "simulate" and line.strategy == strategy]
-    pairs = [(line, measured[line.workers]) for line in simulated if line.workers in measured]
+    by_workers = {line.workers: line for line in measured if (line.workers or 1) > 1}
     return [
         f"With {line.workers} workers it is {_times(line)} simulated and {_times(real)} measured on {real.transport}."
-        for line, real in pairs
+        for line in simulated
+        if (real := by_workers.get(line.workers))
     ]
 
 

@@ -31,10 +31,12 @@ from manyhands.communication.transports import ALONE
 from manyhands.contract import Measurement, Spread, StepParts
 from manyhands.studies.fits import CannotFit, Estimate, bootstrap, bootstrap_ratio
 from manyhands.studies.grid import PER_WORKER, Cell
+from manyhands.studies.grouping import group_by
 from manyhands.studies.row import Row, Status
 from manyhands.studies.words import counted
 
 _K = TypeVar("_K")
+_Times = TypeVar("_Times", Spread, StepParts)
 
 #: Fields in which a plan may differ from its base: they are what is compared.
 _COMPARED = ("strategy", "workers", "threads", "transport", "mesh", "shard")
@@ -123,12 +125,12 @@ class Line:
     @property
     def name(self) -> str:
         """The name for sentences."""
-        return called(self.cell, self.workers, self.threads, self.transport)
+        return cell_name(self.cell, self.workers, self.threads, self.transport)
 
 
-def called(cell: Cell, workers: int | None, threads: int | None, transport: str | None) -> str:
+def cell_name(cell: Cell, workers: int | None, threads: int | None, transport: str | None) -> str:
     """A cell in words, with the workers, threads and transport that were decided."""
-    text = str(cell.plan.get("strategy", "synchronous"))
+    text = cell.strategy
     if workers is not None:
         text += f" with {counted(workers, 'worker')}"
     if (threads or 1) > 1:
@@ -140,15 +142,11 @@ def called(cell: Cell, workers: int | None, threads: int | None, transport: str 
 
 def summarize(cells: Sequence[Cell], rows: Iterable[Row]) -> tuple[Line, ...]:
     """One line for each cell that has a row, in the order of the cells."""
-    by_cell: dict[str, list[Row]] = {}
-    for row in rows:
-        by_cell.setdefault(row.cell, []).append(row)
+    by_cell = group_by(rows, lambda row: row.cell)
     lines = [_line(cell, by_cell[cell.id]) for cell in cells if cell.id in by_cell]
-    bases: dict[frozenset[tuple[str, object]], list[Line]] = {}  # by task, as a base has the same one
-    for line in lines:
-        if line.measured is not None and line.cell.measure == "train" and line.workers == 1 and not line.oversubscribed:
-            bases.setdefault(_task(line), []).append(line)
-    return tuple(_compared(line, bases.get(_task(line), ())) for line in lines)
+    trained = [line for line in lines if line.measured is not None and line.cell.measure == "train"]
+    bases = group_by((line for line in trained if line.workers == 1 and not line.oversubscribed), _task)
+    return tuple(_with_speed_up(line, bases.get(_task(line), ())) for line in lines)
 
 
 def _line(cell: Cell, rows: list[Row]) -> Line:
@@ -158,7 +156,7 @@ def _line(cell: Cell, rows: list[Row]) -> Line:
     line = Line(
         cell=cell,
         status="done" if done else last.status,
-        strategy=str(cell.plan.get("strategy", "synchronous")),
+        strategy=cell.strategy,
         workers=last.workers,
         threads=last.threads,
         transport=last.transport,
@@ -183,12 +181,10 @@ def _line(cell: Cell, rows: list[Row]) -> Line:
     return dataclasses.replace(
         line,
         measured=runs[0],
-        step_s=Spread(*(statistics.median(getattr(m.step_s, k) for m in runs) for k in ("median", "p10", "p90"))),
+        step_s=median_fields([m.step_s for m in runs]),
         step_interval=_known(bootstrap(m.step_s.median for m in runs)),
         medians_s=tuple((repeat, m.step_s.median) for repeat, m in measured),
-        parts_s=StepParts(
-            *(statistics.median(getattr(m.step_parts_s, f.name) for m in runs) for f in dataclasses.fields(StepParts))
-        ),
+        parts_s=median_fields([m.step_parts_s for m in runs]),
         accuracy=_median(m.test_accuracy for m in runs),
         metrics=_medians([m.metrics for m in runs]),
         sent_B_per_step=statistics.median(m.sent_B_per_step for m in runs),
@@ -204,13 +200,13 @@ def _line(cell: Cell, rows: list[Row]) -> Line:
     )
 
 
-def _compared(line: Line, bases: Sequence[Line]) -> Line:
+def _with_speed_up(line: Line, bases: Sequence[Line]) -> Line:
     base = _base(line, bases)
     if base is None or line.oversubscribed:
         return line
     if line.cell.measure == "simulate":  # its costs are medians over the base's runs
         return dataclasses.replace(line, base=base, speed_up=(line.samples_per_s or 0) / (base.samples_per_s or 1))
-    ratio = _speed_up(line, base)
+    ratio = _known(bootstrap_ratio((_speed(line, own), _speed(base, its)) for own, its in paired_s(line, base)))
     return dataclasses.replace(line, base=base, speed_up=ratio.value if ratio else None, speed_up_interval=ratio)
 
 
@@ -246,10 +242,6 @@ def _speed(line: Line, step_s: float) -> float:
     return line.measured.global_batch / step_s if step_s > 0 else 0.0
 
 
-def _speed_up(line: Line, base: Line) -> Estimate | None:
-    return _known(bootstrap_ratio((_speed(line, own), _speed(base, its)) for own, its in paired_s(line, base)))
-
-
 def paired_s(line: Line, base: Line) -> list[tuple[float, float]]:
     """Median steps (line, base) of the rounds that both have."""
     line_s, base_s = dict(line.medians_s), dict(base.medians_s)
@@ -267,6 +259,12 @@ def _median(values: Iterable[float | None]) -> float | None:
     """The median of the known values."""
     known = [value for value in values if value is not None]
     return statistics.median(known) if known else None
+
+
+def median_fields(records: Sequence[_Times]) -> _Times:
+    """A record with the median of each field."""
+    columns = zip(*map(dataclasses.astuple, records), strict=True)
+    return type(records[0])(*map(statistics.median, columns))
 
 
 def _medians(tables: Sequence[Mapping[str, float | None]]) -> dict[str, float]:

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import functools
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 from rich.console import Console
@@ -11,7 +12,7 @@ from rich.text import Text
 
 from manyhands.studies.analysis import Listing
 from manyhands.studies.summary import Line, family
-from manyhands.studies.words import NONE, counted, in_bytes, in_ms, percent
+from manyhands.studies.words import NONE, counted, in_bytes, in_ms, or_none, percent
 
 _SHOWN = ("plan.strategy", "plan.workers", "plan.transport")  # factors that always have a column
 _WORDS = ("strategy", "transport", "remark")  # columns of words, besides the first
@@ -31,7 +32,12 @@ _DISPENSABLE = (
     "time to target",
 )
 #: Columns that appear only if something was compressed.
-COMPRESSION = ("fewer bytes", "error", "kept mass", "compressing, ms")
+COMPRESSION: dict[str, Callable[[Line], str]] = {
+    "fewer bytes": lambda line: or_none(line.compression_ratio, "{:,.4g}×"),
+    "error": lambda line: or_none(line.compression_error, "{:.3g}"),
+    "kept mass": lambda line: or_none(line.compression_kept, "{:.3g}"),
+    "compressing, ms": lambda line: NONE if line.compression_s is None else in_ms(line.compression_s),
+}
 
 
 @dataclass(frozen=True)
@@ -95,48 +101,28 @@ def listed(listing: Listing) -> Table:
 def table(lines: Sequence[Line]) -> Table:
     """A row for each line that trained, with a column for each factor that varies."""
     lines = [line for line in lines if line.cell.measure == "train"]
-    extra = _varying(lines)
-    remarked = any(_remark(line) for line in lines)
     compressed = any(line.compression_s is not None for line in lines)
     predicted = any(line.predicted_step_s is not None for line in lines)
     metrics = dict.fromkeys(name for line in lines for name in line.metrics if name != "accuracy")
-    head = (
-        "strategy",
-        "workers",
-        *(factor.partition(".")[2] for factor in extra),
-        "transport",
-        "step ms [p10 … p90]",
-        *(("predicted ms",) if predicted else ()),
-        "samples/s",
-        "speed-up",
-        "efficiency",
-        "accuracy",
-        *metrics,
-        "sent/step",
-        "sent/sample",
-        *(COMPRESSION if compressed else ()),
-        *(("remark",) if remarked else ()),
-    )
-    body = tuple(
-        (
-            line.strategy,
-            str(line.workers or line.cell.plan.get("workers", NONE)),
-            *(_factor(line, factor) for factor in extra),
-            line.transport or str(line.cell.plan.get("transport", NONE)),
-            _step(line),
-            *((_predicted(line),) if predicted else ()),
-            f"{line.samples_per_s:,.0f}" if line.samples_per_s is not None else NONE,
-            f"{line.speed_up:.2f}×" if line.speed_up is not None else NONE,
-            f"{100 * line.efficiency:.0f} %" if line.efficiency is not None else NONE,
-            percent(line.accuracy),
-            *(f"{line.metrics[name]:.4g}" if name in line.metrics else NONE for name in metrics),
-            in_bytes(line.sent_B_per_step),
-            in_bytes(line.sent_B_per_sample),
-            *(_compression(line) if compressed else ()),
-            *((_remark(line),) if remarked else ()),
-        )
-        for line in lines
-    )
+    columns: list[tuple[str, Callable[[Line], str]]] = [
+        ("strategy", lambda line: line.strategy),
+        ("workers", lambda line: or_none(line.workers or line.cell.plan.get("workers"))),
+        *((factor.partition(".")[2], functools.partial(_factor, factor=factor)) for factor in _varying(lines)),
+        ("transport", lambda line: or_none(line.transport or line.cell.plan.get("transport"))),
+        ("step ms [p10 … p90]", _step),
+        *([("predicted ms", _predicted)] if predicted else []),
+        ("samples/s", lambda line: or_none(line.samples_per_s, "{:,.0f}")),
+        ("speed-up", lambda line: or_none(line.speed_up, "{:.2f}×")),
+        ("efficiency", lambda line: NONE if line.efficiency is None else f"{100 * line.efficiency:.0f} %"),
+        ("accuracy", lambda line: percent(line.accuracy)),
+        *((name, lambda line, name=name: or_none(line.metrics.get(name), "{:.4g}")) for name in metrics),
+        ("sent/step", lambda line: in_bytes(line.sent_B_per_step)),
+        ("sent/sample", lambda line: in_bytes(line.sent_B_per_sample)),
+        *(COMPRESSION.items() if compressed else []),
+        *([("remark", _remark)] if any(map(_remark, lines)) else []),
+    ]
+    head = tuple(title for title, _ in columns)
+    body = tuple(tuple(text(line) for _, text in columns) for line in lines)
     words = {i for i, title in enumerate(head) if title in _WORDS}
     return Table(head, body, frozenset(words), _remarks(lines))
 
@@ -149,13 +135,8 @@ def _varying(lines: Sequence[Line]) -> list[str]:
 
 
 def _factor(line: Line, factor: str) -> str:
-    kind, _, key = factor.partition(".")
-    if factor == "plan.threads" and line.threads is not None:
-        return str(line.threads)
-    if factor == "plan.engine" and line.engine is not None:
-        return line.engine
-    value = (line.cell.task if kind == "task" else line.cell.plan).get(key)
-    return NONE if value is None else str(value)
+    decided = {"plan.threads": line.threads, "plan.engine": line.engine}.get(factor)
+    return or_none(line.cell.value(factor) if decided is None else decided)
 
 
 def _step(line: Line) -> str:
@@ -163,17 +144,6 @@ def _step(line: Line) -> str:
         return NONE
     s = line.step_s
     return f"{in_ms(s.median)} [{in_ms(s.p10)} … {in_ms(s.p90)}]"
-
-
-def _compression(line: Line) -> tuple[str, ...]:
-    """The line's values for the columns of `COMPRESSION`."""
-    ratio, error, kept, spent_s = (getattr(line, f"compression_{what}") for what in ("ratio", "error", "kept", "s"))
-    return (
-        f"{ratio:,.4g}×" if ratio is not None else NONE,
-        f"{error:.3g}" if error is not None else NONE,
-        f"{kept:.3g}" if kept is not None else NONE,
-        in_ms(spent_s) if spent_s is not None else NONE,
-    )
 
 
 def _predicted(line: Line) -> str:
@@ -191,15 +161,10 @@ def _remark(line: Line) -> str:
     if line.staleness_mean is not None:
         remarks.append(f"staleness {line.staleness_mean:.1f}, at most {line.staleness_max}")
     if line.noisy:
-        remarks.append(disturbed(line.noisy, line.repeats))
+        remarks.append(f"{line.noisy} of {line.repeats} disturbed")
     if line.failures:
         remarks.append(f"{line.failures} of {line.failures + line.repeats} failed")
     return ", ".join(remarks)
-
-
-def disturbed(noisy: int, runs: int) -> str:
-    """A remark on how many runs were disturbed by other work, even after a second attempt."""
-    return f"{noisy} of {runs} disturbed"
 
 
 def _remarks(lines: Sequence[Line]) -> tuple[str, ...]:

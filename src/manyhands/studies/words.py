@@ -28,6 +28,11 @@ def number(value: float, digits: int = 4) -> str:
     return shown.replace("-", "−")
 
 
+def or_none(value: object, template: str = "{}") -> str:
+    """The value as ``template`` formats it, or `NONE` if there is none."""
+    return NONE if value is None else template.format(value)
+
+
 def counted(count: int, noun: str) -> str:
     """A count with its noun: ``1 worker``, ``2 workers``."""
     return f"{count:,} {noun}{'' if count == 1 else 'es' if noun.endswith('ch') else 's'}"

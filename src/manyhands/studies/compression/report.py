@@ -9,16 +9,16 @@ and drawn apart from measured ones.
 
 from __future__ import annotations
 
-import dataclasses
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 
 from manyhands.cluster import Figure, Link
 from manyhands.studies.analysis import Analysis, Chart, Listing, Point, Role, Series
 from manyhands.studies.charts import slug
 from manyhands.studies.compression.settings import SETTINGS
-from manyhands.studies.curves import Scale, crossing, mean_curve, scale_of
+from manyhands.studies.curves import AXES, Scale, crossing, mean_curve, scale_of
 from manyhands.studies.grid import Study
+from manyhands.studies.grouping import by_key
 from manyhands.studies.row import Row
 from manyhands.studies.sentences import trust, wrong
 from manyhands.studies.summary import Line
@@ -65,21 +65,18 @@ class Run:
         """Accuracy or loss at the end."""
         return self.curve[-1][1]
 
-    @property
-    def here_s(self) -> float:
-        """Seconds of a step spent computing, updating and compressing."""
-        parts = self.line.parts_s
-        return (parts.compute + parts.update if parts is not None else 0.0) + (self.line.compression_s or 0.0)
-
     def on(self, link: Link) -> float:
         """Seconds of a step on ``link``."""
-        return self.here_s + self.rounds * link.latency.si + self.sent_B / link.bandwidth_Bps()
+        parts = self.line.parts_s
+        here_s = (parts.compute + parts.update if parts is not None else 0.0) + (self.line.compression_s or 0.0)
+        return here_s + self.rounds * link.latency.si + self.sent_B / link.bandwidth_Bps()
 
 
 def analyse(study: Study, rows: Sequence[Row], lines: Sequence[Line]) -> Analysis:
     """Compare each task's schemes with dense exchange."""
     sentences, charts, tables = list[str](), list[Chart](), list[Listing]()
-    for task, of_task in _by_task(lines).items():
+    by_task = by_key((f"{line.measured.model} on {line.measured.data}", line) for line in lines if line.measured)
+    for task, of_task in by_task.items():
         scale = _scale(of_task, rows)
         if scale is None:
             continue
@@ -92,18 +89,10 @@ def analyse(study: Study, rows: Sequence[Row], lines: Sequence[Line]) -> Analysi
         for family, names in FAMILIES.items():
             shown = [run for run in runs if run in dense[:1] or run.scheme in names]
             if len(shown) > 1:
-                charts += [_against_bytes(task, family, shown, scale), _against_time(task, family, shown, scale)]
+                charts += _charts(task, family, shown, scale)
     return Analysis(
         tuple([*sentences, *wrong(lines)][:5]), tuple(charts), notes=tuple(trust(lines)), tables=tuple(tables)
     )
-
-
-def _by_task(lines: Sequence[Line]) -> dict[str, list[Line]]:
-    lines_by_task: dict[str, list[Line]] = {}
-    for line in lines:
-        if line.measured is not None:
-            lines_by_task.setdefault(f"{line.measured.model} on {line.measured.data}", []).append(line)
-    return lines_by_task
 
 
 def _scale(lines: Sequence[Line], rows: Sequence[Row]) -> Scale | None:
@@ -194,59 +183,39 @@ def _listing(task: str, runs: Sequence[Run], dense: Sequence[Run], scale: Scale)
     return Listing(task, head, tuple(body), note)
 
 
-def _against_bytes(task: str, family: str, runs: Sequence[Run], scale: Scale) -> Chart:
-    chart, first = _chart(task, family, runs, scale, "bytes", {run.compress: run.sent_B / 1e6 for run in runs})
-    title = f"{family.capitalize()}: {first} needs the fewest bytes to {_tolerance(scale)} of dense exchange ({task})"
-    return dataclasses.replace(chart, title=title, x="sent by a worker, MB")
+def _charts(task: str, family: str, runs: Sequence[Run], scale: Scale) -> Iterator[Chart]:
+    """Learning against bytes, and against time on the link."""
+    goal, axis = f"{_tolerance(scale)} of dense exchange ({task})", AXES[scale][0]
+    note = "All end after equal samples; further left is cheaper."
+    series, first = _series(runs, scale, lambda run: run.sent_B / 1e6, "measured")
+    title = f"{family.capitalize()}: {first} needs the fewest bytes to {goal}"
+    yield Chart(slug("by bytes", family, task), title, "sent by a worker, MB", axis, series, log_x=True, note=note)
 
-
-def _against_time(task: str, family: str, runs: Sequence[Run], scale: Scale) -> Chart:
-    step_s = {run.compress: run.on(LINK) for run in runs}
-    chart, first = _chart(task, family, runs, scale, "link", step_s, "computed")
-    return dataclasses.replace(
-        chart,
-        title=f"{family.capitalize()}: on {LINK_NAME} {first} would be first at {_tolerance(scale)} of dense exchange "
-        f"({task})",
-        x=f"seconds on a link of {LINK_NAME}, computed",
-        note="Computed, not measured: computing, updating and compressing as measured on shared memory, with "
-        f"{LINK.latency} a round and {LINK.bandwidth} of the link. {chart.note}",
+    series, first = _series(runs, scale, lambda run: run.on(LINK), "computed")
+    title = f"{family.capitalize()}: on {LINK_NAME} {first} would be first at {goal}"
+    note = (
+        "Computed, not measured: computing, updating and compressing as measured on shared memory, with "
+        f"{LINK.latency} a round and {LINK.bandwidth} of the link. {note}"
     )
+    x = f"seconds on a link of {LINK_NAME}, computed"
+    yield Chart(slug("by link", family, task), title, x, axis, series, log_x=True, note=note)
+
+
+def _series(
+    runs: Sequence[Run], scale: Scale, step_cost: Callable[[Run], float], role: Role
+) -> tuple[tuple[Series, ...], str]:
+    """Each scheme's learning against its cost, and the scheme that first comes close to dense exchange."""
+    _, unit = AXES[scale]
+    target = runs[0].last - POINTS if scale == "test_accuracy" else runs[0].last * (1 + LOSS_SHARE)
+    series, reached = [], {}
+    for run in runs:
+        curve = [(step * step_cost(run), value) for step, value in run.curve]
+        if points := tuple(Point(x, unit * y) for x, y in curve if x > 0):
+            series.append(Series(run.compress, points, role))
+        if (cost := crossing(curve, target, scale)) is not None:
+            reached[run.compress] = cost
+    return tuple(series), min(reached, key=reached.__getitem__)
 
 
 def _tolerance(scale: Scale) -> str:
     return f"{100 * POINTS:g} points" if scale == "test_accuracy" else f"{100 * LOSS_SHARE:g} % of the test loss"
-
-
-def _curve(run: Run, step_cost: float) -> list[tuple[float, float]]:
-    return [(step * step_cost, value) for step, value in run.curve]
-
-
-def _chart(
-    task: str,
-    family: str,
-    runs: Sequence[Run],
-    scale: Scale,
-    cost: str,
-    step_costs: Mapping[str, float],
-    role: Role = "measured",
-) -> tuple[Chart, str]:
-    """The chart for a cost per step of each scheme, and the scheme that first comes close to dense exchange."""
-    unit = 100.0 if scale == "test_accuracy" else 1.0
-    target = runs[0].last - POINTS if scale == "test_accuracy" else runs[0].last * (1 + LOSS_SHARE)
-    reached = {run.compress: crossing(_curve(run, step_costs[run.compress]), target, scale) for run in runs}
-    series = tuple(
-        Series(
-            run.compress, tuple(Point(at, unit * y) for at, y in _curve(run, step_costs[run.compress]) if at > 0), role
-        )
-        for run in runs
-    )
-    chart = Chart(
-        slug(f"by {cost}", family, task),
-        family,
-        cost,
-        "test accuracy, %" if scale == "test_accuracy" else "test loss",
-        tuple(s for s in series if s.points),
-        log_x=True,
-        note="All end after equal samples; further left is cheaper.",
-    )
-    return chart, min((name for name, x in reached.items() if x is not None), key=lambda name: reached[name] or 0.0)

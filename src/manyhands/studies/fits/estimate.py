@@ -10,7 +10,8 @@ values, so that it covers the true median in at most 1 − 2^(1−n) of cases: 5
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable
+import statistics
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -35,16 +36,25 @@ class Estimate:
     low: float | None = None
     high: float | None = None
 
+    @property
+    def ends(self) -> tuple[float, float] | None:
+        """(low, high), or None without an interval."""
+        return None if self.low is None or self.high is None else (self.low, self.high)
+
     def contains(self, value: float) -> bool | None:
         """Whether the interval contains ``value``; None without an interval."""
-        if self.low is None or self.high is None:
-            return None
-        return self.low <= value <= self.high
+        return self.ends[0] <= value <= self.ends[1] if self.ends else None
+
+    def map(self, function: Callable[[float], float]) -> Estimate:
+        """The estimate of an increasing ``function`` of the value."""
+        return Estimate(function(self.value), *map(function, self.ends or ()))
+
+    def range_text(self, text: Callable[[float], str]) -> str:
+        """``low … high``, each written by ``text``; empty without an interval."""
+        return " … ".join(map(text, self.ends or ()))
 
     def __str__(self) -> str:
-        if self.low is None or self.high is None:
-            return f"{short(self.value)} [interval not known]"
-        return f"{short(self.value)} [{short(self.low)} … {short(self.high)}]"
+        return f"{short(self.value)} [{self.range_text(short) or 'interval not known'}]"
 
 
 @dataclass(frozen=True)
@@ -110,7 +120,7 @@ def bootstrap(
     return interval(value, np.concatenate(drawn))
 
 
-def bootstrap_ratio(pairs: Iterable[tuple[float, float]], *, draws: int = DRAWS, seed: int = 0) -> Estimate | CannotFit:
+def bootstrap_ratio(pairs: Iterable[tuple[float, float]]) -> Estimate | CannotFit:
     """The median of a/b over pairs (a, b), with its interval: a speed-up, if b is the base of the same repeat.
 
     A ratio within a repeat is unaffected by a machine that drifts from repeat to repeat.
@@ -121,7 +131,16 @@ def bootstrap_ratio(pairs: Iterable[tuple[float, float]], *, draws: int = DRAWS,
         return CannotFit("A ratio", f"both of each pair must be finite and above 0, and {bad[0]} is among them.")
     if not known:
         return CannotFit("A ratio", "at least 1 pair is needed, and there is none.")
-    return bootstrap([a / b for a, b in known], draws=draws, seed=seed)
+    return bootstrap([a / b for a, b in known])
+
+
+def student_mean(sample: Sequence[float], probability: float = 0.975) -> Estimate:
+    """The mean with Student's interval, which ends at the quantile ``probability``. One value has no interval."""
+    mean = statistics.fmean(sample)
+    if len(sample) == 1:
+        return Estimate(mean)
+    half = student_t(len(sample) - 1, probability) * statistics.stdev(sample) / math.sqrt(len(sample))
+    return Estimate(mean, mean - half, mean + half)
 
 
 def student_t(freedom: int, probability: float = 0.975) -> float:

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 import numpy as np
 
 from manyhands.studies.fits.estimate import DRAWS, Array, CannotFit, Estimate, interval
-from manyhands.studies.fits.points import FAR_FOR_NOISE, ROUNDING, Groups, follows, gathered
+from manyhands.studies.fits.points import FAR_FOR_NOISE, ROUNDING, Groups, follows, group_points
 from manyhands.studies.words import rounded_percent
 
 _NOISE = "The gradient noise scale"
@@ -42,41 +42,34 @@ class NoiseScale:
         )
 
 
-def noise_scale(points: Iterable[tuple[float, float]], *, draws: int = DRAWS, seed: int = 0) -> NoiseScale | CannotFit:
+def noise_scale(points: Iterable[tuple[float, float]], *, draws: int = DRAWS) -> NoiseScale | CannotFit:
     """The gradient noise scale from points (batch, mean squared norm of gradients at one state of the model).
 
     It needs at least three distinct batches: two for the unknowns and one to test the law. Batches must be drawn
     independently; a batch that is most of the data set has less noise than the law says. The interval is a bootstrap
     within each batch size.
     """
-    groups = gathered(_NOISE, points, x="batch", y="squared norm", unknowns=2)
+    groups = group_points(_NOISE, points, x="batch", y="squared norm", unknowns=2)
     if isinstance(groups, CannotFit):
         return groups
     signal, noise = _lines(groups, groups.means[None, :])[0].tolist()
-    impossible = _impossible(signal, noise)
-    if impossible:
-        return impossible
-    miss = follows(_NOISE, groups, signal + noise / groups.x, x="batch", far=FAR_FOR_NOISE)
-    if isinstance(miss, CannotFit):
-        return miss
-    of_signal, of_noise, scale = _with_ratio(groups, signal, noise, draws, seed)
-    return NoiseScale(of_signal, of_noise, scale, tuple(groups.x.tolist()), miss)
-
-
-def _impossible(signal: float, noise: float) -> CannotFit | None:
-    total = abs(signal) + abs(noise)
-    if noise <= ROUNDING * total:
+    rounding = ROUNDING * (abs(signal) + abs(noise))
+    if noise <= rounding:
         return CannotFit(
             _NOISE,
             "the squared norm does not fall as the batch grows, so no noise is seen; smaller batches are needed.",
         )
-    if signal <= ROUNDING * total:
+    if signal <= rounding:
         return CannotFit(
             _NOISE,
             "the squared norm falls as fast as the batch grows, so no signal is seen; larger batches or more "
             "measurements are needed.",
         )
-    return None
+    miss = follows(_NOISE, groups, signal + noise / groups.x, x="batch", far=FAR_FOR_NOISE)
+    if isinstance(miss, CannotFit):
+        return miss
+    of_signal, of_noise, scale = _with_ratio(groups, signal, noise, draws)
+    return NoiseScale(of_signal, of_noise, scale, tuple(groups.x.tolist()), miss)
 
 
 def _lines(groups: Groups, means: Array) -> Array:
@@ -96,9 +89,9 @@ def _lines(groups: Groups, means: Array) -> Array:
     return np.stack([a, b], axis=-1)
 
 
-def _with_ratio(groups: Groups, a: float, b: float, draws: int, seed: int) -> tuple[Estimate, Estimate, Estimate]:
+def _with_ratio(groups: Groups, a: float, b: float, draws: int) -> tuple[Estimate, Estimate, Estimate]:
     """Intervals of a, b and b/a. The ratio is infinite for a draw with a ≤ 0."""
-    means = groups.redrawn(draws, seed)
+    means = groups.redrawn(draws)
     if means is None:
         return Estimate(a), Estimate(b), Estimate(b / a)
     of_a, of_b = np.maximum(_lines(groups, means), 0.0).T

@@ -23,6 +23,7 @@ from dataclasses import dataclass
 import numpy as np
 
 from manyhands.studies.fits.estimate import Array, CannotFit, portions, short, student_t
+from manyhands.studies.grouping import by_key
 from manyhands.studies.words import counted, rounded_percent
 
 #: A law is refused if its typical error exceeds this factor. Our estimate: speeds on an ordinary machine repeat to 5 or
@@ -55,11 +56,11 @@ class Groups:
         """The number of measurements in each group."""
         return np.array([values.size for values in self.y], dtype=np.float64)
 
-    def redrawn(self, draws: int, seed: int) -> Array | None:
+    def redrawn(self, draws: int) -> Array | None:
         """Bootstrapped means for each draw and x, by the method above; None if any x has only one measurement."""
         if any(values.size < 2 for values in self.y):
             return None
-        rng = np.random.default_rng(seed)
+        rng = np.random.default_rng(0)
         drawn = np.stack([_means(values, draws, rng) for values in self.y], axis=-1)
         freedom = sum(values.size - 1 for values in self.y)
         widened = self.means + student_t(freedom) / _NORMAL * (drawn - self.means)
@@ -71,7 +72,7 @@ def _means(cases: Array, draws: int, rng: np.random.Generator) -> Array:
     return np.concatenate([cases[rng.integers(0, n, (rows, n - 1))].mean(-1) for rows in portions(draws, n)])
 
 
-def gathered(
+def group_points(
     law: str,
     points: Iterable[tuple[float, float]],
     *,
@@ -95,22 +96,13 @@ def gathered(
     small = [a for a, _ in pairs if a < least]
     if small:
         return CannotFit(law, f"each {x} must be at least {least:g}, and {small[0]:g} is among them.")
-    by_x: dict[float, list[float]] = {}
-    for a, b in sorted(pairs):
-        if a > beyond:
-            by_x.setdefault(a, []).append(measure(b))
+    by_x = by_key((a, measure(b)) for a, b in sorted(pairs) if a > beyond)
     if len(by_x) <= unknowns:
         above = f" above {beyond:g}" if beyond else ""
         known = ", ".join(f"{number:g}" for number in by_x)
-        return CannotFit(
-            law,
-            f"{counted(unknowns + 1, f'distinct {x}')}{above} are needed for {counted(unknowns, 'unknown')}, "
-            + (
-                f"and there {'is' if len(by_x) == 1 else 'are'} {len(by_x)} ({known})."
-                if by_x
-                else "and there is none."
-            ),
-        )
+        needed = counted(unknowns + 1, f"distinct {x}")
+        present = f"{'is' if len(by_x) == 1 else 'are'} {len(by_x)} ({known})" if by_x else "is none"
+        return CannotFit(law, f"{needed}{above} are needed for {counted(unknowns, 'unknown')}, and there {present}.")
     return Groups(np.array(list(by_x)), tuple(np.array(number) for number in by_x.values()))
 
 

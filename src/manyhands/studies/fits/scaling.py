@@ -16,7 +16,7 @@ from typing import Any
 import numpy as np
 
 from manyhands.studies.fits.estimate import DRAWS, Array, CannotFit, Estimate, interval, short
-from manyhands.studies.fits.points import FAR, follows, gathered
+from manyhands.studies.fits.points import FAR, follows, group_points
 from manyhands.studies.words import rounded_percent
 
 _AMDAHL, _GUSTAFSON = "Amdahl's law", "Gustafson's law"
@@ -44,7 +44,7 @@ class SerialFraction:
         )
 
 
-def amdahl(points: Iterable[tuple[float, float]], *, draws: int = DRAWS, seed: int = 0) -> SerialFraction | CannotFit:
+def amdahl(points: Iterable[tuple[float, float]]) -> SerialFraction | CannotFit:
     """Amdahl's serial fraction from points (workers, speed-up); a count may have several.
 
     Least squares on 1/S, which is linear in s:  1/S = 1/p + s (1 − 1/p). One worker says nothing and is left out. At
@@ -52,12 +52,10 @@ def amdahl(points: Iterable[tuple[float, float]], *, draws: int = DRAWS, seed: i
 
         amdahl([(2, 1.6), (4, 2.3)]).serial.value    # 0.25
     """
-    return _fraction(_AMDAHL, points, lambda v: 1 / v, lambda p: p**0, draws=draws, seed=seed)
+    return _fraction(_AMDAHL, points, lambda v: 1 / v, lambda p: p**0)
 
 
-def gustafson(
-    points: Iterable[tuple[float, float]], *, draws: int = DRAWS, seed: int = 0
-) -> SerialFraction | CannotFit:
+def gustafson(points: Iterable[tuple[float, float]]) -> SerialFraction | CannotFit:
     """Gustafson's serial fraction from points (workers, scaled speed-up): samples/s over those of one worker.
 
     Least squares on the efficiency S/p, which is linear in s:  S/p = 1 + s (1/p − 1); on S itself the largest count
@@ -66,21 +64,15 @@ def gustafson(
 
         gustafson([(2, 1.9), (4, 3.7)]).serial.value    # 0.1
     """
-    return _fraction(_GUSTAFSON, points, lambda v: v, lambda p: p**-2, draws=draws, seed=seed)
+    return _fraction(_GUSTAFSON, points, lambda v: v, lambda p: p**-2)
 
 
 def _fraction(
-    law: str,
-    points: Iterable[tuple[float, float]],
-    form: Callable[[Any], Any],
-    weight: Callable[[Array], Array],
-    *,
-    draws: int,
-    seed: int,
+    law: str, points: Iterable[tuple[float, float]], form: Callable[[Any], Any], weight: Callable[[Array], Array]
 ) -> SerialFraction | CannotFit:
     """Fit f(S) = f(p) + s (1 − f(p)): Amdahl's law has f(v) = 1/v, Gustafson's f(v) = v."""
     points = list(points)
-    groups = gathered(law, points, x="worker count", y="speed-up", unknowns=1, least=1, beyond=1, measure=form)
+    groups = group_points(law, points, x="worker count", y="speed-up", unknowns=1, least=1, beyond=1, measure=form)
     if isinstance(groups, CannotFit):
         return groups
     alone = np.mean([speed_up for workers, speed_up in points if workers == 1] or [1.0])
@@ -94,7 +86,7 @@ def _fraction(
     miss = follows(law, groups, fitted, x="worker count")
     if isinstance(miss, CannotFit):
         return miss
-    drawn = groups.redrawn(draws, seed)
+    drawn = groups.redrawn(DRAWS)
     spread = None if drawn is None else _serial(drawn, divided, weights)
     return SerialFraction(law, interval(value, spread), tuple(groups.x.tolist()), miss)
 

@@ -17,7 +17,7 @@ from dataclasses import dataclass
 import numpy as np
 
 from manyhands.studies.fits.estimate import CannotFit, Estimate, student_t
-from manyhands.studies.fits.points import follows, gathered
+from manyhands.studies.fits.points import follows, group_points
 
 _SLOPE, _POWER = "A slope", "A power law"
 #: A power law may miss by a factor of 2, as variances of few repeats vary: those of ten normal values by 47 %, √(2/9).
@@ -77,7 +77,7 @@ def power_law(points: Iterable[tuple[float, float]]) -> PowerLaw | CannotFit:
         power_law([(1, 8.0), (2, 4.0), (4, 2.0)]).exponent.value    # -1
     """
     points = list(points)
-    groups = gathered(_POWER, points, x="x", y="y", unknowns=2)
+    groups = group_points(_POWER, points, x="x", y="y", unknowns=2)
     if isinstance(groups, CannotFit):
         return groups
     line = slope((math.log(x), math.log(y)) for x, y in points)

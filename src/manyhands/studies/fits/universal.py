@@ -16,7 +16,7 @@ from dataclasses import dataclass
 import numpy as np
 
 from manyhands.studies.fits.estimate import DRAWS, Array, CannotFit, Estimate, interval, short
-from manyhands.studies.fits.points import ROUNDING, follows, gathered
+from manyhands.studies.fits.points import ROUNDING, follows, group_points
 from manyhands.studies.words import rounded_percent
 
 _LAW = "The universal scalability law"
@@ -50,21 +50,21 @@ class UniversalFit:
         )
 
 
-def usl(points: Iterable[tuple[float, float]], *, draws: int = DRAWS, seed: int = 0) -> UniversalFit | CannotFit:
+def usl(points: Iterable[tuple[float, float]], *, draws: int = DRAWS) -> UniversalFit | CannotFit:
     """The universal scalability law from points (workers, throughput), several for a count where it was repeated.
 
     Least squares in X by Gauss-Newton with Marquardt's damping, λ > 0, σ ≥ 0, κ ≥ 0; from the start where the law is
     linear:  p/X = 1/λ + σ/λ (p − 1) + κ/λ p (p − 1). At least four distinct counts: three unknowns, one to contradict.
     The interval draws within each count. Beyond the counts that were measured, the peak is an extrapolation.
     """
-    groups = gathered(_LAW, points, x="worker count", y="throughput", unknowns=3, least=1)
+    groups = group_points(_LAW, points, x="worker count", y="throughput", unknowns=3, least=1)
     if isinstance(groups, CannotFit):
         return groups
     best = _least_squares(groups.x, groups.means[None, :], groups.counts)
     miss = follows(_LAW, groups, _throughput(best, groups.x)[0], x="worker count")
     if isinstance(miss, CannotFit):
         return miss
-    means = groups.redrawn(draws, seed)
+    means = groups.redrawn(draws)
     drawn = None if means is None else _least_squares(groups.x, means, groups.counts)
     alone, contention, coherency = (
         interval(float(best[0, i]), None if drawn is None else drawn[:, i]) for i in range(3)

@@ -9,7 +9,6 @@ from __future__ import annotations
 import base64
 import functools
 import hashlib
-import math
 import re
 import urllib.parse
 from collections.abc import Iterable, Mapping, Sequence
@@ -19,16 +18,16 @@ from importlib import resources
 from jinja2 import Environment, PackageLoader, StrictUndefined
 from markupsafe import Markup
 
-from manyhands.studies.analysis import Analysis, Chart, Verdict
+from manyhands.studies.analysis import Analysis, Chart
 from manyhands.studies.export import Value, as_csv, encodable
 from manyhands.studies.grid import Study
+from manyhands.studies.grouping import group_by
 from manyhands.studies.report import provenance
 from manyhands.studies.report.drawing import NARROW, WIDE, draw, drawable, left_out_words, strategy_colours
-from manyhands.studies.report.provenance import Facts
 from manyhands.studies.row import Row
 from manyhands.studies.summary import Line
 from manyhands.studies.table import Table
-from manyhands.studies.words import number
+from manyhands.studies.words import counted, number
 
 #: The largest number of rows in a figure's table, which keeps a report below 1 MB; the CSV has all.
 _TABLE_ROWS = 200
@@ -52,7 +51,8 @@ class Figure:
     @property
     def head(self) -> tuple[str, ...]:
         """The head of its table, without the interval's ends if no point has an interval."""
-        return self.chart.table()[0][: 5 if self._intervals else 3]
+        intervals = any(p.low is not None or p.high is not None for s in self.chart.series for p in s.points)
+        return self.chart.table()[0][: 5 if intervals else 3]
 
     @property
     def body(self) -> list[list[tuple[str, bool]]]:
@@ -70,10 +70,6 @@ class Figure:
         """The CSV as a data URL."""
         return f"data:text/csv;charset=utf-8,{urllib.parse.quote(self.csv, safe=',()')}"
 
-    @property
-    def _intervals(self) -> bool:
-        return any(p.low is not None or p.high is not None for s in self.chart.series for p in s.points)
-
 
 @dataclass(frozen=True)
 class Trouble:
@@ -83,40 +79,6 @@ class Trouble:
     reason: str
     cells: tuple[str, ...]
     traceback: str
-
-
-@dataclass(frozen=True)
-class Grid:
-    """A grid of the study as text."""
-
-    name: str
-    facts: Facts
-
-
-@dataclass(frozen=True)
-class Page:
-    """All data that the template shows."""
-
-    title: str
-    date: str
-    scope: str
-    analysis: Analysis
-    figures: tuple[Figure, ...]
-    table: Table
-    left: frozenset[int]  # columns of words, aligned left
-    statuses: tuple[str, ...]  # of the table's rows
-    troubles: tuple[Trouble, ...]
-    design: Facts
-    grids: tuple[Grid, ...]
-    task: Facts
-    plan: Facts
-    circumstances: Facts
-    columns: Facts = provenance.COLUMNS
-
-    @property
-    def folded(self) -> bool:
-        """Whether the table of cells is folded at first."""
-        return len(self.table.body) > _FOLDED
 
 
 def figures(charts: Sequence[Chart], strategies: Sequence[str] = ()) -> tuple[Figure, ...]:
@@ -135,37 +97,28 @@ def page(
     table: Table,
     *,
     command: str,
-) -> Page:
-    """Collect the page's data."""
-    return Page(
-        title=study.name,
+) -> str:
+    """The text of the HTML file."""
+    style = resources.files("manyhands.studies.report").joinpath("style.css").read_text(encoding="utf-8")
+    template = _environment().get_template("report.html.j2")
+    text = template.render(
+        study=study,
         date=provenance.span(rows),
         scope=_scope(study, rows, lines),
         analysis=analysis,
-        figures=tuple(drawn_figures),
+        figures=drawn_figures,
         table=table,
+        folded=len(table.body) > _FOLDED,
         left=_word_columns(table),
-        statuses=tuple(line.status for line in lines if line.cell.measure == "train"),
-        troubles=tuple(_troubles(study, rows)),
+        statuses=[line.status for line in lines if line.cell.measure == "train"],
+        troubles=list(_troubles(study, rows)),
         design=provenance.design(study),
-        grids=tuple(Grid(name, facts) for name, facts in provenance.grids(study)),
-        task=provenance.said(study.task),
-        plan=provenance.said(study.plan),
+        grids=provenance.grids(study),
         circumstances=provenance.circumstances(rows, command),
-    )
-
-
-def html(shown: Page) -> str:
-    """The text of the HTML file."""
-    style = _file("style.css")
-    digest = base64.b64encode(hashlib.sha256(style.encode()).digest()).decode()
-    template = _environment().get_template("report.html.j2")
-    text = template.render(
-        page=shown,
+        columns=provenance.COLUMNS,
         style=Markup(style),
-        digest=digest,
+        digest=base64.b64encode(hashlib.sha256(style.encode()).digest()).decode(),
         svg=Markup,
-        mark=_badge_class,
         breakable=_breakable,
         bound=_keep_percent,
     )
@@ -181,11 +134,6 @@ def _environment() -> Environment:
         lstrip_blocks=True,
         loader=PackageLoader("manyhands.studies.report", package_path=""),
     )
-
-
-@functools.cache
-def _file(name: str) -> str:
-    return resources.files("manyhands.studies.report").joinpath(name).read_text(encoding="utf-8")
 
 
 def _figure(chart: Chart, name: str, colours: Mapping[str, str]) -> Figure:
@@ -216,13 +164,13 @@ def _cell(value: Value) -> tuple[str, bool]:
         return "", True
     if isinstance(value, str):
         return value, False
-    return (number(value, 5) if math.isfinite(value) else str(value)), True
+    return number(value, 5), True
 
 
 def _scope(study: Study, rows: Sequence[Row], lines: Sequence[Line]) -> str:
     cells = len(study.cells())
-    shown = f"{cells:,}" if len(lines) == cells else f"{len(lines):,} of {cells:,}"
-    return f"{shown} {'cell' if cells == 1 else 'cells'}, {len(rows):,} {'run' if len(rows) == 1 else 'runs'}"
+    part = "" if len(lines) == cells else f"{len(lines):,} of "
+    return f"{part}{counted(cells, 'cell')}, {counted(len(rows), 'run')}"
 
 
 def _word_columns(table: Table) -> frozenset[int]:
@@ -233,31 +181,17 @@ def _word_columns(table: Table) -> frozenset[int]:
 
 def _troubles(study: Study, rows: Sequence[Row]) -> Iterable[Trouble]:
     """Failures, then refusals; rows with the same reason are joined."""
-    factors = {cell.id: cell.factors for cell in study.cells()}
-    groups: dict[tuple[str, str], list[Row]] = {}
-    for row in sorted((r for r in rows if r.status != "done"), key=lambda r: r.status):
-        groups.setdefault((row.status, row.reason), []).append(row)
+    factors = {cell.id: cell.factors_text() for cell in study.cells()}
+    unfinished = sorted((row for row in rows if row.status != "done"), key=lambda row: row.status)
+    groups = group_by(unfinished, lambda row: (row.status, row.reason))
     room = _TRACEBACKS
     for (status, reason), group in groups.items():
         text = next((row.traceback for row in group if row.traceback), "")
         if len(text) > room:
             text = "This report has no room for more tracebacks; rows.jsonl in the study's folder has this one."
         room -= len(text)
-        names = dict.fromkeys(_row_name(row, factors.get(row.cell, ())) for row in group)
+        names = dict.fromkeys(factors.get(row.cell) or row.cell for row in group)
         yield Trouble(status, reason or "no reason was given", tuple(names), text)
-
-
-def _row_name(row: Row, factors: Sequence[str]) -> str:
-    """A row's name: the factors that its grid varies."""
-    tables = {"task": row.task, "plan": row.plan}
-    values = {f.partition(".")[2]: tables[f.partition(".")[0]].get(f.partition(".")[2]) for f in factors}
-    words = ", ".join(f"{key}={value}" for key, value in values.items() if value is not None)
-    return words or row.cell
-
-
-def _badge_class(verdict: Verdict) -> str:
-    """The CSS class of a verdict's badge."""
-    return verdict.outcome.replace(" ", "-")
 
 
 def _breakable(text: str) -> Markup:

@@ -5,9 +5,10 @@ from __future__ import annotations
 import dataclasses
 import math
 import statistics
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 
 from manyhands.studies.grid import Grid, Study
+from manyhands.studies.grouping import by_key
 from manyhands.studies.row import Row
 
 Facts = tuple[tuple[str, str], ...]
@@ -42,25 +43,20 @@ COLUMNS: Facts = (
 def design(study: Study) -> Facts:
     """The number of cells, repeats and evaluations, and the time limit."""
     cells = study.cells()
+    when = {"end": "at the end", "epoch": "after every epoch", "never": "never"}
     head = [
         ("cells", f"{len(cells):,}"),
         ("repeats", f"{study.repeats}, taking turns"),
-        ("evaluated", f"every {study.evaluate} steps" if isinstance(study.evaluate, int) else _when(study.evaluate)),
+        ("evaluated", f"every {study.evaluate} steps" if isinstance(study.evaluate, int) else when[study.evaluate]),
     ]
     if study.limit_s is not None:
         head.append(("limit", f"{study.limit_s:g} s"))
     return tuple(head)
 
 
-def _when(evaluate: str) -> str:
-    return {"end": "at the end", "epoch": "after every epoch"}.get(evaluate, evaluate)
-
-
 def grids(study: Study) -> tuple[tuple[str, Facts], ...]:
     """The factors of each grid; grids of one name are joined, as an analysis sees them."""
-    named: dict[str, list[Grid]] = {}
-    for i, grid in enumerate(study.grids, 1):
-        named.setdefault(f"Grid: {grid.name}" if grid.name else f"Grid {i}", []).append(grid)
+    named = by_key((f"Grid: {grid.name}" if grid.name else f"Grid {i}", grid) for i, grid in enumerate(study.grids, 1))
     return tuple((name, _grid_facts(study, group)) for name, group in named.items())
 
 
@@ -81,18 +77,10 @@ def _grid_facts(study: Study, same_name: Sequence[Grid]) -> Facts:
     return tuple(facts)
 
 
-def said(table: Mapping[str, object]) -> Facts:
-    """A table of plain values as facts."""
-    return tuple((key, str(value)) for key, value in table.items())
-
-
 def circumstances(rows: Sequence[Row], command: str) -> Facts:
     """Command, machine, versions and time; values that differ between rows are listed."""
     measured = [row.measurement for row in rows if row.measurement is not None]
-    versions: dict[str, dict[str, None]] = {}
-    for m in measured:
-        for name, version in m.versions.items():
-            versions.setdefault(name, {})[version] = None
+    versions = by_key(pair for m in measured for pair in m.versions.items())
     facts = {
         "command": command,
         "machine": _all(f"{row.host}, {row.processor}, {row.cores} cores" for row in rows),

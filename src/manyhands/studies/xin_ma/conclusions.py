@@ -17,10 +17,10 @@ from dataclasses import dataclass
 from typing import get_args
 
 from manyhands.studies.analysis import Outcome, Verdict
-from manyhands.studies.fits import Estimate, PowerLaw, SlopeFit, power_law
+from manyhands.studies.fits import Estimate, PowerLaw, power_law
 from manyhands.studies.xin_ma import design
 from manyhands.studies.xin_ma.design import LARGE, SMALL
-from manyhands.studies.xin_ma.reading import Trial, of, per_doubling, ratio_of, settings, with_accuracy
+from manyhands.studies.xin_ma.reading import Trial, of, per_doubling, ratio_of, settings
 
 #: The largest gain in accuracy per doubling of the nodes that counts as "little": a quarter of a point.
 LITTLE = 0.0025
@@ -28,6 +28,7 @@ LITTLE = 0.0025
 MARGIN, LEAST = 1.1, 3
 #: The largest distance from −1 of the exponent of the variance over nodes, including its interval.
 NEAR = 0.15
+_OPPOSITE: dict[Outcome, Outcome] = {"supported": "not supported", "not supported": "supported"}
 
 
 @dataclass(frozen=True)
@@ -36,7 +37,7 @@ class Finding:
 
     setting: str
     outcome: Outcome
-    says: str
+    evidence: str
 
 
 @dataclass(frozen=True)
@@ -56,18 +57,18 @@ class Judged:
         return f"{self.verdict.claim}: {self.verdict.outcome}{f' ({summary})' if len(self.findings) > 1 else ''}."
 
 
-def conclusions(found: Sequence[Trial]) -> tuple[Judged, ...]:
+def conclusions(runs: Sequence[Trial]) -> tuple[Judged, ...]:
     """Judge all four conclusions."""
-    return (larger_batch(found), many_nodes_at_large_batch(found), many_nodes_at_small_batch(found), smoothing(found))
+    return (larger_batch(runs), many_nodes_at_large_batch(runs), many_nodes_at_small_batch(runs), smoothing(runs))
 
 
-def larger_batch(found: Sequence[Trial]) -> Judged:
+def larger_batch(runs: Sequence[Trial]) -> Judged:
     """Judge (a): a larger batch helps convergence."""
     findings, by_updates = [], []
-    for setting in settings(found, design.SAMPLES):
-        fit = per_doubling((t.batch, y) for t, y in with_accuracy(of(found, design.SAMPLES, setting=setting)))
-        findings.append(Finding(setting, _sign(fit), f"{setting}: {_points(fit)} per doubling of the batch"))
-        updates_fit = per_doubling((t.batch, y) for t, y in with_accuracy(of(found, design.UPDATES, setting=setting)))
+    for setting in settings(runs, design.SAMPLES):
+        fit = per_doubling(of(runs, design.SAMPLES, setting=setting), "batch")
+        findings.append(Finding(setting, outcome_of(fit), f"{setting}: {_points(fit)} per doubling of the batch"))
+        updates_fit = per_doubling(of(runs, design.UPDATES, setting=setting), "batch")
         by_updates.append(f"{setting} {_points(updates_fit)}")
     why = _joined(findings)
     if by_updates:
@@ -81,17 +82,14 @@ def larger_batch(found: Sequence[Trial]) -> Judged:
     )
 
 
-def many_nodes_at_large_batch(found: Sequence[Trial]) -> Judged:
+def many_nodes_at_large_batch(runs: Sequence[Trial]) -> Judged:
     """Judge (b): at a large batch more nodes bring little."""
     findings = []
-    for setting in settings(found, design.ACCURACY_NODES):
-        large, small = (_gain(found, setting, batch) for batch in (LARGE, SMALL))
-        outcome: Outcome = "undecided"
-        if large is not None and large.slope.high is not None and large.slope.low is not None:
-            outcome = "supported" if large.slope.high < LITTLE else outcome
-            outcome = "not supported" if large.slope.low > LITTLE else outcome
-        says = f"{setting}: {_points(large)} per doubling of the nodes, against {_points(small)} at batch {SMALL}"
-        findings.append(Finding(setting, outcome, says))
+    for setting in settings(runs, design.ACCURACY_NODES):
+        large, small = (_gain(runs, setting, batch) for batch in (LARGE, SMALL))
+        outcome = outcome_of(large, above=LITTLE, below=LITTLE)
+        evidence = f"{setting}: {_points(large)} per doubling of the nodes, against {_points(small)} at batch {SMALL}"
+        findings.append(Finding(setting, _OPPOSITE.get(outcome, outcome), evidence))
     return _judged(
         findings,
         f"(b) At a large batch ({LARGE}) more nodes bring little",
@@ -101,19 +99,19 @@ def many_nodes_at_large_batch(found: Sequence[Trial]) -> Judged:
     )
 
 
-def many_nodes_at_small_batch(found: Sequence[Trial]) -> Judged:
+def many_nodes_at_small_batch(runs: Sequence[Trial]) -> Judged:
     """Judge (c): at a small batch more nodes help, with more overhead. Both parts must hold."""
     helps = []
-    for setting in settings(found, design.ACCURACY_NODES):
-        fit = _gain(found, setting, SMALL)
-        helps.append(Finding(setting, _sign(fit), f"Help, {setting}: {_points(fit)} per doubling of the nodes"))
+    for setting in settings(runs, design.ACCURACY_NODES):
+        fit = _gain(runs, setting, SMALL)
+        helps.append(Finding(setting, outcome_of(fit), f"Help, {setting}: {_points(fit)} per doubling of the nodes"))
     overheads = []
-    for setting in settings(found, design.TIME_BATCH):
-        ratio, quiet = overhead_ratio(found, setting)
+    for setting in settings(runs, design.TIME_BATCH):
+        ratio, quiet = overhead_ratio(runs, setting)
         if ratio is not None:
-            says = f"Overhead, {setting}: {ratio} times the share of a step that it takes at batch {LARGE}"
-            outcome = _beyond_one(ratio) if quiet else "undecided"
-            overheads.append(Finding(setting, outcome, says + ("" if quiet else ", from runs that were disturbed")))
+            evidence = f"Overhead, {setting}: {ratio} times the share of a step that it takes at batch {LARGE}"
+            outcome = outcome_of(ratio, above=MARGIN, below=1 / MARGIN) if quiet else "undecided"
+            overheads.append(Finding(setting, outcome, evidence + ("" if quiet else ", from runs that were disturbed")))
     findings = [*helps, *overheads]
     verdict = Verdict(
         f"(c) At a small batch ({SMALL}) more nodes help, with more overhead",
@@ -127,25 +125,23 @@ def many_nodes_at_small_batch(found: Sequence[Trial]) -> Judged:
     return Judged(verdict, tuple(findings), f"help {combined(helps)}, overhead {combined(overheads)}")
 
 
-def smoothing(found: Sequence[Trial]) -> Judged:
+def smoothing(runs: Sequence[Trial]) -> Judged:
     """Judge (d): more nodes smooth the gradient."""
     findings = []
-    for setting in settings(found, design.NOISE):
-        fit = variance_law(found, setting, "U1")
+    for setting in settings(runs, design.NOISE):
+        exponent = variance_exponent(runs, setting, "U1")
         outcome: Outcome = "undecided"
-        if fit is None:
-            says = "too few points"
-        else:
-            low, high = fit.exponent.low, fit.exponent.high
-            if low is not None and high is not None:
-                near = low >= -1 - NEAR and high <= -1 + NEAR
-                outcome = "supported" if near else "not supported" if low > -0.5 else outcome
-            says = f"the variance of an update goes as nodes to the power of {fit.exponent}"
-        findings.append(Finding(setting, outcome, f"{setting}: {says}"))
+        evidence = "too few points"
+        if exponent is not None and exponent.ends:
+            low, high = exponent.ends
+            near = low >= -1 - NEAR and high <= -1 + NEAR
+            outcome = "supported" if near else "not supported" if low > -0.5 else outcome
+            evidence = f"the variance of an update goes as nodes to the power of {exponent}"
+        findings.append(Finding(setting, outcome, f"{setting}: {evidence}"))
     return _judged(
         findings,
         "(d) More nodes smooth the gradient",
-        _joined(findings) + _other_exponents(found),
+        _joined(findings) + _other_exponents(runs),
         f"Exponent of the variance of U1's update over 1 … 8 nodes, batch {SMALL} a node, after three trainings: "
         f"supported if its 95 % interval lies within −1 ± {NEAR}, contradicted if above −0.5.",
     )
@@ -155,25 +151,25 @@ def _judged(findings: Sequence[Finding], claim: str, why: str, rule: str) -> Jud
     return Judged(Verdict(claim, combined(findings), why, rule), tuple(findings))
 
 
-def variance_law(found: Sequence[Trial], setting: str, variant: str) -> PowerLaw | None:
-    """The power law by which the variance of an update falls with the nodes."""
-    fit = power_law(variances(found, setting, variant))
-    return fit if isinstance(fit, PowerLaw) else None
+def variance_exponent(runs: Sequence[Trial], setting: str, variant: str) -> Estimate | None:
+    """The exponent of the power law by which the variance of an update falls with the nodes."""
+    fit = power_law(variances(runs, setting, variant))
+    return fit.exponent if isinstance(fit, PowerLaw) else None
 
 
-def variances(found: Sequence[Trial], setting: str, variant: str) -> list[tuple[int, float]]:
+def variances(runs: Sequence[Trial], setting: str, variant: str) -> list[tuple[int, float]]:
     """Pairs (nodes, variance of one update); one node is the same under every variant."""
-    cells = of(found, design.NOISE, setting=setting)
+    cells = of(runs, design.NOISE, setting=setting)
     chosen = [t for t in cells if t.variant == variant or t.nodes == 1]
     return sorted((t.nodes, t.row.noise["variance"]) for t in chosen if t.row.noise is not None)
 
 
-def overhead_ratio(found: Sequence[Trial], setting: str) -> tuple[Estimate | None, bool]:
+def overhead_ratio(runs: Sequence[Trial], setting: str) -> tuple[Estimate | None, bool]:
     """With two nodes, the overhead's share of a step at the small batch over that at the large one, repeat by repeat.
 
     The flag is True if at least `LEAST` pairs of undisturbed runs were used; else all runs were.
     """
-    cells = [t for t in of(found, design.TIME_BATCH, setting=setting, nodes=2) if not t.oversubscribed]
+    cells = [t for t in of(runs, design.TIME_BATCH, setting=setting, nodes=2) if not t.oversubscribed]
     small = {t.row.repeat: t for t in cells if t.batch == SMALL and t.overhead > 0}
     large = {t.row.repeat: t for t in cells if t.batch == LARGE and t.overhead > 0}
     pairs = [(small[r], large[r]) for r in sorted(small.keys() & large.keys())]
@@ -189,12 +185,6 @@ def both(one: Outcome, other: Outcome) -> Outcome:
     return "supported" if one == other == "supported" else "undecided"
 
 
-def _beyond_one(ratio: Estimate) -> Outcome:
-    if ratio.low is None or ratio.high is None:
-        return "undecided"
-    return "supported" if ratio.low > MARGIN else "not supported" if ratio.high < 1 / MARGIN else "undecided"
-
-
 def combined(findings: Iterable[Finding]) -> Outcome:
     """One outcome from several, by the rule at the top of this file."""
     outcomes = {f.outcome for f in findings}
@@ -203,35 +193,36 @@ def combined(findings: Iterable[Finding]) -> Outcome:
     return "not supported" if "not supported" in outcomes and "supported" not in outcomes else "undecided"
 
 
-def _gain(found: Sequence[Trial], setting: str, batch: int) -> SlopeFit | None:
-    cells = of(found, design.ACCURACY_NODES, setting=setting, batch=batch)
-    return per_doubling((t.nodes, y) for t, y in with_accuracy(cells))
+def _gain(runs: Sequence[Trial], setting: str, batch: int) -> Estimate | None:
+    return per_doubling(of(runs, design.ACCURACY_NODES, setting=setting, batch=batch), "nodes")
 
 
-def _sign(fit: SlopeFit | None) -> Outcome:
-    if fit is None or fit.slope.low is None or fit.slope.high is None:
+def outcome_of(estimate: Estimate | None, *, above: float = 0.0, below: float = 0.0) -> Outcome:
+    """Supported if the whole interval lies ``above``, contradicted if it lies ``below``."""
+    if estimate is None or estimate.ends is None:
         return "undecided"
-    return "supported" if fit.slope.low > 0 else "not supported" if fit.slope.high < 0 else "undecided"
+    low, high = estimate.ends
+    return "supported" if low > above else "not supported" if high < below else "undecided"
 
 
-def _points(fit: SlopeFit | None) -> str:
+def _points(slope: Estimate | None) -> str:
     """A slope of accuracy in percentage points."""
-    if fit is None or fit.slope.low is None or fit.slope.high is None:
+    if slope is None:
         return "no slope (too few runs)"
-    value, low, high = (f"{100 * x:+.2f}".replace("-", "−") for x in (fit.slope.value, fit.slope.low, fit.slope.high))
-    return f"{value} points [{low} … {high}]"
+    points = slope.map(lambda share: 100 * share)
+    return f"{points.value:+.2f} points [{points.range_text('{:+.2f}'.format)}]".replace("-", "−")
 
 
 def _joined(findings: Sequence[Finding]) -> str:
     """One line for each finding."""
-    return "\n".join(f"{f.says}." for f in findings) or "No runs answer this."
+    return "\n".join(f"{f.evidence}." for f in findings) or "No runs answer this."
 
 
-def _other_exponents(found: Sequence[Trial]) -> str:
+def _other_exponents(runs: Sequence[Trial]) -> str:
     """The exponents of the other variants, for the first setting."""
-    names = settings(found, design.NOISE)
+    names = settings(runs, design.NOISE)
     if not names:
         return ""
-    laws = {v: variance_law(found, names[0], v) for v in ("U1s", "U2", "U2b", "sharded")}
-    exponents = [f"{v} {law.exponent.value:+.2f}".replace("-", "−") for v, law in laws.items() if law is not None]
+    laws = {v: variance_exponent(runs, names[0], v) for v in ("U1s", "U2", "U2b", "sharded")}
+    exponents = [f"{v} {law.value:+.2f}".replace("-", "−") for v, law in laws.items() if law is not None]
     return f"\nExponents of the other variants ({names[0]}): {', '.join(exponents)}." if exponents else ""

@@ -89,12 +89,12 @@ def xin_ma(most: int | None = None, *, quick: bool = False) -> Study:
         *_noise(size),
         *(_learning(size) if size.learning_epochs else ()),
     ]
-    kept = [grid for grid in grids if most is None or grid.factors["plan.workers"][0] <= most]
+    allowed = [grid for grid in grids if most is None or grid.factors["plan.workers"][0] <= most]
     return Study(
         "xin-ma",
         task={"data": size.data},
         plan={"threads": 1},
-        grids=tuple(kept),
+        grids=tuple(allowed),
         repeats=size.repeats,
         evaluate="end",
         analysis="xin-ma",

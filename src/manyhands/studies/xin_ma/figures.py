@@ -3,48 +3,50 @@
 from __future__ import annotations
 
 import statistics
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 
 from manyhands.communication.transports.shared import Shared
 from manyhands.studies.analysis import Chart, Point, Series
 from manyhands.studies.charts import slug
-from manyhands.studies.fits import Estimate, noise_scale
+from manyhands.studies.fits import noise_scale
+from manyhands.studies.grouping import by_key
+from manyhands.studies.words import counted
 from manyhands.studies.xin_ma import PUBLISHED_S, VARIANTS, design
-from manyhands.studies.xin_ma.conclusions import variance_law, variances
+from manyhands.studies.xin_ma.conclusions import outcome_of, variance_exponent, variances
 from manyhands.studies.xin_ma.design import CENTRE_BATCH, LARGE, LEARNING_OPTIMIZER, SMALL
-from manyhands.studies.xin_ma.reading import Trial, median, of, per_doubling, settings, with_accuracy
+from manyhands.studies.xin_ma.reading import Trial, median, of, per_doubling, settings
 
 _REPEATS = "Points are medians over repeats with 95 % bootstrap intervals."
 _SEEDS = "Points are means over seeds, with the lowest and the highest."
 
 
-def figures(found: Sequence[Trial]) -> tuple[Chart, ...]:
+def figures(runs: Sequence[Trial]) -> tuple[Chart, ...]:
     """All charts that the rows have data for."""
     charts: list[Chart | None] = [
-        *(time_against_nodes(found, setting) for setting in settings(found, design.TIME_NODES)),
-        time_against_batch(found),
-        accuracy_against_batch(found),
-        *(accuracy_against_nodes(found, setting) for setting in settings(found, design.ACCURACY_NODES)),
-        *(noise(found, setting) for setting in settings(found, design.NOISE)),
-        bytes_per_step(found),
-        learning(found),
+        *(time_against_nodes(runs, setting) for setting in settings(runs, design.TIME_NODES)),
+        time_against_batch(runs),
+        accuracy_against_batch(runs),
+        *(accuracy_against_nodes(runs, setting) for setting in settings(runs, design.ACCURACY_NODES)),
+        *(noise(runs, setting) for setting in settings(runs, design.NOISE)),
+        bytes_per_step(runs),
+        learning(runs),
     ]
     return tuple(chart for chart in charts if chart is not None and any(s.points for s in chart.series))
 
 
-def time_against_nodes(found: Sequence[Trial], setting: str) -> Chart | None:
+def time_against_nodes(runs: Sequence[Trial], setting: str) -> Chart | None:
     """Experiment 1: time of a step for each variant and transport with two nodes, beside one node."""
-    cells = [t for t in of(found, design.TIME_NODES, setting=setting) if not t.oversubscribed]
+    cells = [t for t in of(runs, design.TIME_NODES, setting=setting) if not t.oversubscribed]
     single_s = [t.step_s for t in cells if t.nodes == 1]
-    names = dict.fromkeys((t.variant, t.transport) for t in cells if t.nodes == 2)
-    if not single_s or not names:
+    two_s = by_key(
+        (t.variant if t.transport == Shared.name else f"{t.variant} on {t.transport}", t.step_s)
+        for t in cells
+        if t.nodes == 2
+    )
+    if not single_s or not two_s:
         return None
-    alone = median(single_s)
-    bars = {"one node": _bar("one node", alone, 1e3)}
-    for variant, transport in names:
-        steps = [t.step_s for t in cells if (t.variant, t.transport, t.nodes) == (variant, transport, 2)]
-        label = variant if transport == Shared.name else f"{variant} on {transport}"
-        bars[label] = _bar(label, median(steps), 1e3)
+    steps_s = {"one node": single_s, **two_s}
+    bars = {label: Point.at(label, median(times).map(lambda s: 1e3 * s)) for label, times in steps_s.items()}
     ratios = {v.name: bars[v.name].y / bars["one node"].y for v in VARIANTS if v.own_batch and v.name in bars}
     title = (
         f"two nodes do twice the work of one in {_named_range(ratios)} its time" if ratios else "one node beside two"
@@ -61,21 +63,18 @@ def time_against_nodes(found: Sequence[Trial], setting: str) -> Chart | None:
     )
 
 
-def time_against_batch(found: Sequence[Trial]) -> Chart | None:
+def time_against_batch(runs: Sequence[Trial]) -> Chart | None:
     """Experiment 2: time of an epoch over that at batch 50, beside the slides' values."""
     series = []
-    for setting in settings(found, design.TIME_BATCH):
+    for setting in settings(runs, design.TIME_BATCH):
         for nodes in design.NODES_FOR_TIME:
-            cells = [t for t in of(found, design.TIME_BATCH, setting=setting, nodes=nodes) if not t.oversubscribed]
+            cells = [t for t in of(runs, design.TIME_BATCH, setting=setting, nodes=nodes) if not t.oversubscribed]
             base = median([t.step_s / t.batch for t in cells if t.batch == SMALL] or [0.0]).value
             if not base:
                 continue
-            per_sample = {
-                batch: median([t.step_s / batch / base for t in cells if t.batch == batch])
-                for batch in sorted({t.batch for t in cells})
-            }
-            label = f"{setting.partition(',')[0]}, {nodes} node{'' if nodes == 1 else 's'}"
-            series.append(Series(label, tuple(_point(b, e) for b, e in per_sample.items())))
+            per_sample = by_key((t.batch, t.step_s / t.batch / base) for t in cells)
+            points = tuple(Point.at(batch, median(times)) for batch, times in sorted(per_sample.items()))
+            series.append(Series(f"{setting.partition(',')[0]}, {counted(nodes, 'node')}", points))
     if not series:
         return None
     shape = {batch: s / PUBLISHED_S[SMALL] for batch, s in PUBLISHED_S.items()}
@@ -93,21 +92,16 @@ def time_against_batch(found: Sequence[Trial]) -> Chart | None:
     )
 
 
-def accuracy_against_batch(found: Sequence[Trial]) -> Chart | None:
+def accuracy_against_batch(runs: Sequence[Trial]) -> Chart:
     """Experiment 3: accuracy against the batch size, after equally many samples."""
+    verbs = {"supported": "raises", "not supported": "lowers", "undecided": "does not clearly move"}
+    signs: dict[str, list[str]] = {verb: [] for verb in verbs.values()}
     series = []
-    for setting in settings(found, design.SAMPLES):
-        series.append(Series(setting, _accuracies(of(found, design.SAMPLES, setting=setting), "batch")))
-    series = [s for s in series if s.points]
-    if not series:
-        return None
-    signs: dict[str, list[str]] = {"raises": [], "lowers": [], "does not clearly move": []}
-    for s in series:
-        fit = per_doubling((t.batch, y) for t, y in with_accuracy(of(found, design.SAMPLES, setting=s.name)))
-        if fit is None or fit.slope.contains(0.0):
-            signs["does not clearly move"].append(s.name)
-        else:
-            signs["raises" if fit.slope.value > 0 else "lowers"].append(s.name)
+    for setting in settings(runs, design.SAMPLES):
+        cells = of(runs, design.SAMPLES, setting=setting)
+        if points := _accuracies(cells, "batch"):
+            series.append(Series(setting, points))
+            signs[verbs[outcome_of(per_doubling(cells, "batch"))]].append(setting)
     finding = "; ".join(f"{verb} {' and '.join(f'“{n}”' for n in names)}" for verb, names in signs.items() if names)
     return Chart(
         "accuracy-against-batch",
@@ -120,9 +114,9 @@ def accuracy_against_batch(found: Sequence[Trial]) -> Chart | None:
     )
 
 
-def accuracy_against_nodes(found: Sequence[Trial], setting: str) -> Chart | None:
+def accuracy_against_nodes(runs: Sequence[Trial], setting: str) -> Chart | None:
     """Experiment 4: accuracy against nodes, after equally many updates."""
-    cells = of(found, design.ACCURACY_NODES, setting=setting)
+    cells = of(runs, design.ACCURACY_NODES, setting=setting)
     series = tuple(
         Series(f"batch {batch} a node", _accuracies([t for t in cells if t.batch == batch], "nodes"))
         for batch in (SMALL, LARGE)
@@ -143,21 +137,21 @@ def accuracy_against_nodes(found: Sequence[Trial], setting: str) -> Chart | None
     )
 
 
-def noise(found: Sequence[Trial], setting: str) -> Chart | None:
+def noise(runs: Sequence[Trial], setting: str) -> Chart | None:
     """Conclusion (d): the variance of an update against nodes, for each variant."""
     series = []
     for variant in VARIANTS:
-        points = variances(found, setting, variant.name)
+        points = variances(runs, setting, variant.name)
         if len(points) > 1:
-            series.append(Series(variant.name, _by_nodes(points)))
+            series.append(Series(variant.name, _means(points)))
     if not series:
         return None
-    alone = [v for p, v in variances(found, setting, "U1") if p == 1]
+    alone = [v for p, v in variances(runs, setting, "U1") if p == 1]
     counts = sorted({p.x for s in series for p in s.points if not isinstance(p.x, str)})
     if alone:
         series.append(Series("1/P", tuple(Point(p, statistics.fmean(alone) / p) for p in counts), "ideal"))
-    law = variance_law(found, setting, "U1")
-    finding = f"falls as nodes to the power of {law.exponent}" if law else "is drawn against nodes"
+    law = variance_exponent(runs, setting, "U1")
+    finding = f"falls as nodes to the power of {law}" if law else "is drawn against nodes"
     return Chart(
         f"noise-{slug(setting)}",
         f"{setting}: the variance of U1's update {finding.replace('-', '−')}",
@@ -172,9 +166,9 @@ def noise(found: Sequence[Trial], setting: str) -> Chart | None:
     )
 
 
-def bytes_per_step(found: Sequence[Trial]) -> Chart | None:
+def bytes_per_step(runs: Sequence[Trial]) -> Chart | None:
     """The bytes that each variant sends in a step, as counted."""
-    cells = of(found, design.TIME_NODES, nodes=2, transport="shared")
+    cells = of(runs, design.TIME_NODES, nodes=2, transport="shared")
     names = settings(cells, design.TIME_NODES)
     series = []
     for setting in names:
@@ -199,20 +193,15 @@ def bytes_per_step(found: Sequence[Trial]) -> Chart | None:
     )
 
 
-def learning(found: Sequence[Trial]) -> Chart | None:
+def learning(runs: Sequence[Trial]) -> Chart:
     """Accuracy of the CNN over a full training."""
-    runs: dict[str, dict[float, list[float]]] = {}
-    for t in of(found, design.LEARNING):
-        for record in t.row.history:
-            if record["test_accuracy"] is not None and t.row.measurement is not None:
-                epochs = round(t.row.measurement.epochs * record["step"] / t.row.measurement.steps, 3)
-                runs.setdefault(t.variant, {}).setdefault(epochs, []).append(100 * record["test_accuracy"])
-    if not runs:
-        return None
-    series = tuple(
-        Series(name, tuple(_point(e, _within(values)) for e, values in sorted(curve.items())))
-        for name, curve in runs.items()
+    curves = by_key(
+        (t.variant, (round(measured.epochs * record["step"] / measured.steps, 3), 100 * record["test_accuracy"]))
+        for t in of(runs, design.LEARNING)
+        for record in t.row.history
+        if record["test_accuracy"] is not None and (measured := t.row.measurement)
     )
+    series = tuple(Series(name, _means(curve)) for name, curve in curves.items())
     ends = ", ".join(f"{s.points[-1].y:.2f} % under {s.name}" for s in series)
     return Chart(
         "learning",
@@ -225,25 +214,20 @@ def learning(found: Sequence[Trial]) -> Chart | None:
     )
 
 
-def scale_sentence(found: Sequence[Trial], setting: str) -> str:
+def scale_sentence(runs: Sequence[Trial], setting: str) -> str:
     """The gradient noise scale from U1's cells: up to which batch size a step improves."""
-    cells = [t for t in of(found, design.NOISE, setting=setting, variant="U1") if t.row.noise is not None]
+    cells = [t for t in of(runs, design.NOISE, setting=setting, variant="U1") if t.row.noise is not None]
     fit = noise_scale([(t.row.noise["batch"], t.row.noise["mean_square"]) for t in cells if t.row.noise])
     return f"{setting}: {fit.sentence()}"
 
 
-def _accuracies(cells: Sequence[Trial], over: str) -> tuple[Point, ...]:
-    values: dict[int, list[float]] = {}
-    for t, accuracy in with_accuracy(cells):
-        values.setdefault(getattr(t, over), []).append(100 * accuracy)
-    return tuple(_point(x, _within(ys)) for x, ys in sorted(values.items()))
+def _accuracies(cells: Sequence[Trial], factor: str) -> tuple[Point, ...]:
+    return _means((getattr(t, factor), 100 * t.accuracy) for t in cells if t.accuracy is not None)
 
 
-def _by_nodes(points: Sequence[tuple[int, float]]) -> tuple[Point, ...]:
-    values: dict[int, list[float]] = {}
-    for nodes, value in points:
-        values.setdefault(nodes, []).append(value)
-    return tuple(_point(nodes, _within(variances)) for nodes, variances in sorted(values.items()))
+def _means(pairs: Iterable[tuple[float, float]]) -> tuple[Point, ...]:
+    """A point for each x of the (x, y) pairs: the mean, the lowest and the highest y."""
+    return tuple(Point(x, sum(ys) / len(ys), min(ys), max(ys)) for x, ys in sorted(by_key(pairs).items()))
 
 
 def _named_range(values: Mapping[str, float]) -> str:
@@ -251,19 +235,6 @@ def _named_range(values: Mapping[str, float]) -> str:
     least, most = min(values, key=values.__getitem__), max(values, key=values.__getitem__)
     text = f"{values[least]:.2f} ({least})"
     return text if least == most else f"{text} to {values[most]:.2f} ({most}) times"
-
-
-def _within(values: Sequence[float]) -> Estimate:
-    return Estimate(sum(values) / len(values), min(values), max(values))
-
-
-def _point(x: float, estimate: Estimate) -> Point:
-    return Point(x, estimate.value, estimate.low, estimate.high)
-
-
-def _bar(label: str, estimate: Estimate, times: float) -> Point:
-    low, high = (None if end is None else end * times for end in (estimate.low, estimate.high))
-    return Point(label, estimate.value * times, low, high)
 
 
 def _from_to(values: Sequence[float]) -> str:

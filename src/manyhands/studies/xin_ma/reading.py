@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import math
 import statistics
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from manyhands.contract import StepParts
-from manyhands.studies.fits import Estimate, SlopeFit, bootstrap, slope, student_t
+from manyhands.studies.fits import Estimate, SlopeFit, bootstrap, slope
+from manyhands.studies.fits.estimate import student_mean
 from manyhands.studies.grid import PER_WORKER, Cell, Study
 from manyhands.studies.row import Row
 from manyhands.studies.xin_ma import SETTINGS, VARIANTS
@@ -40,15 +40,10 @@ class Trial:
         return self.row.measurement.step_s.median
 
     @property
-    def parts_s(self) -> StepParts:
-        """The parts of a step."""
-        assert self.row.measurement is not None
-        return self.row.measurement.step_parts_s
-
-    @property
     def overhead(self) -> float:
         """The share of a step spent communicating and waiting."""
-        parts = self.parts_s
+        assert self.row.measurement is not None
+        parts = self.row.measurement.step_parts_s
         total = parts.compute + parts.communicate + parts.wait + parts.update
         return (parts.communicate + parts.wait) / total if total else 0.0
 
@@ -77,14 +72,14 @@ def _trial(cell: Cell, row: Row) -> Trial:
     )
 
 
-def of(found: Iterable[Trial], grid: str, **wanted: Any) -> list[Trial]:
+def of(runs: Iterable[Trial], grid: str, **wanted: Any) -> list[Trial]:
     """The trials of ``grid`` whose fields have the ``wanted`` values."""
-    return [t for t in found if grid in t.grids and all(getattr(t, k) == v for k, v in wanted.items())]
+    return [t for t in runs if grid in t.grids and all(getattr(t, k) == v for k, v in wanted.items())]
 
 
-def settings(found: Sequence[Trial], grid: str) -> list[str]:
+def settings(runs: Sequence[Trial], grid: str) -> list[str]:
     """The names of the settings that ran in ``grid``."""
-    return list(dict.fromkeys(t.setting for t in found if grid in t.grids))
+    return list(dict.fromkeys(t.setting for t in runs if grid in t.grids))
 
 
 def median(values: Sequence[float]) -> Estimate:
@@ -95,20 +90,11 @@ def median(values: Sequence[float]) -> Estimate:
 
 def ratio_of(pairs: Sequence[tuple[float, float]]) -> Estimate:
     """The geometric mean of a/b with Student's 95 % interval on logarithms; no interval for fewer than three pairs."""
-    logs = [math.log(a / b) for a, b in pairs]
-    middle = statistics.fmean(logs)
-    if len(logs) < 3:
-        return Estimate(math.exp(middle))
-    half = student_t(len(logs) - 1) * statistics.stdev(logs) / math.sqrt(len(logs))
-    return Estimate(math.exp(middle), math.exp(middle - half), math.exp(middle + half))
+    ratio = student_mean([math.log(a / b) for a, b in pairs]).map(math.exp)
+    return ratio if len(pairs) >= 3 else Estimate(ratio.value)
 
 
-def per_doubling(points: Iterable[tuple[float, float]]) -> SlopeFit | None:
-    """The change of y for each doubling of x, or None if there are too few points."""
-    fit = slope([(math.log2(x), y) for x, y in points])
-    return fit if isinstance(fit, SlopeFit) and fit.slope.low is not None else None
-
-
-def with_accuracy(found: Iterable[Trial]) -> Iterator[tuple[Trial, float]]:
-    """The trials that have an accuracy, with it."""
-    return ((t, t.accuracy) for t in found if t.accuracy is not None)
+def per_doubling(runs: Iterable[Trial], factor: str) -> Estimate | None:
+    """The change of accuracy for each doubling of ``factor``, batch or nodes; None if there are too few runs."""
+    fit = slope((math.log2(getattr(t, factor)), t.accuracy) for t in runs if t.accuracy is not None)
+    return fit.slope if isinstance(fit, SlopeFit) else None

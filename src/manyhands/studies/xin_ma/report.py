@@ -13,7 +13,7 @@ from manyhands.studies.summary import Line
 from manyhands.studies.xin_ma import design
 from manyhands.studies.xin_ma.conclusions import conclusions
 from manyhands.studies.xin_ma.figures import figures, scale_sentence
-from manyhands.studies.xin_ma.reading import Trial, of, settings, trials, with_accuracy
+from manyhands.studies.xin_ma.reading import Trial, of, settings, trials
 
 
 def analyse(study: Study, rows: Sequence[Row], lines: Sequence[Line]) -> Analysis:
@@ -35,8 +35,9 @@ def _summary(outcomes: Sequence[Outcome]) -> str:
     return f"Of the slides' {len(outcomes)} conclusions {', '.join(text)}, judged by several networks and losses."
 
 
-def _full_trainings(found: Sequence[Trial]) -> list[str]:
+def _full_trainings(runs: Sequence[Trial]) -> list[str]:
     return [
-        f"Trained to its end under {t.variant} (seed {t.seed}), the CNN reaches {100 * accuracy:.2f} % accuracy."
-        for t, accuracy in with_accuracy(of(found, design.LEARNING))
+        f"Trained to its end under {t.variant} (seed {t.seed}), the CNN reaches {100 * t.accuracy:.2f} % accuracy."
+        for t in of(runs, design.LEARNING)
+        if t.accuracy is not None
     ]
