@@ -23,8 +23,7 @@ from manyhands.consistency.ssp import StaleSynchronous
 from manyhands.contract import Measurement, Setting, Strategy
 from manyhands.plan import strategy_from
 from manyhands.studies.report.picture import COLOURS, GREY, GRID, INK, PAPER, SOFT, settings, sheet, svg
-from manyhands.studies.row import Row
-from manyhands.studies.rows import read
+from manyhands.studies.rows import Row, read
 
 HERE = Path(__file__).parent
 PAGE, PICTURE = HERE / "strategies.md", HERE / "strategies.svg"

@@ -3,8 +3,8 @@
 import dataclasses
 
 from manyhands.contract import StepParts
+from manyhands.studies.cell_summary import summarize
 from manyhands.studies.contenders import contenders
-from manyhands.studies.summary import summarize
 from tests.studies.made import cell, measurement, row
 
 #: Samples of an epoch of the made runs.

@@ -5,9 +5,9 @@ import math
 
 from manyhands.studies import reporting
 from manyhands.studies.analysis import Analysis, Chart, Listing, Point, Series, Verdict
+from manyhands.studies.cell_summary import summarize
 from manyhands.studies.grid import Grid, Study
-from manyhands.studies.summary import summarize
-from manyhands.studies.table import table
+from manyhands.studies.text_table import table
 from tests.studies.made import TINY, measurement, row
 
 EVIL = "<script>alert('x')</script> & \"quoted\" {{ 7 * 7 }}"

@@ -2,10 +2,10 @@
 
 import pytest
 
-from manyhands.studies import summary
+from manyhands.studies import cell_summary
+from manyhands.studies.cell_summary import summarize
 from manyhands.studies.grid import Cell
 from manyhands.studies.planned import Planned, names
-from manyhands.studies.summary import summarize
 from tests.studies.made import row, study
 
 
@@ -26,7 +26,7 @@ def cells(n):
     ("module", "function", "work"),
     [
         (Cell, "value", lambda some: names([Planned(cell) for cell in some])),
-        (summary, "_task", lambda some: summarize(some, [row(cell) for cell in some])),
+        (cell_summary, "_task", lambda some: summarize(some, [row(cell) for cell in some])),
     ],
     ids=["names", "summary"],
 )

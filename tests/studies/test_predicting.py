@@ -7,9 +7,9 @@ import pytest
 from manyhands import studies, verbs
 from manyhands.errors import BadInput
 from manyhands.studies import machine_noise, planned
-from manyhands.studies.reporting import made_of
+from manyhands.studies.cell_summary import summarize
+from manyhands.studies.reporting import result_of
 from manyhands.studies.rows import read
-from manyhands.studies.summary import summarize
 from tests.studies.made import cell, measurement, row, study
 
 pytestmark = pytest.mark.usefixtures("undrawn")
@@ -81,7 +81,7 @@ def test_the_chart_has_the_diagonal_and_the_bars():
 def test_a_report_of_rows_without_predictions_says_nothing_of_them():
     one = study({"plan.workers": [1]}, repeats=1)
     (only,) = one.cells()
-    result = made_of(one, None, [row(only)])
+    result = result_of(one, None, [row(only)])
     assert "redicted" not in result.table
 
 

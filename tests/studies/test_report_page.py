@@ -191,7 +191,7 @@ def test_poor_studies_have_a_report_too(tmp_path, kind):
         "one row": [row(study.cells()[0])],
         "all refused": [row(c, status="refused", reason="it cannot be") for c in study.cells()],
     }[kind]
-    found = reporting.made_of(study, tmp_path, rows)
+    found = reporting.result_of(study, tmp_path, rows)
     reporting.write_page(found)
     text = found.report.read_text()
     Parsed(text)
@@ -241,7 +241,7 @@ def test_a_thousand_rows_are_below_a_megabyte(tmp_path, capsys):
     rows = rows_of(study)
     assert len(rows) == 1000
     began = time.perf_counter()
-    found = reporting.made_of(study, tmp_path, rows)
+    found = reporting.result_of(study, tmp_path, rows)
     found = result(tmp_path, study=study, rows=rows, analysis=ANALYSIS)
     reporting.write_page(found)
     size = found.report.stat().st_size

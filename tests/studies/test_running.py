@@ -13,10 +13,10 @@ from manyhands.errors import BadInput, ManyhandsError, WorkerFailed
 from manyhands.studies import machine_noise
 from manyhands.studies.grid import Cell, Grid, Study
 from manyhands.studies.lookup import find
-from manyhands.studies.progress import TimeLeft
 from manyhands.studies.reporting import REPORT, report
 from manyhands.studies.rows import Rows, read
 from manyhands.studies.running import Rounds, asked, order
+from manyhands.studies.study_progress import TimeLeft
 from tests.studies.made import TINY, measurement, study
 
 pytestmark = pytest.mark.usefixtures("undrawn")

@@ -9,7 +9,7 @@ from manyhands.errors import BadInput
 from manyhands.studies import machine_noise, simulating
 from manyhands.studies.grid import Cell, Grid, parse
 from manyhands.studies.lookup import find
-from manyhands.studies.reporting import made_of
+from manyhands.studies.reporting import result_of
 from tests.studies.made import TINY, measurement, row, study
 
 pytestmark = pytest.mark.usefixtures("undrawn")
@@ -118,6 +118,6 @@ def test_a_simulated_row_is_no_base_of_a_measured_one():
         ),
     )
     rows = [row(two), dataclasses.replace(row(simulated), measure="simulate")]
-    measured, _ = made_of(asked, None, rows).summary
+    measured, _ = result_of(asked, None, rows).summary
     assert measured.base is None
     assert measured.speed_up is None

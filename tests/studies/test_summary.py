@@ -4,8 +4,8 @@ import dataclasses
 
 import pytest
 
-from manyhands.studies.summary import summarize
-from manyhands.studies.table import table
+from manyhands.studies.cell_summary import summarize
+from manyhands.studies.text_table import table
 from tests.studies.made import cell, measurement, noise_row, row, slower
 
 ONE, TWO = cell(workers=1), cell(workers=2)

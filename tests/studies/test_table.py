@@ -8,10 +8,10 @@ from rich.console import Console
 
 from manyhands.contract import StepParts
 from manyhands.studies.analysis import Listing
+from manyhands.studies.cell_summary import summarize
 from manyhands.studies.contenders import contenders
 from manyhands.studies.sentences import fastest, surprises
-from manyhands.studies.summary import summarize
-from manyhands.studies.table import listed, table
+from manyhands.studies.text_table import listed, table
 from manyhands.studies.words import in_bytes
 from tests.studies.made import cell, measurement, row
 

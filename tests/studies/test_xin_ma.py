@@ -7,8 +7,8 @@ import pytest
 
 from manyhands.contract import StepParts
 from manyhands.studies import studies
+from manyhands.studies.cell_summary import summarize
 from manyhands.studies.grid import parse
-from manyhands.studies.summary import summarize
 from manyhands.studies.xin_ma import ANN_50, ANN_50_CE, BATCHES, CNN, PUBLISHED_S, VARIANTS, design
 from manyhands.studies.xin_ma.conclusions import Finding, both, combined, conclusions
 from manyhands.studies.xin_ma.design import QUICK, xin_ma

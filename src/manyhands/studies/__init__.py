@@ -8,6 +8,7 @@
     result.table, result.rows, result.folder
 """
 
+import importlib
 from typing import TYPE_CHECKING, Any
 
 from manyhands.catalogue import Catalogue
@@ -16,7 +17,7 @@ if TYPE_CHECKING:
     from manyhands.studies.grid import Cell as Cell
     from manyhands.studies.grid import Study as Study
     from manyhands.studies.reporting import StudyResult as StudyResult
-    from manyhands.studies.row import Row as Row
+    from manyhands.studies.rows import Row as Row
     from manyhands.studies.running import run as run
 
 studies = Catalogue(
@@ -43,13 +44,7 @@ analyses = Catalogue(
     },
 )
 
-_WHERE = {
-    "Cell": "manyhands.studies.grid",
-    "Study": "manyhands.studies.grid",
-    "Row": "manyhands.studies.row",
-    "StudyResult": "manyhands.studies.reporting",
-    "run": "manyhands.studies.running",
-}
+_WHERE = {"Cell": "grid", "Study": "grid", "Row": "rows", "StudyResult": "reporting", "run": "running"}
 
 __all__ = ["Cell", "Row", "Study", "StudyResult", "analyses", "run", "studies"]
 
@@ -57,6 +52,4 @@ __all__ = ["Cell", "Row", "Study", "StudyResult", "analyses", "run", "studies"]
 def __getattr__(name: str) -> Any:
     if name not in _WHERE:
         raise AttributeError(f"module 'manyhands.studies' has no attribute {name!r}")
-    import importlib
-
-    return getattr(importlib.import_module(_WHERE[name]), name)
+    return getattr(importlib.import_module(f"{__name__}.{_WHERE[name]}"), name)

@@ -84,11 +84,6 @@ class Advice:
     fastest: Judged | None = None  # the largest gain among the plans of several workers that learn
     use: Judged | None = None  # the advised plan: `fastest` or `alone`; None without either
 
-    @property
-    def parallel(self) -> bool:
-        """Whether a plan of several workers is advised."""
-        return self.use is not None and not self.use.plan.alone
-
 
 def advise(plans: Sequence[Contender]) -> Advice:
     """Choose a plan by the rules at the top of this file."""

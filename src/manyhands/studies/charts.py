@@ -16,6 +16,7 @@ from typing import Any
 
 from manyhands.studies import fits
 from manyhands.studies.analysis import Chart, Point, Series
+from manyhands.studies.cell_summary import paired_s
 from manyhands.studies.contenders import ALIKE, Contender, by_task, of_each_strategy
 from manyhands.studies.curves import (
     AXES,
@@ -31,7 +32,6 @@ from manyhands.studies.curves import (
 )
 from manyhands.studies.grid import PER_WORKER
 from manyhands.studies.grouping import all_but, group_by
-from manyhands.studies.summary import paired_s
 from manyhands.studies.words import counted, in_bytes, seconds
 
 #: The largest number of bars in a chart; more cannot be read.

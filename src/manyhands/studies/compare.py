@@ -13,14 +13,14 @@ from collections.abc import Callable, Mapping, Sequence
 from manyhands.studies import charts
 from manyhands.studies.advice import Advice, Judged, advise, command
 from manyhands.studies.analysis import Analysis, Chart, Listing, Point, Series
+from manyhands.studies.cell_summary import Line
 from manyhands.studies.charts import MOST_BARS, left_out, titled
 from manyhands.studies.contenders import ALIKE, WIDE, Run, contenders, mean_of, ratio, useless
 from manyhands.studies.curves import result_in_words, signed
 from manyhands.studies.fits import Estimate
 from manyhands.studies.grid import Study
-from manyhands.studies.row import Row
+from manyhands.studies.rows import Row
 from manyhands.studies.sentences import limits, trust, wrong
-from manyhands.studies.summary import Line
 from manyhands.studies.words import NONE, counted, in_bytes, in_ms, or_none, percent, seconds
 
 

@@ -14,12 +14,12 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from manyhands.contract import StepParts
+from manyhands.studies.cell_summary import Line, median_fields, quiet
 from manyhands.studies.fits import Estimate
 from manyhands.studies.fits.estimate import student_mean
 from manyhands.studies.grid import PER_WORKER
 from manyhands.studies.grouping import all_but, by_key, group_by, varying_keys
-from manyhands.studies.row import Row
-from manyhands.studies.summary import Line, median_fields, quiet
+from manyhands.studies.rows import Row
 from manyhands.studies.words import counted
 
 #: One run of a contender: its seed and its round.

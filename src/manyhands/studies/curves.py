@@ -16,8 +16,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Literal
 
-from manyhands.studies.row import Row
-from manyhands.studies.summary import Line
+from manyhands.studies.cell_summary import Line
+from manyhands.studies.rows import Row
 
 #: How learning is measured: accuracy (higher is better) or loss (lower is better).
 Scale = Literal["test_accuracy", "test_loss"]

@@ -53,7 +53,7 @@ def draw(outline: Outline) -> str:
     """The plan as an SVG document; equal outlines give equal bytes."""
     replicas = _replicas(outline)
     matrices = [(name, shape) for name, shape in outline.whole.items() if len(shape) > 1]
-    longest = max((math.sqrt(_side(shape, 1)) for _, shape in matrices), default=1.0)
+    longest = max((math.sqrt(math.prod(shape[1:])) for _, shape in matrices), default=1.0)
     tallest = max((math.sqrt(shape[0]) for _, shape in matrices), default=1.0)
     heights = [max(6.0, HIGH * math.sqrt(shape[0]) / tallest) for _, shape in matrices]
     shown = [part for _, parts in replicas for part in parts]
@@ -62,7 +62,7 @@ def draw(outline: Outline) -> str:
     top = 3 * LABEL + LABEL * -(-len(labels) // LABELS)
     body = sum(height + LABEL + GAP / 2 for height in heights)
     grid = 0.0 if outline.schedule is None else (outline.schedule.ranks + 2.5) * CELL
-    slots = 0 if outline.schedule is None else _slots(outline.schedule)
+    slots = 0 if outline.schedule is None else math.ceil(makespan(outline.schedule))
     need = GAP + LABELS * (2 * GAP + max(len(label) for label in labels) * LETTER)
     width = max(GAP + len(replicas) * (WIDE + 2 * GAP), need, 100.0 + slots * CELL)
     with settings():
@@ -76,8 +76,8 @@ def draw(outline: Outline) -> str:
             for (name, shape), height in zip(matrices, heights, strict=True):
                 y += LABEL
                 axes.text(x, y, _short(f"{name}  {'×'.join(map(str, shape))}"), color=SOFT)
-                across = max(6.0, WIDE * math.sqrt(_side(shape, 1)) / longest)
-                _matrix(axes, name, shape, parts, x, y + 5, across, height)
+                across = max(6.0, WIDE * math.sqrt(math.prod(shape[1:])) / longest)
+                _matrix(axes, name, parts, x, y + 5, across, height)
                 y += height + GAP / 2
         if outline.schedule is not None:
             _schedule(axes, outline.schedule, GAP, top + body + CELL)
@@ -90,11 +90,6 @@ def _short(text: str) -> str:
     """Cut the middle out of a text that is wider than a matrix."""
     most = int((WIDE + GAP) / LETTER)
     return text if len(text) <= most else f"{text[: most // 2]}…{text[-(most // 2) :]}"
-
-
-def _side(shape: Sequence[int], dim: int) -> int:
-    """The number of rows (dim 0), or of columns: the product of all other dimensions."""
-    return shape[0] if dim == 0 else math.prod(shape[1:])
 
 
 def _replicas(outline: Outline) -> list[tuple[str, list[Part]]]:
@@ -124,9 +119,7 @@ def _is_shared(name: str, parts: Sequence[Part]) -> bool:
     return sum(part.holds.get(name, ...) is None for part in parts) > 1
 
 
-def _matrix(
-    axes: Axes, name: str, shape: Sequence[int], parts: Sequence[Part], x: float, y: float, w: float, h: float
-) -> None:
+def _matrix(axes: Axes, name: str, parts: Sequence[Part], x: float, y: float, w: float, h: float) -> None:
     holders = [part for part in parts if name in part.holds]
     whole = next((part for part in holders if part.holds[name] is None), None)
     if whole is not None:
@@ -154,10 +147,6 @@ def _rectangles(
     rows = [(lo / block.shape[0], hi / block.shape[0]) for lo, hi in ranges.get(0, ((0, block.shape[0]),))]
     columns = [(lo / block.shape[1], hi / block.shape[1]) for lo, hi in ranges.get(1, ((0, block.shape[1]),))]
     return [(row, column) for row in rows for column in columns]
-
-
-def _slots(schedule: Schedule) -> int:
-    return math.ceil(makespan(schedule))
 
 
 def _schedule(axes: Axes, schedule: Schedule, x: float, y: float) -> None:

@@ -89,16 +89,13 @@ class Diagnosis:
 
 def examine(*, quick: bool = False, data_dir: Path | None = None) -> Diagnosis:
     """Run all checks; with ``quick`` no workers are started."""
-    default = between_processes()
-    return Diagnosis(
-        {
-            "versions": list(_versions()),
-            "machine": list(_machine()),
-            "transports": [_transport(name, quick=quick) for name in transports],
-            "data": list(_data(data_dir)),
-        },
-        default,
-    )
+    sections = {
+        "versions": list(_versions()),
+        "machine": list(_machine()),
+        "transports": [_transport(name, quick=quick) for name in transports],
+        "data": list(_data(data_dir)),
+    }
+    return Diagnosis(sections, between_processes())
 
 
 # -- versions ----------------------------------------------------------------------------------------------------------
@@ -167,12 +164,11 @@ def _machine() -> Iterator[Finding]:
         room = os.statvfs("/dev/shm")
         yield Finding("/dev/shm", f"{_gb(room.f_bavail * room.f_frsize)} free (not used by manyhands itself)")
     yield _memfd()
-    yield Finding(
-        "futex",
-        "available" if futex.AVAILABLE else f"not used on {sys.platform} {platform.machine()}",
-        ok=futex.AVAILABLE,
-        cure="" if futex.AVAILABLE else "the shared transport is for Linux on x86-64; gloo is used instead",
-    )
+    if futex.AVAILABLE:
+        yield Finding("futex", "available", ok=True)
+    else:
+        cure = "the shared transport is for Linux on x86-64; gloo is used instead"
+        yield Finding("futex", f"not used on {sys.platform} {platform.machine()}", ok=False, cure=cure)
     soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     too_few = soft != resource.RLIM_INFINITY and soft < DESCRIPTORS
     yield Finding(
@@ -219,22 +215,17 @@ def _transport(name: str, *, quick: bool) -> Finding:
     if quick:
         return Finding(name, "seems to work; not tried (--quick)")
     workers = 1 if kind.alone() else 2 if "cpu" in kind.devices else min(2, torch.cuda.device_count())
+    cure = f"--transport {next(other for other in processes() if other != name)}"
     began = time.perf_counter()
     try:
         with team(name, workers, threads=1, timeout_s=DEADLINE_S / 2, allocator="plain") as crew:
             sums = crew.run(f"{__name__}:add", deadline_s=DEADLINE_S)
     except ManyhandsError as e:
         reason = str(e).splitlines()[0]
-        return Finding(name, f"does not work: {reason}", ok=False, cure=_other_transport(name))
+        return Finding(name, f"does not work: {reason}", ok=False, cure=cure)
     right = sums == [workers * (workers + 1) / 2] * workers
     took = f"{workers} worker{'s' * (workers > 1)} started and summed a vector in {time.perf_counter() - began:.1f} s"
-    return Finding(
-        name, took if right else f"wrong sums: {sums}", ok=right, cure="" if right else _other_transport(name)
-    )
-
-
-def _other_transport(name: str) -> str:
-    return f"--transport {next(other for other in processes() if other != name)}"
+    return Finding(name, took if right else f"wrong sums: {sums}", ok=right, cure="" if right else cure)
 
 
 def add(member: Member) -> float:

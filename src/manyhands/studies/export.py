@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any
 
 from manyhands.errors import BadInput, ManyhandsError
-from manyhands.studies.row import Row
+from manyhands.studies.rows import Row
 
 Value = str | int | float | bool | None
 
@@ -49,7 +49,7 @@ def export(rows: Sequence[Row], file: str | os.PathLike[str]) -> Path:
 
 def flat(rows: Iterable[Row]) -> tuple[list[str], list[list[Value]]]:
     """The column names, in order of appearance, and the values."""
-    tables = [dict(_flat(_renamed(row.as_dict()))) for row in rows]
+    tables = [dict(_flat(row.as_dict())) for row in rows]
     head = list(dict.fromkeys(name for table in tables for name in table))
     return head, [[table.get(name) for name in head] for table in tables]
 
@@ -74,12 +74,9 @@ def _safe(value: Value) -> Value:
     return f"'{value}" if isinstance(value, str) and value.startswith(_FORMULA) else value
 
 
-def _renamed(table: dict[str, Any]) -> dict[str, Any]:
-    return {("measured" if k == "measurement" else k): v for k, v in table.items()}
-
-
 def _flat(table: Mapping[str, Any], prefix: str = "") -> Iterable[tuple[str, Value]]:
-    for key, value in table.items():
+    for name, value in table.items():
+        key = "measured" if name == "measurement" and not prefix else name
         if isinstance(value, Mapping):
             yield from _flat(value, f"{prefix}{key}.")
         elif isinstance(value, list | tuple):

@@ -6,11 +6,11 @@ from collections.abc import Sequence
 
 from manyhands.studies import charts, fits, sentences, simulating
 from manyhands.studies.analysis import Analysis
+from manyhands.studies.cell_summary import Line
 from manyhands.studies.contenders import Contender, contenders
 from manyhands.studies.grid import PER_WORKER, Study
 from manyhands.studies.grouping import all_but, by_key, group_by
-from manyhands.studies.row import Row
-from manyhands.studies.summary import Line
+from manyhands.studies.rows import Row
 
 
 def analyse(study: Study, rows: Sequence[Row], lines: Sequence[Line]) -> Analysis:

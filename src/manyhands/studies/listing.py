@@ -105,10 +105,10 @@ def names() -> dict[str, list[str]]:
     return {kind: list(catalogue) for kind, catalogue in KINDS.items()}
 
 
-def name_lines(found: Mapping[str, Sequence[str]]) -> list[str]:
+def name_lines(names_by_kind: Mapping[str, Sequence[str]]) -> list[str]:
     """The output of `names` as text."""
-    width = max(map(len, found))
-    lines = [f"{kind:<{width}}  {', '.join(entries)}" for kind, entries in found.items()]
+    width = max(map(len, names_by_kind))
+    lines = [f"{kind:<{width}}  {', '.join(entries)}" for kind, entries in names_by_kind.items()]
     return [*lines, "", "For details: manyhands list KIND. Give your own as my_pkg.module:name."]
 
 

@@ -3,7 +3,7 @@
     disturbance of a run = the slower of the loops before and after it / the quickest loop of the study so far
 
 On an idle core the loop's time varies by a few percent; on a core shared with another busy process it doubles. A run
-beyond `BOUND` is repeated once, and marked as noisy if that was no better: see `manyhands.studies.running`. The
+beyond `BOUND` is repeated once, and marked as noisy if that was no better: see `manyhands.studies.single_run`. The
 quickest loop is kept in the study's folder, so that a continued study compares with the same one.
 
 The loop detects what keeps cores busy around a run. It misses a disturbance that begins and ends within the run, and
@@ -14,6 +14,7 @@ Cost: some 20 ms a run on an idle machine, as the loop after a quiet run is also
 
 from __future__ import annotations
 
+import os
 import statistics
 import threading
 import time
@@ -23,6 +24,7 @@ import torch
 
 from manyhands.communication import futex
 from manyhands.communication.quota import own_quota
+from manyhands.simulation import timing
 
 #: A run beyond this disturbance is repeated. A free core varies by some 5 %, a shared one takes twice as long (measured
 #: on a virtual machine of 2 cores); at 1.5, which lies between, a step time is wrong by a third.
@@ -33,6 +35,11 @@ SIZE, PRODUCTS = 256, 10
 STRETCHES = 5
 #: Loops at the start of a study, so that the first run has a quick one to compare with.
 FIRST = 5
+
+
+def load_average() -> float:
+    """The machine's load in the last minute; 0 if the system does not tell."""
+    return os.getloadavg()[0] if hasattr(os, "getloadavg") else 0.0
 
 
 def watched_cores() -> int:
@@ -61,16 +68,12 @@ def loop_s() -> float:
             stretches.append(time.perf_counter() - began)
         times_s[core] = statistics.median(stretches)
 
-    torch_threads = torch.get_num_threads()
-    torch.set_num_threads(1)  # for each of our threads, which inherit it
     workers = [threading.Thread(target=work, args=(core,), daemon=True) for core in range(cores)]
-    try:
+    with timing.threads(1):  # for each of our threads, which inherit it
         for worker in workers:
             worker.start()
         for worker in workers:
             worker.join()
-    finally:
-        torch.set_num_threads(torch_threads)
     return max(times_s)
 
 

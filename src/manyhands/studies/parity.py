@@ -133,12 +133,12 @@ def verify(
     for name in transports or ():
         transport_named(name)  # raises for an unknown name
     rows: list[Row] = []
-    for name in transports or at_hand():
+    for name in transports or _local_transports():
         rows += _check_on(name, 1 if transport_named(name).alone() else workers or 3, texts, optimizer)
     return Verdict(optimizer, tuple(rows))
 
 
-def at_hand() -> list[str]:
+def _local_transports() -> list[str]:
     """The transports that need only this machine's processors."""
     kinds = {name: transport_named(name) for name in known_transports}
     usable = {name: kind for name, kind in kinds.items() if kind.takes_objects() and not kind.virtual}
@@ -236,12 +236,12 @@ def check(comm: Communicator, strategy: Strategy, optimizer: str) -> Row:
     ]
     declared_B = sum(traffic.sent_B_in(STEPS) for traffic in declared) / STEPS
     worker.meet()
-    replicas = everybodys(model, comm)
+    replicas = gather_parameters(model, comm)
     identical = all(torch.equal(replicas[0], r) for r in replicas) if decided.identical else None
     with comm.counting("consensus"):
         worker.finish()
     exact = decided.exact(setting)
-    difference = float((everybodys(model, comm) - flat(plain(optimizer))).abs().max())
+    difference = float((gather_parameters(model, comm) - flat(plain(optimizer))).abs().max())
     comm.step = None
     row = dataclasses.replace(
         row,
@@ -315,7 +315,7 @@ def flat(model: nn.Module) -> Tensor:
     return torch.cat([p.detach().reshape(-1) for p in model.parameters()])
 
 
-def everybodys(model: nn.Module, comm: Communicator) -> Tensor:
+def gather_parameters(model: nn.Module, comm: Communicator) -> Tensor:
     """The parameters of all ranks, one row each. Collective, counted as ``consensus``."""
     own = flat(model)
     n = own.numel()

@@ -10,16 +10,17 @@ import os
 import statistics
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
+from typing import Any
 
 from manyhands import verbs
 from manyhands.cluster import Cluster
 from manyhands.errors import BadInput
 from manyhands.plan import Decided
 from manyhands.studies.analysis import Chart, Point, Series
+from manyhands.studies.cell_summary import Line, cell_name
 from manyhands.studies.grid import Cell
 from manyhands.studies.grouping import group_by
-from manyhands.studies.row import Row
-from manyhands.studies.summary import Line, cell_name
+from manyhands.studies.rows import Row
 from manyhands.studies.words import counted, rounded_percent
 from manyhands.task import Task
 
@@ -36,8 +37,19 @@ class Planned:
     plan: Decided | None = None
     refused: str = ""
 
+    def decided(self) -> tuple[Task, Decided]:
+        """The task and the plan; raises `BadInput` with the reason if the cell is refused."""
+        if self.task is None or self.plan is None:
+            raise BadInput(self.refused)
+        return self.task, self.plan
 
-def planned(cell: Cell, cluster: Cluster | None = None) -> Planned:
+    def share(self) -> int:
+        """The largest share of a batch that one worker computes."""
+        task, plan = self.decided()
+        return task.batch_size if plan.strategy.whole_batch else -(-task.batch_size // plan.workers)
+
+
+def decide(cell: Cell, cluster: Cluster | None = None) -> Planned:
     """Decide every ``auto`` of a cell, for this machine or for the ``cluster`` that it is simulated on."""
     try:
         task, plan = cell.make()
@@ -68,33 +80,26 @@ def _varying(cells: Sequence[Planned]) -> list[str]:
     return [factor for factor in factors if len({plan.cell.value(factor) for plan in cells}) > 1]
 
 
-@dataclass(frozen=True)
-class Predicted:
-    """The predicted median step of one cell with its relative error bar, or why there is none."""
-
-    step_s: float | None = None
-    error: float | None = None
-    reason: str = ""
-
-
 def predict_all(
     cells: Iterable[Planned], before: Iterable[Row], *, data_dir: str | os.PathLike[str] | None = None
-) -> dict[str, Predicted]:
-    """A prediction for each cell on this machine; an earlier row's prediction is reused."""
-    predictions = {
-        row.cell: Predicted(row.predicted_step_s, row.prediction_error)
+) -> dict[str, dict[str, Any]]:
+    """For each cell, the fields of `Row` with its prediction on this machine; an earlier row's is reused."""
+    predictions: dict[str, dict[str, Any]] = {
+        row.cell: {"predicted_step_s": row.predicted_step_s, "prediction_error": row.prediction_error}
         for row in before
         if row.predicted_step_s is not None
     }
     for plan in cells:
         if plan.cell.id in predictions:
             continue
-        assert plan.task is not None
         try:
-            prediction = verbs.predict(plan.task, plan.plan, data_dir=data_dir)
-            predictions[plan.cell.id] = Predicted(prediction.summary.step_s.median, prediction.error)
+            guess = verbs.predict(*plan.decided(), data_dir=data_dir)
+            predictions[plan.cell.id] = {
+                "predicted_step_s": guess.summary.step_s.median,
+                "prediction_error": guess.error,
+            }
         except Exception as e:
-            predictions[plan.cell.id] = Predicted(reason=str(e) or type(e).__name__)
+            predictions[plan.cell.id] = {"unpredicted": str(e) or type(e).__name__}
     return predictions
 
 

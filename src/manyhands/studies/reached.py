@@ -17,8 +17,7 @@ from pathlib import Path
 from manyhands.errors import BadInput
 from manyhands.studies.curves import Scale, default_target, last, reached_at, scale_of
 from manyhands.studies.grouping import by_key
-from manyhands.studies.row import Row
-from manyhands.studies.rows import read
+from manyhands.studies.rows import Row, read
 from manyhands.task import Task
 
 #: Fields of a task that decide how much is learned from a sample.

@@ -20,11 +20,10 @@ from rich.text import Text
 from manyhands.errors import BadInput, ManyhandsError
 from manyhands.studies import analyses, planned
 from manyhands.studies.analysis import Analysis
+from manyhands.studies.cell_summary import Line, summarize
 from manyhands.studies.grid import Study, parse
-from manyhands.studies.row import Row
-from manyhands.studies.rows import STUDY, read, write
-from manyhands.studies.summary import Line, summarize
-from manyhands.studies.table import Table, listed, table
+from manyhands.studies.rows import STUDY, Row, read, write
+from manyhands.studies.text_table import Table, listed, table
 from manyhands.studies.words import counted
 
 REPORT, FIGURES = "report.html", "figures"
@@ -121,7 +120,7 @@ class StudyResult:
         return [*self.findings, *self.verdicts, *recommended]
 
 
-def made_of(study: Study, folder: Path, rows: Iterable[Row]) -> StudyResult:
+def result_of(study: Study, folder: Path, rows: Iterable[Row]) -> StudyResult:
     """The result from those of ``rows`` that belong to ``study``; a folder may hold more."""
     cells = {cell.id: cell for cell in study.cells()}
     own = tuple(row for row in rows if row.cell in cells and row.repeat <= cells[row.cell].repeats)
@@ -144,7 +143,7 @@ def report(folder: str | os.PathLike[str]) -> StudyResult:
         text = (study_folder / STUDY).read_text(encoding="utf-8")
     except (OSError, UnicodeDecodeError) as e:
         raise BadInput(f"{study_folder} has no readable {STUDY} ({e}). Name the folder of a study.") from e
-    result = made_of(parse(text, where=str(study_folder / STUDY)), study_folder, rows)
+    result = result_of(parse(text, where=str(study_folder / STUDY)), study_folder, rows)
     write_page(result)
     return result
 
@@ -174,9 +173,10 @@ def write_page(result: StudyResult) -> None:
     write(result.folder, REPORT, page)
 
 
-def command(folder: Path) -> str:
+def command(folder: Path, data_dir: str | os.PathLike[str] | None = None) -> str:
     """The shell command that runs this study again in this folder, where it continues."""
-    return shlex.join(["manyhands", "study", str(folder / STUDY), "--out", str(folder)])
+    data = [] if data_dir is None else ["--data-dir", os.fspath(data_dir)]
+    return shlex.join(["manyhands", "study", str(folder / STUDY), "--out", str(folder), *data])
 
 
 def _plain(line: Line) -> dict[str, Any]:

@@ -1,9 +1,9 @@
-"""Stores a study's rows, one for each cell and repeat, in the study's folder.
+"""A study's rows, one for each cell and repeat, and how they are stored in the study's folder.
 
     study.toml     the description
     rows.sqlite    the rows, a column for each figure; the authoritative copy
     rows.jsonl     the same rows, one per line, for tools that read text; rewritten when the folder is opened
-    runs/          the folders of the runs, see `RunFolder`
+    runs/          the folders of the runs, see `single_run.RunFolder`
 
 A row is stored as soon as its run ends, so that an interrupted study loses only the run in progress. One process at a
 time writes to a folder.
@@ -12,15 +12,19 @@ time writes to a folder.
 from __future__ import annotations
 
 import contextlib
-import shutil
+import dataclasses
+import functools
+import json
+import operator
 import sqlite3
-from collections.abc import Iterable, Iterator
-from dataclasses import dataclass
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field
 from pathlib import Path
+from typing import Any, Literal, TypeVar, get_type_hints
 
+from manyhands.contract import Measurement, Spread, StepParts
 from manyhands.errors import BadInput, ManyhandsError
-from manyhands.studies.grid import Cell, Study
-from manyhands.studies.row import COLUMNS, CREATE, DECLARED, INSERT, NEEDED, Row, flat, row_of
+from manyhands.studies.grid import Cell, Measure, Study
 from manyhands.training.folder_lock import FolderLock
 from manyhands.training.run_log import json_text
 
@@ -28,6 +32,128 @@ STUDY, ROWS, LINES = "study.toml", "rows.sqlite", "rows.jsonl"
 
 #: The version of the table's format, for information only: rows are read by the columns that exist.
 VERSION = 4
+
+
+T = TypeVar("T")
+Status = Literal["done", "refused", "failed"]
+
+
+@dataclass(frozen=True)
+class Row:
+    """The result of one run: its measurement, or the reason why there is none."""
+
+    study: str
+    cell: str
+    repeat: int
+    status: Status
+    task: dict[str, Any]
+    plan: dict[str, Any]  # as the study asks
+    workers: int | None  # as decided; None if the run did not get that far
+    threads: int | None
+    transport: str | None
+    cores: int
+    host: str
+    processor: str
+    started_at: str
+    seconds: float  # the whole run, including starting workers, loading data and evaluating
+    load_average: float  # in the minute before the start
+    measure: Measure = "train"
+    reason: str = ""
+    traceback: str = ""
+    disturbance: float | None = None  # calibration loop around this run / the study's quickest, see machine_noise
+    noisy: bool = False  # whether that exceeds the bound, even after a second attempt
+    attempts: int = 1
+    history: list[dict[str, Any]] = field(default_factory=list)  # see training.conclusion.record
+    noise: dict[str, float] | None = None  # of a noise cell, see gradient_noise.Noise
+    predicted_step_s: float | None = None  # the median step, predicted before the run
+    prediction_error: float | None = None  # its relative error bar
+    unpredicted: str = ""  # why there is no prediction
+    simulated_on: str = ""  # the cluster of a simulated run, and the source of its costs
+    engine: str | None = None  # as decided; None in rows older than engines
+    measurement: Measurement | None = field(default=None)
+
+    def as_dict(self) -> dict[str, Any]:
+        """Plain values, ready for JSON."""
+        return dataclasses.asdict(self)
+
+
+def _measurement_columns() -> dict[str, tuple[tuple[str, ...], Any]]:
+    """Maps each column, such as ``measured_step_s_median``, to its path in a measurement and its type."""
+    columns: dict[str, tuple[tuple[str, ...], Any]] = {}
+    for name, hint in get_type_hints(Measurement).items():
+        inner = get_type_hints(hint) if hint in (Spread, StepParts) else {}
+        for key, kind in inner.items():
+            columns[f"measured_{name}_{key}"] = (name, key), kind
+        if not inner:
+            columns[f"measured_{name}"] = (name,), hint
+    return columns
+
+
+def _sql_type(hint: Any) -> str:
+    """The SQL type of a column for values of type ``hint``."""
+    text = str(hint)
+    if _is_json(hint):
+        return "TEXT"
+    return "REAL" if "float" in text else "INTEGER" if "int" in text or "bool" in text else "TEXT"
+
+
+def _is_json(hint: Any) -> bool:
+    """Whether the column holds a table or a list, as JSON."""
+    return "dict" in str(hint) or "list" in str(hint)
+
+
+def _has_default(field: dataclasses.Field[Any]) -> bool:
+    return field.default is not dataclasses.MISSING or field.default_factory is not dataclasses.MISSING
+
+
+def _build(kind: type[T], values: Mapping[str, Any]) -> T:
+    """Build a ``kind`` from ``values``; a missing value takes the field's default."""
+    defaults = {f.name for f in dataclasses.fields(kind) if _has_default(f)}  # type: ignore[arg-type]
+    return kind(**{name: value for name, value in values.items() if value is not None or name not in defaults})
+
+
+# Column names come from our own classes; values are passed only as SQL parameters.
+_OWN = {name: hint for name, hint in get_type_hints(Row).items() if name != "measurement"}
+_MEASURED = _measurement_columns()
+COLUMNS = {**_OWN, **{name: hint for name, (_, hint) in _MEASURED.items()}}
+#: The columns as SQL declares them.
+DECLARED = {name: f"{name} {_sql_type(hint)}" for name, hint in COLUMNS.items()}
+#: Columns that every table of rows has; a table of another version may lack others, or have more.
+NEEDED = frozenset(f.name for f in dataclasses.fields(Row) if not _has_default(f))
+CREATE = f"CREATE TABLE rows ({', '.join(DECLARED.values())}, PRIMARY KEY (cell, repeat))"
+INSERT = f"INSERT OR REPLACE INTO rows ({', '.join(COLUMNS)}) VALUES ({', '.join('?' * len(COLUMNS))})"
+
+
+def _by_column(row: Row) -> dict[str, Any]:
+    """The row by column, with tables and lists as JSON."""
+    table = row.as_dict()
+    measured = table.pop("measurement")
+    for column, (path, _) in _MEASURED.items():
+        table[column] = None if measured is None else functools.reduce(operator.getitem, path, measured)
+    return {k: json.dumps(v) if isinstance(v, Mapping | list) else v for k, v in table.items()}
+
+
+def _read(value: Any, hint: Any) -> Any:
+    if value is None:
+        return None
+    return json.loads(value) if _is_json(hint) else bool(value) if hint is bool else value
+
+
+def _row_of(values: tuple[Any, ...]) -> Row:
+    """The row that `_by_column` stored as ``values``."""
+    table = {name: _read(value, hint) for (name, hint), value in zip(COLUMNS.items(), values, strict=True)}
+    measured: dict[str, Any] = {}
+    for column, (path, _) in _MEASURED.items():
+        value = table.pop(column)
+        if len(path) == 1:
+            measured[path[0]] = value
+        else:
+            measured.setdefault(path[0], {})[path[1]] = value
+    if measured["steps"] is None:
+        return _build(Row, table)
+    measured["step_s"] = _build(Spread, measured["step_s"])
+    measured["step_parts_s"] = _build(StepParts, measured["step_parts_s"])
+    return _build(Row, {**table, "measurement": _build(Measurement, measured)})
 
 
 #: A table of other figures, see `Rows.remember`; older folders get it when they are opened.
@@ -44,18 +170,17 @@ class Rows:
             self._lock = FolderLock(folder, "the study's")
         except OSError as e:
             raise _unwritable(folder, e.strerror or e) from e
-        try:
-            self._db = self._open()
+        with contextlib.ExitStack() as opened:
+            opened.callback(self._lock.release)
             try:
-                self._check_study(study)
-                write(folder, STUDY, study.to_toml())
-                write(folder, LINES, "".join(_line(row) for row in self.all()))
-            except BaseException:
-                self._db.close()
-                raise
-        except BaseException:
-            self._lock.release()
-            raise
+                self._db = opened.enter_context(contextlib.closing(sqlite3.connect(folder / ROWS)))
+                self._prepare_tables()
+            except sqlite3.Error as e:
+                raise _unwritable(folder, e) from e
+            self._check_study(study)
+            write(folder, STUDY, study.to_toml())
+            write(folder, LINES, "".join(_line(row) for row in self.all()))
+            opened.pop_all()
 
     def _check_study(self, study: Study) -> None:
         """Refuse a folder with rows of a study of another name. An edited study of the same name keeps its rows."""
@@ -66,23 +191,18 @@ class Rows:
                 "one study. Choose another folder with out= (--out)."
             )
 
-    def _open(self) -> sqlite3.Connection:
-        path = self.folder / ROWS
-        try:
-            db = sqlite3.connect(path)
-        except sqlite3.Error as e:
-            raise _unwritable(self.folder, e) from e
-        try:
-            if not _has_tables(db, path):  # a new file, or one whose writer was killed at once
-                _create(db, self.folder)
-            _check(db, path)
-            _add_columns(db, self.folder)
-            with contextlib.suppress(sqlite3.OperationalError):  # see `remember`
-                db.execute(_CREATE_KNOWN)
-        except BaseException:
-            db.close()
-            raise
-        return db
+    def _prepare_tables(self) -> None:
+        """Create both tables or neither, or add what those of another version lack."""
+        existing = _columns(self._db, self.folder / ROWS)
+        with self._db:
+            if existing:
+                for name in DECLARED.keys() - existing:
+                    self._db.execute(f"ALTER TABLE rows ADD COLUMN {DECLARED[name]}")
+            else:  # a new file, or one whose writer was killed at once
+                for statement in ("BEGIN IMMEDIATE", f"PRAGMA user_version = {VERSION}", CREATE, _CREATE_KNOWN):
+                    self._db.execute(statement)
+        with contextlib.suppress(sqlite3.OperationalError):  # see `remember`
+            self._db.execute(_CREATE_KNOWN)
 
     def all(self) -> list[Row]:
         """Every row, in the order of writing."""
@@ -95,10 +215,12 @@ class Rows:
         """
         try:
             with self._db:
-                kept = [row for row in rows if row.status == "done" or not self._is_done(row)]
-                self._db.executemany(INSERT, ([values[name] for name in COLUMNS] for values in map(flat, kept)))
+                accepted = [row for row in rows if row.status == "done" or not self._is_done(row)]
+                self._db.executemany(
+                    INSERT, ([values[name] for name in COLUMNS] for values in map(_by_column, accepted))
+                )
             with open(self.folder / LINES, "a", encoding="utf-8") as file:
-                file.writelines(map(_line, kept))
+                file.writelines(map(_line, accepted))
         except (sqlite3.Error, OSError) as e:
             raise lost(self.folder, e) from e
 
@@ -164,13 +286,8 @@ def _read_as(path: Path, mode: str) -> list[Row]:
         db = sqlite3.connect(f"{path.absolute().as_uri()}?mode={mode}", uri=True)
     except sqlite3.Error as e:
         raise _unreadable(path, e) from None
-    try:
-        if not _has_tables(db, path):  # its writer has not created them yet
-            return []
-        _check(db, path)
+    with contextlib.closing(db):
         return _select(db, path)
-    finally:
-        db.close()
 
 
 def finished(rows: Iterable[Row], cells: Iterable[Cell]) -> set[tuple[str, int]]:
@@ -219,59 +336,31 @@ def _unreadable(path: Path, e: Exception) -> BadInput:
     return BadInput(f"{path} is not a file of rows ({e}). Choose another folder with out= (--out).")
 
 
-def _has_tables(db: sqlite3.Connection, path: Path) -> bool:
-    try:
-        return bool(db.execute("SELECT count(*) FROM sqlite_master").fetchone()[0])
-    except sqlite3.Error as e:
-        raise _unreadable(path, e) from None
-
-
-def _create(db: sqlite3.Connection, folder: Path) -> None:
-    """Create both tables or neither."""
-    try:
-        with db:
-            db.execute("BEGIN IMMEDIATE")
-            db.execute(f"PRAGMA user_version = {VERSION}")
-            db.execute(CREATE)
-            db.execute(_CREATE_KNOWN)
-    except sqlite3.Error as e:
-        raise _unwritable(folder, e) from e
-
-
 def _select(db: sqlite3.Connection, path: Path) -> list[Row]:
+    existing = _columns(db, path)
+    if not existing:
+        return []
+    names = ", ".join(name if name in existing else f"NULL AS {name}" for name in COLUMNS)
     try:
-        existing = _columns(db)
-        names = ", ".join(name if name in existing else f"NULL AS {name}" for name in COLUMNS)
-        return [row_of(values) for values in db.execute(f"SELECT {names} FROM rows ORDER BY rowid")]
+        return [_row_of(values) for values in db.execute(f"SELECT {names} FROM rows ORDER BY rowid")]
     except (sqlite3.Error, ValueError, TypeError) as e:
         raise _unreadable(path, e) from None
 
 
-def _columns(db: sqlite3.Connection) -> list[str]:
-    return [column[1] for column in db.execute("PRAGMA table_info(rows)")]
-
-
-def _add_columns(db: sqlite3.Connection, folder: Path) -> None:
-    """Add the columns that a table of another version lacks."""
+def _columns(db: sqlite3.Connection, path: Path) -> set[str]:
+    """The columns of the rows; none if the file has no tables yet. Refuses a file that holds something else."""
     try:
-        with db:
-            for name in DECLARED.keys() - set(_columns(db)):
-                db.execute(f"ALTER TABLE rows ADD COLUMN {DECLARED[name]}")
-    except sqlite3.Error as e:
-        raise _unwritable(folder, e) from e
-
-
-def _check(db: sqlite3.Connection, path: Path) -> None:
-    """Refuse a file that is not a table of rows."""
-    try:
-        missing = NEEDED - set(_columns(db))
+        if not db.execute("SELECT count(*) FROM sqlite_master").fetchone()[0]:
+            return set()
+        columns = {column[1] for column in db.execute("PRAGMA table_info(rows)")}
     except sqlite3.Error as e:
         raise _unreadable(path, e) from None
-    if missing:
+    if missing := NEEDED - columns:
         raise BadInput(
             f"{path} is no table of a study's rows: it has no column {', '.join(sorted(missing))}. Choose another "
             "folder with out= (--out)."
         )
+    return columns
 
 
 def write(folder: Path, name: str, text: str) -> None:
@@ -300,55 +389,3 @@ def lost(folder: Path, e: Exception) -> ManyhandsError:
 
 def _line(row: Row) -> str:
     return json_text(row.as_dict()) + "\n"
-
-
-RUNS = "runs"
-
-
-@dataclass(frozen=True)
-class RunFolder:
-    """The folder of one run: a cell and a repeat."""
-
-    study: Path
-    name: str
-
-    @property
-    def path(self) -> Path:
-        """The folder that `train` writes to."""
-        return self.study / RUNS / self.name
-
-    @property
-    def _first(self) -> Path:
-        return self.study / RUNS / f".{self.name}-first"
-
-    def begin(self) -> Path:
-        """Return the folder, emptied of what an earlier or interrupted run left."""
-        with self._writable():
-            for leftover in (self.path, self._first):
-                if leftover.exists():
-                    shutil.rmtree(leftover)
-            self.path.mkdir(parents=True)
-        return self.path
-
-    def again(self) -> Path:
-        """Set the first attempt aside and return an empty folder for the second."""
-        with self._writable():
-            self.path.rename(self._first)
-            self.path.mkdir()
-        return self.path
-
-    def keep(self, *, first: bool) -> None:
-        """Keep only the attempt that counts."""
-        with self._writable():
-            if first:
-                shutil.rmtree(self.path)
-                self._first.rename(self.path)
-            else:
-                shutil.rmtree(self._first)
-
-    @contextlib.contextmanager
-    def _writable(self) -> Iterator[None]:
-        try:
-            yield
-        except OSError as e:
-            raise lost(self.study, e) from e

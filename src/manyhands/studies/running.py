@@ -10,11 +10,9 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
-import functools
 import logging
 import os
 import re
-import shlex
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from datetime import datetime
@@ -23,16 +21,18 @@ from pathlib import Path
 from rich.console import Console
 
 from manyhands import verbs
+from manyhands.costs.calibration.calibration_cache import processor
 from manyhands.errors import BadInput
-from manyhands.studies import gradient_noise, simulating
+from manyhands.studies import simulating
 from manyhands.studies.grid import Cell, Study, Value
+from manyhands.studies.grouping import by_key
 from manyhands.studies.lookup import find
-from manyhands.studies.machine_noise import BOUND, Calibration, watched_cores
-from manyhands.studies.planned import Planned, Predicted, names, planned, predict_all
-from manyhands.studies.progress import StudyProgress
-from manyhands.studies.reporting import StudyResult, command, made_of, write_page
-from manyhands.studies.row import Row, Started, processor
-from manyhands.studies.rows import Rows, RunFolder, finished
+from manyhands.studies.machine_noise import Calibration, watched_cores
+from manyhands.studies.planned import decide, names, predict_all
+from manyhands.studies.reporting import StudyResult, command, result_of, write_page
+from manyhands.studies.rows import Row, Rows, finished
+from manyhands.studies.single_run import Runner
+from manyhands.studies.study_progress import StudyProgress
 from manyhands.task import Task
 from manyhands.training import environment
 
@@ -40,8 +40,6 @@ log = logging.getLogger(__name__)
 
 #: The default folder of studies; each start gets a folder in it.
 FOLDER = "studies-out"
-#: The file in a run's folder that records what each worker did when.
-TRACE = "trace.json"
 
 
 def run(
@@ -97,16 +95,15 @@ def run(
     folder = _folder(study, out)
     with Rows(folder, study) as rows:
         try:
-            _measure(rows, study, again=again, data_dir=data_dir, console=console, predicts=predict, trace=trace)
+            with _without_repeated_notes():
+                _measure(rows, Runner(study, folder, data_dir, trace), again=again, console=console, predicts=predict)
             for row in simulating.rows(study, rows.all(), data_dir=data_dir):
                 rows.add(row)
         except KeyboardInterrupt:
-            write_page(made_of(study, folder, rows.all()))
-            log.warning(
-                "the rows so far are kept in %s. To continue: %s", folder, _command_to_continue(folder, data_dir)
-            )
+            write_page(result_of(study, folder, rows.all()))
+            log.warning("the rows so far are kept in %s. To continue: %s", folder, command(folder, data_dir))
             raise
-        result = made_of(study, folder, rows.all())
+        result = result_of(study, folder, rows.all())
         write_page(result)
     return result
 
@@ -165,170 +162,58 @@ def order(cells: Sequence[Cell]) -> Iterator[tuple[int, Cell]]:
     return ((repeat, cell) for repeat in range(1, most + 1) for cell in cells if repeat <= cell.repeats)
 
 
-def _measure(
-    rows: Rows,
-    study: Study,
-    *,
-    again: bool,
-    data_dir: str | os.PathLike[str] | None,
-    console: Console | None,
-    predicts: bool,
-    trace: bool,
-) -> None:
+def _measure(rows: Rows, runner: Runner, *, again: bool, console: Console | None, predicts: bool) -> None:
     """Check every cell, then predict and run those that are valid and have no finished row."""
-    cells = [cell for cell in study.cells() if cell.measure != "simulate"]
-    with _without_repeated_notes():
-        decided = [planned(cell) for cell in cells]
-        if refused := [plan for plan in decided if plan.refused]:
-            rows.add(*(Started.now(study.name, plan.cell, 1).row("refused", reason=plan.refused) for plan in refused))
-        valid = {plan.cell.id: plan for plan in decided if not plan.refused}
-        plan_names = names(decided)
-        before = rows.all()
-        measured = rows.done()
-        done = set() if again else finished(before, cells)
-        runs = order([cell for cell in cells if cell.id in valid])
-        remaining = [(repeat, valid[cell.id]) for repeat, cell in runs if (cell.id, repeat) not in done]
-        if not remaining:
-            return
-        to_predict = {plan.cell.id: plan for _, plan in remaining if plan.cell.measure == "train" and plan.cell.timed}
-        predicted = predict_all(to_predict.values(), [] if again else before, data_dir=data_dir) if predicts else {}
-        data = _Data(rows.folder, [] if again else before, cells)
-        quickest = f"calibration loop on {watched_cores()} cores of {processor()}, s"
-        calibration = Calibration(quickest_s=rows.recall(quickest))
-        rounds = Rounds(study.limit_s)
-        with StudyProgress([plan.cell.id for _, plan in remaining], console) as progress:
-            for repeat, plan in remaining:
-                if not rounds.may_run(repeat):
-                    log.warning(
-                        "repeat %d would end after the study's limit of %g s and is left out. To measure it too: %s",
-                        repeat,
-                        study.limit_s,
-                        _command_to_continue(rows.folder, data_dir),
-                    )
-                    break
-                run_name = f"{plan_names[plan.cell.id]}, repeat {repeat}"
-                progress.starts(run_name)
-                row = _run_calibrated(rows.folder, study, plan, repeat, calibration, data_dir=data_dir, trace=trace)
-                guess = predicted.get(row.cell, Predicted())
-                row = dataclasses.replace(
-                    row, predicted_step_s=guess.step_s, prediction_error=guess.error, unpredicted=guess.reason
+    cells = [cell for cell in runner.study.cells() if cell.measure != "simulate"]
+    decided = {cell.id: decide(cell) for cell in cells}
+    if refused := [runner.train(plan, 1) for plan in decided.values() if plan.refused]:
+        rows.add(*refused)
+    plan_names = names(list(decided.values()))
+    before = [] if again else [row for row in rows.all() if row.cell in decided]
+    measured, done = rows.done(), finished(before, cells)
+    runs = order([cell for cell in cells if not decided[cell.id].refused])
+    remaining = [(repeat, cell) for repeat, cell in runs if (cell.id, repeat) not in done]
+    if not remaining:
+        return
+    to_predict = [decided[cell.id] for _, cell in remaining if cell.measure == "train" and cell.timed]
+    predicted = predict_all(to_predict, before, data_dir=runner.data_dir) if predicts else {}
+    data_before = by_key((_data_name(row), row.measurement.data) for row in before if row.measurement)
+    quickest = f"calibration loop on {watched_cores()} cores of {processor()}, s"
+    calibration = Calibration(quickest_s=rows.recall(quickest))
+    rounds = Rounds(runner.study.limit_s)
+    with StudyProgress([cell.id for _, cell in remaining], console) as progress:
+        for repeat, cell in remaining:
+            if not rounds.may_run(repeat):
+                log.warning(
+                    "repeat %d would end after the study's limit of %g s and is left out. To measure it too: %s",
+                    repeat,
+                    runner.study.limit_s,
+                    command(rows.folder, runner.data_dir),
                 )
-                data.check(row)
-                rows.add(row)
-                rows.remember(quickest, calibration.quickest_s)
-                progress.ends(run_name, row)
-                if row.status != "done" and (row.cell, row.repeat) in measured:
-                    log.warning("%s %s, and its earlier measurement is kept: %s", run_name, row.status, row.reason)
+                break
+            run_name = f"{plan_names[cell.id]}, repeat {repeat}"
+            progress.starts(run_name)
+            row = dataclasses.replace(runner.run(decided[cell.id], repeat, calibration), **predicted.get(cell.id, {}))
+            _check_data(row, data_before.get(_data_name(row), ()), rows.folder)
+            rows.add(row)
+            rows.remember(quickest, calibration.quickest_s)
+            progress.ends(run_name, row)
+            if row.status != "done" and (row.cell, row.repeat) in measured:
+                log.warning("%s %s, and its earlier measurement is kept: %s", run_name, row.status, row.reason)
 
 
-class _Data:
-    """Keeps rows of different data sets apart: ``auto`` is MNIST only where its files are found, else digits."""
-
-    def __init__(self, folder: Path, rows: Sequence[Row], cells: Sequence[Cell]) -> None:
-        self._folder = folder
-        own = {cell.id for cell in cells}
-        self._data_names = {
-            (str(row.task.get("data", Task().data)), row.measurement.data)
-            for row in rows
-            if row.measurement is not None and row.cell in own
-        }
-
-    def check(self, row: Row) -> None:
-        """Raise `BadInput` if the folder's other rows used different data under the same name."""
-        if row.measurement is None:
-            return
-        name, actual = str(row.task.get("data", Task().data)), row.measurement.data
-        others = sorted(data_name for asked, data_name in self._data_names if asked == name and data_name != actual)
-        if others:
-            raise BadInput(
-                f"data={name} is {actual} now, but the rows in {self._folder} were measured on {' and '.join(others)}, "
-                f"so they cannot be compared. Give the folder of {others[0]} (--data-dir), repeat all runs (--again), "
-                "or choose another folder with out= (--out)."
-            )
+def _data_name(row: Row) -> str:
+    return str(row.task.get("data", Task().data))
 
 
-def _command_to_continue(folder: Path, data_dir: str | os.PathLike[str] | None) -> str:
-    """The command that continues the study with the same data."""
-    return command(folder) + ("" if data_dir is None else " " + shlex.join(["--data-dir", os.fspath(data_dir)]))
-
-
-def _run_calibrated(
-    folder: Path,
-    study: Study,
-    planned_cell: Planned,
-    repeat: int,
-    calibration: Calibration,
-    *,
-    data_dir: str | os.PathLike[str] | None,
-    trace: bool = False,
-) -> Row:
-    """Run a cell between two calibrations. If they show a disturbance, run it again and keep the less disturbed row.
-
-    Runs whose times are not used, and measurements of noise, are not calibrated.
-    """
-    started = functools.partial(Started.now, study.name, planned_cell.cell, repeat)
-    if planned_cell.cell.measure == "noise":
-        return _measure_noise(started(), planned_cell, data_dir=data_dir)
-
-    def once(out: Path | None) -> Row:
-        calibration.begins()
-        row = _train_once(started(), planned_cell, out=out, data_dir=data_dir, trace=trace)
-        return dataclasses.replace(row, disturbance=calibration.ends())
-
-    run_folder = RunFolder(folder, f"{planned_cell.cell.id}-{repeat}") if study.keep == "runs" else None
-    if not planned_cell.cell.timed:
-        return _train_once(
-            started(), planned_cell, out=run_folder.begin() if run_folder else None, data_dir=data_dir, trace=trace
+def _check_data(row: Row, data_before: Sequence[str], folder: Path) -> None:
+    """Refuse different data under one name: ``auto`` is MNIST only where its files are found, else digits."""
+    if row.measurement is not None and (others := sorted(set(data_before) - {row.measurement.data})):
+        raise BadInput(
+            f"data={_data_name(row)} is {row.measurement.data} now, but the rows in {folder} were measured on "
+            f"{' and '.join(others)}, so they cannot be compared. Give the folder of {others[0]} (--data-dir), repeat "
+            "all runs (--again), or choose another folder with out= (--out)."
         )
-    first = once(run_folder.begin() if run_folder else None)
-    if first.status != "done" or _disturbance(first) <= BOUND:
-        return first
-    done = [row for row in (first, once(run_folder.again() if run_folder else None)) if row.status == "done"]
-    better = min(done, key=_disturbance)
-    if run_folder:
-        run_folder.keep(first=better is first)
-    return dataclasses.replace(better, attempts=2, noisy=_disturbance(better) > BOUND)
-
-
-def _disturbance(row: Row) -> float:
-    return row.disturbance or 0.0
-
-
-def _train_once(
-    started: Started, planned_cell: Planned, *, out: Path | None, data_dir: str | os.PathLike[str] | None, trace: bool
-) -> Row:
-    """Train once; an error becomes the row's reason."""
-    assert planned_cell.task is not None
-    try:
-        try:
-            result = verbs.train(
-                planned_cell.task,
-                planned_cell.plan,
-                out=out,
-                data_dir=data_dir,
-                evaluate=planned_cell.cell.evaluate,
-                checkpoint="end",
-                keep=1,
-                progress=False,
-                trace=out / TRACE if trace and out is not None else None,
-            )
-        except verbs.LastCheckpointNotWritten as e:
-            log.warning("%s", e)
-            result = e.result
-    except Exception as e:
-        return started.not_done(e, plan=planned_cell.plan)
-    return started.row("done", plan=result.plan, measurement=result.summary, history=result.history)
-
-
-def _measure_noise(started: Started, planned_cell: Planned, *, data_dir: str | os.PathLike[str] | None) -> Row:
-    """Measure the noise of an update once; an error becomes the row's reason."""
-    assert planned_cell.task is not None
-    assert planned_cell.plan is not None
-    try:
-        noise = gradient_noise.measure(planned_cell.task, planned_cell.plan, data_dir=data_dir)
-    except Exception as e:
-        return started.not_done(e, plan=planned_cell.plan)
-    return started.row("done", plan=planned_cell.plan, noise=noise.as_dict())
 
 
 def _folder(study: Study, out: str | os.PathLike[str] | None) -> Path:

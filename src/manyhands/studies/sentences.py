@@ -8,10 +8,10 @@ from collections.abc import Sequence
 from manyhands.contract import StepParts
 from manyhands.errors import BadInput
 from manyhands.plan import strategy_from
+from manyhands.studies.cell_summary import Line
 from manyhands.studies.contenders import ALIKE, NOISY, Contender, Ratio, by_task, plan_of, useless
 from manyhands.studies.curves import no_worse, tested
 from manyhands.studies.grouping import by_key
-from manyhands.studies.summary import Line
 from manyhands.studies.words import counted, percent
 
 #: An efficiency below this is worth a sentence.

@@ -20,26 +20,24 @@ import os
 from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 
-import torch
-
 from manyhands import data as data_sets
 from manyhands import verbs
 from manyhands.cluster import Cluster, Figure, load
 from manyhands.communication import futex
-from manyhands.contract import Strategy
 from manyhands.errors import BadInput
 from manyhands.plan import Plan
 from manyhands.plan.engines import EAGER
-from manyhands.simulation import values
+from manyhands.simulation import timing, values
 from manyhands.simulation.pace import StepCost
 from manyhands.studies.analysis import Chart, Point, Series
+from manyhands.studies.cell_summary import Line, summarize
 from manyhands.studies.charts import SPEED_UP, scaling_note, slug, titled
 from manyhands.studies.fits import Estimate
 from manyhands.studies.grid import PER_WORKER, Cell, Grid, Study, Value
 from manyhands.studies.grouping import all_but, group_by, varying_keys
-from manyhands.studies.planned import planned
-from manyhands.studies.row import Row, Started
-from manyhands.studies.summary import Line, summarize
+from manyhands.studies.planned import Planned, decide
+from manyhands.studies.rows import Row
+from manyhands.studies.single_run import Outcome, record
 from manyhands.studies.words import in_ms
 from manyhands.task import Task
 
@@ -107,27 +105,18 @@ def cluster_of(name: str) -> Cluster:
     )
 
 
-def cluster_for(cell: Cell, study: Study) -> Cluster | None:
-    """The cluster on which a cell is simulated; None if it is not simulated."""
-    return cluster_of(study.cluster) if cell.measure == "simulate" else None
-
-
 def rows(study: Study, measured: Iterable[Row], *, data_dir: str | os.PathLike[str] | None = None) -> Iterator[Row]:
     """A row for each simulated cell. They are always simulated again: it is cheap, and the measured rows may be new."""
     cells = [cell for cell in study.cells() if cell.measure == "simulate"]
-    simulator = Simulator(study, summarize(study.cells(), measured), data_dir) if cells else None
+    if not cells:
+        return
+    simulator = Simulator(study, summarize(study.cells(), measured), data_dir)
     logger = logging.getLogger(verbs.__name__)
     level = logger.level
     logger.setLevel(logging.ERROR)  # notes on a plan were logged when it was measured
     try:
         for cell in cells:
-            assert simulator is not None
-            started = Started.now(study.name, cell, 1)
-            plan = planned(cell, cluster_of(study.cluster))
-            try:
-                yield (started.row("refused", reason=plan.refused) if plan.refused else simulator.row(started, cell))
-            except Exception as e:
-                yield started.not_done(e, plan=plan.plan)
+            yield record(study, decide(cell, cluster_of(study.cluster)), 1, simulator.run)
     finally:
         logger.setLevel(level)
 
@@ -140,19 +129,19 @@ class Simulator:
         self._lines = [line for line in lines if line.cell.measure == "train" and line.measured is not None]
         self._costs_here: dict[tuple[str, int, str], StepCost] = {}
 
-    def row(self, started: Started, cell: Cell) -> Row:
-        """The row of one simulated cell; raises `BadInput` without a measured step of one worker."""
-        task, plan = cell.make()
-        base = self._base(cell)
+    def run(self, planned: Planned) -> Outcome:
+        """Simulate one cell; raises `BadInput` if it is refused, or without a measured step of one worker."""
+        share = planned.share()
+        task, plan = planned.cell.make()
+        base = self._base(planned.cell)
         assert base.measured is not None
         assert base.step_s is not None
         assert base.parts_s is not None
         update_s = base.parts_s.update
         compute_s = max(base.step_s.median - update_s, 0.0)  # all else in a step counts as every worker's compute
         base_batch = base.measured.global_batch
-        share = task.batch_size if _sees_all(plan) else -(-task.batch_size // (plan.workers or 1))
         if share != base_batch:
-            time_here = functools.partial(self._measured, task, dataclasses.replace(plan, engine=base.engine or EAGER))
+            time_here = functools.partial(self._time_step, task, dataclasses.replace(plan, engine=base.engine or EAGER))
             compute_s *= time_here(share).compute_s / time_here(base_batch).compute_s
         cluster = cluster_of(self._study.cluster)
         simulation = verbs.simulate(
@@ -170,38 +159,29 @@ class Simulator:
             source += f", is {in_ms(compute_s + update_s)} ms on its share of {share}"
         # The engine is the one that the step was measured with.
         decided = dataclasses.replace(simulation.plan, engine=base.engine or EAGER)
-        return started.row("done", plan=decided, measurement=simulation.summary, simulated_on=source)
+        return decided, {"measurement": simulation.summary, "simulated_on": source}
 
     def _base(self, cell: Cell) -> Line:
         """The measured line of one worker on the same task."""
         alone = [line for line in self._lines if line.workers == 1 and dict(line.cell.task) == dict(cell.task)]
-        strategy = str(cell.plan.get("strategy", "synchronous"))
         if not alone:
             raise BadInput(
                 "a simulation needs the measured step of one worker on the same task, and there is none. "
                 "Add plan.workers=1 to the grid."
             )
-        return min(alone, key=lambda line: (line.strategy != strategy, line.threads or 1))
+        return min(alone, key=lambda line: (line.strategy != cell.strategy, line.threads or 1))
 
-    def _measured(self, task: Task, plan: Plan, share: int) -> StepCost:
+    def _time_step(self, task: Task, plan: Plan, share: int) -> StepCost:
         """Time one worker's step on ``share`` samples in this process."""
         sized = dataclasses.replace(task, batch_size=share)
         key = str(sorted((k, str(v)) for k, v in sized.as_table().items())), share, plan.engine
         if key not in self._costs_here:
             settings = {name: getattr(plan, name) for name in ("threads", "precision", "engine")}
             single = verbs.resolved(sized, Plan(workers=1, **settings)).plan
-            threads = torch.get_num_threads()
-            torch.set_num_threads(single.threads or 1)
-            try:
+            with timing.threads(single.threads or 1):
                 splits = data_sets.load(sized.data, folder=None if self._data_dir is None else Path(self._data_dir))
                 self._costs_here[key] = values.cost_here(sized, single, splits)
-            finally:
-                torch.set_num_threads(threads)
         return self._costs_here[key]
-
-
-def _sees_all(plan: Plan) -> bool:
-    return isinstance(plan.strategy, Strategy) and plan.strategy.whole_batch
 
 
 #: The least part of the ideal speed-up at which workers still count as worthwhile.

@@ -7,6 +7,9 @@ Each kind of step is timed by two short trainings in this process, on the smalle
 the study's workers have; between the two it is interpolated linearly. The workers of each transport are started to see
 how long that takes. The study's time limit and finished rows are taken into account.
 
+`predict` is not asked: it measures each plan by itself, which made the estimate of the built-in studies four times
+slower on 2 cores, and it prices neither the start of workers nor evaluations.
+
 Assumed: communication and predictions take no time, cores do not slow each other down, no run is repeated after a
 disturbance, and none ends early at its target.
 """
@@ -16,7 +19,7 @@ from __future__ import annotations
 import dataclasses
 import os
 import time
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -24,13 +27,14 @@ from manyhands import verbs
 from manyhands.communication import futex
 from manyhands.communication.transports import ALONE
 from manyhands.errors import BadInput, ManyhandsError
-from manyhands.plan import Decided, Plan
+from manyhands.plan import Plan
 from manyhands.studies import doctor, gradient_noise, simulating
 from manyhands.studies.grid import Cell, Study
-from manyhands.studies.planned import Planned, names, planned
+from manyhands.studies.grouping import by_key, group_by
+from manyhands.studies.machine_noise import load_average
+from manyhands.studies.planned import Planned, decide, names
 from manyhands.studies.running import Rounds, order
 from manyhands.studies.words import counted
-from manyhands.task import Task
 from manyhands.training.samples.sampler import steps_per_epoch
 from manyhands.training.workers.team import team
 
@@ -38,6 +42,8 @@ from manyhands.training.workers.team import team
 SECONDS, STEPS = 0.25, 20
 #: Time to simulate a cell: it builds the model and times steps for a quarter of a second.
 SIMULATED_S = 1.0
+#: Fields of a plan on which the step of one process depends.
+_OF_A_STEP = ("threads", "precision", "micro_batches", "device", "engine")
 
 ASSUMED = (
     "This assumes that communication takes no time, that cores do not slow each other down, and that no run is "
@@ -134,9 +140,7 @@ class DryRun:
         """A line for each cell, by grid, then the total."""
         lines = [f"Study {self.study.name}: {counted(len(self.cells), 'cell')}"]
         cell_names = names([expected.planned for expected in self.cells])
-        grids: dict[str, list[Expected]] = {}
-        for expected in self.cells:
-            grids.setdefault((expected.cell.grids or ("",))[0], []).append(expected)
+        grids = group_by(self.cells, lambda expected: (expected.cell.grids or ("",))[0])
         for name, cells in grids.items():
             width = max(len(cell_names[expected.cell.id]) for expected in cells)
             lines += ["", f"{name}:"] if name else [""]
@@ -162,23 +166,16 @@ def estimate(
     study: Study, *, data_dir: str | os.PathLike[str] | None = None, done: Collection[tuple[str, int]] = ()
 ) -> DryRun:
     """Estimate the runs of ``study``; ``done`` has the (cell, repeat) that need not run again."""
-    decided = [planned(cell, simulating.cluster_for(cell, study)) for cell in study.cells()]
-    watch = _Timings(
-        [
-            planned_cell
-            for planned_cell in decided
-            if not planned_cell.refused and planned_cell.cell.measure != "simulate"
-        ],
-        data_dir,
-    )
-    cells = tuple(_expected(planned_cell, watch) for planned_cell in decided)
-    seconds = {expected.cell.id: expected.seconds or 0.0 for expected in cells}
-    todo = [
-        (repeat, cell)
-        for repeat, cell in order([expected.cell for expected in cells if not expected.refused])
-        if (cell.id, repeat) not in done
+    decided = [
+        decide(cell, simulating.cluster_of(study.cluster) if cell.measure == "simulate" else None)
+        for cell in study.cells()
     ]
-    clock = watch.first_start_s if todo else 0.0
+    timings = _Timings([plan for plan in decided if not plan.refused and plan.cell.measure != "simulate"], data_dir)
+    cells = tuple(_expected(plan, timings) for plan in decided)
+    seconds = {expected.cell.id: expected.seconds or 0.0 for expected in cells}
+    all_runs = list(order([expected.cell for expected in cells if not expected.refused]))
+    todo = [(repeat, cell) for repeat, cell in all_runs if (cell.id, repeat) not in done]
+    clock = timings.first_start_s if todo else 0.0
     rounds, runs, first_round_s = Rounds(study.limit_s, lambda: clock), 0, 0.0
     for repeat, cell in todo:
         if not rounds.may_run(repeat):
@@ -187,53 +184,44 @@ def estimate(
         runs += 1
         if repeat == todo[0][0]:
             first_round_s = clock
-    total = sum(expected.cell.repeats for expected in cells if not expected.refused)
-    load = os.getloadavg()[0] if hasattr(os, "getloadavg") else 0.0
-    return DryRun(study, cells, runs, len(todo) - runs, total - len(todo), clock, first_round_s, futex.cores(), load)
+    left_out, n_done = len(todo) - runs, len(all_runs) - len(todo)
+    return DryRun(study, cells, runs, left_out, n_done, clock, first_round_s, futex.cores(), load_average())
 
 
-def _expected(planned_cell: Planned, watch: _Timings) -> Expected:
-    if planned_cell.refused:
-        return Expected(planned_cell, refused=planned_cell.refused)
-    if planned_cell.cell.measure == "simulate":
-        return Expected(planned_cell, SIMULATED_S)
+def _expected(planned: Planned, timings: _Timings) -> Expected:
+    if planned.refused:
+        return Expected(planned, refused=planned.refused)
+    if planned.cell.measure == "simulate":
+        return Expected(planned, SIMULATED_S)
     try:
-        timing = watch.of(planned_cell)
-        return Expected(
-            planned_cell,
-            _noise_s(planned_cell, timing) if planned_cell.cell.measure == "noise" else watch.run_s(planned_cell),
-        )
+        return Expected(planned, timings.run_s(planned))
     except BadInput as e:
-        return Expected(planned_cell, refused=str(e))
+        return Expected(planned, refused=str(e))
     except Exception as e:  # a model that fails does not stop the study, nor its estimate
-        return Expected(planned_cell, untimed=f"{type(e).__name__}: {e}")
+        return Expected(planned, untimed=f"{type(e).__name__}: {e}")
 
 
 class _Timings:
     """Times each kind of step once, and the start of each transport's workers."""
 
-    def __init__(self, cells: Iterable[Planned], data_dir: str | os.PathLike[str] | None) -> None:
-        self._data_dir = None if data_dir is None else os.fspath(data_dir)
-        self._shares: dict[tuple[Any, ...], set[int]] = {}
+    def __init__(self, cells: Sequence[Planned], data_dir: str | os.PathLike[str] | None) -> None:
+        self._data_dir = data_dir
+        self._shares = by_key((_kind(cell), cell.share()) for cell in cells)
         self._timings: dict[tuple[Any, ...], Timing | Exception] = {}
-        self._starts: dict[str, tuple[int, float]] = {}
+        self._starts: dict[str, tuple[int, float]] = {}  # by transport: workers, and seconds to start them
         self.first_start_s = 0.0  # once per study: starting the processes that fork workers
-        for cell in cells:
-            self._shares.setdefault(_kind(cell), set()).add(_share(cell))
-            transport, workers = _plan(cell).transport, _plan(cell).workers or 1
-            if workers > 1 and cell.cell.measure == "train":
-                self._starts[transport] = min(workers, self._starts.get(transport, (workers, 0.0))[0]), 0.0
-        for transport, (workers, _) in self._starts.items():
-            first, second = (_start_s(transport, workers) for _ in range(2))
-            self._starts[transport] = workers, second
+        plans = [cell.plan for cell in cells if cell.plan and cell.plan.workers > 1 and cell.cell.measure == "train"]
+        for transport, workers in by_key((plan.transport, plan.workers) for plan in plans).items():
+            first, second = (_start_s(transport, min(workers)) for _ in range(2))
+            self._starts[transport] = min(workers), second
             self.first_start_s += max(0.0, first - second)
 
-    def of(self, planned_cell: Planned) -> Timing:
+    def of(self, planned: Planned) -> Timing:
         """The times of this cell's kind of step; raises what the model raised."""
-        kind = _kind(planned_cell)
+        kind = _kind(planned)
         if kind not in self._timings:
             try:
-                self._timings[kind] = _timed(planned_cell, sorted(self._shares[kind]), self._data_dir)
+                self._timings[kind] = _timed(planned, sorted(set(self._shares[kind])), self._data_dir)
             except Exception as e:
                 self._timings[kind] = e
         timing = self._timings[kind]
@@ -241,16 +229,21 @@ class _Timings:
             raise timing
         return timing
 
-    def run_s(self, planned_cell: Planned) -> float:
+    def run_s(self, planned: Planned) -> float:
         """Seconds of one run, by the formula at the top of this file."""
-        task, plan, timing = _task(planned_cell), _plan(planned_cell), self.of(planned_cell)
-        workers, threads, cores = plan.workers or 1, plan.threads, futex.cores()
-        steps = _steps(task, timing.samples)
-        trained_s = steps * timing.step(_share(planned_cell)) * max(1.0, workers * threads / cores)
+        task, plan = planned.decided()
+        timing, workers, cores = self.of(planned), plan.workers, futex.cores()
+        step_s = timing.step(planned.share())
+        if planned.cell.measure == "noise":
+            # Workers compute one after the other. The training before it is short and shared by many cells: left out.
+            return workers * (gradient_noise.DRAWS * step_s + timing.prepare_s)
+        per_epoch = steps_per_epoch(timing.samples, task.batch_size)
+        steps = task.steps if task.steps is not None else (task.length["epochs"] or 1) * per_epoch
+        trained_s = steps * step_s * max(1.0, workers * plan.threads / cores)
         if task.seconds is not None:
             trained_s = min(trained_s, task.seconds)
-        evaluations = {"end": 1, "never": 0, "epoch": max(1, steps // steps_per_epoch(timing.samples, task.batch_size))}
-        evaluate = planned_cell.cell.evaluate
+        evaluations = {"end": 1, "never": 0, "epoch": max(1, steps // per_epoch)}
+        evaluate = planned.cell.evaluate
         n_evaluations = evaluations[evaluate] if isinstance(evaluate, str) else -(-steps // evaluate)
         started, start_s = self._starts.get(plan.transport, (1, 0.0))
         return (
@@ -261,56 +254,11 @@ class _Timings:
         )
 
 
-def _noise_s(planned_cell: Planned, timing: Timing) -> float:
-    """Seconds of all draws, with workers computing one after the other.
-
-    The training that leads to the place is left out: it is short and shared by many cells.
-    """
-    workers = _plan(planned_cell).workers or 1
-    draws_s = gradient_noise.DRAWS * workers * timing.step(_share(planned_cell))
-    return draws_s + timing.prepare_s * workers
-
-
-def _task(planned_cell: Planned) -> Task:
-    assert planned_cell.task is not None
-    return planned_cell.task
-
-
-def _plan(planned_cell: Planned) -> Decided:
-    assert planned_cell.plan is not None
-    return planned_cell.plan
-
-
-def _kind(planned_cell: Planned) -> tuple[Any, ...]:
+def _kind(planned: Planned) -> tuple[Any, ...]:
     """What the time of one process's step depends on, besides the share. A learning rate does not matter."""
-    task, plan = _task(planned_cell), _plan(planned_cell)
-    return (
-        task.model,
-        task.data,
-        *(str(part).partition("(")[0] for part in (task.loss, task.optimizer)),
-        task.clip is None,
-        plan.threads,
-        plan.precision,
-        plan.micro_batches,
-        plan.device,
-        plan.engine,
-    )
-
-
-def _share(planned_cell: Planned) -> int:
-    """The largest share of a batch that one worker computes."""
-    plan = _plan(planned_cell)
-    return (
-        _task(planned_cell).batch_size
-        if plan.strategy.whole_batch
-        else -(-_task(planned_cell).batch_size // (plan.workers or 1))
-    )
-
-
-def _steps(task: Task, samples: int) -> int:
-    if task.steps is not None:
-        return task.steps
-    return (task.length["epochs"] or 1) * steps_per_epoch(samples, task.batch_size)
+    task, plan = planned.decided()
+    loss, optimizer = (str(part).partition("(")[0] for part in (task.loss, task.optimizer))
+    return task.model, task.data, loss, optimizer, task.clip is None, *(getattr(plan, name) for name in _OF_A_STEP)
 
 
 def _start_s(transport: str, workers: int) -> float:
@@ -324,16 +272,15 @@ def _start_s(transport: str, workers: int) -> float:
     return time.perf_counter() - began
 
 
-def _timed(planned_cell: Planned, shares: Sequence[int], data_dir: str | None) -> Timing:
+def _timed(planned: Planned, shares: Sequence[int], data_dir: str | os.PathLike[str] | None) -> Timing:
     """Time two short trainings of one worker: on the smallest share, and on the largest with an evaluation."""
-    plan = _plan(planned_cell)
-    settings = {name: getattr(plan, name) for name in ("threads", "precision", "micro_batches", "device", "engine")}
-    single = Plan(workers=1, transport=ALONE, allocator="plain", **settings)
+    task, plan = planned.decided()
+    single = Plan(workers=1, transport=ALONE, allocator="plain", **{name: getattr(plan, name) for name in _OF_A_STEP})
     limits: Any = {"steps": STEPS, "epochs": None, "seconds": SECONDS, "target_accuracy": None, "schedule": None}
     step_s, others_s, samples = [], [], 0
     for share, evaluate in ((shares[0], "never"), (shares[-1], "end")):
         began = time.perf_counter()
-        task = dataclasses.replace(_task(planned_cell), batch_size=share, **limits)
+        task = dataclasses.replace(task, batch_size=share, **limits)
         summary = verbs.train(task, single, data_dir=data_dir, evaluate=evaluate, progress=False).summary
         assert summary is not None
         step_s.append((share, summary.step_s.median))

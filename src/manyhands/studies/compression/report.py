@@ -14,14 +14,14 @@ from dataclasses import dataclass
 
 from manyhands.cluster import Figure, Link
 from manyhands.studies.analysis import Analysis, Chart, Listing, Point, Role, Series
+from manyhands.studies.cell_summary import Line
 from manyhands.studies.charts import slug
 from manyhands.studies.compression.settings import SETTINGS
 from manyhands.studies.curves import AXES, Scale, crossing, mean_curve, scale_of
 from manyhands.studies.grid import Study
 from manyhands.studies.grouping import by_key
-from manyhands.studies.row import Row
+from manyhands.studies.rows import Row
 from manyhands.studies.sentences import trust, wrong
-from manyhands.studies.summary import Line
 from manyhands.studies.words import NONE, in_bytes, in_ms
 
 LINK = Link(

@@ -62,7 +62,7 @@ def draw(chart: Chart, *, width: float = WIDE, prefix: str = "", colours: Mappin
             figure.set_figheight((high + _legend(figure, axes, width)) / 72)
         else:
             figure.text(0.5, 0.5, "There are no values to draw.", ha="center", color=SOFT)
-        return svg(figure, prefix or chart.name, title=chart.title, description=described(chart, left_out))
+        return svg(figure, prefix or chart.name, title=chart.title, description=description_of(chart, left_out))
 
 
 # -- what can be drawn -------------------------------------------------------------------------------------------------
@@ -94,7 +94,7 @@ def _fits(value: object, log: bool) -> bool:
     return value >= 1 / LARGEST if log else True
 
 
-def described(chart: Chart, left_out: int = 0) -> str:
+def description_of(chart: Chart, left_out: int = 0) -> str:
     """The chart in words, for readers who cannot see it."""
     kind = {"lines": "Lines", "points": "Points", "bars": "Bars", "stack": "Stacked bars"}[chart.kind]
     names = ", ".join(s.name if s.role == "measured" else f"{s.name} ({s.role})" for s in chart.series)
@@ -195,7 +195,7 @@ def _over_numbers(axes: Axes, chart: Chart, width: float, colours: Mapping[str, 
         axes.set_ylim(bottom=0)
     axes.grid(axis="x", visible=False)
     axes.set_xlabel(chart.x)
-    axes.set_title(_broken(chart.y, int(width / _LETTER)))
+    axes.set_title(_wrap(chart.y, int(width / _LETTER)))
     return 200 + 0.15 * width
 
 
@@ -232,17 +232,17 @@ def _beside_names(axes: Axes, chart: Chart, names: Sequence[str], width: float, 
             axes.annotate(number(total, 3), (total, names.index(name)), (5, -4), textcoords="offset points")
     axes.set_xscale("log" if chart.log_y else "linear")
     _scale(axes.xaxis, chart.log_y, [p.y for s in chart.series for p in s.points])
-    wrapped = [_broken(name, int(0.4 * width / _LETTER)) for name in names]
+    wrapped = [_wrap(name, int(0.4 * width / _LETTER)) for name in names]
     axes.set_yticks(range(len(names)), wrapped, color=INK)
     axes.set_ylim(len(names) - 0.4, -0.6)
     axes.margins(x=0.12)
     axes.grid(axis="y", visible=False)
-    axes.set_xlabel(_broken(chart.y, int(0.55 * width / _LETTER)))
+    axes.set_xlabel(_wrap(chart.y, int(0.55 * width / _LETTER)))
     axes.set_title(chart.x)
     return 80 + _ROW * sum(max(name.count("\n") + 1, 0.3 + 0.8 * beside) for name in wrapped)
 
 
-def _broken(text: str, letters: int) -> str:
+def _wrap(text: str, letters: int) -> str:
     """Break the text into lines of at most ``letters``, if possible at a space or a sign."""
     lines = re.findall(rf".{{1,{letters}}}(?:(?<=[ (,_])|$)|.{{1,{letters}}}", text)
     return "\n".join(line.strip() for line in lines)

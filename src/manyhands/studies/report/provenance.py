@@ -9,11 +9,11 @@ from collections.abc import Iterable, Sequence
 
 from manyhands.studies.grid import Grid, Study
 from manyhands.studies.grouping import by_key
-from manyhands.studies.row import Row
+from manyhands.studies.rows import Row
 
 Facts = tuple[tuple[str, str], ...]
 
-#: Explains the columns of the table (see `manyhands.studies.summary`).
+#: Explains the columns of the table (see `manyhands.studies.cell_summary`).
 COLUMNS: Facts = (
     (
         "step ms [p10 … p90]",

@@ -11,7 +11,7 @@ from typing import Any
 from manyhands.studies.fits import Estimate, SlopeFit, bootstrap, slope
 from manyhands.studies.fits.estimate import student_mean
 from manyhands.studies.grid import PER_WORKER, Cell, Study
-from manyhands.studies.row import Row
+from manyhands.studies.rows import Row
 from manyhands.studies.xin_ma import SETTINGS, VARIANTS
 
 

@@ -6,10 +6,10 @@ from collections.abc import Sequence
 from typing import get_args
 
 from manyhands.studies.analysis import Analysis, Outcome
+from manyhands.studies.cell_summary import Line
 from manyhands.studies.grid import Study
-from manyhands.studies.row import Row
+from manyhands.studies.rows import Row
 from manyhands.studies.sentences import trust, wrong
-from manyhands.studies.summary import Line
 from manyhands.studies.xin_ma import design
 from manyhands.studies.xin_ma.conclusions import conclusions
 from manyhands.studies.xin_ma.figures import figures, scale_sentence

@@ -11,7 +11,7 @@ from rich.table import Table as RichTable
 from rich.text import Text
 
 from manyhands.studies.analysis import Listing
-from manyhands.studies.summary import Line, family
+from manyhands.studies.cell_summary import Line, family
 from manyhands.studies.words import NONE, counted, in_bytes, in_ms, or_none, percent
 
 _SHOWN = ("plan.strategy", "plan.workers", "plan.transport")  # factors that always have a column

@@ -32,7 +32,7 @@ from manyhands.contract import Measurement, Spread, StepParts
 from manyhands.studies.fits import CannotFit, Estimate, bootstrap, bootstrap_ratio
 from manyhands.studies.grid import PER_WORKER, Cell
 from manyhands.studies.grouping import group_by
-from manyhands.studies.row import Row, Status
+from manyhands.studies.rows import Row, Status
 from manyhands.studies.words import counted
 
 _K = TypeVar("_K")

@@ -1,0 +1,183 @@
+"""One run of a study: it trains or measures noise in its own folder, and becomes a row whatever happens."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import functools
+import logging
+import os
+import shutil
+import socket
+import time
+import traceback
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Any
+
+from manyhands import verbs
+from manyhands.communication import futex
+from manyhands.costs.calibration.calibration_cache import processor
+from manyhands.errors import BadInput, WorkerFailed
+from manyhands.plan import Plan
+from manyhands.plan.engines import AUTO
+from manyhands.studies import gradient_noise
+from manyhands.studies.grid import Study
+from manyhands.studies.machine_noise import BOUND, Calibration, load_average
+from manyhands.studies.planned import Planned
+from manyhands.studies.rows import Row, lost
+
+log = logging.getLogger(__name__)
+
+RUNS = "runs"
+#: The file in a run's folder that records what each worker did when.
+TRACE = "trace.json"
+
+#: The plan as a run finally decided it, and the fields of `Row` that it measured.
+Outcome = tuple[Plan, dict[str, Any]]
+
+
+def record(study: Study, planned: Planned, repeat: int, work: Callable[[Planned], Outcome]) -> Row:
+    """Do ``work`` for a cell and return its row: done, refused for bad input, or failed for any other error."""
+    started_at, load, began = datetime.now(UTC).isoformat(timespec="seconds"), load_average(), time.monotonic()
+    plan: Plan | None = planned.plan
+    try:
+        plan, measured = work(planned)
+        outcome = {"status": "done", **measured}
+    except BadInput as e:
+        outcome = {"status": "refused", "reason": str(e)}
+    except Exception as e:
+        text = (e.traceback if isinstance(e, WorkerFailed) else "") or traceback.format_exc()
+        outcome = {"status": "failed", "reason": str(e) or type(e).__name__, "traceback": text}
+    return Row(
+        study=study.name,
+        cell=planned.cell.id,
+        repeat=repeat,
+        task=dict(planned.cell.task),
+        plan=dict(planned.cell.plan),
+        workers=plan.workers if plan else None,
+        threads=plan.threads if plan else None,
+        transport=plan.transport if plan else None,
+        engine=plan.engine if plan and plan.engine != AUTO else None,  # auto: no run has decided it
+        cores=futex.cores(),
+        host=socket.gethostname(),
+        processor=processor(),
+        started_at=started_at,
+        seconds=time.monotonic() - began,
+        load_average=load,
+        measure=planned.cell.measure,
+        **outcome,
+    )
+
+
+@dataclass(frozen=True)
+class Runner:
+    """Runs the cells of one study."""
+
+    study: Study
+    folder: Path
+    data_dir: str | os.PathLike[str] | None
+    trace: bool
+
+    def run(self, planned: Planned, repeat: int, calibration: Calibration) -> Row:
+        """Run a cell between two calibrations. After a disturbance, run it again and keep the less disturbed row.
+
+        Runs whose times are not used, and measurements of noise, are not calibrated.
+        """
+        if planned.cell.measure == "noise":
+            return record(self.study, planned, repeat, self._measure_noise)
+
+        def once(out: Path | None) -> Row:
+            calibration.begins()
+            return dataclasses.replace(self.train(planned, repeat, out), disturbance=calibration.ends())
+
+        run_folder = RunFolder(self.folder, f"{planned.cell.id}-{repeat}") if self.study.keep == "runs" else None
+        out = run_folder.begin() if run_folder else None
+        first = once(out) if planned.cell.timed else self.train(planned, repeat, out)
+        if first.status != "done" or _disturbance(first) <= BOUND:
+            return first
+        done = [row for row in (first, once(run_folder.again() if run_folder else None)) if row.status == "done"]
+        better = min(done, key=_disturbance)
+        if run_folder:
+            run_folder.keep(first=better is first)
+        return dataclasses.replace(better, attempts=2, noisy=_disturbance(better) > BOUND)
+
+    def train(self, planned: Planned, repeat: int, out: Path | None = None) -> Row:
+        """Train once. A cell that is refused gives its row at once."""
+        return record(self.study, planned, repeat, functools.partial(self._train, out=out))
+
+    def _train(self, planned: Planned, out: Path | None) -> Outcome:
+        try:
+            result = verbs.train(
+                *planned.decided(),
+                out=out,
+                data_dir=self.data_dir,
+                evaluate=planned.cell.evaluate,
+                checkpoint="end",
+                keep=1,
+                progress=False,
+                trace=out / TRACE if self.trace and out is not None else None,
+            )
+        except verbs.LastCheckpointNotWritten as e:
+            log.warning("%s", e)
+            result = e.result
+        return result.plan, {"measurement": result.summary, "history": result.history}
+
+    def _measure_noise(self, planned: Planned) -> Outcome:
+        task, plan = planned.decided()
+        return plan, {"noise": gradient_noise.measure(task, plan, data_dir=self.data_dir).as_dict()}
+
+
+def _disturbance(row: Row) -> float:
+    return row.disturbance or 0.0
+
+
+@dataclass(frozen=True)
+class RunFolder:
+    """The folder of one run: a cell and a repeat."""
+
+    study: Path
+    name: str
+
+    @property
+    def path(self) -> Path:
+        """The folder that `train` writes to."""
+        return self.study / RUNS / self.name
+
+    @property
+    def _first(self) -> Path:
+        return self.study / RUNS / f".{self.name}-first"
+
+    def begin(self) -> Path:
+        """Return the folder, emptied of what an earlier or interrupted run left."""
+        with self._writable():
+            for leftover in (self.path, self._first):
+                if leftover.exists():
+                    shutil.rmtree(leftover)
+            self.path.mkdir(parents=True)
+        return self.path
+
+    def again(self) -> Path:
+        """Set the first attempt aside and return an empty folder for the second."""
+        with self._writable():
+            self.path.rename(self._first)
+            self.path.mkdir()
+        return self.path
+
+    def keep(self, *, first: bool) -> None:
+        """Keep only the attempt that counts."""
+        with self._writable():
+            if first:
+                shutil.rmtree(self.path)
+                self._first.rename(self.path)
+            else:
+                shutil.rmtree(self._first)
+
+    @contextlib.contextmanager
+    def _writable(self) -> Iterator[None]:
+        try:
+            yield
+        except OSError as e:
+            raise lost(self.study, e) from e
