@@ -11,7 +11,7 @@
 import importlib
 from typing import TYPE_CHECKING, Any
 
-from manyhands.catalogue import Catalogue
+from manyhands.studies.built_in import analyses, studies
 
 if TYPE_CHECKING:
     from manyhands.studies.grid import Cell as Cell
@@ -19,30 +19,6 @@ if TYPE_CHECKING:
     from manyhands.studies.reporting import StudyResult as StudyResult
     from manyhands.studies.rows import Row as Row
     from manyhands.studies.running import run as run
-
-studies = Catalogue(
-    "study",
-    {
-        "default": "manyhands.studies.presets:default",
-        "quick": "manyhands.studies.presets:quick",
-        "compare": "manyhands.studies.presets:compare",
-        "scaling": "manyhands.studies.presets:scaling",
-        "spectrum": "manyhands.studies.presets:spectrum",
-        "compression": "manyhands.studies.compression.design:compression",
-        "xin-ma": "manyhands.studies.xin_ma.design:xin_ma",
-    },
-)
-
-#: Analyses turn a study's rows into sentences, verdicts and charts.
-analyses = Catalogue(
-    "analysis",
-    {
-        "general": "manyhands.studies.general:analyse",
-        "compare": "manyhands.studies.compare:analyse",
-        "compression": "manyhands.studies.compression.report:analyse",
-        "xin-ma": "manyhands.studies.xin_ma.report:analyse",
-    },
-)
 
 _WHERE = {"Cell": "grid", "Study": "grid", "Row": "rows", "StudyResult": "reporting", "run": "running"}
 

@@ -55,7 +55,7 @@ from manyhands.communication.topology import Mesh
 from manyhands.errors import BadInput, UnknownName
 from manyhands.number_checks import is_positive, is_whole
 from manyhands.plan import Plan
-from manyhands.studies import analyses
+from manyhands.studies.built_in import analyses
 from manyhands.task import Task, from_table
 
 Value = str | int | float | bool
@@ -211,13 +211,11 @@ class Study:
             names = (grid.name,) if grid.name else ()
             for values in itertools.product(*grid.factors.values()):
                 settings = dict(zip(grid.factors, values, strict=True))
+                task = {k.removeprefix("task."): v for k, v in settings.items() if k.startswith("task.")}
+                plan = {k.removeprefix("plan."): v for k, v in settings.items() if k.startswith("plan.")}
                 cell = Cell(
-                    overridden(
-                        self.task, {k.removeprefix("task."): v for k, v in settings.items() if k.startswith("task.")}
-                    ),
-                    overridden(
-                        self.plan, {k.removeprefix("plan."): v for k, v in settings.items() if k.startswith("plan.")}
-                    ),
+                    overridden(self.task, task),
+                    overridden(self.plan, plan),
                     tuple(grid.factors),
                     grid.measure,
                     self.repeats if grid.repeats is None else grid.repeats,

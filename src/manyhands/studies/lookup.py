@@ -11,7 +11,7 @@ from pathlib import Path
 from manyhands import text_files
 from manyhands.errors import BadInput, UnknownName
 from manyhands.number_checks import is_whole
-from manyhands.studies import studies
+from manyhands.studies.built_in import studies
 from manyhands.studies.grid import Study, Value, overridden, parse, with_alternatives
 from manyhands.studies.words import counted
 

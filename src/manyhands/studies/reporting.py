@@ -18,8 +18,9 @@ from rich.console import Console
 from rich.text import Text
 
 from manyhands.errors import BadInput, ManyhandsError
-from manyhands.studies import analyses, planned
+from manyhands.studies import planned
 from manyhands.studies.analysis import Analysis
+from manyhands.studies.built_in import analyses
 from manyhands.studies.cell_summary import Line, summarize
 from manyhands.studies.grid import Study, parse
 from manyhands.studies.rows import STUDY, Row, read, write
