@@ -8,6 +8,7 @@ themselves; what is compared is a turn with itself.
 from __future__ import annotations
 
 import dataclasses
+import functools
 import math
 import statistics
 import time
@@ -25,9 +26,10 @@ from manyhands.communication.transports.events import Operation
 from manyhands.consistency.synchronous import Synchronous
 from manyhands.contract import Batch
 from manyhands.costs import calibration, visits
-from manyhands.costs.calibration.collectives import meter
+from manyhands.costs.calibration.collectives import Meter
 from manyhands.costs.calibration.repeating import Try
-from manyhands.costs.exchanges import LONGEST_S, patterns_for
+from manyhands.costs.exchanges import patterns_for
+from manyhands.costs.measuring import measure, slowest
 from manyhands.costs.operators.gauge import Gauge, then
 from manyhands.costs.prediction.computed import fetch_s
 from manyhands.costs.profile import Steps, joined, mirrored
@@ -41,7 +43,6 @@ from manyhands.training.run import Options, Run
 from manyhands.training.workers.member import Member
 from manyhands.training.workers.team import Team
 
-JOB = f"{__name__}:job"
 TURN_S = 0.12
 TURNS = 8
 #: Of a turn, for each kind of exchange.
@@ -80,22 +81,25 @@ def alternated(
     ``asked``: what a strategy exchanges that is measured as a plain one. What exchanges take is the median of turns;
     what is done to servers' memory that of each turn. A turn has so many steps at the ``fewest``.
     """
-    told = crew.run(JOB, turns, tables, list(batches), [list(x) for x in asked], fewest, deadline_s=300.0)
+    by_rank = measure(crew, job, turns, tables, list(batches), [list(x) for x in asked], fewest, extra_s=240.0)
     assert plan.workers is not None
     oversubscribed = plan.workers > futex.cores()
-    tries = [[Try(each, None, None, oversubscribed) for each in turn] for turn in told[0]["exchanges"]]
+    tries = [[Try(each, None, None, oversubscribed) for each in turn] for turn in by_rank[0]["exchanges"]]
     by_turn = [[c for one in turn for c in one.curves(plan.transport, plan.workers)] for turn in tries]
-    more: dict[str, Any] = {"plain": bool(told[0]["plain"])}
+    more: dict[str, Any] = {"plain": bool(by_rank[0]["plain"])}
     curves = tuple(_median_curve(each) for each in zip(*by_turn, strict=True))
     slower, fetches = (
-        [statistics.median(one[name][turn] for one in told) for turn in range(turns)] for name in ("slower", "fetches")
+        [statistics.median(one[name][turn] for one in by_rank) for turn in range(turns)]
+        for name in ("slower", "fetches")
     )
     found = []
     for turn in range(turns):
-        visited = visits.curves([one["visits"][turn] for one in told], plan.transport, plan.workers)
-        each = [joined([one["profiles"][turn][i] for one in told]) for i in range(1 + len(batches))]
+        visited = visits.curves([one["visits"][turn] for one in by_rank], plan.transport, plan.workers)
+        each = [joined([one["profiles"][turn][i] for one in by_rank]) for i in range(1 + len(batches))]
         found.append([dataclasses.replace(one, **more, curves=(*curves, *visited)) for one in each])
-    return Turns(told[0]["times"].numpy(), np.stack([one["ends"].numpy() for one in told]), found, slower, fetches)
+    return Turns(
+        by_rank[0]["times"].numpy(), np.stack([one["ends"].numpy() for one in by_rank]), found, slower, fetches
+    )
 
 
 def _median_curve(each: Sequence[Curve]) -> Curve:
@@ -124,10 +128,10 @@ def job(
     _steps(real, shares, 5)
     for profiled in mirrors:
         profiled.take(TURN_S)
-    step_s = _longest(member, _steps(real, shares, 5)[0])
+    step_s = slowest(member.comm, statistics.median(_steps(real, shares, 5)[0]))
     turn_s = max(TURN_S, fewest * step_s)
     count = max(fewest, int(turn_s / max(step_s, 1e-6)))
-    operations = [operation(said) for said in asked] if plain else _asked(member, mirrors[0].record())
+    operations = [operation(fields) for fields in asked] if plain else _asked(member, mirrors[0].record())
     servers = mirrors[0].visits(member.comm)
     meters = _meters(member, operations, step_s, visited=servers is not None)
     gauge = _gauge(cluster, plan)
@@ -168,13 +172,13 @@ def _gauge(cluster: Cluster | None, plan: Decided) -> Gauge:
     return Gauge(then(table, plan.threads, plan.workers))
 
 
-def _asked(member: Member, told: dict[str, Any]) -> list[Operation]:
+def _asked(member: Member, record: dict[str, Any]) -> list[Operation]:
     """What a step exchanges; of a pipeline what any rank hands over."""
     hops = torch.zeros(member.comm.size, dtype=torch.float64)
-    hops[member.comm.rank] = max((n for _, n in told["hops"]), default=0)
+    hops[member.comm.rank] = max((n for _, n in record["hops"]), default=0)
     with member.comm.counting("control"):
         member.comm.all_reduce(hops).wait()
-    found = [operation(said) for *said, _ in told["exchanges"]]
+    found = [operation(fields) for *fields, _ in record["exchanges"]]
     return found + [Operation("send", int(n), 2, (0, 1), 0, 1, False, "cut") for n in set(hops.tolist()) - {0.0}]
 
 
@@ -187,8 +191,9 @@ def _meters(
     wanted = patterns_for(
         operations, comm.size, shares_memory=comm.shares_memory, one_sided=comm.one_sided, visited=visited
     )
-    compute_s = min(step_s, LONGEST_S)
-    return [meter(comm, name, sizes, EXCHANGE_S, compute_s) for name, sizes in wanted.items()]
+    return [
+        functools.partial(Meter(comm, name, EXCHANGE_S, max(sizes), step_s).at, sizes) for name, sizes in wanted.items()
+    ]
 
 
 def _mirrored(member: Member, task: Any, plan: Decided, cluster: Any) -> tuple[Steps, bool]:
@@ -199,15 +204,6 @@ def _mirrored(member: Member, task: Any, plan: Decided, cluster: Any) -> tuple[S
         plain = dataclasses.replace(plan, strategy=Synchronous(update="replicated"))
         return mirrored(member, task, plain, cluster, None), True
     return found, False
-
-
-def _longest(member: Member, times: list[float]) -> float:
-    """The median step of the slowest worker, which all take."""
-    told = torch.zeros(member.comm.size, dtype=torch.float64)
-    told[member.comm.rank] = sorted(times)[len(times) // 2]
-    with member.comm.counting("control"):
-        member.comm.all_reduce(told).wait()
-    return float(told.max())
 
 
 def _steps(run: Run, shares: Any, count: int) -> tuple[list[float], list[float]]:

@@ -17,7 +17,16 @@ from hypothesis import strategies as st
 from manyhands.cluster import load, read, write
 from manyhands.communication import futex
 from manyhands.costs import calibration
-from manyhands.costs.calibration import calibrating, calibration_cache, host, patterns, probe, repeating, stamps
+from manyhands.costs.calibration import (
+    calibrating,
+    calibration_cache,
+    collectives,
+    host,
+    patterns,
+    probe,
+    repeating,
+    stamps,
+)
 from manyhands.costs.calibration.collectives import _lower
 from manyhands.costs.calibration.knots import (
     FEWEST,
@@ -30,6 +39,7 @@ from manyhands.costs.calibration.knots import (
     next_size,
 )
 from manyhands.costs.calibration.repeating import Try, best, settled, widened
+from manyhands.costs.measuring import measure
 from manyhands.errors import BadInput, UnknownName
 from manyhands.training.conclusion import versions
 from manyhands.training.workers.team import team
@@ -288,7 +298,7 @@ def test_an_unwritable_cache_is_told_before_anything(home):
 def test_every_pattern_of_common_memory_gives_its_curves(on):
     with team(on, 3, threads=1, timeout_s=20) as crew:
         for name in patterns.patterns_of(shares_memory=True, one_sided=False, ranks=2):
-            first, *others = crew.run(calibrating.JOB, 2, name, 0.02, 4096, True, deadline_s=40)
+            first, *others = measure(crew, collectives.job, 2, name, 0.02, 4096, True)
             assert others == [None, None] or others[1] is None
             wanted = [s for s in patterns.PATTERNS[name].series if s != patterns.OWN_READ]
             assert list(first["series"]) == wanted
@@ -304,7 +314,7 @@ def test_every_pattern_of_common_memory_gives_its_curves(on):
 def test_every_pattern_between_processes_gives_its_curves(on):
     with team(on, 3, threads=1, timeout_s=20) as crew:
         for name in patterns.patterns_of(shares_memory=False, one_sided=on == "mpi", ranks=2):
-            first = crew.run(calibrating.JOB, 2, name, 0.02, 4096, True, deadline_s=40)[0]
+            first = measure(crew, collectives.job, 2, name, 0.02, 4096, True)[0]
             assert all(s > 0 for series in first["series"].values() for s in series["seconds"])
 
 

@@ -7,6 +7,7 @@ calibration/   measures this machine: transports, memory, arithmetic
 operators/     tables of how long torch's operators take inside a training step
 published/     formulas from papers, to compare with
 
+measuring      `measure(crew, job)`, by which workers measure anything here
 profile        measures a worker's own step for a moment; `exchanges`, `visits` and `lone_stage` measure parts of it
 operations     lists what a step computes and moves, without running it; `specification` prices that by a data sheet
 

@@ -17,56 +17,42 @@ from manyhands.communication import futex, transport_named
 from manyhands.communication.communicator import Communicator
 from manyhands.communication.counting import ASIDE
 from manyhands.communication.transports.events import Operation
-from manyhands.costs.calibration.collectives import meter
+from manyhands.costs.calibration.collectives import Meter
+from manyhands.costs.calibration.patterns import PATTERNS
 from manyhands.costs.calibration.repeating import Try
+from manyhands.costs.measuring import measure
 from manyhands.simulation.exchange_prices import SERVED
 from manyhands.training.workers.member import Member
 from manyhands.training.workers.team import Team
 
-JOB = f"{__name__}:job"
 #: Length of the measurement of each pattern.
 SECONDS = 0.15
-#: Before each round, ranks compute as long as in a step, but at most this long: by then a waiting rank sleeps.
-LONGEST_S = 0.003
 #: Most sizes measured per operation: of a longer list, the ends and evenly spaced ones between.
 MOST_SIZES = 6
-#: Patterns whose time does not depend on a size.
-UNSIZED = ("barrier", "handed")
-#: Extra time allowed for allocating tensors and for the first rounds.
-DEADLINE_S = 60.0
 
 
 def curves_here(
-    crew: Team,
-    transport: str,
-    ranks: int,
-    operations: Iterable[Operation],
-    compute_s: float,
-    *,
-    visited: bool = False,
+    crew: Team, operations: Iterable[Operation], compute_s: float, *, visited: bool = False
 ) -> tuple[Curve, ...]:
-    """Curves with a knot at each size in ``operations``, measured by a crew of exactly ``ranks`` on ``transport``.
+    """Curves with a knot at each size in ``operations``, measured by all of ``crew`` on its transport.
 
     ``compute_s``: how long a step computes. ``visited``: access to the servers' memory is measured elsewhere
     (`visits`).
     """
-    kind = transport_named(transport)
+    kind = transport_named(crew.transport)
     patterns = patterns_for(
-        operations, ranks, shares_memory=kind.shares_memory, one_sided=kind.one_sided, visited=visited
+        operations, crew.size, shares_memory=kind.shares_memory, one_sided=kind.one_sided, visited=visited
     )
     if not patterns:
         return ()
-    pattern_list = [[name, list(sizes)] for name, sizes in patterns.items()]
-    deadline_s = DEADLINE_S + 4 * SECONDS * len(pattern_list)
-    measured = crew.run(JOB, pattern_list, SECONDS, min(compute_s, LONGEST_S), deadline_s=deadline_s)[0]
-    return _curves(measured, transport, ranks)
+    by_rank = measure(crew, job, patterns, compute_s, extra_s=4 * SECONDS * len(patterns))
+    return _curves(by_rank[0], crew.transport, crew.size)
 
 
 def curves_by(comm: Communicator, operations: Iterable[Operation], compute_s: float) -> tuple[Curve, ...]:
     """As `curves_here`, by ranks that already run. Collective; all ranks get the same curves."""
     patterns = patterns_for(operations, comm.size, shares_memory=comm.shares_memory, one_sided=comm.one_sided)
-    measured = [meter(comm, name, sizes, SECONDS, compute_s)() for name, sizes in patterns.items()]
-    return _curves(measured, comm.transport, comm.size)
+    return _curves(job(Member(comm), patterns, compute_s), comm.transport, comm.size)
 
 
 def _curves(measured: Sequence[dict[str, Any]], transport: str, ranks: int) -> tuple[Curve, ...]:
@@ -76,11 +62,9 @@ def _curves(measured: Sequence[dict[str, Any]], transport: str, ranks: int) -> t
     )
 
 
-def job(
-    member: Member, wanted: Sequence[tuple[str, Sequence[int]]], seconds: float, compute_s: float
-) -> list[dict[str, Any]]:
+def job(member: Member, patterns: dict[str, Sequence[int]], compute_s: float) -> list[dict[str, Any]]:
     """Runs in each worker: measures each pattern at its sizes."""
-    return [meter(member.comm, name, sizes, seconds, compute_s)() for name, sizes in wanted]
+    return [Meter(member.comm, name, SECONDS, max(sizes), compute_s).at(sizes) for name, sizes in patterns.items()]
 
 
 def patterns_for(
@@ -118,7 +102,9 @@ def patterns_for(
                 continue
         by_pattern.setdefault(name, set()).add(0 if name == "barrier" else op.payload_B)
     return {
-        name: _few(sorted(sizes - {0} or {0})) for name, sizes in by_pattern.items() if name in UNSIZED or any(sizes)
+        name: _few(sorted(sizes - {0} or {0}))
+        for name, sizes in by_pattern.items()
+        if any(sizes) or not PATTERNS[name].sized
     }
 
 

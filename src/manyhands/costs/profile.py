@@ -11,7 +11,7 @@ later to make a whole step.
     curves                  how long these exchanges take between these workers, at their own sizes, if all of the
                             plan's workers are here; for servers in shared memory, the time under a lock (`visits`)
 
-Cost: starting the workers, ``seconds``, and a tenth of a second for each kind of exchange (`exchanges`); once a day,
+Cost: starting the workers, `SECONDS`, and a tenth of a second for each kind of exchange (`exchanges`); once a day,
 see `profile_cache`.
 """
 
@@ -37,6 +37,7 @@ from manyhands.contract import Batch
 from manyhands.costs import profile_cache, visits
 from manyhands.costs.exchanges import curves_here
 from manyhands.costs.lone_stage import FedHandover, feed
+from manyhands.costs.measuring import measure
 from manyhands.costs.profile_cache import Profile, operation
 from manyhands.costs.visits import Visits
 from manyhands.plan import Decided
@@ -53,65 +54,49 @@ from manyhands.training.samples.feeding import batches
 from manyhands.training.workers.member import Member
 from manyhands.training.workers.team import Team, team
 
-JOB = f"{__name__}:job"
 #: Length of the measurement. Half as long before it lets allocators, caches and page tables settle.
 SECONDS = 0.25
 FEWEST_STEPS = 8
 #: Most steps: a median does not need more.
 MOST_STEPS = 1000
 #: Extra time allowed for building model and data in every worker.
-DEADLINE_S = 120.0
+BUILDING_S = 60.0
 
 
-def profile(
-    task: Task,
-    plan: Decided,
-    cluster: Cluster | None = None,
-    *,
-    data_dir: str | None = None,
-    seconds: float = SECONDS,
-    fresh: bool = False,
-    asked: Callable[[], Sequence[Operation]] = tuple,
-) -> Profile:
-    """The profile of ``plan``: measured now, or taken from the cache if it is less than a day old.
-
-    Some strategies have ranks that exchange different things. For them, a plain synchronous step is measured:
-    gradients, and an update of all parameters. ``asked`` returns the operations that such a strategy exchanges.
-    """
-    cached = None if fresh else profile_cache.kept(task, plan)
-    if cached is not None:
-        return cached
-    try:
-        (measured,) = _measured(task, plan, cluster, data_dir, seconds, [task.batch_size])
-    except NotAlike:
-        plain = dataclasses.replace(plan, strategy=Synchronous(update="replicated"))
-        (measured,) = _measured(task, plain, cluster, data_dir, seconds, [task.batch_size], asked)
-        measured = dataclasses.replace(measured, plain=True)
-    profile_cache.keep(task, plan, measured)
-    return measured
+def profile(task: Task, plan: Decided, cluster: Cluster, **options: Any) -> Profile:
+    """`profiles` at the task's own batch size."""
+    return profiles(task, plan, [task.batch_size], cluster, **options)[task.batch_size]
 
 
 def profiles(
     task: Task,
     plan: Decided,
     batches: Sequence[int],
-    cluster: Cluster | None = None,
+    cluster: Cluster,
     *,
     data_dir: str | None = None,
     fresh: bool = False,
+    asked: Callable[[], Sequence[Operation]] = tuple,
 ) -> dict[int, Profile]:
-    """`profile` at several global batches, with one team of workers, since starting them is most of the cost.
+    """The profile of ``plan`` at each global batch: from the cache if it is less than a day old, or measured now.
 
-    ``plan`` must exchange by collectives only.
+    One team of workers measures all batches, since starting it is most of the cost.
+
+    Some strategies have ranks that exchange different things. For them, a plain synchronous step is measured:
+    gradients, and an update of all parameters. ``asked`` returns the operations that such a strategy exchanges.
     """
     tasks = {batch: dataclasses.replace(task, batch_size=batch) for batch in batches}
     cached = {batch: None if fresh else profile_cache.kept(tasks[batch], plan) for batch in tasks}
     by_batch = {batch: profile for batch, profile in cached.items() if profile is not None}
-    missing = [batch for batch in tasks if batch not in by_batch]
-    if missing:
-        for batch, measured in zip(missing, _measured(task, plan, cluster, data_dir, SECONDS, missing), strict=True):
-            by_batch[batch] = measured
-            profile_cache.keep(tasks[batch], plan, measured)
+    if missing := [batch for batch in tasks if batch not in by_batch]:
+        try:
+            measured = _measure(task, plan, cluster, data_dir, missing)
+        except NotAlike:
+            plain = dataclasses.replace(plan, strategy=Synchronous(update="replicated"))
+            measured = _measure(task, plain, cluster, data_dir, missing, asked)
+        for batch, profile in zip(missing, measured, strict=True):
+            by_batch[batch] = profile
+            profile_cache.keep(tasks[batch], plan, profile)
     return by_batch
 
 
@@ -277,26 +262,26 @@ class Steps:
 # -- in the launcher ---------------------------------------------------------------------------------------------------
 
 
-def _measured(
+def _measure(
     task: Task,
     plan: Decided,
     cluster: Cluster | None,
     data_dir: str | None,
-    seconds: float,
     batches: Sequence[int],
     asked: Callable[[], Sequence[Operation]] | None = None,
 ) -> list[Profile]:
     """One profile for each of ``batches``. The exchanges do not depend on the batch, so they are measured once."""
     with _crew(task, plan, cluster) as crew:
-        by_rank = crew.run(JOB, batches, seconds, data_dir, deadline_s=DEADLINE_S + 2 * seconds * len(batches))
+        by_rank = measure(crew, job, batches, SECONDS, data_dir, extra_s=BUILDING_S + 2 * SECONDS * len(batches))
         for first, *_ in by_rank:
             if "not_alike" in first:
                 raise NotAlike(first["not_alike"])
         profiles = [joined(records) for records in zip(*by_rank, strict=True)]
+        plain = asked is not None
         operations = operations_of(profiles[0]) if asked is None else asked()
         visited = visits.curves([first.get("visits", ()) for first, *_ in by_rank], plan.transport, plan.workers)
         curves = _curves(crew, plan, operations, profiles[0].compute_s, visited=bool(visited))
-        return [dataclasses.replace(profile, curves=(*curves, *visited)) for profile in profiles]
+        return [dataclasses.replace(profile, curves=(*curves, *visited), plain=plain) for profile in profiles]
 
 
 def _curves(
@@ -306,9 +291,9 @@ def _curves(
     if not exchanges_here(plan):
         return ()
     if transport_named(plan.transport).takes_objects():
-        return curves_here(crew, plan.transport, plan.workers, operations, compute_s, visited=visited)
+        return curves_here(crew, operations, compute_s, visited=visited)
     with team(plan.transport, plan.workers, threads=plan.threads) as new_crew:
-        return curves_here(new_crew, plan.transport, plan.workers, operations, compute_s)
+        return curves_here(new_crew, operations, compute_s)
 
 
 def exchanges_here(plan: Decided) -> bool:

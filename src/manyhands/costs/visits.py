@@ -24,18 +24,16 @@ from torch import Tensor
 from manyhands.cluster.measured import Curve
 from manyhands.communication import futex
 from manyhands.communication.communicator import Communicator, Lock
-from manyhands.consistency.agreement import rows_of_all
 from manyhands.contract import Replica, Strategy
 from manyhands.costs.calibration import stamps
 from manyhands.costs.calibration.patterns import computing
 from manyhands.costs.calibration.repeating import digits
+from manyhands.costs.measuring import slowest
 
 #: Seconds for each kind of visit, and the fewest and most visits of a worker.
 SECONDS, FEWEST, MOST = 0.15, 5, 200
 #: Visits before the first one that counts; they touch new memory.
 WARM = 3
-#: A worker computes as long as in a step before its visit, but at most this long.
-LONGEST_S = 0.003
 
 #: The operations under one lock: ``push``, ``pull``, or both.
 Kind = tuple[str, ...]
@@ -56,7 +54,7 @@ class Visits:
 
     def take(self, compute_s: float, seconds: float = SECONDS) -> Visited:
         """The times of this worker's visits, ``seconds`` for each kind; ``compute_s``: how long a step computes."""
-        compute, times = computing(min(compute_s, LONGEST_S)), self._timed_comm.times
+        compute, times = computing(compute_s), self._timed_comm.times
         times.clear()
         parameters = [piece.flat.clone() for piece in self._pieces]
         self._store.rebase()
@@ -65,10 +63,7 @@ class Visits:
             began = time.perf_counter()
             self._take_turns(kind, compute, WARM)
             del times[count_before:]
-            warm_up_s = torch.tensor([time.perf_counter() - began], dtype=torch.float64)
-            visit_s = (
-                float(rows_of_all(warm_up_s, self._comm).max()) / WARM
-            )  # the slowest rank's, so that all make equally many visits
+            visit_s = slowest(self._comm, time.perf_counter() - began) / WARM  # so that all make equally many visits
             self._take_turns(kind, compute, min(max(int(seconds / visit_s), FEWEST), MOST))
         for piece, saved in zip(self._pieces, parameters, strict=True):
             piece.flat.copy_(saved)

@@ -10,8 +10,9 @@ import contextlib
 import dataclasses
 import datetime
 import os
+import statistics
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -23,17 +24,17 @@ from manyhands.cluster import Cluster
 from manyhands.cluster.measured import Curve, Measured, OperatorTime
 from manyhands.communication import futex, transport_named, transports
 from manyhands.communication.transports import between_processes, measurable
-from manyhands.costs.calibration import calibration_cache, patterns, repeating
+from manyhands.costs.calibration import calibration_cache, collectives, patterns, repeating
 from manyhands.costs.calibration.host import Host, host_in
 from manyhands.costs.calibration.knots import LEAST_B, MOST_B
-from manyhands.costs.calibration.probe import Probe, flipped, usual
+from manyhands.costs.calibration.probe import Probe, flipped
 from manyhands.costs.calibration.repeating import Try
+from manyhands.costs.measuring import measure
 from manyhands.errors import BadInput, CommunicationError, UnknownName, WorkerFailed
 from manyhands.training import environment
 from manyhands.training.conclusion import versions
 from manyhands.training.workers.team import Team, team
 
-JOB = "manyhands.costs.calibration.collectives:curves"
 #: Seconds in total, those of them for operators, and in total with ``quick``, which has no table of operators.
 TOTAL_S, OPERATORS_S, QUICK_S = 112.0, 40.0, 17.0
 #: Fraction of the time for curves that is reserved for repeating blocks.
@@ -42,8 +43,8 @@ AGAIN = 0.15
 LEAST_S = 0.15
 RANKS, QUICK_RANKS = (2, 4, 8), (2,)
 MOST_QUICK_B = 16 * 2**20
-#: The longest wait for a message, and the time that a job may exceed its budget by.
-TIMEOUT_S, GRACE_S = 30.0, 60.0
+#: The longest wait for a message.
+TIMEOUT_S = 30.0
 #: The load by other programs, in cores, above which the machine counts as busy.
 BUSY = 0.5
 
@@ -97,13 +98,13 @@ def calibrate(
     calibration_cache.check_writable(path)
     began = time.monotonic()
     limit_s = total_s if total_s is not None else QUICK_S if quick else TOTAL_S
-    run = _Run(began, limit_s, quick, missing)
-    with _Progress(console, limit_s) as progress, run.probe:
-        run.progress = progress
-        host = run.host()
-        curves = run.curves(names)
-        operators = () if quick else run.operators()
-        measured = run.measured(host, curves, operators)
+    with _progress(console, began, limit_s) as say:
+        run = _Run(began, limit_s, quick, missing, say)
+        with run.probe:
+            host = run.host()
+            curves = run.curves(names)
+            operators = () if quick else run.operators()
+            measured = run.measured(host, curves, operators)
     cluster = host.cluster(measured, versions() | {"kernel": str(measured.host["kernel"])})
     calibration_cache.keep(cluster, path)
     return Calibration(cluster, path, time.monotonic() - began)
@@ -125,54 +126,38 @@ def _transports(wanted: Sequence[str] | None) -> tuple[list[str], list[str]]:
     return names, [f"{name}: {why}" for name, why in missing.items() if wanted is None]
 
 
-class _Progress:
-    """Shows the progress of a calibration: a bar on a terminal, a line per block elsewhere, nothing without a console.
+@contextlib.contextmanager
+def _progress(console: Console | None, began: float, limit_s: float) -> Iterator[Callable[[str], None]]:
+    """A function that reports a finished block: by a bar on a terminal, a line elsewhere, nothing without a console."""
 
-    A context manager. ``longest_s``: the longest time that all of it may take.
-    """
-
-    def __init__(self, console: Console | None, longest_s: float) -> None:
-        self._console, self._longest_s, self._bar = console, longest_s, None
-        if console is not None and console.is_terminal and not console.is_dumb_terminal:
-            self._bar = Progress(
-                BarColumn(bar_width=20),
-                TimeElapsedColumn(),
-                TextColumn(f"of {longest_s:.0f} s at most"),
-                TextColumn("{task.description}", markup=False),
-                console=console,
-                transient=True,
-                redirect_stdout=False,
-                redirect_stderr=False,
-            )
-            self._bar.add_task("", total=longest_s)
-
-    def __enter__(self) -> _Progress:
-        if self._bar is not None:
-            self._bar.start()
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        if self._bar is not None:
-            self._bar.stop()
-
-    def say(self, text: str, at_s: float) -> None:
-        """Show that a block is done, ``at_s`` seconds after the beginning."""
-        if self._bar is not None:
-            self._bar.update(self._bar.task_ids[0], completed=min(at_s, self._longest_s), description=text)
-        elif self._console is not None:
+    def write_line(text: str) -> None:
+        if console is not None:
             with contextlib.suppress(OSError, ValueError):  # the terminal is gone
-                self._console.file.write(f"{at_s:5.1f} s  {text}\n")
-                self._console.file.flush()
+                console.file.write(f"{time.monotonic() - began:5.1f} s  {text}\n")
+                console.file.flush()
+
+    if console is None or not console.is_terminal or console.is_dumb_terminal:
+        yield write_line
+        return
+    columns = (
+        BarColumn(bar_width=20),
+        TimeElapsedColumn(),
+        TextColumn(f"of {limit_s:.0f} s at most"),
+        TextColumn("{task.description}", markup=False),
+    )
+    with Progress(*columns, console=console, transient=True, redirect_stdout=False, redirect_stderr=False) as bar:
+        task = bar.add_task("", total=limit_s)
+        yield lambda text: bar.update(task, completed=min(time.monotonic() - began, limit_s), description=text)
 
 
 class _Run:
     """A calibration in progress."""
 
-    progress: _Progress
-
-    def __init__(self, began: float, whole_s: float, quick: bool, notes: Sequence[str]) -> None:
+    def __init__(
+        self, began: float, whole_s: float, quick: bool, notes: Sequence[str], say: Callable[[str], None]
+    ) -> None:
         self._began, self._total_s, self._quick = began, whole_s, quick
-        self.probe = Probe()
+        self.probe, self._say = Probe(), say
         self._cores = futex.cores()
         self._load = _load()
         self._operators_s = 0.0 if quick else OPERATORS_S * whole_s / TOTAL_S
@@ -190,9 +175,6 @@ class _Run:
     @property
     def _elapsed_s(self) -> float:
         return time.monotonic() - self._began
-
-    def _say(self, text: str) -> None:
-        self.progress.say(text, self._elapsed_s)
 
     # -- the host ------------------------------------------------------------------------------------------------------
 
@@ -238,19 +220,14 @@ class _Run:
         """The blocks of a transport: (ranks, pattern, weight)."""
         kind = transport_named(name)
         blocks = []
-        for ranks in self._ranks():
+        more_ranks = [ranks for ranks in (16, 32, 64) if ranks <= self._cores]
+        for ranks in QUICK_RANKS if self._quick else (*RANKS, *more_ranks):
             for pattern in patterns.patterns_of(
                 shares_memory=kind.shares_memory, one_sided=kind.one_sided, ranks=ranks
             ):
                 weight = 2.0 if ranks <= self._cores else 1.0  # runs that fit the machine are the most common
                 blocks.append((ranks, pattern, weight * {"barrier": 0.2, "sharded": 1.5}.get(pattern, 1.0)))
         return blocks
-
-    def _ranks(self) -> list[int]:
-        if self._quick:
-            return list(QUICK_RANKS)
-        doubled = [2**i for i in range(4, 7) if 2**i <= self._cores]
-        return [*RANKS, *doubled]
 
     def _most_B(self, ranks: int) -> int:
         """The largest size to measure: each rank has four tensors, which together use a quarter of the memory."""
@@ -260,13 +237,12 @@ class _Run:
 
     def _block(self, crew: Team, name: str, ranks: int, pattern: str, budget_s: float) -> list[Curve]:
         tries: list[Try] = []
+        most_B = self._most_B(ranks)
         while True:
             before, began = self._last_s, self._elapsed_s
-            measured = crew.run(
-                JOB, ranks, pattern, budget_s, self._most_B(ranks), self._quick, deadline_s=budget_s + GRACE_S
-            )[0]
+            by_rank = measure(crew, collectives.job, ranks, pattern, budget_s, most_B, self._quick, extra_s=budget_s)
             self._last_s = self.probe.seconds()
-            tries.append(Try(measured, before, self._last_s, ranks > self._cores))
+            tries.append(Try(by_rank[0], before, self._last_s, ranks > self._cores))
             if len(tries) > 1:
                 self._repeating_s -= self._elapsed_s - began
                 self._repeats += 1
@@ -282,7 +258,7 @@ class _Run:
 
     def operators(self) -> tuple[OperatorTime, ...]:
         """Tables of operators: with one thread on each core, one thread alone, and one process with all threads."""
-        from manyhands.costs.operators import measure
+        from manyhands.costs.operators import filling
 
         cores = self._cores
         setups = [(1, cores, 0.5), (1, 1, 0.25), (cores, 1, 0.25)] if cores > 1 else [(1, 1, 1.0)]
@@ -290,7 +266,7 @@ class _Run:
         operators: list[OperatorTime] = []
         for threads, co_runners, fraction in setups:
             try:
-                operators += measure(whole_s * fraction, threads, co_runners)
+                operators += filling.measure(whole_s * fraction, threads, co_runners)
             except (WorkerFailed, CommunicationError) as e:
                 self._notes.append(f"measuring operators ended early: {str(e).splitlines()[0]}")
                 break
@@ -309,14 +285,14 @@ class _Run:
     def measured(self, host: Host, curves: Sequence[Curve], operators: tuple[OperatorTime, ...]) -> Measured:
         """The whole measurement, with notes for its reader."""
         probes_s = self.probe.seen_s
-        usual_s = usual(probes_s)
         table: dict[str, Any] = {**calibration_cache.machine(), **host.table(), "allocator": "tuned"}
         table |= {
             "load_before": round(self._load, 2),
             "load_after": round(_load(), 2),
             "repeated_blocks": self._repeats,
         }
-        if usual_s is not None:
+        if probes_s:
+            usual_s = statistics.median(probes_s)
             table["probe_us"] = {
                 name: round(value * 1e6, 3)
                 for name, value in (("least", min(probes_s)), ("median", usual_s), ("most", max(probes_s)))

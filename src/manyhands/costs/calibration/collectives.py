@@ -6,9 +6,8 @@ stop) without further messages.
 
 from __future__ import annotations
 
-import functools
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import Any
 
 import numpy as np
@@ -17,10 +16,10 @@ import torch
 from manyhands.cluster.measured import REREAD
 from manyhands.communication import futex
 from manyhands.communication.communicator import Communicator
-from manyhands.consistency.agreement import rows_of_all
 from manyhands.costs.calibration import stamps
 from manyhands.costs.calibration.knots import FEWEST, MOST, expected_s, first_sizes, next_size
-from manyhands.costs.calibration.patterns import OWN_READ, PATTERNS, Pattern, Round, computing
+from manyhands.costs.calibration.patterns import OWN_READ, PATTERNS, Round, computing
+from manyhands.costs.measuring import of_all_ranks, slowest
 from manyhands.training.workers.member import Member
 
 #: Fewest and most rounds of a knot, and the rounds before them that touch new memory and wake sleeping ranks.
@@ -36,7 +35,7 @@ PART = 0.5
 ITEM_B = 4
 
 
-def curves(member: Member, ranks: int, name: str, budget_s: float, most_B: int, few: bool) -> dict[str, Any] | None:
+def job(member: Member, ranks: int, name: str, budget_s: float, most_B: int, few: bool) -> Any:
     """Measures pattern ``name`` with the first ``ranks`` members; rank 0 returns the result, the others return None.
 
     The result has ``sizes_B``; for each series ``seconds`` and ``spread``; and ``noise``, the mean spread.
@@ -48,60 +47,41 @@ def curves(member: Member, ranks: int, name: str, budget_s: float, most_B: int, 
     try:
         if comm.rank >= ranks:
             return None
-        measured = _Curves(group, PATTERNS[name], budget_s, most_B, few).measured()
+        measured = Meter(group, name, budget_s, most_B).whole_curve(few=few)
         return measured if comm.rank == 0 else None
     finally:
         if group is not comm:
             group.close()
 
 
-def meter(
-    comm: Communicator, name: str, sizes: Sequence[int], budget_s: float, compute_s: float
-) -> Callable[[], dict[str, Any]]:
-    """A function that measures pattern ``name`` at ``sizes`` and returns the same as `curves`.
+class Meter:
+    """Measures pattern ``name`` up to ``most_B`` bytes, with results as `job` returns them.
 
-    Creating and calling it is collective. Ranks compute for ``compute_s`` before each round.
+    Creating it and measuring are collective. Ranks compute for ``compute_s`` before each round.
     """
-    rounds = _Curves(comm, PATTERNS[name], budget_s, max(sizes), few=False, compute_s=compute_s)
-    return functools.partial(rounds.at, sizes)
 
-
-class _Curves:
-    def __init__(
-        self,
-        comm: Communicator,
-        pattern: Pattern,
-        budget_s: float,
-        most_B: int,
-        few: bool,
-        compute_s: float = 0.0,
-    ) -> None:
-        self._comm, self._pattern, self._budget_s, self._few = comm, pattern, budget_s, few
+    def __init__(self, comm: Communicator, name: str, budget_s: float, most_B: int, compute_s: float = 0.0) -> None:
+        pattern = PATTERNS[name]
+        self._comm, self._pattern, self._budget_s = comm, pattern, budget_s
         self._most_B = most_B if pattern.sized else 0
         floats = -(-most_B // ITEM_B // comm.size) * comm.size  # equal chunks for all ranks
         self._round: Round = pattern.make(comm, floats if pattern.sized else 0, computing(compute_s))
         self._rounds_s: dict[int, float] = {}
         self._medians: dict[int, list[tuple[float, float]]] = {}  # by size: median and spread of each series
         self._confirmed: set[int] = set()
-        self._began = self._clock_of_all()
-
-    def _of_all_ranks(self, own_values: list[float]) -> np.ndarray[Any, np.dtype[np.float64]]:
-        return rows_of_all(torch.tensor(own_values, dtype=torch.float64), self._comm).numpy()
-
-    def _clock_of_all(self) -> float:
-        return float(self._of_all_ranks([time.perf_counter()]).max())
+        self._began = self._ended = slowest(comm, time.perf_counter())
 
     @property
     def _left_s(self) -> float:
         return self._budget_s - (self._ended - self._began)
 
-    def measured(self) -> dict[str, Any]:
-        self._ended = self._began
+    def whole_curve(self, *, few: bool) -> dict[str, Any]:
+        """Measure at the sizes that `knots` chooses, as long as there is time."""
         if not self._pattern.sized:
             self._measure_knot(0, rounds=MOST_ROUNDS)
             return self._summary()
-        fewest, most = (4, 8) if self._few else (FEWEST, MOST)
-        for size in first_sizes(self._most_B, few=self._few):
+        fewest, most = (4, 8) if few else (FEWEST, MOST)
+        for size in first_sizes(self._most_B, few=few):
             if size > ALWAYS_B:
                 fitting = [n for n in (size, size // 4) if self._least_s(n) <= PART * self._left_s]
                 if size not in fitting:
@@ -122,7 +102,7 @@ class _Curves:
     def at(self, sizes: Sequence[int]) -> dict[str, Any]:
         """Measure exactly these sizes, discarding earlier results."""
         self._medians.clear()
-        self._began = self._ended = self._clock_of_all()
+        self._began = self._ended = slowest(self._comm, time.perf_counter())
         for size in sizes:
             self._measure_knot(size, fewest=len(sizes))
         return self._summary()
@@ -138,7 +118,7 @@ class _Curves:
             rounds = min(max(int(share_s / round_s) - WARM, FEWEST_ROUNDS), MOST_ROUNDS)
         warm = WARM if self._medians else FIRST_WARM
         rounds_stamps = [self._round(floats) for _ in range(warm + rounds)][warm:]
-        all_stamps = self._of_all_ranks([stamp for round_stamps in rounds_stamps for stamp in round_stamps])
+        all_stamps = of_all_ranks(self._comm, [stamp for round_stamps in rounds_stamps for stamp in round_stamps])
         by_rank = all_stamps.reshape(self._comm.size, rounds, -1)
         self._ended = float(np.nanmax(by_rank))
         self._rounds_s[size_B] = (self._ended - float(np.nanmin(by_rank))) / rounds

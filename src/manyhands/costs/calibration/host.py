@@ -2,7 +2,7 @@
 
     bandwidth    a ← b + s c on vectors too large for a cache (the triad of STREAM, McCalpin 1995), 1 … cores processes
     products     a large matrix product on one core, and on all of them at once
-    dispatch     an operator on one number
+    dispatch     an operator on one number, averaged over runs of a hundred
     jitter       the same small piece of work, repeated on all cores: quantiles over the median
 
 Each is a job of a team with one single-threaded process per core. `Host` converts the results to the figures of a
@@ -29,6 +29,7 @@ from manyhands.communication.transports import measurable
 from manyhands.costs.calibration import calibration_cache
 from manyhands.costs.calibration.repeating import WIDEST, digits
 from manyhands.costs.calibration.stamps import median_and_spread
+from manyhands.costs.measuring import measure
 from manyhands.errors import CommunicationError
 from manyhands.simulation.timing import repeated
 from manyhands.training import environment
@@ -45,7 +46,6 @@ QUANTILES = (0.01, 0.1, 0.25, 0.5, 0.75, 0.9, 0.99, 1.0)
 #: Seconds of one measurement.
 EACH_S, QUICK_EACH_S = 0.4, 0.15
 _JITTER_S = 4  # jitter is measured this many times as long
-DEADLINE_S = 60.0
 
 Rate = tuple[float, float]  # a rate and its spread
 Work = Callable[[object], object]
@@ -53,79 +53,43 @@ Work = Callable[[object], object]
 # -- in the workers ----------------------------------------------------------------------------------------------------
 
 
-def _times_in_parallel(member: Member, active: int, seconds: float, make: Callable[[], Work]) -> list[float] | None:
-    """Seconds of each piece of work on this rank, with the first ``active`` ranks working for about ``seconds``."""
-    work = make() if member.comm.rank < active else None
-    member.comm.barrier()
-    times_s = None if work is None else repeated(work, seconds)
-    member.comm.barrier()
-    return times_s
+def _triad(floats: int) -> Work:
+    a, b, c = (torch.ones(floats) for _ in range(3))
+    return lambda _: torch.add(b, c, alpha=3.0, out=a)
 
 
-def bandwidth(member: Member, active: int, floats: int, seconds: float) -> list[float] | None:
-    """Seconds of each triad on this rank, on vectors of ``floats`` elements."""
-
-    def make() -> Work:
-        a, b, c = (torch.ones(floats) for _ in range(3))
-        return lambda _: torch.add(b, c, alpha=3.0, out=a)
-
-    return _times_in_parallel(member, active, seconds, make)
-
-
-def products(member: Member, active: int, dtype: str, seconds: float) -> list[float] | None:
-    """Seconds of each matrix product on this rank."""
-    return _times_in_parallel(member, active, seconds, lambda: _product(PRODUCTS[dtype], getattr(torch, dtype)))
-
-
-def jitter(member: Member, seconds: float) -> list[float] | None:
-    """Seconds of each small product, with all ranks at once."""
-    return _times_in_parallel(member, member.comm.size, seconds, lambda: _product(PIECE, torch.float32))
-
-
-def _product(n: int, dtype: torch.dtype) -> Work:
-    x = torch.full((n, n), 0.5, dtype=dtype)
+def _product(rows: int, dtype: str) -> Work:
+    x = torch.full((rows, rows), 0.5, dtype=getattr(torch, dtype))
     out = torch.empty_like(x)
     return lambda _: torch.mm(x, x, out=out)
 
 
-def dispatch(member: Member, seconds: float) -> list[float] | None:
-    """Seconds of one operator, averaged over each run of a hundred; only rank 0 works."""
+def _operators(count: int) -> Work:
+    x = torch.ones(1)
 
-    def make() -> Work:
-        x = torch.ones(1)
+    def work(_: object) -> None:
+        for _ in range(count):
+            x.add_(1.0)
 
-        def hundred_operators(_: object) -> None:
-            for _ in range(100):
-                x.add_(1.0)
-
-        return hundred_operators
-
-    times_s = _times_in_parallel(member, 1, seconds, make)
-    return None if times_s is None else [hundred_s / 100 for hundred_s in times_s]
+    return work
 
 
-# -- what comes of it --------------------------------------------------------------------------------------------------
+_WORK: dict[str, Callable[..., Work]] = {"triad": _triad, "product": _product, "operators": _operators}
 
 
-def triad_Bps(by_rank: Sequence[Sequence[float] | None], floats: int) -> tuple[float, float]:
-    """Bytes per second of all active ranks together, and the spread.
-
-    Counted as in STREAM: two vectors read, one written.
-    """
-    return _rate(by_rank, 3 * 4 * floats)
-
-
-def product_flops(by_rank: Sequence[Sequence[float] | None], dtype: str) -> tuple[float, float]:
-    """Operations per second of all active ranks together, and the spread."""
-    return _rate(by_rank, 2 * PRODUCTS[dtype] ** 3)
+def job(member: Member, active: int, seconds: float, name: str, *arguments: Any) -> list[float]:
+    """Seconds of each piece of the work ``name``, with the first ``active`` ranks working for about ``seconds``."""
+    work = _WORK[name](*arguments) if member.comm.rank < active else None
+    member.comm.barrier()
+    times_s = [] if work is None else repeated(work, seconds)
+    member.comm.barrier()
+    return times_s
 
 
-def _rate(by_rank: Sequence[Sequence[float] | None], amount: float) -> tuple[float, float]:
-    medians = [median_and_spread(np.array(times_s)) for times_s in by_rank if times_s is not None]
-    return sum(amount / median_s for median_s, _ in medians), max(spread for _, spread in medians)
+# -- in the launcher ---------------------------------------------------------------------------------------------------
 
 
-def jitter_of(by_rank: Sequence[Sequence[float]]) -> dict[str, list[float] | float]:
+def jitter_of(by_rank: Sequence[Sequence[float]]) -> dict[str, Any]:
     """Statistics of the ratio of a piece's time to the median, over all ranks.
 
     - ``ratios``: its ``quantiles``
@@ -251,17 +215,21 @@ def host_in(crew: Team, *, quick: bool, say: Callable[[str], None]) -> Host:
     each_s, cores = QUICK_EACH_S if quick else EACH_S, crew.size
     processes = sorted({1, *(2**i for i in range(1, 8) if 2**i < cores), cores})
 
-    def run(job: str, *arguments: Any) -> list[Any]:
-        return crew.run(f"{__name__}:{job}", *arguments, deadline_s=DEADLINE_S)
+    def rate(active: int, amount: float, *work: Any) -> Rate:
+        """The rate of ``active`` ranks together, if one piece of ``work`` does ``amount`` bytes or operations."""
+        by_rank = measure(crew, job, active, each_s, *work)[:active]
+        medians = [median_and_spread(np.array(times_s)) for times_s in by_rank]
+        return sum(amount / median_s for median_s, _ in medians), max(spread for _, spread in medians)
 
-    memory = {count: triad_Bps(run("bandwidth", count, TRIAD, each_s), TRIAD) for count in processes}
+    triad_B = 3 * 4 * TRIAD  # counted as in STREAM: two vectors read, one written
+    memory = {count: rate(count, triad_B, "triad", TRIAD) for count in processes}
     say(f"memory: {memory[1][0] / 1e9:.3g} GB/s for one process, {memory[cores][0] / 1e9:.3g} for {cores}")
     rates = {
-        dtype: {count: product_flops(run("products", count, dtype, each_s), dtype) for count in sorted({1, cores})}
-        for dtype in PRODUCTS
+        dtype: {count: rate(count, 2 * rows**3, "product", rows, dtype) for count in sorted({1, cores})}
+        for dtype, rows in PRODUCTS.items()
     }
     say(", ".join(f"{d} {by[cores][0] / cores / 1e9:.3g} GFLOP/s" for d, by in rates.items()) + " a core")
-    operator_s = median_and_spread(np.array(run("dispatch", each_s / 2)[0]))
-    jitter_figures = jitter_of(run("jitter", _JITTER_S * each_s))
-    say(f"dispatch {operator_s[0] * 1e6:.2f} us; jitter {100 * float(jitter_figures['deviation']):.2g} %")  # type: ignore[arg-type]
+    operator_s = median_and_spread(np.array(measure(crew, job, 1, each_s / 2, "operators", 100)[0]) / 100)
+    jitter_figures = jitter_of(measure(crew, job, cores, _JITTER_S * each_s, "product", PIECE, "float32"))
+    say(f"dispatch {operator_s[0] * 1e6:.2f} us; jitter {100 * jitter_figures['deviation']:.2g} %")
     return Host(cores, memory, rates, operator_s, jitter_figures)

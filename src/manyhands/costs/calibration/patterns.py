@@ -11,9 +11,9 @@ A pattern lists its series, each timed by two stamps per rank, and how stamps ar
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from time import perf_counter as clock
 
 import torch
 from torch import Tensor
@@ -32,6 +32,8 @@ OWN_READ = "own_read"
 _WORK = 80
 #: How long a lock is held: the average wait during an update of some ten thousand parameters.
 HELD_S = 3e-5
+#: Before each round, ranks compute as long as in a step, but at most this long: by then a waiting rank sleeps.
+LONGEST_S = 0.003
 #: The computing of a rank before each round.
 Computing = Callable[[], object]
 
@@ -52,11 +54,11 @@ class Pattern:
 
 
 def computing(seconds: float = 0.0) -> Computing:
-    """A function that multiplies matrices, once or for ``seconds``; whoever waits that long falls asleep."""
-    factor, product, clock = torch.full((_WORK, _WORK), 0.5), torch.empty(_WORK, _WORK), time.perf_counter
+    """A function that multiplies matrices, once or for ``seconds``, at most `LONGEST_S`."""
+    factor, product = torch.full((_WORK, _WORK), 0.5), torch.empty(_WORK, _WORK)
 
     def compute() -> None:
-        deadline = clock() + seconds
+        deadline = clock() + min(seconds, LONGEST_S)
         torch.mm(factor, factor, out=product)
         while clock() < deadline:
             torch.mm(factor, factor, out=product)
@@ -71,7 +73,7 @@ def _round_of(
 
     def make(comm: Communicator, most: int, compute: Computing) -> Round:
         memory = torch.empty(most) if own else comm.allocate(most)
-        operate, clock = begin(comm, most), time.perf_counter
+        operate = begin(comm, most)
 
         def run_round(n: int) -> list[float]:
             x = memory[:n]
@@ -111,8 +113,6 @@ def _swap(comm: Communicator, most: int) -> Callable[[Tensor], object]:
 
 
 def _barrier(comm: Communicator, most: int, compute: Computing) -> Round:
-    clock = time.perf_counter
-
     def run_round(n: int) -> list[float]:
         compute()
         arrived = clock()
@@ -127,7 +127,7 @@ def _sharded(*, common: bool) -> Callable[[Communicator, int, Computing], Round]
 
     def make(comm: Communicator, most: int, compute: Computing) -> Round:
         grads, params = comm.allocate(most), comm.allocate(most, common=common)
-        own_memory, clock = torch.empty(most if common else 0), time.perf_counter
+        own_memory = torch.empty(most if common else 0)
 
         def run_round(n: int) -> list[float]:
             grad, flat, private = grads[:n], params[:n], own_memory[:n]
@@ -162,7 +162,7 @@ def _server_access(comm: Communicator, most: int, compute: Computing) -> Round:
     """
     window = comm.window(most * 4) if not comm.shares_memory else None
     shard = comm.allocate(most, common=True) if window is None else torch.empty(most)
-    lock, own_copy, clock = comm.locks(1)[0], torch.ones(most), time.perf_counter
+    lock, own_copy = comm.locks(1)[0], torch.ones(most)
     turn = 0
 
     def push(n: int) -> None:
@@ -199,7 +199,7 @@ def _server_access(comm: Communicator, most: int, compute: Computing) -> Round:
 
 def _lock_handover(comm: Communicator, most: int, compute: Computing) -> Round:
     """All ranks want the same lock, and each holds it for a while, so that waiting ranks fall asleep."""
-    lock, clock = comm.locks(1)[0], time.perf_counter
+    lock = comm.locks(1)[0]
 
     def run_round(n: int) -> list[float]:
         comm.barrier()

@@ -8,18 +8,16 @@ nothing in between. Training steps differ by up to 50 % between these states, wh
 from __future__ import annotations
 
 import math
-import statistics
 import time
-from collections.abc import Sequence
 
 import torch
 
 from manyhands.communication.transports.shared import Shared
+from manyhands.costs.measuring import measure
 from manyhands.errors import CommunicationError, WorkerFailed
 from manyhands.training.workers.member import Member
 from manyhands.training.workers.team import Team, team
 
-JOB = f"{__name__}:ping_pong"
 SECONDS, TURNS = 0.001, 20
 #: Even between two sockets a cache line takes less; a slower try means that a process lost its core.
 SLOWEST_S = 3e-6
@@ -29,7 +27,6 @@ PATIENCE_S = 0.02
 TRIES = 3
 #: The ratio from which the state counts as changed: the square root of 3.7, the ratio of the two states, rounded.
 FLIP = 1.9
-DEADLINE_S = 60.0
 #: Words per cache line, and the position of each shared word, one per line.
 _LINE = 8
 _ASKED, _ANSWERED, _ENDED = 0, _LINE, 2 * _LINE
@@ -45,7 +42,7 @@ class Probe:
 
     def __enter__(self) -> Probe:
         if Shared.missing() is None:
-            self._team = team(Shared.name, 2, threads=1, timeout_s=DEADLINE_S, allocator="plain")
+            self._team = team(Shared.name, 2, threads=1, allocator="plain")
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -57,7 +54,7 @@ class Probe:
         if self._team is None:
             return None
         try:
-            way_s: float = self._team.run(JOB, deadline_s=DEADLINE_S)[0]
+            way_s = measure(self._team, ping_pong)[0]
         except (CommunicationError, WorkerFailed):  # the calibration continues without a probe
             self._team.close()
             self._team = None
@@ -70,11 +67,6 @@ class Probe:
 def flipped(before_s: float | None, after_s: float | None) -> bool:
     """Whether the host's state changed between two probes."""
     return bool(before_s and after_s) and abs(math.log(before_s / after_s)) > math.log(FLIP)  # type: ignore[operator]
-
-
-def usual(seen_s: Sequence[float]) -> float | None:
-    """The state of the host during most of the time."""
-    return statistics.median(seen_s) if seen_s else None
 
 
 def ping_pong(member: Member) -> float:

@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
-import functools
 import gc
 import json
 import platform
@@ -30,6 +29,7 @@ from manyhands.communication import transport_named
 from manyhands.communication.topology import Mesh
 from manyhands.communication.transports import between_processes
 from manyhands.consistency.synchronous import Synchronous
+from manyhands.costs.measuring import measure
 from manyhands.data.places import cache
 from manyhands.plan import Decided
 from manyhands.task import Task
@@ -52,7 +52,8 @@ _OWN_STEP = "optimizer's own step"
 _PRODUCTS = "large products"
 #: Bytes of activations from which the library keeps buffers for matrix products.
 LARGE_B = 8 * 2**20
-_JOB = "manyhands.costs.memory.process:"
+#: Extra time allowed for loading data and code.
+LOADING_S = 60.0
 
 
 @dataclass(frozen=True)
@@ -98,50 +99,35 @@ def process(transport: str, workers: int) -> Process:
         measured = process(between_processes(), 1)
         return Process(resident_B(), measured.kernels_B, resident_B())
     size = 1 if kind.shares_memory else min(workers, 2)
-    sizes = _cached(f"process {transport} {size}", lambda: _on_team(transport, size, "idle"))
-    return Process(sizes["idle_B"], sizes["kernels_B"], sizes["started_B"])
+    return Process(**_figures(f"process {transport} {size}", transport, size, idle))
 
 
 def loaded(data: str, folder: Path | None) -> Loaded:
     """The memory of a data set that is described by text, loaded by a worker."""
-    transport = between_processes()
-    sizes = _cached(f"data {data} {folder or ''}", lambda: _on_team(transport, 1, "load", data, str(folder or "")))
-    return Loaded(sizes["kept_B"], sizes["peak_B"])
+    where = str(folder or "")
+    return Loaded(**_figures(f"data {data} {where}", between_processes(), 1, load, data, where))
 
 
-def _on_team(transport: str, size: int, job: str, *arguments: Any) -> dict[str, Any]:
-    with team(transport, size, threads=1) as crew:
-        result: dict[str, Any] = crew.run(f"{_JOB}{job}", *arguments, deadline_s=120.0)[0]
-        return result
+_RESULTS: dict[tuple[Path, str], dict[str, Any]] = {}
 
 
-def _cached(name: str, measure: Callable[[], dict[str, Any]]) -> dict[str, Any]:
-    """The result of ``measure``, from the cache if it is there."""
-    return _cached_in(str(cache("memory") / "figures.json"), f"{name} | {_versions()}", measure)
-
-
-_RESULTS: dict[tuple[str, str], dict[str, Any]] = {}
-
-
-def _cached_in(file: str, key: str, measure: Callable[[], dict[str, Any]]) -> dict[str, Any]:
-    if (file, key) not in _RESULTS:
-        path = Path(file)
+def _figures(name: str, transport: str, size: int, job: Callable[..., Any], *arguments: Any) -> dict[str, Any]:
+    """The figures ``name`` from the cache; if they are not there, a new team measures them with ``job``."""
+    path = cache("memory") / "figures.json"
+    key = f"{name} | 4, torch {torch.__version__}, python {platform.python_version()}, {platform.release()}"
+    if (path, key) not in _RESULTS:
         file_content: Any = None
         with contextlib.suppress(OSError, ValueError):
             file_content = json.loads(path.read_text(encoding="utf-8"))
         figures: dict[str, Any] = file_content if isinstance(file_content, dict) else {}
         if not isinstance(figures.get(key), dict):
-            figures = {**figures, key: measure()}
+            with team(transport, size, threads=1) as crew:
+                figures[key] = measure(crew, job, *arguments, extra_s=LOADING_S)[0]
             with contextlib.suppress(OSError):  # a cache that cannot be written is no reason to fail
                 path.parent.mkdir(parents=True, exist_ok=True)
                 path.write_text(json.dumps(figures, indent=1), encoding="utf-8")
-        _RESULTS[file, key] = figures[key]
-    return _RESULTS[file, key]
-
-
-@functools.cache
-def _versions() -> str:
-    return f"4, torch {torch.__version__}, python {platform.python_version()}, {platform.release()}"
+        _RESULTS[path, key] = figures[key]
+    return _RESULTS[path, key]
 
 
 # -- in a worker -------------------------------------------------------------------------------------------------------

@@ -22,6 +22,7 @@ import torch
 
 from manyhands.cluster.measured import OperatorTime
 from manyhands.communication.transports import between_processes
+from manyhands.costs import measuring
 from manyhands.costs.operations import Operation
 from manyhands.costs.operators import gauge, overhead, updates
 from manyhands.costs.operators.networks import NETWORKS, Cell, Network, cells
@@ -40,9 +41,6 @@ NEIGHBOURS = 5
 WARM_UP = 3
 #: Fewest steps of each kind in a slot, however short it is.
 LEAST_STEPS = 1
-#: Extra time a worker may take before it is ended.
-GRACE_S = 60.0
-
 
 #: Slot and seconds.
 Timed = tuple[int, float]
@@ -83,10 +81,9 @@ def observe(
             f"a table of operators with budget_s={budget_s}, threads={threads}, co_runners={co_runners}: the first "
             "is a number above 0, the others are whole numbers from 1. E.g. measure(40, threads=1, co_runners=2)."
         )
-    transport = between_processes()
     network_fields = [dataclasses.asdict(x) for x in networks]
-    with team(transport, co_runners, threads=threads) as workers:
-        by_worker = workers.run(f"{__name__}:work", budget_s, rounds, network_fields, deadline_s=budget_s + GRACE_S)
+    with team(between_processes(), co_runners, threads=threads) as crew:
+        by_worker = measuring.measure(crew, work, budget_s, rounds, network_fields, extra_s=budget_s)
     return observed(by_worker, networks, threads, co_runners)
 
 

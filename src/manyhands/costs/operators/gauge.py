@@ -13,7 +13,6 @@ import math
 import statistics
 import time
 from collections.abc import Sequence
-from typing import Any
 
 import torch
 from torch import Tensor
@@ -22,6 +21,7 @@ from manyhands.cluster.measured import OperatorTime
 from manyhands.communication.transports import between_processes
 from manyhands.communication.transports.single import SingleCommunicator
 from manyhands.contract import Batch
+from manyhands.costs.measuring import measure
 from manyhands.costs.operators.networks import NETWORKS, Cell, cells
 from manyhands.costs.operators.stamping import WatchedLoss
 from manyhands.costs.operators.table import GAUGE
@@ -39,7 +39,6 @@ SECONDS, BURST_S = 0.3, 0.03
 LEAST_STEPS = 3
 #: Steps before the first burst, so that the allocator and the convolutions' kernels settle.
 WARM_UP = 3
-DEADLINE_S = 60.0
 #: Different batches that a network sees in turn.
 DATA = 3
 
@@ -138,17 +137,15 @@ def slower(table: Sequence[OperatorTime], threads: int, co_runners: int) -> floa
 
 @functools.lru_cache(maxsize=8)
 def _measured_slowdown(before: Then, threads: int, co_runners: int) -> float:
-    transport = between_processes()
     try:
-        with team(transport, co_runners, threads=threads) as workers:
-            ratios: list[float] = workers.run(f"{__name__}:work", [list(x) for x in before], deadline_s=DEADLINE_S)
+        with team(between_processes(), co_runners, threads=threads) as crew:
+            return statistics.median(measure(crew, work, before))
     except (WorkerFailed, CommunicationError):
         return 1.0
-    return statistics.median(ratios)
 
 
-def work(member: Member, before: Sequence[Sequence[Any]]) -> float:
+def work(member: Member, before: Then) -> float:
     """Runs in each worker."""
-    gauge = Gauge(tuple((name, options, seconds) for name, options, seconds in before))
+    gauge = Gauge(before)
     member.comm.barrier()
     return gauge.slower(SECONDS)
