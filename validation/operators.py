@@ -42,7 +42,7 @@ STRANGERS: tuple[Network, ...] = (
     Network("gpt(layers=3, width=192, heads=6)", (64,), 65, (2, 6), words=True),
     Network("gpt", (64,), 65, (4, 12), words=True),
     Network("alexnet(scale=0.1875)", (3, 64, 64), 10, (8, 24)),
-    Network(f"{_OURS}:lstm(width=96)", (20,), 50, (20, 50), words=True, one_class=True),
+    Network(f"{_OURS}:Lstm(width=96)", (20,), 50, (20, 50), words=True, one_class=True),
     Network(f"{_OURS}:residual(width=24)", (3, 32, 32), 10, (10, 32)),
 )
 ROUNDS = 4

@@ -145,12 +145,9 @@ def test_a_model_may_return_its_own_loss_and_a_loss_its_count():
     assert own.flops() == pair.flops() > 0
 
 
-def test_phases_names_and_modules_add_up_to_the_whole():
+def test_phases_add_up_to_the_whole_and_an_operator_knows_its_module():
     step = count(models.build("cnn", inputs=(1, 28, 28), classes=10), *batch(5, 1, 28, 28), F.cross_entropy)
-    for key in (lambda x: x.name, lambda x: x.module, lambda x: x.phase):
-        parts = step.by(key)
-        assert sum(f for f, _ in parts.values()) == step.flops() == step.flops("forward") + step.flops("backward")
-        assert sum(b for _, b in parts.values()) == step.moved_B()
+    assert step.flops() == step.flops("forward") + step.flops("backward")
     conv = next(x for x in step if x.module == "conv2" and x.phase == "forward" and x.name == "convolution")
     assert conv.options[:3] == ([1, 1], [2, 2], [1, 1])  # stride, padding, dilation
     assert conv.parameters == ("conv2.weight", "conv2.bias")

@@ -20,8 +20,9 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any, Literal
 
 import torch
@@ -32,7 +33,7 @@ from torch.utils import _pytree as pytree
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from manyhands.contract import Kept, buffers_of
-from manyhands.costs.operator_work import FILLS, bytes_of, flops_of, layout_of, moves_nothing, storage
+from manyhands.costs.operator_work import FILLS, bytes_of, flops_of, layout_of, moves_nothing, storage, tensors_in
 from manyhands.errors import BadInput
 from manyhands.models.loss_terms import own_loss
 from manyhands.partition.replica import arguments
@@ -72,7 +73,7 @@ class Operation:
 class Operations:
     """All operators of a step, in the order in which torch runs them."""
 
-    each: tuple[Operation, ...]
+    operators: tuple[Operation, ...]
     #: Bytes of each parameter by name.
     parameter_B: Mapping[str, int] = field(default_factory=dict)
     #: Where tracing ended and what was done instead; empty if everything was traced.
@@ -82,26 +83,14 @@ class Operations:
     calls: int = 0
 
     def __iter__(self) -> Iterator[Operation]:
-        return iter(self.each)
+        return iter(self.operators)
 
     def __len__(self) -> int:
-        return len(self.each)
+        return len(self.operators)
 
     def flops(self, phase: Phase | None = None) -> int:
         """The arithmetic operations of a phase, or of all phases."""
-        return sum(x.flops for x in self.each if phase in (None, x.phase))
-
-    def moved_B(self) -> int:
-        """Bytes read and written by all operators."""
-        return sum(x.moved_B for x in self.each)
-
-    def by(self, key: Callable[[Operation], str]) -> dict[str, tuple[int, int]]:
-        """Totals (arithmetic operations, bytes) for each ``key`` (name, module, phase …), in order of appearance."""
-        totals: dict[str, tuple[int, int]] = {}
-        for x in self.each:
-            flops, moved = totals.get(key(x), (0, 0))
-            totals[key(x)] = flops + x.flops, moved + x.moved_B
-        return totals
+        return sum(x.flops for x in self.operators if phase in (None, x.phase))
 
 
 def count(model: nn.Module, inputs: Any, target: Any, loss: Callable[..., Any] | None = None) -> Operations:
@@ -113,10 +102,17 @@ def count(model: nn.Module, inputs: Any, target: Any, loss: Callable[..., Any] |
     """
     if any(map(is_lazy, [*model.parameters(), *model.buffers()])):
         raise BadInput("the model has lazy modules, which have no shapes yet: pass a batch through it, then count.")
+    recorder, parameter_B = Recorder(), {name: p.numel() * p.element_size() for name, p in model.named_parameters()}
     try:
-        return _traced(model, inputs, target, loss)
-    except _Untraceable as e:
-        return _counted_by_hooks(model, arguments(inputs, target, loss), e)
+        _trace(model, inputs, target, loss, recorder)
+    except Exception as e:
+        why = _why_untraced(e, recorder)
+        note = (
+            f"{why}, so only layers were counted, by hooks: their forward, and twice as much for their backward; "
+            "functional operators and the loss are missing"
+        )
+        return Operations(_count_by_hooks(model, arguments(inputs, target, loss), why), parameter_B, note)
+    return Operations(tuple(recorder.operations), parameter_B, views=recorder.views, calls=recorder.calls)
 
 
 def update(parameter_B: Mapping[str, int], *, state: int = 0, dtype: str = "float32") -> Operation:
@@ -135,48 +131,37 @@ def update(parameter_B: Mapping[str, int], *, state: int = 0, dtype: str = "floa
 # -- tracing -----------------------------------------------------------------------------------------------------------
 
 
-class _Untraceable(Exception):
-    """Raised internally when tracing ends at or after an operator."""
-
-    def __init__(self, where: str, module: str, cause: Exception) -> None:
-        self.where, self.module, self.cause = where, module, cause
-        super().__init__(where)
-
-
-def _traced(model: nn.Module, inputs: Any, target: Any, loss: Callable[..., Any] | None) -> Operations:
-    fake = FakeTensorMode(allow_non_fake_inputs=True)  # a model may keep other tensors than parameters and buffers
-    recorder = Recorder()
-    try:
-        with fake:
-            state: dict[str, Tensor] = {}
-            by_tensor: dict[int, Tensor] = {}
-            for name, tensor in [*_with_all_names(model.named_parameters), *_with_all_names(model.named_buffers)]:
-                state[name] = by_tensor.setdefault(id(tensor), fake.from_tensor(tensor))
-            batch, labels = (pytree.tree_map_only(Tensor, fake.from_tensor, x) for x in (inputs, target))
-            recorder.parameters = {storage(state[name]): name for name, _ in model.named_parameters()}
-            with torch.enable_grad(), recorder, naming(model, recorder):
-                total = _total(torch.func.functional_call(model, state, arguments(batch, labels, loss)), labels, loss)
-                recorder.phase = "backward"
-                if total.requires_grad:
-                    total.backward()  # type: ignore[no-untyped-call]
-    except Exception as e:
-        culprit = getattr(e, "func", None)  # an operator that depends on values is named by the error
-        raise _Untraceable(f"at {culprit}" if culprit is not None else f"after {recorder.last}", recorder.at, e) from e
-    return Operations(tuple(recorder.operations), _parameter_sizes_B(model), views=recorder.views, calls=recorder.calls)
+def _trace(model: nn.Module, inputs: Any, target: Any, loss: Callable[..., Any] | None, recorder: Recorder) -> None:
+    with FakeTensorMode(allow_non_fake_inputs=True) as fake:  # a model may keep tensors besides parameters and buffers
+        state = copy_state(model, fake.from_tensor)
+        batch, labels = pytree.tree_map_only(Tensor, fake.from_tensor, (inputs, target))
+        recorder.parameters = {storage(state[name]): name for name, _ in model.named_parameters()}
+        with torch.enable_grad(), recorder, naming(model, recorder):
+            total = total_loss(torch.func.functional_call(model, state, arguments(batch, labels, loss)), labels, loss)
+            recorder.phase = "backward"
+            if total.requires_grad:
+                total.backward()
 
 
-def _with_all_names(named: Callable[..., Iterator[tuple[str, Tensor]]]) -> Iterator[tuple[str, Tensor]]:
-    return named(remove_duplicate=False)  # a tied tensor has several names
+def _why_untraced(error: Exception, recorder: Recorder) -> str:
+    culprit = getattr(error, "func", None)  # an operator that depends on values is named by the error
+    operator = f"at {culprit}" if culprit is not None else f"after {recorder.last}"
+    module = f" in module {recorder.at!r}" if recorder.at else ""
+    first_line = str(error).strip().partition("\n")[0]
+    return f"tracing ended {operator}{module} ({type(error).__name__}: {first_line})"
 
 
-def _parameter_sizes_B(model: nn.Module) -> dict[str, int]:
-    return {name: p.numel() * p.element_size() for name, p in model.named_parameters()}
+def copy_state(model: nn.Module, copy: Callable[[Tensor], Tensor]) -> dict[str, Tensor]:
+    """Copies of parameters and buffers by name; a tied tensor has several names and one copy."""
+    copies = {id(x): copy(x) for x in (*model.parameters(), *model.buffers())}
+    named = (*model.named_parameters(remove_duplicate=False), *model.named_buffers(remove_duplicate=False))
+    return {name: copies[id(x)] for name, x in named}
 
 
-def _total(outputs: Any, target: Any, loss: Callable[..., Any] | None) -> Tensor:
+def total_loss(outputs: Any, target: Any, loss: Callable[..., Any] | None) -> Any:
+    """The tensor at which backward begins; ``loss`` is as in `count`."""
     returned = own_loss(outputs) if loss is None else loss(outputs, target)
-    total: Tensor = returned[0] if isinstance(returned, tuple) else returned
-    return total
+    return returned[0] if isinstance(returned, tuple) else returned
 
 
 class Recorder(TorchDispatchMode):
@@ -209,13 +194,13 @@ class Recorder(TorchDispatchMode):
 
     def record(self, func: Any, name: str, args: Any, kwargs: Any, out: Any) -> None:
         """Record an operator that has run."""
-        operands = [x for x in pytree.tree_leaves((args, kwargs)) if isinstance(x, Tensor)]
-        results = [x for x in pytree.tree_leaves(out) if isinstance(x, Tensor)]
+        operands = tensors_in((args, kwargs))
+        results = tensors_in(out)
         if not results:
             return
         read = [] if name in FILLS else [x for x in operands if not (name == "copy_" and x is operands[0])]
         module, parameters = self._owner(operands)
-        options = tuple(x for x in args if not any(isinstance(y, Tensor) for y in pytree.tree_leaves(x)))
+        options = tuple(x for x in args if not tensors_in(x))
         self.operations.append(
             Operation(
                 name.rstrip("_"),
@@ -250,24 +235,18 @@ class Recorder(TorchDispatchMode):
 def naming(model: nn.Module, recorder: Recorder) -> Iterator[None]:
     """A context in which the recorder knows the name of the running module."""
 
-    def enters(name: str) -> Callable[..., None]:
-        def enter(*_: Any) -> None:
-            recorder.modules.append(name)
-            recorder.calls += 1
+    def enter(name: str, *_: Any) -> None:
+        recorder.modules.append(name)
+        recorder.calls += 1
 
-        return enter
-
-    def leaves(*_: Any) -> None:
+    def leave(*_: Any) -> None:
         recorder.modules.pop()
 
-    handles = []
-    for name, module in model.named_modules():
-        handles += [module.register_forward_pre_hook(enters(name)), module.register_forward_hook(leaves)]
-    try:
+    with ExitStack() as hooks:
+        for name, module in model.named_modules():
+            hooks.enter_context(module.register_forward_pre_hook(partial(enter, name)))
+            hooks.enter_context(module.register_forward_hook(leave))
         yield
-    finally:
-        for handle in handles:
-            handle.remove()
 
 
 def _autograd_number(phase: Phase) -> int:
@@ -286,49 +265,34 @@ def _autograd_number(phase: Phase) -> int:
 # -- hooks, where tracing ends -----------------------------------------------------------------------------------------
 
 
-def _counted_by_hooks(model: nn.Module, arguments: tuple[Any, ...], why: _Untraceable) -> Operations:
+def _count_by_hooks(model: nn.Module, arguments: tuple[Any, ...], why_untraced: str) -> tuple[Operation, ...]:
     """Runs one real forward without gradients, and counts layers by their type."""
     forward: list[Operation] = []
 
-    def hook(name: str) -> Callable[..., None]:
-        def count_layer(module: nn.Module, args: tuple[Any, ...], out: Any) -> None:
-            forward.append(_layer(name, module, args, out))
+    def count_layer(name: str, module: nn.Module, args: tuple[Any, ...], out: Any) -> None:
+        forward.append(_layer(name, module, args, out))
 
-        return count_layer
-
-    where = f" in module {why.module!r}" if why.module else ""
-    reason = f"{type(why.cause).__name__}: {str(why.cause).strip().splitlines()[0] if str(why.cause).strip() else ''}"
-    layers = [(name, m) for name, m in model.named_modules() if not list(m.children()) and not _is_container(m)]
-    handles = [module.register_forward_hook(hook(name)) for name, module in layers]
+    containers = nn.Sequential | nn.ModuleList | nn.ModuleDict | nn.Identity | nn.Flatten
     buffers = Kept()
     buffers.take(buffers_of(model))
-    try:
-        with torch.no_grad(), torch.random.fork_rng(devices=[]):
+    with ExitStack() as restore, torch.no_grad(), torch.random.fork_rng(devices=[]):
+        restore.callback(buffers.put_back)
+        for name, module in model.named_modules():
+            if not list(module.children()) and not isinstance(module, containers):
+                restore.enter_context(module.register_forward_hook(partial(count_layer, name)))
+        try:
             model(*arguments)
-    except Exception as e:
-        raise BadInput(
-            f"the model's operations cannot be counted: tracing ended {why.where}{where} ({reason}), and "
-            f"when the model runs on the batch, it raises {type(e).__name__}: {e}. Give a batch that the model accepts."
-        ) from e
-    finally:
-        for handle in handles:
-            handle.remove()
-        buffers.put_back()
-    backward = [_backward(x) for x in reversed(forward)]
-    note = (
-        f"tracing ended {why.where}{where} ({reason}), so only layers were counted, by hooks: their "
-        "forward, and twice as much for their backward; functional operators and the loss are missing"
-    )
-    return Operations((*forward, *backward), _parameter_sizes_B(model), note)
-
-
-def _is_container(module: nn.Module) -> bool:
-    return isinstance(module, nn.Sequential | nn.ModuleList | nn.ModuleDict | nn.Identity | nn.Flatten)
+        except Exception as e:
+            raise BadInput(
+                f"the model's operations cannot be counted: {why_untraced}, and when the model runs on the batch, it "
+                f"raises {type(e).__name__}: {e}. Give a batch that the model accepts."
+            ) from e
+    return (*forward, *map(_backward, reversed(forward)))
 
 
 def _layer(name: str, module: nn.Module, args: tuple[Any, ...], out: Any) -> Operation:
-    operands = [x for x in pytree.tree_leaves(args) if isinstance(x, Tensor)]
-    results = [x for x in pytree.tree_leaves(out) if isinstance(x, Tensor)]
+    operands = tensors_in(args)
+    results = tensors_in(out)
     parameters = list(module.named_parameters(recurse=False))
     weights = [p for _, p in parameters]
     first = results[0] if results else operands[0]

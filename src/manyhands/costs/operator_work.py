@@ -6,6 +6,7 @@ from typing import Any
 
 import torch
 from torch import Tensor
+from torch.utils import _pytree as pytree
 from torch.utils.flop_counter import flop_registry, sdpa_backward_flop_count, sdpa_flop_count
 
 #: Operators that only allocate, or view memory differently.
@@ -28,6 +29,11 @@ _MOVES = {"copy_", "clone", "_to_copy", "cat", "stack", "embedding", "index", "i
 
 #: Attention operators that are missing in torch's own table.
 _ATTENTION, _ATTENTION_BACKWARD = (f"_scaled_dot_product_flash_attention_for_cpu{x}" for x in ("", "_backward"))
+
+
+def tensors_in(tree: Any) -> list[Tensor]:
+    """The tensors among the leaves of ``tree``."""
+    return [x for x in pytree.tree_leaves(tree) if isinstance(x, Tensor)]
 
 
 def moves_nothing(func: Any, name: str) -> bool:

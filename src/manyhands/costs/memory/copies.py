@@ -8,7 +8,6 @@ memory allocated by NumPy, in which compressors compute, and by the transport is
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
@@ -16,10 +15,11 @@ import torch
 from torch import Tensor, nn
 
 from manyhands.communication.topology import Mesh
-from manyhands.communication.transports.simulated import SimulatedWorld
+from manyhands.communication.transports.events import Group
+from manyhands.communication.transports.simulated import SimulatedCommunicator, SimulatedWorld
 from manyhands.communication.transports.single import SingleCommunicator
 from manyhands.contract import Batch, Ready, Strategy
-from manyhands.costs.memory.liveness import Watch, left_B, peak_B
+from manyhands.costs.memory.liveness import Watch, left_B, peak_B, unwatched
 from manyhands.models import optimizers
 from manyhands.partition.replica import DataReplica
 
@@ -62,61 +62,51 @@ class _IdleReplica(DataReplica):
         return loss, self.count
 
 
+class _UnwatchedCommunicator(SimulatedCommunicator):
+    """The memory of its collectives is not recorded: it belongs to the transport, which is simulated here."""
+
+    _all_reduce = unwatched(SimulatedCommunicator._all_reduce)
+    _reduce_scatter = unwatched(SimulatedCommunicator._reduce_scatter)
+    _all_gather = unwatched(SimulatedCommunicator._all_gather)
+    _all_to_all = unwatched(SimulatedCommunicator._all_to_all)
+    _broadcast = unwatched(SimulatedCommunicator._broadcast)
+
+
+class _UnwatchedWorld(SimulatedWorld):
+    def join(self, group: Group, index: int) -> SimulatedCommunicator:
+        whole = len(group.members) == self.size
+        return _UnwatchedCommunicator(self, group, index) if whole else super().join(group, index)
+
+
 @functools.lru_cache(maxsize=64)
 def copies(strategy: Strategy, workers: int) -> Copies:
     """The copies of the worker that keeps most; none if the strategy cannot be tried on a single layer."""
     size = min(workers, WORKERS)
-    by_rank: list[Copies] = []
+    steps_per_exchange = min(strategy.exchange.every or 1, 16)
 
-    def rank(comm: Any) -> None:
+    def rank(comm: Any) -> list[float]:
         comm.mesh = Mesh(data=size)
         replica = _replica(nn.Linear(_STRATEGY_WIDTH, _STRATEGY_WIDTH, bias=False), "sgd(lr=0.1)", comm, strategy)
         own_B = replica.pieces[0].flat.nbytes
         with Watch([*(p.flat for p in replica.pieces), *(p.grad for p in replica.pieces)]) as watch:
-            for group in {id(g): g for g in (comm, comm.over(frozenset({"data"})))}.values():
-                _ignore_collectives(group, watch)
             worker = strategy.start(replica, comm)
-            kept_B = [left_B(watch.events)]
-            taken_B = kept_B[0]
-            for _ in range(2 * _steps_per_exchange(strategy)):
+            at_start_B = left_B(watch.events)
+            for _ in range(2 * steps_per_exchange):
                 worker.step(Batch(torch.zeros(1), None, 1, size))
-            taken_B, at_end_B = max(taken_B, peak_B(watch.events)), left_B(watch.events)
-            events_before = len(watch.events)
+            taken_B, at_end_B = peak_B(watch.events), left_B(watch.events)
+            watch.cut()
             agreed = worker.consensus()
             others = sum(x.nbytes for x, p in zip(agreed, replica.pieces, strict=True) if x is not p.flat)
-            agreed_B = peak_B(watch.events[events_before:]) + others  # the current parameters are kept meanwhile
-        kept = max(kept_B[0], at_end_B)
-        by_rank.append(Copies(*(round(x / own_B, 2) for x in (kept, taken_B - kept, agreed_B))))
+            agreed_B = peak_B(watch.events) + others  # the current parameters are kept meanwhile
+        kept_B = max(at_start_B, at_end_B)
+        return [round(size_B / own_B, 2) for size_B in (kept_B, taken_B - kept_B, agreed_B)]
 
     try:
-        SimulatedWorld(size).run(rank)
+        by_rank = _UnwatchedWorld(size).run(rank)
     except Exception:
         return Copies()
-    growth = max(1.0, workers / size)
-    largest = Copies(*(max(getattr(c, name) for c in by_rank) for name in ("kept", "taken", "agreed")))
-    return Copies(largest.kept * growth if largest.kept > 3 else largest.kept, largest.taken, largest.agreed)
-
-
-def _ignore_collectives(comm: Any, watch: Watch) -> None:
-    """Do not record the memory of collectives: it belongs to the transport, which is simulated here."""
-
-    def unwatched(method: Callable[..., Any]) -> Callable[..., Any]:
-        def call(*arguments: Any) -> Any:
-            was_looking, watch.looking = watch.looking, False
-            try:
-                return method(*arguments)
-            finally:
-                watch.looking = was_looking
-
-        return call
-
-    for name in ("_all_reduce", "_reduce_scatter", "_all_gather", "_all_to_all", "_broadcast"):
-        setattr(comm, name, unwatched(getattr(comm, name)))
-
-
-def _steps_per_exchange(strategy: Strategy) -> int:
-    """Steps between two exchanges, at most 16."""
-    return min(strategy.exchange.every or 1, 16)
+    kept, taken, agreed = map(max, zip(*by_rank, strict=True))
+    return Copies(kept * (workers / size) if kept > 3 else kept, taken, agreed)
 
 
 def _replica(model: nn.Module, optimizer: str, comm: Any, strategy: Strategy | None) -> DataReplica:
@@ -126,17 +116,10 @@ def _replica(model: nn.Module, optimizer: str, comm: Any, strategy: Strategy | N
 
 def update(optimizer: Any) -> Update:
     """What an optimizer keeps and allocates, measured on updates of one matrix and of two."""
-    if isinstance(optimizer, str):
-        return _cached_update(optimizer)
-    return _measured_update(optimizer)
+    return _cached_update(optimizer) if isinstance(optimizer, str) else _measure_update(optimizer)
 
 
-@functools.lru_cache(maxsize=64)
-def _cached_update(optimizer: str) -> Update:
-    return _measured_update(optimizer)
-
-
-def _measured_update(optimizer: Any) -> Update:
+def _measure_update(optimizer: Any) -> Update:
     sizes = []
     for n in (1, 2):
         model = nn.Sequential(*(nn.Linear(_OPTIMIZER_WIDTH, _OPTIMIZER_WIDTH, bias=False) for _ in range(n)))
@@ -151,3 +134,6 @@ def _measured_update(optimizer: Any) -> Update:
         sizes.append((kept_B / piece.flat.nbytes, taken_B / piece.flat.nbytes))
     (_, one_matrix), (kept, two_matrices) = sizes
     return Update(round(kept, 2), round(one_matrix, 2), one_by_one=two_matrices < 0.75 * one_matrix)
+
+
+_cached_update = functools.lru_cache(maxsize=64)(_measure_update)

@@ -3,15 +3,10 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Iterator
-
-from torch import nn
+from collections.abc import Callable, Iterator
 
 from manyhands.cluster import Cluster
-from manyhands.costs.memory.footprint import footprint
 from manyhands.costs.memory.parts import Footprint, Memory
-from manyhands.costs.memory.process import Loaded, Process
-from manyhands.data import Splits
 from manyhands.errors import BadInput, Problem
 from manyhands.plan import Decided
 from manyhands.task import Task
@@ -23,40 +18,32 @@ def fits(memory: Memory, cluster: Cluster, workers: int, margin: float = 0.1) ->
     A GPU must hold its worker's tensors. Cores share their node's memory, which must hold whole processes; what several
     workers map is counted once. ``margin``: the part of a device's or node's memory that stays free.
     """
-    device, node = cluster.device, cluster.node
+    device, room_B = cluster.device, available_B(cluster)
     largest = max(memory.workers, key=lambda w: w.tensors_B)
     if device.kind != "cpu":
-        return _missing(largest.tensors_B, device.memory.si, margin, f"a worker on {device.name}", largest)
+        return _missing(largest.tensors_B, room_B, margin, f"a worker on {device.name}", largest)
     workers_on_node = min(workers, cluster.devices_per_node)
-    room_B = device.memory.si * cluster.devices_per_node if node.memory is None else node.memory.si
     needed_B = sum(_added_B(memory, rank) for rank in range(workers_on_node))
     return _missing(needed_B, room_B, margin, f"{workers_on_node} workers on a node of {cluster.name}", memory.largest)
 
 
-def would_fit(
-    task: Task,
-    plan: Decided,
-    model: nn.Module,
-    splits: Splits,
-    cluster: Cluster,
-    margin: float = 0.1,
-    *,
-    measured: Process | None = None,
-    data: Loaded | None = None,
-) -> Problem | None:
-    """`fits` for a decided plan. The suggestion names the first changes that are predicted to fit, at most three."""
-    workers = plan.workers
+def available_B(cluster: Cluster) -> float:
+    """The memory of a GPU, or of a node whose cores share it."""
+    device, node = cluster.device, cluster.node
+    if device.kind != "cpu":
+        return device.memory.si
+    return device.memory.si * cluster.devices_per_node if node.memory is None else node.memory.si
 
-    def problem(task: Task, plan: Decided) -> Problem | None:
-        return fits(footprint(task, plan, model, splits, measured=measured, data=data), cluster, workers, margin)
 
-    lacking = problem(task, plan)
+def would_fit(task: Task, plan: Decided, cluster: Cluster, memory: Callable[[Task, Decided], Memory]) -> Problem | None:
+    """`fits` for a decided plan. The suggestion names the first changes whose ``memory`` fits, at most three."""
+    lacking = fits(memory(task, plan), cluster, plan.workers)
     if lacking is None:
         return None
     cures = []
     for change, other_task, other_plan in _smaller_alternatives(task, plan):
         try:
-            if problem(other_task, other_plan) is None:
+            if fits(memory(other_task, other_plan), cluster, plan.workers) is None:
                 cures.append(change)
         except BadInput:
             continue

@@ -24,31 +24,32 @@ first batch, too; later steps need less. Memory of the compiler of ``compiled`` 
 from __future__ import annotations
 
 import functools
+import weakref
 from dataclasses import dataclass
-from pathlib import Path
+from typing import Any
 
+import torch
 from torch import nn
 
 from manyhands.communication import transport_named
-from manyhands.communication.topology import Mesh
-from manyhands.communication.transport import Transport
+from manyhands.communication.topology import shares
 from manyhands.communication.transports.shared.communicator import STAGING_B
 from manyhands.contract import Strategy
-from manyhands.costs.memory import copies, model_passes
-from manyhands.costs.memory.liveness import peak_B
-from manyhands.costs.memory.model_passes import Traced
+from manyhands.costs.memory import copies
+from manyhands.costs.memory.liveness import Pass, passes, peak_B, tree_B
 from manyhands.costs.memory.parts import Footprint, Memory
 from manyhands.costs.memory.process import LARGE_B, Loaded, Process, loaded, process
 from manyhands.costs.memory.timeline import Held, replayed
 from manyhands.data import Splits
 from manyhands.data.dataset import Arrays, tensors
-from manyhands.models import optimizers
+from manyhands.models import losses, optimizers
 from manyhands.models.update_rules import vector_rule_of
-from manyhands.partition.cut import Cut
-from manyhands.partition.pipeline.schedule import Action, Schedule, in_flight_of_stage
+from manyhands.partition.lone_rank import LoneRank
+from manyhands.partition.pipeline.schedule import Action, in_flight_of_stage
 from manyhands.plan import Decided
 from manyhands.plan.cuts import cut_of
 from manyhands.task import Task
+from manyhands.training.evaluation import chunk_of
 from manyhands.training.model_division import workload
 from manyhands.training.outline import Part, outline
 
@@ -60,7 +61,7 @@ def footprint(
     splits: Splits,
     *,
     evaluate: str | int = "epoch",
-    data_dir: Path | None = None,
+    data_dir: str | None = None,
     measured: Process | None = None,
     data: Loaded | None = None,
 ) -> Memory:
@@ -71,7 +72,7 @@ def footprint(
     """
     workers = _Workers(task, plan, model, splits)
     parts = outline(task, plan, (), model, splits, ranks=workers.ranks).parts
-    traced = model_passes.traced(task, plan, model, splits, rows=workers.rows, evaluated=evaluate != "never")
+    traced = workers.trace(evaluated=evaluate != "never")
     operators = {name for stage in traced.learning for name in stage.operators}
     own_step = vector_rule_of(optimizers.trial(task.optimizer, lambda: model), 0) is None
     base = measured or process(plan.transport, plan.mesh.size)
@@ -84,66 +85,62 @@ def footprint(
 
 
 @dataclass(frozen=True)
+class Traced:
+    """The passes of each stage: training on a micro-batch, and evaluating a chunk of the test set."""
+
+    learning: tuple[Pass, ...]
+    evaluation: tuple[Pass, ...]
+    batch_B: int
+    chunk_B: int
+
+
+_TRACES: weakref.WeakKeyDictionary[nn.Module, dict[Any, Traced]] = weakref.WeakKeyDictionary()
+
+
 class _Workers:
     """Computes the memory of a plan's workers, each from its part in `outline`."""
 
-    task: Task
-    plan: Decided
-    model: nn.Module
-    splits: Splits
+    def __init__(self, task: Task, plan: Decided, model: nn.Module, splits: Splits) -> None:
+        self.task, self.plan, self.model, self.splits = task, plan, model, splits
+        self.transport, self.strategy, self.cut = transport_named(plan.transport), plan.strategy, cut_of(plan)
+        self.schedule = self.cut.schedule
+        self.replicas, self.pipelined = plan.mesh["data"], plan.mesh["pipeline"] > 1
+        self.sharded = plan.shard if (plan.shard or 0) > 1 and self.replicas > 1 else 0
+        #: One rank for each group that differs only along the data axis: the first, whose share is the largest.
+        self.ranks = [r for r in range(plan.mesh.size) if plan.mesh.coordinates(r).get("data", 0) == 0]
+        #: Samples of a worker's step.
+        self.rows = self.cut.rows(min(task.batch_size, len(splits.train)))
+        self.micro_batches = max(min(plan.micro_batches, self.rows), 1)
+        #: Whether there are several workers that can access each other's memory.
+        self.common = self.transport.shares_memory and plan.mesh.size > 1
+        self.update = copies.update(task.optimizer)
 
-    # -- what the plan says --------------------------------------------------------------------------------------------
+    def trace(self, *, evaluated: bool) -> Traced:
+        """The passes for a worker's share, cached as long as the model lives."""
+        plan, splits = self.plan, self.splits
+        test = splits.test if evaluated else None
+        chunk = 0 if test is None else min(chunk_of(self.rows), shares(len(test), self.replicas)[0][1])
+        key = (
+            *(self.rows, self.micro_batches, chunk, str(self.task.loss), plan.precision, plan.tensor, plan.pipeline),
+            *(plan.mesh["tensor"], plan.mesh["pipeline"], splits.name, splits.inputs),
+        )
+        traces = _TRACES.setdefault(self.model, {})
+        if key not in traces:
+            traces[key] = self._trace(chunk)
+        return traces[key]
 
-    @property
-    def transport(self) -> type[Transport]:
-        return transport_named(self.plan.transport)
-
-    @property
-    def mesh(self) -> Mesh:
-        return self.plan.mesh
-
-    @property
-    def strategy(self) -> Strategy:
-        return self.plan.strategy
-
-    @property
-    def ranks(self) -> list[int]:
-        """One rank for each group that differs only along the data axis: the first, whose share is the largest."""
-        return [r for r in range(self.mesh.size) if self.mesh.coordinates(r).get("data", 0) == 0]
-
-    @property
-    def replicas(self) -> int:
-        return self.mesh["data"]
-
-    @functools.cached_property
-    def rows(self) -> int:
-        """Samples of a worker's step."""
-        return self.cut.rows(min(self.task.batch_size, len(self.splits.train)))
-
-    @functools.cached_property
-    def pipelined(self) -> bool:
-        return self.mesh["pipeline"] > 1
-
-    @functools.cached_property
-    def cut(self) -> Cut:
-        return cut_of(self.plan)
-
-    @property
-    def schedule(self) -> Schedule | None:
-        return self.cut.schedule
-
-    @functools.cached_property
-    def common(self) -> bool:
-        """Whether there are several workers that can access each other's memory."""
-        return self.transport.shares_memory and self.mesh.size > 1
-
-    @functools.cached_property
-    def update(self) -> copies.Update:
-        return copies.update(self.task.optimizer)
-
-    @property
-    def sharded(self) -> int:
-        return (self.plan.shard or 0) if (self.plan.shard or 0) > 1 and self.replicas > 1 else 0
+    def _trace(self, chunk: int) -> Traced:
+        train, test, loss = self.splits.train, self.splits.test, losses.build(self.task.loss)
+        stages = self.cut.stages(self.model, workload(self.task, train), LoneRank.on(self.plan.mesh, 0))
+        at_once = -(-self.rows // self.micro_batches)
+        micro_batch = train.rows(torch.arange(at_once) % len(train))
+        learning = passes(stages, *micro_batch, loss, precision=self.plan.precision)
+        batch_B = tree_B(micro_batch) * self.rows // at_once
+        if not chunk or test is None or loss is None:
+            return Traced(tuple(learning), (), batch_B, 0)
+        test_batch = test.rows(torch.arange(chunk) % len(test))
+        evaluation = passes(stages, *test_batch, loss, learning=False)
+        return Traced(tuple(learning), tuple(evaluation), batch_B, tree_B(test_batch))
 
     # -- a worker ------------------------------------------------------------------------------------------------------
 
@@ -151,24 +148,23 @@ class _Workers:
         """The memory of one worker at its peak."""
         replay = replayed(self._held(part, traced))
         mapped_B = self._mapped_B(part, traced)
-        stands_B = part.parameters_B + part.gradients_B + self._permanent_B(part)
+        permanent_B = part.parameters_B + part.gradients_B + self._permanent_B()
         tuned = self.plan.allocator == "tuned"
-        trained_B = stands_B + mapped_B + (replay.reached_B if tuned else replay.live_B)
+        trained_B = permanent_B + mapped_B + (replay.reached_B if tuned else replay.live_B)
         phases = {
             "training": process_B + data.kept_B + trained_B,
             "building": process_B + data.kept_B + self._building_B(part),
             "loading": started_B + data.peak_B,
         }
         phase = max(phases, key=lambda name: phases[name])
-        parts = {k: replay.parts_B.get(k, 0) for k in ("optimizer", "activations", "buffers", "temporaries")}
         return Footprint(
             rank=part.rank,
             parameters_B=part.parameters_B,
             gradients_B=part.gradients_B,
-            optimizer_B=parts["optimizer"],
-            activations_B=parts["activations"],
-            buffers_B=parts["buffers"] + self._permanent_B(part),
-            temporaries_B=parts["temporaries"],
+            optimizer_B=replay.parts_B.get("optimizer", 0),
+            activations_B=replay.parts_B.get("activations", 0),
+            buffers_B=replay.parts_B.get("buffers", 0) + self._permanent_B(),
+            temporaries_B=replay.parts_B.get("temporaries", 0),
             mapped_B=mapped_B,
             data_B=data.kept_B,
             process_B=process_B,
@@ -183,8 +179,7 @@ class _Workers:
         own_B = sum(learnt.values())
         stages = {s: traced.learning[s] for s in part.stages} if self.pipelined else {0: traced.learning[0]}
         if schedule is None:
-            m = max(min(plan.micro_batches, self.rows), 1)
-            actions = [Action(kind, 0, i) for i in range(m) for kind in ("F", "B")]
+            actions = [Action(kind, 0, i) for i in range(self.micro_batches) for kind in ("F", "B")]
         else:
             actions = list(schedule.rows[schedule.stage_rank(part.stages[0])])
         alone = self.replicas == 1
@@ -209,7 +204,9 @@ class _Workers:
             stashed=self.cut.stashed(part.stages[0]),
             agreed_B=int(strategy_copies.agreed * own_B),
             carried_B=own_B if strategy_copies.agreed and self.transport.copies_gradients else 0,
-            answers=[(*a.forward, *a.backward) for a in (traced.answering[s] for s in part.stages if traced.answering)],
+            answers=[
+                (*a.forward, *a.backward) for a in (traced.evaluation[s] for s in part.stages if traced.evaluation)
+            ],
             chunk_B=traced.chunk_B,
         )
 
@@ -249,7 +246,7 @@ class _Workers:
         others = largest * (self.replicas - 1) // self.replicas
         return others + (largest + kept if self.sharded == 3 else 0)
 
-    def _permanent_B(self, part: Part) -> int:
+    def _permanent_B(self) -> int:
         """Bytes of tensors that exist all the time: space for a unit's gradients, and the model's buffers."""
         largest, kept = self._units_B
         return sum(b.nbytes for b in self.model.buffers()) + 2 * largest + kept
@@ -296,7 +293,7 @@ def _sends_during_backward(strategy: Strategy) -> bool:
     return strategy.averages_gradients and strategy.parameters == "own" and not _keeps(strategy)
 
 
-def _data(task: Task, splits: Splits, plan: Decided, folder: Path | None) -> Loaded:
+def _data(task: Task, splits: Splits, plan: Decided, folder: str | None) -> Loaded:
     """The memory of the data set: loaded by a worker from its description, or the tensors that were given."""
     order_B = 8 * len(splits.train)  # the order of samples in an epoch
     copies = 1 if transport_named(plan.transport).own_process() else plan.workers

@@ -14,10 +14,10 @@ it.
 
 from __future__ import annotations
 
-import contextlib
 import itertools
 import weakref
-from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
+from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Any
 
@@ -28,7 +28,9 @@ from torch.utils import _pytree as pytree
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from manyhands.costs.memory.hidden import hidden_B
-from manyhands.models.loss_terms import own_loss
+from manyhands.costs.operations import copy_state, total_loss
+from manyhands.costs.operator_work import tensors_in
+from manyhands.partition.replica import arguments
 
 Event = tuple[Hashable, int]
 Blocks = tuple[Event, ...]
@@ -62,6 +64,22 @@ class Pass:
         return left_B(self.forward)
 
 
+_RECORDING = ContextVar("recording", default=True)
+
+
+def unwatched(function: Callable[..., Any]) -> Callable[..., Any]:
+    """``function``, but the calling thread's `Watch` does not record what it allocates."""
+
+    def call(*args: Any) -> Any:
+        token = _RECORDING.set(False)
+        try:
+            return function(*args)
+        finally:
+            _RECORDING.reset(token)
+
+    return call
+
+
 class Watch(TorchDispatchMode):
     """Records storages as they are allocated and freed, except those of ``known``; and ``gradients`` by name."""
 
@@ -69,7 +87,6 @@ class Watch(TorchDispatchMode):
         super().__init__()  # type: ignore[no-untyped-call]
         self.events: list[Event] = []
         self.operators: set[str] = set()
-        self.looking = True
         self._number = itertools.count()
         self._seen: weakref.WeakKeyDictionary[Any, str] = weakref.WeakKeyDictionary()
         for tensor in known:
@@ -80,8 +97,8 @@ class Watch(TorchDispatchMode):
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         out = func(*args, **(kwargs or {}))
         self.operators.add(func._overloadpacket.__name__)
-        for x in pytree.tree_leaves(out):
-            if isinstance(x, Tensor) and x.layout is torch.strided:
+        for x in tensors_in(out):
+            if x.layout is torch.strided:
                 self._record(x)
         if taken_B := hidden_B(func, args, out):
             self.events += [(number := next(self._number), taken_B), (number, -taken_B)]
@@ -94,7 +111,7 @@ class Watch(TorchDispatchMode):
         if storage in self._seen:
             return
         self._seen[storage] = ""
-        if self.looking and (size := storage.nbytes()):
+        if _RECORDING.get() and (size := storage.nbytes()):
             self.events.append((number := next(self._number), size))
             weakref.finalize(storage, self.events.append, (number, -size)).atexit = False
 
@@ -149,22 +166,25 @@ def _passes(
     take: Callable[[Tensor], Tensor],
 ) -> list[Pass]:
     value, labels = (pytree.tree_map_only(Tensor, take, x) for x in (inputs, target))
+    mixed = precision == "bfloat16" and learning
     by_stage = []
     for k, stage in enumerate(stages):
         last = k + 1 == len(stages)
-        state = _state(stage, take)
+        state = copy_state(stage, take)
+        for x in state.values():
+            if x.requires_grad and x.grad is None:
+                x.grad = torch.zeros_like(x)
         gradients = {name: x.grad for name, x in state.items() if x.grad is not None}
-        arguments = (value, labels) if loss is None and labels is not None else (value,)
-        watch = Watch(_tensors((state, value, labels)), gradients)
-        with watch, torch.set_grad_enabled(learning), _autocast(precision, learning):
-            out: Any = torch.func.functional_call(stage, state, arguments)
+        watch = Watch(tensors_in((state, value, labels)), gradients)
+        with watch, torch.set_grad_enabled(learning), torch.autocast("cpu", torch.bfloat16, enabled=mixed):
+            out: Any = torch.func.functional_call(stage, state, arguments(value, labels, loss))
             if last:
-                out = _total(out, labels, loss)
+                out = total_loss(out, labels, loss)
         forward = watch.cut()
-        differentiable = [x for x in _tensors(out) if x.requires_grad]
+        differentiable = [x for x in tensors_in(out) if x.requires_grad]
         next_inputs = pytree.tree_map_only(Tensor, _next_input, out)
         output_gradients = [torch.ones_like(x) for x in differentiable]
-        sizes = [_size_B(tree) for tree in (value, out, [] if last else output_gradients)]
+        sizes = [tree_B(tree) for tree in (value, out, [] if last else output_gradients)]
         with watch:
             if differentiable:
                 torch.autograd.backward(differentiable, output_gradients)
@@ -174,42 +194,11 @@ def _passes(
     return by_stage
 
 
-def _state(stage: nn.Module, take: Callable[[Tensor], Tensor]) -> dict[str, Tensor]:
-    """Copies of parameters, with gradients to add to, and of buffers; a tensor with several names is copied once."""
-    state: dict[str, Tensor] = {}
-    copies: dict[int, Tensor] = {}
-    for named in (stage.named_parameters, stage.named_buffers):
-        for name, tensor in named(remove_duplicate=False):
-            if id(tensor) not in copies:
-                copies[id(tensor)] = take(tensor)
-            tensor_copy = state[name] = copies[id(tensor)]
-            if tensor_copy.requires_grad and tensor_copy.grad is None:
-                tensor_copy.grad = torch.zeros_like(tensor_copy)
-    return state
-
-
 def _next_input(x: Tensor) -> Tensor:
     """The input of the next stage: separate memory, and the start of its own autograd graph."""
     return torch.empty_like(x).requires_grad_(x.requires_grad)
 
 
-def _size_B(tree: Any) -> int:
-    return sum(x.nbytes for x in _tensors(tree))
-
-
-def _tensors(tree: Any) -> list[Tensor]:
-    return [x for x in pytree.tree_leaves(tree) if isinstance(x, Tensor)]
-
-
-@contextlib.contextmanager
-def _autocast(precision: str, learning: bool) -> Iterator[None]:
-    if precision == "bfloat16" and learning:
-        with torch.autocast("cpu", dtype=torch.bfloat16):
-            yield
-    else:
-        yield
-
-
-def _total(outputs: Any, target: Any, loss: Callable[..., Any] | None) -> Any:
-    returned = own_loss(outputs) if loss is None else loss(outputs, target)
-    return returned[0] if isinstance(returned, tuple) else returned
+def tree_B(tree: Any) -> int:
+    """The bytes of all tensors in ``tree``."""
+    return sum(x.nbytes for x in tensors_in(tree))

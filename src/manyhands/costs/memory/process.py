@@ -102,9 +102,9 @@ def process(transport: str, workers: int) -> Process:
     return Process(**_figures(f"process {transport} {size}", transport, size, idle))
 
 
-def loaded(data: str, folder: Path | None) -> Loaded:
+def loaded(data: str, folder: str | None) -> Loaded:
     """The memory of a data set that is described by text, loaded by a worker."""
-    where = str(folder or "")
+    where = "" if folder is None else str(Path(folder))
     return Loaded(**_figures(f"data {data} {where}", between_processes(), 1, load, data, where))
 
 

@@ -1,7 +1,7 @@
 """Simulates a worker's run as blocks of memory that are allocated and freed: steps, updates and evaluations.
 
 A block is named ``(kind, …)``. The kinds are the parts that a `Memory` reports: ``activations``, ``optimizer``,
-``buffers``, ``temporaries``.
+``buffers``, ``temporaries``. A block of no bytes is ignored.
 """
 
 from __future__ import annotations
@@ -75,7 +75,7 @@ def replayed(held: Held) -> Replay:
             live += size
             if live > replay.live_B:
                 replay.live_B, replay.parts_B = live, dict(kinds)
-        else:
+        elif size < 0:
             heap.give(block)
             kind, size = sizes.pop(block)
             kinds[kind] -= size
@@ -86,25 +86,22 @@ def replayed(held: Held) -> Replay:
 
 def run(held: Held) -> Iterable[Event]:
     """All events of a worker's run."""
-    if held.kept_B:
-        yield ("buffers", "kept"), held.kept_B
+    yield ("buffers", "kept"), held.kept_B
     for version in range(held.stashed):
         yield ("buffers", "stash", version), sum(held.learnt_B.values())
     for k in range(STEPS):
         yield from _step(held, k)
         if k == 0:
             yield SETTLED, 0
-        if k:
+        elif held.answers:
             yield from _evaluation(held, k)
 
 
 def _step(held: Held, k: int) -> Iterable[Event]:
-    if held.batch_B:
-        yield ("activations", "batch", k), held.batch_B
-        if k:
-            yield ("activations", "batch", k - 1), -held.batch_B
-    if held.gathered_B:
-        yield ("buffers", "unit", k), held.gathered_B
+    yield ("activations", "batch", k), held.batch_B
+    if k:
+        yield ("activations", "batch", k - 1), -held.batch_B
+    yield ("buffers", "unit", k), held.gathered_B
     frames: list[Event] = []
     last = max((a.micro_batch for a in held.actions), default=0)
     immediate = {a[1:] for a, b in itertools.pairwise(held.actions) if a.kind == "F" and b == a._replace(kind="B")}
@@ -112,28 +109,25 @@ def _step(held: Held, k: int) -> Iterable[Event]:
         framed = held.framed and action.kind == "B" and action.micro_batch == last
         recompute = held.recompute and action[1:] not in immediate
         yield from _action(held, action, k, again=recompute, frames=frames if framed else None)
-    if held.taken_B:
-        yield ("buffers", "taken", k), held.taken_B
-        yield ("buffers", "taken", k), -held.taken_B
+    yield from _briefly(("buffers", "taken", k), held.taken_B)
     yield from ((block, -size) for block, size in frames)
-    if held.gathered_B:
-        yield ("buffers", "unit", k), -held.gathered_B
+    yield ("buffers", "unit", k), -held.gathered_B
     yield from _update(held, k)
 
 
 def _action(held: Held, action: Action, k: int, *, again: bool, frames: list[Event] | None) -> Iterable[Event]:
     stage, at = held.stages[action.stage], (k, action.stage, action.micro_batch)
     input_block = ("buffers", "given", *at)
+    inputs_B = stage.inputs_B if held.by_message and action.stage else 0
+    returned_B = stage.returned_B if held.by_message else 0
     if action.kind == "F":
-        if held.by_message and action.stage and stage.inputs_B:
-            yield input_block, stage.inputs_B
+        yield input_block, inputs_B
         yield from _activations(stage.forward, at)
         if again:
             yield from _freed(stage.forward, at)
     elif action.kind in "BI":
         gradient_block = ("buffers", "returned", *at)
-        if held.by_message and stage.returned_B:
-            yield gradient_block, stage.returned_B
+        yield gradient_block, returned_B
         if again:
             yield from _activations(stage.forward, at)
         postponed = {b for b, size in stage.forward if size > 0} if action.kind == "I" else set()
@@ -152,18 +146,16 @@ def _action(held: Held, action: Action, k: int, *, again: bool, frames: list[Eve
         if ready and frames is not None:
             frames.append((("buffers", "frame", *at, len(frames)), ready))
             yield frames[-1]
-        if held.by_message and stage.returned_B:
-            yield gradient_block, -stage.returned_B
-        if action.kind == "B" and held.by_message and action.stage and stage.inputs_B:
-            yield input_block, -stage.inputs_B
+        yield gradient_block, -returned_B
+        if action.kind == "B":
+            yield input_block, -inputs_B
     else:
         yield from _freed(stage.forward, at)
-        if held.by_message and action.stage and stage.inputs_B:
-            yield input_block, -stage.inputs_B
+        yield input_block, -inputs_B
 
 
 def _activations(blocks: Blocks, at: tuple[int, ...]) -> Iterable[Event]:
-    return ((("activations", *at, block), size) for block, size in blocks if size)
+    return ((("activations", *at, block), size) for block, size in blocks)
 
 
 def _freed(blocks: Blocks, at: tuple[int, ...]) -> Iterable[Event]:
@@ -184,34 +176,25 @@ def _update(held: Held, k: int) -> Iterable[Event]:
         size = int(parameter_B * part)
         if k == 0:
             slots = max(round(update.kept), 1)
-            if state_B := int(size * update.kept / slots):
-                for slot in range(slots):
-                    yield ("optimizer", i, slot), state_B
-        if temporary_B := int(size * update.taken):
-            yield ("temporaries", k, i), temporary_B
-            yield ("temporaries", k, i), -temporary_B
+            for slot in range(slots):
+                yield ("optimizer", i, slot), int(size * update.kept / slots)
+        yield from _briefly(("temporaries", k, i), int(size * update.taken))
 
 
 def _evaluation(held: Held, k: int) -> Iterable[Event]:
-    if not held.answers:
-        return
-    if held.agreed_B:
-        yield ("buffers", "agreed", k), held.agreed_B
-    if held.carried_B:
-        yield ("buffers", "carried", k), held.carried_B
-        yield ("buffers", "carried", k), -held.carried_B
+    yield ("buffers", "agreed", k), held.agreed_B
+    yield from _briefly(("buffers", "carried", k), held.carried_B)
     for n in range(2):
-        if held.whole_B:
-            yield ("buffers", "whole", k, n), held.whole_B
-        if held.chunk_B:
-            yield ("activations", "chunk", k, n), held.chunk_B
-            if n:
-                yield ("activations", "chunk", k, n - 1), -held.chunk_B
+        yield ("buffers", "whole", k, n), held.whole_B
+        yield ("activations", "chunk", k, n), held.chunk_B
+        if n:
+            yield ("activations", "chunk", k, n - 1), -held.chunk_B
         for s, blocks in enumerate(held.answers):
             yield from _activations(blocks, (k, n, s, -1))
-        if held.whole_B:
-            yield ("buffers", "whole", k, n), -held.whole_B
-    if held.chunk_B:
-        yield ("activations", "chunk", k, 1), -held.chunk_B
-    if held.agreed_B:
-        yield ("buffers", "agreed", k), -held.agreed_B
+        yield ("buffers", "whole", k, n), -held.whole_B
+    yield ("activations", "chunk", k, 1), -held.chunk_B
+    yield ("buffers", "agreed", k), -held.agreed_B
+
+
+def _briefly(block: tuple[object, ...], size_B: int) -> Blocks:
+    return (block, size_B), (block, -size_B)

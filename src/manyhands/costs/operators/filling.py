@@ -11,10 +11,11 @@ of the first gauge show the current speed (`gauge`), and all times are converted
 from __future__ import annotations
 
 import dataclasses
+import itertools
 import statistics
 import time
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -26,7 +27,7 @@ from manyhands.costs import measuring
 from manyhands.costs.operations import Operation
 from manyhands.costs.operators import gauge, overhead, updates
 from manyhands.costs.operators.networks import NETWORKS, Cell, Network, cells
-from manyhands.costs.operators.stamping import Stamps, excess_s, learn, seconds_of
+from manyhands.costs.operators.stamping import Stamps, excess_s, learn
 from manyhands.costs.operators.table import Key, anonymous, key, options_text
 from manyhands.errors import BadInput
 from manyhands.training.workers.member import Member
@@ -150,7 +151,7 @@ def work(member: Member, budget_s: float, rounds: int, networks: list[dict[str, 
             break
         trainings[cell_index].run_for(slot_s.item(), slot)
     slower = smoothed(pulses)
-    return [x.seen(slower) for x in trainings if x.ran and x.stamped]
+    return [x.seen(slower) for x in trainings if x.stamped]
 
 
 def smoothed(pulses: Sequence[float]) -> list[float]:
@@ -188,16 +189,11 @@ class _Running(gauge.Training):
             with stamps:
                 self.compute()
             self.update()
-            if (operator_times_s := seconds_of(self._course, stamps, self._excess)) is not None:
+            if (operator_times_s := self._course.seconds(stamps, self._excess)) is not None:
                 for times, operator_s in zip(self._operator_times, operator_times_s, strict=True):
                     times.append((slot, operator_s))
         if self._gauges:
             self._bursts.append((slot, gauge.burst(self, gauge.BURST_S)))
-
-    @property
-    def ran(self) -> int:
-        """The number of steps without stamps."""
-        return len(self._gradient_times)
 
     @property
     def stamped(self) -> int:
@@ -214,25 +210,21 @@ class _Running(gauge.Training):
         stamped_s = sum(len(seconds) / self.stamped * median(seconds) for seconds in samples.values())
         gradients_s = _scaled(self._gradient_times, slower)
         samples[self._update_operator] = _scaled(self._update_times, slower)
+        rounds = zip(_by_slot(self._gradient_times, slower), _by_slot(self._update_times, slower), strict=True)
         return {
             "rows": [_row(x, seconds) for x, seconds in samples.items()],
             "step": (median(gradients_s), stamped_s, *counts),
-            "rounds": self._rounds(gradients_s, samples[self._update_operator]),
+            "rounds": list(rounds),
             "bursts": _scaled(self._bursts, slower),
         }
 
-    def _rounds(self, whole: Sequence[float], updates: Sequence[float]) -> list[tuple[float, float]]:
-        """The median seconds of gradients and update in each slot."""
-        by_slot: dict[int, list[tuple[float, float]]] = defaultdict(list)
-        for (slot, _), *times in zip(self._gradient_times, whole, updates, strict=True):
-            by_slot[slot].append((times[0], times[1]))
-        medians = (
-            [statistics.median(part) for part in zip(*slot_times, strict=True)] for slot_times in by_slot.values()
-        )
-        return [(gradients, update) for gradients, update in medians]
+
+def _by_slot(timed: Sequence[Timed], slower: Sequence[float]) -> list[float]:
+    """The median seconds in each slot."""
+    return [statistics.median(_scaled(times, slower)) for _, times in itertools.groupby(timed, key=lambda t: t[0])]
 
 
-def _scaled(timed: Sequence[Timed], slower: Sequence[float]) -> list[float]:
+def _scaled(timed: Iterable[Timed], slower: Sequence[float]) -> list[float]:
     return [seconds / slower[slot] for slot, seconds in timed]
 
 

@@ -65,7 +65,7 @@ NETWORKS: tuple[Network, ...] = (
     _perceptron(128, 784, 10, 8, 64, 512),
     Network("cnn", (1, 28, 28), 10, (4, 32, 128)),
     Network("gpt(layers=1, width=128, heads=4)", (64,), 65, (2, 8, 24), words=True),
-    Network(f"{_OURS}:lstm(width=128)", (28,), 10, (8, 32, 128), words=True, one_class=True),
+    Network(f"{_OURS}:Lstm(width=128)", (28,), 10, (8, 32, 128), words=True, one_class=True),
     Network("alexnet(scale=0.25)", (3, 64, 64), 10, (4, 16, 64)),
     Network(f"{_OURS}:residual(width=16)", (3, 32, 32), 10, (4, 12, 32)),
     _perceptron(32, 784, 10, 16, 128, 1024),
@@ -74,21 +74,21 @@ NETWORKS: tuple[Network, ...] = (
     Network("logistic", (784,), 10, (16, 128, 1024)),
     _perceptron((512, 512), 784, 10, 8, 64, 512),
     Network("cnn", (3, 32, 32), 10, (8, 64)),
-    Network(f"{_OURS}:words(width=64)", (64,), 4000, (8, 64), words=True, one_class=True),
+    Network(f"{_OURS}:Words(width=64)", (64,), 4000, (8, 64), words=True, one_class=True),
     Network("gpt(layers=1, width=256, heads=8)", (64,), 65, (1, 3, 8), words=True),
-    Network(f"{_OURS}:lstm(width=32)", (28,), 10, (16, 64, 256), words=True, one_class=True),
+    Network(f"{_OURS}:Lstm(width=32)", (28,), 10, (16, 64, 256), words=True, one_class=True),
     _perceptron((64, 64, 64), 64, 10, 4, 32, 256, activation="tanh"),
     Network("alexnet(scale=0.125)", (3, 64, 64), 100, (8, 32)),
-    Network(f"{_OURS}:lstm(width=64)", (16,), 40, (4, 24, 96), words=True, one_class=True),
+    Network(f"{_OURS}:Lstm(width=64)", (16,), 40, (4, 24, 96), words=True, one_class=True),
     Network(f"{_OURS}:residual(width=32)", (3, 32, 32), 100, (2, 8)),
     _perceptron((1024, 256), 256, 100, 8, 64, 256),
     Network(f"{_OURS}:plain(width=48)", (16, 16, 16), 100, (4, 16)),
-    Network(f"{_OURS}:lstm(width=256)", (16,), 65, (4, 16, 48), words=True, one_class=True),
+    Network(f"{_OURS}:Lstm(width=256)", (16,), 65, (4, 16, 48), words=True, one_class=True),
     Network("gpt(layers=1, width=96, heads=2)", (128,), 200, (2, 8), words=True),
     _perceptron((2048,), 1024, 10, 16, 128, activation="gelu"),
     Network("cnn(channels_last=False)", (1, 28, 28), 10, (4, 32)),
     _perceptron((256, 128), 32, 2, 32, 256, 2048, activation="sigmoid"),
-    Network(f"{_OURS}:words(width=256)", (32,), 1000, (8, 64), words=True, one_class=True),
+    Network(f"{_OURS}:Words(width=256)", (32,), 1000, (8, 64), words=True, one_class=True),
 )
 
 
@@ -105,10 +105,10 @@ def cells(networks: Sequence[Network] = NETWORKS) -> list[Cell]:
 # -- kinds that the catalogue of models does not have ------------------------------------------------------------------
 
 
-class _Last(nn.Module):
-    """Classifies a text by the last state of an LSTM over its embedded words."""
+class Lstm(nn.Module):
+    """Classifies a text by the last state of an LSTM over its embedded words, ``(n, length) → (n, classes)``."""
 
-    def __init__(self, inputs: tuple[int, ...], classes: int, width: int) -> None:
+    def __init__(self, inputs: tuple[int, ...], classes: int, *, width: int) -> None:
         super().__init__()
         self.embedding = nn.Embedding(classes, width)
         self.layer = nn.LSTM(width, width, batch_first=True)
@@ -120,15 +120,10 @@ class _Last(nn.Module):
         return logits
 
 
-def lstm(inputs: tuple[int, ...], classes: int, *, width: int) -> nn.Module:
-    """An LSTM classifier, ``(n, length) → (n, classes)``."""
-    return _Last(inputs, classes, width)
+class Words(nn.Module):
+    """Classifies a text by the mean of its embedded words and two linear layers, ``(n, length) → (n, classes)``."""
 
-
-class _Mean(nn.Module):
-    """Classifies a text by the mean of its embedded words, through two linear layers."""
-
-    def __init__(self, classes: int, width: int) -> None:
+    def __init__(self, inputs: tuple[int, ...], classes: int, *, width: int) -> None:
         super().__init__()
         self.embedding = nn.Embedding(classes, width)
         self.hidden = nn.Linear(width, width)
@@ -137,11 +132,6 @@ class _Mean(nn.Module):
     def forward(self, words: Tensor) -> Tensor:
         logits: Tensor = self.output(torch.relu(self.hidden(self.embedding(words).mean(1))))
         return logits
-
-
-def words(inputs: tuple[int, ...], classes: int, *, width: int) -> nn.Module:
-    """A classifier of the mean word, ``(n, length) → (n, classes)``."""
-    return _Mean(classes, width)
 
 
 class _Block(nn.Module):

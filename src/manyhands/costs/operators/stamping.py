@@ -8,10 +8,10 @@ for recurrent layers, 6 % more for convolutions), since caches and memory are in
 
 from __future__ import annotations
 
+import itertools
 import statistics
 import time
 from collections.abc import Callable, Collection
-from dataclasses import dataclass
 from typing import Any
 
 import torch
@@ -30,30 +30,19 @@ LEAST_S = 1e-7
 TIMES = 300
 
 
-@dataclass(frozen=True)
-class Course:
-    """The operators of a step in order, and their places among all operators that pass the dispatcher."""
-
-    operations: tuple[Operation, ...]
-    #: For each operator that passes the dispatcher, its place in ``operations``; −1 if it moves nothing.
-    places: tuple[int, ...]
-    views: int
-    calls: int
-
-
 class WatchedLoss:
-    """A loss that calls ``after`` when it has been computed: what runs from then on is backward."""
+    """A loss that notes when it has been computed: what runs from then on is backward."""
 
     reduction, l2 = "mean", 0.0
 
     def __init__(self, loss: Callable[..., Any]) -> None:
         self._loss = loss
-        self.after: Callable[[], None] = lambda: None
+        self.computed = False
 
     def __call__(self, outputs: Any, target: Any) -> Any:
         """Compute the loss."""
         returned = self._loss(outputs, target)
-        self.after()
+        self.computed = True
         return returned
 
 
@@ -62,29 +51,31 @@ def learn(step: Callable[[], Any], model: nn.Module, gradients: Collection[Tenso
 
     ``gradients`` are the vectors that gradients are added to, which distinguishes these additions from others.
     """
-    learner = _Learner({storage(x) for x in gradients})
-    loss.after = learner.turn
-    try:
-        with learner, naming(model, learner):
-            step()
-    finally:
-        loss.after = lambda: None
-    return Course(tuple(learner.operations), tuple(learner.places), learner.views, learner.calls)
+    course, loss.computed = Course({storage(x) for x in gradients}, loss), False
+    with course, naming(model, course):
+        step()
+    return course
 
 
-class _Learner(Recorder):  # type: ignore[no-untyped-call]
-    def __init__(self, gradients: set[int]) -> None:
+class Course(Recorder):  # type: ignore[no-untyped-call]
+    """The operators of a step in order, and their places among all operators that pass the dispatcher."""
+
+    def __init__(self, gradients: set[int], loss: WatchedLoss) -> None:
         super().__init__()
-        self.places: list[int] = []
-        self._gradients = gradients
+        self._gradients, self._loss = gradients, loss
+        self._recorded: list[bool] = []  # for each operator that passes the dispatcher; False if it moves nothing
 
-    def turn(self) -> None:
-        self.phase = "backward"
+    def seconds(self, stamps: Stamps, excess: float) -> list[float] | None:
+        """The time of each of its operators in another step; None if that step ran other operators."""
+        if len(stamps.seconds) != len(self._recorded):
+            return None
+        return [max(s - excess, LEAST_S) for s in itertools.compress(stamps.seconds, self._recorded)]
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        self.phase = "backward" if self._loss.computed else "forward"
         before = len(self.operations)
         out = super().__torch_dispatch__(func, types, args, kwargs)
-        self.places.append(before if len(self.operations) > before else -1)
+        self._recorded.append(len(self.operations) > before)
         return out
 
     def record(self, func: Any, name: str, args: Any, kwargs: Any, out: Any) -> None:
@@ -139,10 +130,3 @@ def excess_s() -> float:
         for _ in range(TIMES):
             x.zero_()
     return max(statistics.median(stamps.seconds) - statistics.median(plain_s), 0.0)
-
-
-def seconds_of(course: Course, stamps: Stamps, excess: float) -> list[float] | None:
-    """The time of each operator of ``course``; None if the step ran other operators."""
-    if len(stamps.seconds) != len(course.places):
-        return None
-    return [max(s - excess, LEAST_S) for s, place in zip(stamps.seconds, course.places, strict=True) if place >= 0]

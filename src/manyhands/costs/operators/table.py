@@ -90,36 +90,31 @@ class _OperatorRows:
             self._coefficients[0] = float(np.median(seconds))
         self._corrections = np.log(seconds / (row_quantities @ self._coefficients))
         self._positions = np.array([position(x) for x in rows])
-        self._codes: list[dict[str, int]] = [{} for _ in APART]
-        self._tags = np.array([self._codes_of(x, learn=True) for x in rows])
+        self._tags = np.array([_tags(x) for x in rows])
         #: Mean relative error when each point is predicted from the others.
         self.error = FEW
         if len(rows) >= FEWEST:
-            distances = np.sqrt(_squared_distances(self._positions, self._positions, self._tags, self._tags))
+            distances = self._distances(self._positions, self._tags)
             np.fill_diagonal(distances, np.inf)
             remaining = inverse_distance(distances, self._corrections) - self._corrections
             self.error = float(np.mean(np.abs(np.expm1(remaining))))
 
     def seconds(self, x: Operation) -> float:
         """The predicted seconds of an operator that was not measured."""
-        here, tags = np.array([position(x)]), np.array([self._codes_of(x)])
-        distances = np.sqrt(_squared_distances(here, self._positions, tags, self._tags))
+        distances = self._distances(np.array([position(x)]), np.array([_tags(x)]))
         correction = float(inverse_distance(distances, self._corrections)[0])
         return float(np.dot(quantities(x), self._coefficients)) * math.exp(correction)
 
-    def _codes_of(self, x: Operation | OperatorTime, *, learn: bool = False) -> list[int]:
-        """Dtype, layout, options and phase as numbers; −1 for a value that no measured row has."""
-        values = (x.dtype, x.layout, options_text(x), x.phase)
-        if learn:
-            return [codes.setdefault(value, len(codes)) for codes, value in zip(self._codes, values, strict=True)]
-        return [codes.get(value, -1) for codes, value in zip(self._codes, values, strict=True)]
+    def _distances(self, positions: Numbers, tags: NDArray[np.int64]) -> Numbers:
+        """The distances of m operators from the n measured ones, ``(m, 4), (m, 4) → (m, n)``."""
+        between = np.square(positions[:, None] - self._positions[None]).sum(axis=2)
+        distances: Numbers = np.sqrt(between + (tags[:, None] != self._tags[None]) @ np.square(APART))
+        return distances
 
 
-def _squared_distances(at: Numbers, points: Numbers, tags: NDArray[np.int64], others: NDArray[np.int64]) -> Numbers:
-    """Squared distances between ``(m, 4)`` and ``(n, 4)`` positions."""
-    between = np.square(at[:, None] - points[None]).sum(axis=2)
-    squares: Numbers = between + (tags[:, None] != others[None]) @ np.square(APART)
-    return squares
+def _tags(x: Operation | OperatorTime) -> list[int]:
+    """Dtype, layout, options and phase as numbers, which are quicker to compare than texts."""
+    return [hash(text) for text in (x.dtype, x.layout, options_text(x), x.phase)]
 
 
 class Table:

@@ -26,7 +26,6 @@ import math
 import time
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
-from pathlib import Path
 from typing import Any
 
 from manyhands.contract import Measurement, StepParts
@@ -113,8 +112,7 @@ def predicted(
     cluster, here = given.cluster, given.here
     transport = plan.transport if here else None
     if computed is None:
-        asked = functools.partial(asked_by, given, plan)
-        computed = computing(given, plan, compute=compute, fresh=fresh, asked=asked)
+        computed = computing(given, plan, compute=compute, fresh=fresh, asked=lambda: asked_by(given, plan))
     curves = computed.curves if here else ()
     prices = Prices(cluster, plan.workers, transport, curves)
     if curves and computed.cost.compute_s:
@@ -131,7 +129,7 @@ def predicted(
         try:
             outcome = by_sizes(given, plan, computed, prices, steps=steps, spans=spans)
         except BadInput:
-            if computed.measured is None or computed.measured.plain:
+            if not profiled:
                 raise  # the profile is of a plain step, whose exchanges are not this strategy's
             outcome = in_lock_step(given, plan, computed, prices)
     summary = of_the_whole_run(given, plan, outcome)
@@ -162,12 +160,13 @@ def with_memory(given: Given, prediction: Prediction) -> Prediction:
     ``peak_memory_B`` is the largest resident set of a worker, or on a device with its own memory what is stored there.
     """
     began = time.perf_counter()
-    plan, task, cluster, folder = prediction.plan, given.task, given.cluster, given.data_dir
-    memory = footprint(task, plan, given.model, given.splits, data_dir=None if folder is None else Path(folder))
+    plan, task, cluster = prediction.plan, given.task, given.cluster
+    memory_of = functools.partial(footprint, model=given.model, splits=given.splits, data_dir=given.data_dir)
+    memory = memory_of(task, plan)
     peak_B = memory.resident_B if cluster.device.kind == "cpu" else memory.tensors_B
     notes = prediction.notes
     if fits(memory, cluster, plan.workers) is not None:
-        problem = would_fit(task, plan, given.model, given.splits, cluster)
+        problem = would_fit(task, plan, cluster, memory_of)
         notes += () if problem is None else (f"out of memory: {problem}",)
     took_s = prediction.took_s + time.perf_counter() - began
     summary = replace(prediction.summary, peak_memory_B=peak_B)

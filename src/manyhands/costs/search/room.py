@@ -9,14 +9,13 @@ a plan within the bound fits. A footprint takes 5 to 100 ms, too long for a thou
 from __future__ import annotations
 
 import dataclasses
-from pathlib import Path
 
 from manyhands.cluster import Cluster, Figure
 from manyhands.communication.topology import Mesh
 from manyhands.communication.transports import ALONE
 from manyhands.consistency.synchronous import Synchronous
 from manyhands.costs.given import Given
-from manyhands.costs.memory.fitting import fits
+from manyhands.costs.memory.fitting import available_B, fits
 from manyhands.costs.memory.footprint import footprint
 from manyhands.costs.memory.parts import Memory
 from manyhands.errors import Problem
@@ -32,7 +31,7 @@ class Room:
 
     def __init__(self, given: Given) -> None:
         self._given = given
-        self._data_dir = None if given.data_dir is None else Path(given.data_dir)
+        self._shares_memory = given.cluster.device.kind == "cpu"  # among the workers of a node
         self._cluster = _this_machine(given.cluster) if given.here else given.cluster
         self._footprints: dict[Decided, Memory] = {}
         self._parameters_B = sum(p.numel() * p.element_size() for p in given.model.parameters())
@@ -41,7 +40,7 @@ class Room:
         """The memory that is missing if a fraction ``margin`` stays free; None if the plan fits."""
         alone = plain(plan, 1, ALONE if self._given.here else plan.transport)
         vectors_B = (COPIES + plan.workers) * self._parameters_B
-        if self._bound_B(plan, self._footprint(alone), vectors_B) <= self._available_B * (1 - margin):
+        if self._bound_B(plan, self._footprint(alone), vectors_B) <= available_B(self._cluster) * (1 - margin):
             return None
         return fits(self._footprint(plan), self._cluster, plan.workers, margin)
 
@@ -49,18 +48,6 @@ class Room:
         """Bytes that the largest worker needs: its process, or on a device with its own memory its tensors."""
         memory = self._footprint(plan)
         return memory.resident_B if self._shares_memory else memory.tensors_B
-
-    @property
-    def _shares_memory(self) -> bool:
-        """Whether the workers of a node share its memory."""
-        return self._cluster.device.kind == "cpu"
-
-    @property
-    def _available_B(self) -> float:
-        device, node = self._cluster.device, self._cluster.node
-        if not self._shares_memory:
-            return device.memory.si
-        return device.memory.si * self._cluster.devices_per_node if node.memory is None else node.memory.si
 
     def _bound_B(self, plan: Decided, alone: Memory, vectors_B: int) -> int:
         if not self._shares_memory:
@@ -71,7 +58,7 @@ class Room:
         key = dataclasses.replace(plan, threads=1)
         if key not in self._footprints:
             given = self._given
-            self._footprints[key] = footprint(given.task, key, given.model, given.splits, data_dir=self._data_dir)
+            self._footprints[key] = footprint(given.task, key, given.model, given.splits, data_dir=given.data_dir)
         return self._footprints[key]
 
 
