@@ -24,11 +24,11 @@ from __future__ import annotations
 
 import dataclasses
 import functools
+import itertools
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
-import torch
 from torch import nn
 
 from manyhands.cluster import Cluster, load
@@ -163,24 +163,17 @@ def _payload_option(
     """The average cost of a step for a strategy whose workers send payloads to each other or to a server."""
     coding = _SummedCoding(*(payload_s(compressor, layout, budget_s) if budget_s else (0.0, 0.0)))
     workers = min(size, WORKERS)
-    outcome = _simulated(strategy, layout, workers, price, compressor, coding)
-    worker_steps, steps = workers * outcome.steps, outcome.steps
-    clocks = outcome.clocks
+    outcome = _simulate(strategy, layout, workers, price, compressor, coding)
+    clocks, steps = outcome.clocks, outcome.steps
+    coding_s = sum(coding.passed_s) / (workers * steps)
     recipient = strategy.recipient.removeprefix("a ")
-    return Option(
-        str(compressor),
-        coding.total_s / worker_steps,
-        clocks.communicate_s / steps,
-        clocks.sent_B // steps,
-        recipient,
-    )
+    return Option(str(compressor), coding_s, clocks.communicate_s / steps, clocks.sent_B // steps, recipient)
 
 
-def _simulated(
+def _simulate(
     strategy: Strategy, layout: Layout, workers: int, price: Price, compressor: Compressor, coding: Coding
 ) -> Outcome:
-    ends = torch.tensor([math.prod(shape) for shape in layout.shapes]).cumsum(0).tolist()
-    spans = tuple(zip([0, *ends[:-1]], ends, strict=True))
+    spans = tuple(itertools.pairwise(itertools.accumulate(map(math.prod, layout.shapes), initial=0)))
     piece = Sizes("all", 0, layout.numel, layout.dtype, spans, layout.shapes)
     compressed = dataclasses.replace(strategy, **{"compress": str(compressor)})
     cost = StepCost(0.0, 0.0, 1.0, max(layout.numel, 1), coding=coding)
@@ -206,7 +199,7 @@ def operations(strategy: Strategy | None, shapes: Sequence[Shape], size: int, am
         return 0.0
 
     for text in ("none", *among):
-        _simulated(strategy, Layout(shapes), min(size, WORKERS), note, compressor_from(text), Coding(0.0, 0.0))
+        _simulate(strategy, Layout(shapes), min(size, WORKERS), note, compressor_from(text), Coding(0.0, 0.0))
     return list(asked)
 
 
@@ -230,10 +223,6 @@ class _SummedCoding(Coding):
     def seconds(self, compressor: Compressor, numel: int, encoded: float, decoded: float) -> float:
         self.passed_s.append(super().seconds(compressor, numel, encoded, decoded))
         return 0.0
-
-    @property
-    def total_s(self) -> float:
-        return sum(self.passed_s)
 
 
 def _why_left_out(left_out: Sequence[Compressor], adaptive: str) -> str:

@@ -8,7 +8,9 @@ import torch
 
 from manyhands.cluster import Cluster
 from manyhands.data import Splits
+from manyhands.plan import Decided
 from manyhands.task import Task
+from manyhands.training.samples.sampler import steps_per_epoch
 
 
 @dataclass(frozen=True, eq=False)
@@ -26,3 +28,18 @@ class Given:
     here: bool
     #: The data folder for workers that are started to measure.
     data_dir: str | None = None
+
+    @property
+    def on_cores(self) -> bool:
+        """Whether workers compute on processor cores, so that their steps can be measured here."""
+        return self.here or self.cluster.device.kind == "cpu"
+
+    @property
+    def steps_per_epoch(self) -> int:
+        """Steps that see each sample once."""
+        return steps_per_epoch(len(self.splits.train), self.task.batch_size)
+
+    def share(self, plan: Decided) -> float:
+        """The samples of a worker's step, if the work is divided evenly among all workers."""
+        batch_size = min(self.task.batch_size, len(self.splits.train))
+        return batch_size if plan.strategy.whole_batch else batch_size / plan.workers

@@ -81,7 +81,7 @@ class FedHandover:
         return [[*action, statistics.median(seconds)] for action, seconds in self._seconds.items()]
 
     def send(self, stage: int, i: int, samples: int, tensors: Sequence[Tensor], form: Form) -> None:
-        """See `Handover.send`. Between stages of this rank, tensors are passed on; others are copied into a slot."""
+        """Between stages of this rank, tensors are passed on; others are copied into a slot."""
         # The last batch of an epoch may be short; the size of a whole one counts.
         self.sent_B[stage] = max(sum(t.nbytes for t in tensors), self.sent_B.get(stage, 0))
         if self._rank_of(stage + 1) == self._rank_of(stage):
@@ -90,7 +90,7 @@ class FedHandover:
             self._copy_to_slot(stage, tensors)
 
     def receive(self, stage: int, i: int, samples: int) -> tuple[list[Tensor], Form]:
-        """See `Handover.receive`."""
+        """What an earlier stage of this rank passed on, or else the example."""
         passed_on = self._passed_on.pop((stage - 1, i), None)
         tensors, alone = self._example(stage - 1, samples)
         inputs = tensors if passed_on is None else passed_on
@@ -98,7 +98,7 @@ class FedHandover:
         return leaves, Form.of(leaves, [t.requires_grad for t in leaves], alone=alone)
 
     def send_gradients(self, stage: int, i: int, samples: int, gradients: Sequence[Any], form: Form) -> None:
-        """See `Handover.send_gradients`."""
+        """Gradients for another rank are copied into a slot."""
         if self._rank_of(stage - 1) != self._rank_of(stage):
             self._copy_to_slot(stage - 1, [g for g in gradients if g is not None])
 
@@ -110,7 +110,7 @@ class FedHandover:
             slot.copy_(t.detach())
 
     def receive_gradients(self, stage: int, i: int, samples: int) -> list[Tensor]:
-        """See `Handover.receive_gradients`."""
+        """Ones, in the shapes of the example."""
         return [torch.ones_like(t) for t in self._example(stage, samples)[0] if t.is_floating_point()]
 
     def _example(self, boundary: int, samples: int) -> Handed:

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
-import functools
 import hashlib
 import itertools
 import json
@@ -34,6 +33,8 @@ from manyhands.training.conclusion import versions
 FRESH_S = 24 * 3600.0
 #: Version of a profile's fields; raise it when a field changes its meaning.
 MEANING = 2
+#: The parts of a task that are either text or live objects.
+_PARTS = ("model", "data", "loss", "optimizer", "schedule")
 
 
 @dataclass(frozen=True)
@@ -99,7 +100,7 @@ def operation(fields: Sequence[Any]) -> Operation:
 
 def _key(task: Task, plan: Decided) -> str:
     """A hash of everything that a step's cost depends on; live objects count by their `number`."""
-    parts = [getattr(task, name) for name in ("model", "data", "loss", "optimizer", "schedule")]
+    parts = [getattr(task, name) for name in _PARTS]
     texts = [part if isinstance(part, str) or part is None else f"<{number(part)}>" for part in parts]
     table = {k: str(v) for k, v in plan.as_table().items() if k != "timeout_s"}
     key_parts = [
@@ -129,18 +130,14 @@ def number(x: Any) -> str:
         try:
             alive = weakref.ref(x)
         except TypeError:  # e.g. a list: keep it alive instead
-            alive = functools.partial(_identity, x)
+            alive = lambda: x  # noqa: E731
         _NUMBERS[id(x)] = alive, (known := next(_counter))
     return str(known)
 
 
-def _identity(x: Any) -> Any:
-    return x
-
-
 def _lasting(task: Task) -> bool:
     """Whether text describes the task completely; a user's factory (``module:name``) may change between processes."""
-    parts = (getattr(task, name) for name in ("model", "data", "loss", "optimizer", "schedule"))
+    parts = (getattr(task, name) for name in _PARTS)
     return all(x is None or (isinstance(x, str) and ":" not in x) for x in parts)
 
 

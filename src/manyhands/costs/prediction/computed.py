@@ -10,16 +10,17 @@ In a pipeline it is the longest path through the schedule; the time in which a r
 from __future__ import annotations
 
 import functools
+import math
 import statistics
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from typing import Literal
 
 import numpy as np
 import torch
 
 from manyhands.cluster import Cluster
-from manyhands.cluster.measured import Curve
+from manyhands.cluster.measured import Curve, OperatorTime
 from manyhands.communication.transports.events import Operation
 from manyhands.costs import operations, operators, specification
 from manyhands.costs.given import Given
@@ -57,7 +58,7 @@ class Computed:
     source: Source | Literal["grid"]
     spread: float = 0.0
     measured: Profile | None = None
-    notes: tuple[str, ...] = field(default=())
+    notes: tuple[str, ...] = ()
     #: In a pipeline: the fraction of its longest path in which each rank is idle.
     bubble: tuple[float, ...] = ()
     #: Prices of its exchanges, if they were measured with it.
@@ -77,7 +78,7 @@ def computing(
     ``asked`` returns what a strategy exchanges if it does not work in lock-step, see `profile`.
     """
     if compute is None:
-        compute = "measured" if given.here or given.cluster.device.kind == "cpu" else "roofline"
+        compute = "measured" if given.on_cores else "roofline"
     if compute == "measured":
         measured = profile(given.task, plan, given.cluster, data_dir=given.data_dir, fresh=fresh, asked=asked)
         notes = () if given.here else ("computing is measured here; the cluster's cores are assumed to be as fast",)
@@ -90,8 +91,7 @@ def computing(
     calculated = _calculated(given, plan, compute)
     if compute != "operators" or not given.here:
         return calculated
-    assert given.cluster.measured is not None
-    slower = operators.slower(given.cluster.measured.operators, *_measured_beside(given.cluster, plan))
+    slower = operators.slower(*_nearest_rows(given.cluster, plan))
     samples = int(calculated.cost.samples)
     return brought_up(calculated, slower, fetch_s(given.splits.train, samples, threads=plan.threads))
 
@@ -138,8 +138,7 @@ def cut_anew(computed: Computed, prices: Prices) -> Computed:
 def _calculated(given: Given, plan: Decided, compute: Source) -> Computed:
     """The computing time of a traced step, at the largest share of a batch and at half of it."""
     task, cluster, model, splits = given.task, given.cluster, given.model, given.splits
-    batch_size = min(task.batch_size, len(splits.train))
-    share = batch_size if plan.strategy.whole_batch else -(-batch_size // plan.workers)
+    share = math.ceil(given.share(plan))
     loss, notes, points, spread = losses.build(task.loss), list[str](), [], 0.0
     optimizer = optimizers.build(task.optimizer, model)
     update_s = 0.0
@@ -148,7 +147,10 @@ def _calculated(given: Given, plan: Decided, compute: Source) -> Computed:
         if step.untraced:
             notes = [step.untraced]
         if compute == "operators":
-            priced = _from_tables(step, cluster, plan, optimizer)
+            table, threads, co_runners = _nearest_rows(cluster, plan)
+            priced = operators.price(
+                step, table, threads=threads, co_runners=co_runners, device=cluster.device, optimizer=optimizer
+            )
             points.append((float(samples), priced.compute_s))
             update_s, spread = priced.seconds["update"], priced.error_s / priced.total_s
         else:
@@ -162,28 +164,17 @@ def _calculated(given: Given, plan: Decided, compute: Source) -> Computed:
     return Computed(cost, Delays((), plan.workers, task.seed), compute, spread, notes=tuple(notes))
 
 
-def _from_tables(
-    step: operations.Operations, cluster: Cluster, plan: Decided, optimizer: torch.optim.Optimizer
-) -> operators.OperatorEstimate:
-    """The price by the operators' tables, from the rows whose threads and co-runners are nearest to the plan's."""
+def _nearest_rows(cluster: Cluster, plan: Decided) -> tuple[Sequence[OperatorTime], int, int]:
+    """The table of operators, and the threads and co-runners of its rows that are nearest to those of ``plan``."""
     table = () if cluster.measured is None else cluster.measured.operators
     if not table:
         raise BadInput(
             f"compute=operators on {cluster.name}: it has no table of operators. `manyhands calibrate` measures one "
             "for this machine; compute=roofline needs none."
         )
-    threads, co_runners = _measured_beside(cluster, plan)
-    return operators.price(
-        step, table, threads=threads, co_runners=co_runners, device=cluster.device, optimizer=optimizer
-    )
-
-
-def _measured_beside(cluster: Cluster, plan: Decided) -> tuple[int, int]:
-    """The (threads, co-runners) of the tables' rows that are nearest to those of ``plan``."""
-    assert cluster.measured is not None
     wanted = (plan.threads, min(plan.workers, cluster.devices_per_node))
-    measured = {(row.threads, row.co_runners) for row in cluster.measured.operators}
-    return min(measured, key=lambda at: (abs(at[0] - wanted[0]), abs(at[1] - wanted[1])))
+    measured = {(row.threads, row.co_runners) for row in table}
+    return table, *min(measured, key=lambda at: (abs(at[0] - wanted[0]), abs(at[1] - wanted[1])))
 
 
 def through_stages(plan: Decided, computed: Computed, prices: Prices) -> Computed:

@@ -24,7 +24,6 @@ from manyhands.simulation.replica import sizes_of
 from manyhands.simulation.running import summed_up
 from manyhands.simulation.spans import Spans
 from manyhands.simulation.stragglers import Delays
-from manyhands.training.samples.sampler import steps_per_epoch
 
 #: Most ranks × steps to simulate for strategies whose ranks run one by one.
 RANK_STEPS = 40_000
@@ -88,11 +87,7 @@ def in_lock_step(given: Given, plan: Decided, computed: Computed, prices: Prices
 
 def _total_steps(given: Given) -> int:
     length = given.task.length
-    return length["steps"] or (length["epochs"] or 1) * _steps_per_epoch(given)
-
-
-def _steps_per_epoch(given: Given) -> int:
-    return steps_per_epoch(len(given.splits.train), given.task.batch_size)
+    return length["steps"] or (length["epochs"] or 1) * given.steps_per_epoch
 
 
 def of_the_whole_run(given: Given, plan: Decided, outcome: Outcome) -> Measurement:
@@ -105,7 +100,7 @@ def of_the_whole_run(given: Given, plan: Decided, outcome: Outcome) -> Measureme
         simulated,
         transport=plan.transport,
         steps=steps,
-        epochs=steps / _steps_per_epoch(given),
+        epochs=steps / given.steps_per_epoch,
         wall_s=mean_s * steps,
         samples_per_s=given.task.batch_size / mean_s if mean_s else 0.0,
         step_s=simulated.step_s if outcome.steps else Spread(0.0, 0.0, 0.0),

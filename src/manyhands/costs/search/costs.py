@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import dataclasses
 import functools
+import math
 from collections.abc import Sequence
 from typing import NamedTuple
 
@@ -28,6 +29,7 @@ from manyhands.costs import prediction
 from manyhands.costs.given import Given
 from manyhands.costs.prediction import ERRORS, Computed, Prediction, Source
 from manyhands.costs.profile import co_runners, profiles
+from manyhands.costs.search.engine import Pricer
 from manyhands.costs.search.room import Room, plain
 from manyhands.errors import BadInput
 from manyhands.plan import Decided
@@ -40,7 +42,6 @@ from manyhands.simulation.replica import Sizes
 from manyhands.simulation.size_only import NoNumbers
 from manyhands.simulation.stragglers import Delays, Recorded
 from manyhands.task import Task
-from manyhands.training.samples.sampler import steps_per_epoch
 
 #: Most shares measured per crowd; a step's time is nearly linear in the batch between factors of two or four.
 KNOTS = 4
@@ -62,23 +63,18 @@ class Knot(NamedTuple):
     computed: Computed
 
 
-class Costs:
-    """Prices plans for a task on a cluster; implements `engine.Pricer`."""
+class Costs(Room, Pricer):
+    """Prices plans for a task on a cluster; `Room` checks their memory."""
 
     def __init__(self, given: Given, *, compute: Source | None = None, fresh: bool = False) -> None:
-        self._given, self._fresh = given, fresh
-        on_cores = given.here or given.cluster.device.kind == "cpu"
-        self._compute: Source = compute or ("measured" if on_cores else "roofline")
-        samples, batch_size = len(given.splits.train), given.task.batch_size
-        self._batch_samples = min(batch_size, samples)
-        self._steps_per_epoch = steps_per_epoch(samples, batch_size)
+        super().__init__(given)
+        self._fresh = fresh
+        self._compute: Source = compute or ("measured" if given.on_cores else "roofline")
         self._knots: dict[Crowd, list[Knot]] = {}
-        self._how = functools.lru_cache(maxsize=None)(_how)
-        room = Room(given)
-        self.short, self.needed_B = room.short, room.needed_B
+        self._how = functools.cache(_how)
 
     def begin(self, plans: Sequence[Decided]) -> None:
-        """Measure the steps that the prices of ``plans`` need; see `engine.Pricer.begin`."""
+        """Measure the steps that the prices of ``plans`` need."""
         needed: dict[Crowd, dict[int, Decided]] = {}
         for plan in plans:
             needed.setdefault(self._crowd(plan), {}).setdefault(self._pass_samples(plan), plan)
@@ -88,11 +84,12 @@ class Costs:
             self._knots[crowd] = self._measured_knots(crowd, chosen, next(iter(whole or shares.values())))
 
     def effort(self, plan: Decided) -> tuple[str, float]:
-        """See `engine.Pricer.effort`."""
         how = "numbers" if cut_of(plan).divides else self._how(plan.strategy, min(plan.workers, 2))
         if how == "numbers":
             if self._compute != "measured":
-                return ("", 0.0) if not cut_of(plan).divides else self._no_price(plan)
+                if cut_of(plan).divides:
+                    self._computing(self._given.task, plan)  # raises as `predict` does: parts can only be measured
+                return "", 0.0
             _check_measurable(plan)
             return f"{MEASURINGS} plans whose own step is measured", 1 / MEASURINGS
         if how == "ranks":
@@ -100,24 +97,17 @@ class Costs:
             return f"{EVENTS:,} steps of workers simulated one by one", ranks * self._steps(plan, RANK_STEPS) / EVENTS
         return "", 0.0
 
-    def _no_price(self, plan: Decided) -> tuple[str, float]:
-        """Raises the error that `predict` raises for a part of a model on a device that is not here."""
-        self._computing(self._given.task, plan)
-        return "", 0.0
-
     def least_s(self, plan: Decided) -> float:
-        """See `engine.Pricer.least_s`: the work divided evenly among all workers, and no exchange."""
+        """A lower bound for an epoch: the work divided evenly among all workers, and no exchange."""
         cost = self._computed(plan).cost
-        share = self._batch_samples if plan.strategy.whole_batch else self._batch_samples / plan.workers
-        return self._steps_per_epoch * float(cost.compute(share)) * (1 - ERRORS["grid"])
+        return self._given.steps_per_epoch * float(cost.compute(self._given.share(plan))) * (1 - ERRORS["grid"])
 
     def price(self, plan: Decided) -> Prediction:
-        """See `engine.Pricer.price`."""
         how = "numbers" if cut_of(plan).divides else self._how(plan.strategy, min(plan.workers, 2))
         computed = None if how == "numbers" else self._computed(plan)
         steps = self._steps(plan, RANK_STEPS if how == "ranks" else STEPS)
         task = self._given.task
-        if (task.steps or (task.epochs or 1) * self._steps_per_epoch) < steps:  # a short run may never exchange
+        if (task.steps or (task.epochs or 1) * self._given.steps_per_epoch) < steps:  # a short run may never exchange
             task = dataclasses.replace(task, epochs=None, steps=steps)
         given = dataclasses.replace(self._given, task=task)
         return prediction.predicted(
@@ -138,8 +128,7 @@ class Costs:
 
     def _pass_samples(self, plan: Decided) -> int:
         """Samples of one pass; for a cut model an even share of the work, which `least_s` needs."""
-        share = self._batch_samples if plan.strategy.whole_batch else -(-self._batch_samples // plan.workers)
-        return max(-(-share // _passes(plan)), 1)
+        return max(math.ceil(self._given.share(plan) / _passes(plan)), 1)
 
     def _measured_knots(self, crowd: Crowd, shares: Sequence[int], like: Decided) -> list[Knot]:
         """Measures or calculates a crowd's step at ``shares``; the knots are in ascending order of samples."""

@@ -12,10 +12,11 @@ An error never ends a search: what training or measuring a plan would raise beco
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import statistics
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Protocol
 
 from manyhands.contract import Setting
@@ -27,6 +28,7 @@ from manyhands.costs.search.ranking import (
     Ranking,
     Refused,
     Timed,
+    Why,
     in_order,
     key,
     with_times,
@@ -82,60 +84,53 @@ def search(
     ``rehearse`` tries a costly plan on the model before it is priced, and raises what is wrong with it.
     """
     began = time.perf_counter()
-    decided, refused, asked = _decided(plans, decide)
-    cheap: list[Resolved] = []
-    costly: list[tuple[str, float, Resolved]] = []
-    for each in decided:
-        try:
-            budget, share = pricer.effort(each.plan)
-        except ManyhandsError as e:
-            refused.append(Refused(each.plan, "no price", str(e)))
-        else:
-            if share:
-                costly.append((budget, share, each))
-            else:
-                cheap.append(each)
-    cheap = _fitting(cheap, pricer, refused)
+    plans, refused = list(plans), list[Refused]()
+    decided: dict[Decided, Resolved] = {}  # several plans may be decided alike
+    for plan in plans:
+        with _refusing(plan, "cannot work", refused):
+            resolved = decide(plan)
+            decided.setdefault(resolved.plan, resolved)
+    efforts: dict[Decided, tuple[str, float]] = {}
+    for plan in decided:
+        with _refusing(plan, "no price", refused):
+            efforts[plan] = pricer.effort(plan)
+    cheap = _fitting([plan for plan, (_, share) in efforts.items() if not share], pricer, refused)
+    costly = [plan for plan, (_, share) in efforts.items() if share]
     measuring_began = time.perf_counter()
-    pricer.begin([each.plan for each in (*cheap, *(each for _, _, each in costly))])
+    pricer.begin([*cheap, *costly])
     measuring_s = time.perf_counter() - measuring_began
     priced: list[Ranked] = []
 
     def add_price(resolved: Resolved) -> None:
-        try:
-            priced.append(_priced(resolved, pricer, samples))
-        except ManyhandsError as e:
-            refused.append(Refused(resolved.plan, "no price", str(e)))
+        with _refusing(resolved.plan, "no price", refused):
+            learning, until = _learning_of(resolved, samples)
+            priced.append(Ranked(resolved.plan, pricer.price(resolved.plan), learning, until))
 
-    for each in cheap:
-        add_price(each)
+    for plan in cheap:
+        add_price(decided[plan])
     spent: dict[str, float] = {}
-    for least_s, budget, share, each in sorted(
-        ((pricer.least_s(each.plan), budget, share, each) for budget, share, each in costly), key=lambda c: c[0]
-    ):
+    for least_s, plan in sorted(((pricer.least_s(plan), plan) for plan in costly), key=lambda pair: pair[0]):
+        budget, share = efforts[plan]
         best = min((entry for entry in priced if entry.learning != "unknown"), key=key, default=None)
         if best is not None and least_s > best.high_s:
             ratio = least_s / best.epoch_s
             reason = f"even if exchanges took no time, an epoch would take {ratio:.2f} times as long as the best."
-            refused.append(Refused(each.plan, "slower", reason))
+            refused.append(Refused(plan, "slower", reason))
             continue
         if spent.get(budget, 0.0) + share > 1:
             reason = f"a search includes at most {budget}. Search fewer plans, or use predict for this one."
-            refused.append(Refused(each.plan, "not looked at", reason))
+            refused.append(Refused(plan, "not looked at", reason))
             continue
-        try:
-            rehearsed = rehearse(each)
-        except BadInput as e:
-            refused.append(Refused(each.plan, "cannot work", str(e)))
-            continue
-        if _fitting([rehearsed], pricer, refused, others=cheap):
-            spent[budget] = spent.get(budget, 0.0) + share
-            add_price(rehearsed)
+        with _refusing(plan, "cannot work", refused):
+            rehearsed = rehearse(decided[plan])
+            if _fitting([rehearsed.plan], pricer, refused, others=cheap):
+                spent[budget] = spent.get(budget, 0.0) + share
+                add_price(rehearsed)
     ranked, apart = (_with_memory(part, pricer) for part in in_order(priced))
-    by_target = any(each.target_s is not None for each in ranked)
+    by_target = any(entry.target_s is not None for entry in ranked)
     return Ranking(
         cluster,
-        asked,
+        len(plans),
         ranked,
         apart,
         tuple(refused),
@@ -148,48 +143,29 @@ def search(
     )
 
 
-def _decided(plans: Iterable[Plan], decide: Callable[[Plan], Resolved]) -> tuple[list[Resolved], list[Refused], int]:
-    """The plans that can work, without duplicates (several may be decided alike), the refused ones, and the total."""
-    decided: dict[Decided, Resolved] = {}
-    refused: list[Refused] = []
-    count = 0
-    for plan in plans:
-        count += 1
-        try:
-            resolved = decide(plan)
-        except BadInput as e:
-            refused.append(Refused(plan, "cannot work", str(e)))
-        else:
-            decided.setdefault(resolved.plan, resolved)
-    return list(decided.values()), refused, count
+@contextlib.contextmanager
+def _refusing(plan: Plan, why: Why, refused: list[Refused]) -> Iterator[None]:
+    """A context whose error becomes the reason for refusing ``plan``. Only bad input means that it cannot work."""
+    expected = BadInput if why == "cannot work" else ManyhandsError
+    try:
+        yield
+    except expected as e:
+        refused.append(Refused(plan, why, str(e)))
 
 
 def _fitting(
-    decided: Sequence[Resolved], pricer: Pricer, refused: list[Refused], others: Sequence[Resolved] = ()
-) -> list[Resolved]:
+    plans: Sequence[Decided], pricer: Pricer, refused: list[Refused], others: Sequence[Decided] = ()
+) -> list[Decided]:
     """The plans that fit into memory. The others are added to ``refused``, each with an example of a plan that fits."""
-    fitting: list[Resolved] = []
-    short: list[tuple[Decided, Problem]] = []
-    for each in decided:
-        try:
-            lacking = pricer.short(each.plan, MARGIN)
-        except ManyhandsError as e:
-            refused.append(Refused(each.plan, "no price", str(e)))
-            continue
-        if lacking is None:
-            fitting.append(each)
-        else:
-            short.append((each.plan, lacking))
-    fits = "No plan of this search fits."
-    if short and (fitting or others):
-        fits = f"This plan fits, for example: {max((*fitting, *others), key=lambda each: each.plan.workers).plan}."
-    refused += [Refused(plan, "memory", f"{lacking} {fits}") for plan, lacking in short]
+    lacking: dict[Decided, Problem | None] = {}
+    for plan in plans:
+        with _refusing(plan, "no price", refused):
+            lacking[plan] = pricer.short(plan, MARGIN)
+    fitting = [plan for plan, problem in lacking.items() if problem is None]
+    example = max((*fitting, *others), key=lambda plan: plan.workers, default=None)
+    fits = "No plan of this search fits." if example is None else f"This plan fits, for example: {example}."
+    refused += [Refused(plan, "memory", f"{problem} {fits}") for plan, problem in lacking.items() if problem]
     return fitting
-
-
-def _priced(resolved: Resolved, pricer: Pricer, samples: Samples | None) -> Ranked:
-    learning, until = learned(resolved, samples)
-    return Ranked(resolved.plan, pricer.price(resolved.plan), learning, until)
 
 
 def _with_memory(ranked: Sequence[Ranked], pricer: Pricer) -> tuple[Ranked, ...]:
@@ -198,15 +174,15 @@ def _with_memory(ranked: Sequence[Ranked], pricer: Pricer) -> tuple[Ranked, ...]
     return (*shown, *ranked[SHOWN:])
 
 
-def learned(each: Resolved, samples: Samples | None) -> tuple[Learning, float | None]:
+def _learning_of(resolved: Resolved, samples: Samples | None) -> tuple[Learning, float | None]:
     """How it is known what a plan learns from a sample, and its samples to the target, if known.
 
     Exact plans learn alike on any number of workers; for others a study counts only at its own number of workers.
     """
-    strategy, setting = each.plan.strategy, each.setting
+    strategy, setting = resolved.plan.strategy, resolved.setting
     exact = strategy.exact(setting)
     if samples:
-        measured_samples = samples.get(str(strategy), {}).get(each.plan.workers)
+        measured_samples = samples.get(str(strategy), {}).get(resolved.plan.workers)
         if measured_samples is not None:
             return "measured", measured_samples
         exact_samples = [
@@ -258,33 +234,27 @@ def _timed(steps_s: Sequence[float], entry: Ranked) -> Timed:
 def check(*, measure: int, limit: int, price: float | None, here: bool, cluster: str, study: Samples | None) -> None:
     """Raise `InvalidPlan` for impossible options of a search."""
     problems = []
+
+    def refuse(asked: str, rule: str, cure: str) -> None:
+        problems.append(Problem(asked, rule, cure))
+
     if not is_whole(measure, 0):
-        problems.append(
-            Problem(f"measure={measure!r}", "the number of plans to run is a whole number from 0.", "E.g. measure=3.")
-        )
+        refuse(f"measure={measure!r}", "the number of plans to run is a whole number from 0.", "E.g. measure=3.")
     elif measure and not here:
-        problems.append(
-            Problem(
-                f"measure={measure} on cluster {cluster}",
-                "plans are run on this machine.",
-                "Leave out either cluster or measure.",
-            )
+        refuse(
+            f"measure={measure} on cluster {cluster}",
+            "plans are run on this machine.",
+            "Leave out either cluster or measure.",
         )
     if not is_whole(limit, 1):
-        problems.append(
-            Problem(f"limit={limit!r}", "the largest number of plans is a whole number from 1.", "E.g. limit=1000.")
-        )
+        refuse(f"limit={limit!r}", "the largest number of plans is a whole number from 1.", "E.g. limit=1000.")
     if price is not None and not is_positive(price):
-        problems.append(
-            Problem(f"price_per_worker_hour={price!r}", "a price is a positive number.", "E.g. 0.05 (--price 0.05).")
-        )
+        refuse(f"price_per_worker_hour={price!r}", "a price is a positive number.", "E.g. 0.05 (--price 0.05).")
     if study is not None and not study:
-        problems.append(
-            Problem(
-                "the study has no samples to a target",
-                "it must have reached its target with this model, data, batch and optimizer.",
-                "Leave study out; plans are then ranked by the time of an epoch.",
-            )
+        refuse(
+            "the study has no samples to a target",
+            "it must have reached its target with this model, data, batch and optimizer.",
+            "Leave study out; plans are then ranked by the time of an epoch.",
         )
     if problems:
         raise InvalidPlan(problems)

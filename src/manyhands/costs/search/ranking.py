@@ -157,8 +157,8 @@ class Ranking:
 
     @property
     def ties(self) -> tuple[Ranked, ...]:
-        """The plans after the first that may be as fast, within the error bars."""
-        return tied(self.ranked)
+        """Plans that may be as fast as the first, within the error bars; a measured plan has that of its runs."""
+        return tuple(entry for entry in self.ranked[1:] if _bar(entry)[0] <= _bar(self.ranked[0])[1])
 
     @property
     def worth(self) -> Worth | None:
@@ -199,10 +199,10 @@ class Ranking:
         }
 
 
-def key(each: Ranked) -> tuple[float, int]:
+def key(entry: Ranked) -> tuple[float, int]:
     """Sort key of plans: time, then cores, so that of equally fast plans the one with fewer cores goes first."""
-    cores = each.plan.workers * max(each.plan.threads, 1)
-    return (each.epoch_s if each.target_s is None else each.target_s, cores)
+    cores = entry.plan.workers * max(entry.plan.threads, 1)
+    return (entry.epoch_s if entry.target_s is None else entry.target_s, cores)
 
 
 def in_order(plans: Iterable[Ranked]) -> tuple[tuple[Ranked, ...], tuple[Ranked, ...]]:
@@ -211,25 +211,17 @@ def in_order(plans: Iterable[Ranked]) -> tuple[tuple[Ranked, ...], tuple[Ranked,
     If a study has measured the samples to the target of any plan, only plans with such a figure count as known.
     """
     every = sorted(plans, key=key)
-    by_target = any(each.target_s is not None for each in every)
-    known = [each for each in every if (each.target_s is not None if by_target else each.learning != "unknown")]
-    apart = sorted((each for each in every if each not in known), key=lambda each: each.epoch_s)
+    by_target = any(entry.target_s is not None for entry in every)
+    known = [entry for entry in every if (entry.target_s is not None if by_target else entry.learning != "unknown")]
+    apart = sorted((entry for entry in every if entry not in known), key=lambda entry: entry.epoch_s)
     return tuple(known), tuple(apart)
 
 
-def tied(ranked: Sequence[Ranked]) -> tuple[Ranked, ...]:
-    """See `Ranking.ties`. A measured plan has the error bar of its runs."""
-    if not ranked:
-        return ()
-    first_s, first = _bar(ranked[0])
-    return tuple(entry for entry in ranked[1:] if (bar := _bar(entry))[0] * (1 - bar[1]) <= first_s * (1 + first))
-
-
 def _bar(entry: Ranked) -> tuple[float, float]:
-    """The time that a plan is ranked by, and its relative error."""
-    if entry.timed is not None:
-        return entry.timed.epoch_s, entry.timed.spread
-    return key(entry)[0], entry.prediction.error
+    """The ends of the error bar of the time that a plan is ranked by."""
+    timed = entry.timed
+    seconds, error = (key(entry)[0], entry.prediction.error) if timed is None else (timed.epoch_s, timed.spread)
+    return seconds * (1 - error), seconds * (1 + error)
 
 
 def with_times(ranked: Sequence[Ranked], times: Mapping[Decided, Timed]) -> tuple[Ranked, ...]:

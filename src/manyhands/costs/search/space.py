@@ -18,7 +18,6 @@ from typing import Any
 from manyhands.cluster import Cluster
 from manyhands.communication.compression.compressor import compressor_from
 from manyhands.communication.topology import Mesh, parse_mesh
-from manyhands.contract import Strategy
 from manyhands.errors import BadInput, InvalidPlan, Problem
 from manyhands.number_checks import is_whole
 from manyhands.plan import Plan
@@ -99,50 +98,34 @@ class Space:
         return [mesh for mesh in complete if mesh.size == workers]
 
 
-def check(
-    *,
-    workers: Sequence[int] | None = None,
-    threads: Sequence[int] | None = None,
-    strategies: Sequence[str | Strategy] | None = None,
-    meshes: Sequence[str] | None = None,
-    compressors: Sequence[str] | None = None,
-    micro_batches: Sequence[int] | None = None,
-    recompute: Sequence[bool] | None = None,
-) -> dict[str, Any]:
-    """The options that were given, as `Space` takes them. Raises `InvalidPlan` with every problem of all of them."""
+def check(**options: Any) -> dict[str, Any]:
+    """The options that are not None, as `Space` takes them. Raises `InvalidPlan` with every problem of all of them."""
+    readers: dict[str, tuple[Callable[[Any], Any], str]] = {
+        "strategies": (strategy_from, "E.g. local(every=8)."),
+        "compressors": (compressor_from, "E.g. top_k."),
+        "meshes": (_mesh, "E.g. data, or tensor=2."),
+    }
     problems: list[Problem] = []
     lists: dict[str, Any] = {}
-    for name, given in (("workers", workers), ("threads", threads), ("micro_batches", micro_batches)):
-        if given is not None:
-            lists[name] = tuple(dict.fromkeys(_as_list(name, given, problems)))
-            for value in lists[name]:
+    for name in ("workers", "threads", "micro_batches", *readers, "recompute"):
+        if (given := options.get(name)) is None:
+            continue
+        values = list(given) if isinstance(given, list | tuple | set | range | frozenset) else [given]
+        if not values:
+            cure = f"Or leave {name} out for the default."
+            problems.append(Problem(f"{name} is empty", "give at least one value.", cure))
+        if name in readers:
+            values = [_as_text(value, *readers[name], problems) for value in values]
+        elif name == "recompute":
+            values = list(map(bool, values))
+        else:
+            for value in dict.fromkeys(values):
                 if not is_whole(value, 1):
                     problems.append(Problem(f"{name}={value!r}", "it is a whole number from 1.", f"E.g. {name}=1,2."))
-    readers: tuple[tuple[str, Any, Callable[[Any], Any], str], ...] = (
-        ("strategies", strategies, strategy_from, "E.g. local(every=8)."),
-        ("compressors", compressors, compressor_from, "E.g. top_k."),
-        ("meshes", meshes, _mesh, "E.g. data, or tensor=2."),
-    )
-    for name, given, read, cure in readers:
-        if given is not None:
-            lists[name] = tuple(
-                dict.fromkeys(_parsed(value, read, problems, cure) for value in _as_list(name, given, problems))
-            )
-    if recompute is not None:
-        lists["recompute"] = tuple(dict.fromkeys(map(bool, _as_list("recompute", recompute, problems))))
+        lists[name] = tuple(dict.fromkeys(values))
     if problems:
         raise InvalidPlan(problems)
     return lists
-
-
-def _as_list(name: str, given: Any, problems: list[Problem]) -> Sequence[Any]:
-    """Turns a single value into a list."""
-    values = list(given) if isinstance(given, list | tuple | set | range | frozenset) else [given]
-    if not values:
-        problems.append(
-            Problem(f"{name} is empty", "give at least one value.", f"Or leave {name} out for the default.")
-        )
-    return values
 
 
 def _mesh(text: Any) -> Mesh:
@@ -155,7 +138,7 @@ def _mesh(text: Any) -> Mesh:
         raise BadInput(f"mesh {text!r}: the form is axis=extent,axis=extent, e.g. tensor=2.") from None
 
 
-def _parsed(value: Any, read: Callable[[Any], Any], problems: list[Problem], cure: str) -> str:
+def _as_text(value: Any, read: Callable[[Any], Any], cure: str, problems: list[Problem]) -> str:
     try:
         parsed = read(value)
     except BadInput as e:
@@ -187,19 +170,16 @@ def asked(
     lists = {"workers": powers_of_two(max(min(available, most), 1))} | lists
     space = Space(**lists, cores=cores if here else None, base=base)
     plans = list(itertools.islice(space.plans(), limit + 1))
+    workers = ",".join(map(str, space.workers))
     if not plans:
         raise BadInput(
-            f"a search of meshes {'; '.join(space.meshes or ())} with workers {_joined(space.workers)}: no mesh fits "
+            f"a search of meshes {'; '.join(space.meshes or ())} with workers {workers}: no mesh fits "
             "any of them. Use workers that are multiples of the meshes' sizes, or leave one of the two out."
         )
     if len(plans) > limit:
         count = sum(1 for _ in space.plans())
         raise BadInput(
-            f"this search has {count:,} plans for workers {_joined(space.workers)}, and limit={limit}. Name fewer "
+            f"this search has {count:,} plans for workers {workers}, and limit={limit}. Name fewer "
             f"workers, strategies, compressors or meshes, or raise the limit: limit={count} (--limit {count})."
         )
     return plans
-
-
-def _joined(values: Sequence[int]) -> str:
-    return ",".join(map(str, values))
