@@ -32,7 +32,7 @@ from manyhands.costs.exchanges import patterns_for
 from manyhands.costs.measuring import measure, slowest
 from manyhands.costs.operators.gauge import Gauge, then
 from manyhands.costs.prediction.computed import fetch_s
-from manyhands.costs.profile import Steps, joined, mirrored
+from manyhands.costs.profile import Steps, join_records, steps_on_mirror
 from manyhands.costs.profile_cache import Profile, operation
 from manyhands.plan import Decided
 from manyhands.simulation.folded import NotAlike
@@ -95,7 +95,7 @@ def alternated(
     found = []
     for turn in range(turns):
         visited = visits.curves([one["visits"][turn] for one in by_rank], plan.transport, plan.workers)
-        each = [joined([one["profiles"][turn][i] for one in by_rank]) for i in range(1 + len(batches))]
+        each = [join_records([one["profiles"][turn][i] for one in by_rank]) for i in range(1 + len(batches))]
         found.append([dataclasses.replace(one, **more, curves=(*curves, *visited)) for one in each])
     return Turns(
         by_rank[0]["times"].numpy(), np.stack([one["ends"].numpy() for one in by_rank]), found, slower, fetches
@@ -198,11 +198,11 @@ def _meters(
 
 def _mirrored(member: Member, task: Any, plan: Decided, cluster: Any) -> tuple[Steps, bool]:
     try:
-        found = mirrored(member, task, plan, cluster, None)
+        found = steps_on_mirror(member, task, plan, cluster, None)
         found.take(0.0)
     except NotAlike:
         plain = dataclasses.replace(plan, strategy=Synchronous(update="replicated"))
-        return mirrored(member, task, plain, cluster, None), True
+        return steps_on_mirror(member, task, plain, cluster, None), True
     return found, False
 
 

@@ -168,7 +168,7 @@ def measure(row: Row, ways: Sequence[Way], turns: int, cluster: Cluster) -> None
                 tables,
                 turns,
                 row.knots,
-                prediction.asked_by(given, plan),
+                prediction.requested_operations(given, plan),
             )
     except ManyhandsError as e:
         row.failures["run"] = str(e).splitlines()[0]
@@ -190,7 +190,7 @@ def measure(row: Row, ways: Sequence[Way], turns: int, cluster: Cluster) -> None
                 computed = [calculated]
                 if way == "operators":  # each turn says how quick the machine was in it
                     each_turn = zip(turned.slower, turned.fetches, strict=True)
-                    computed = [prediction.brought_up(calculated, k, fetch_s) for k, fetch_s in each_turn]
+                    computed = [prediction.correct_for_now(calculated, k, fetch_s) for k, fetch_s in each_turn]
             guesses = [prediction.predicted(given, plan, computed=each) for each in computed]
         except ManyhandsError as e:
             row.failures[way] = str(e).splitlines()[0]

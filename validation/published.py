@@ -35,9 +35,9 @@ from pathlib import Path
 from torch.nn import functional as F
 
 from manyhands.cluster import Cluster, load
-from manyhands.costs import operations, specification
+from manyhands.costs import operations, roofline, specification
 from manyhands.costs.operations import Operations
-from manyhands.costs.published import megatron, paleo, pipeline, roofline, thakur, wait_free
+from manyhands.costs.published import megatron, paleo, pipeline, thakur, wait_free
 from validation import exchange, limits, networks, page, scores, tables
 from validation.limits import Limit
 from validation.tables import Row

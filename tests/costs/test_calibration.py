@@ -38,7 +38,7 @@ from manyhands.costs.calibration.knots import (
     first_sizes,
     next_size,
 )
-from manyhands.costs.calibration.repeating import Try, best, settled, widened
+from manyhands.costs.calibration.repeating import Try, best, best_curves, widen
 from manyhands.costs.measuring import measure
 from manyhands.errors import BadInput, UnknownName
 from manyhands.training.conclusion import versions
@@ -180,16 +180,16 @@ def test_the_calm_try_counts():
     assert [t.calm for t in (calm, flipped, noisy)] == [True, False, False]
     assert best([flipped, noisy, calm]) is calm
     assert best([flipped, noisy]) is noisy
-    assert settled([flipped, calm], "shared", 2) == calm.curves("shared", 2)
+    assert best_curves([flipped, calm], "shared", 2) == calm.curves("shared", 2)
     assert tried([1.0, 2.0], noise=0.2, oversubscribed=True).calm
 
 
 def test_none_calm_is_as_wide_as_they_differ():
-    (found,) = settled([tried([1.0, 2.0], noise=0.2), tried([1.5, 2.0], noise=0.3)], "shared", 2)
+    (found,) = best_curves([tried([1.0, 2.0], noise=0.2), tried([1.5, 2.0], noise=0.3)], "shared", 2)
     assert found.seconds == (1.0, 2.0)
     assert found.spread == (pytest.approx(math.hypot(0.2, 0.5), abs=0.01), 0.2)
-    assert widened(curve(spread=0.02), []).spread == (0.04,) * 3
-    assert widened(curve(spread=8.0), []).spread == (repeating.WIDEST,) * 3
+    assert widen(curve(spread=0.02), []).spread == (0.04,) * 3
+    assert widen(curve(spread=8.0), []).spread == (repeating.WIDEST,) * 3
 
 
 # -- links -------------------------------------------------------------------------------------------------------------

@@ -19,7 +19,7 @@ from manyhands.costs.memory.heap import Heap
 from manyhands.costs.memory.liveness import Pass, left_B, passes, peak_B
 from manyhands.costs.memory.parts import Memory
 from manyhands.costs.memory.process import Loaded, Process
-from manyhands.costs.memory.timeline import Held, replayed
+from manyhands.costs.memory.timeline import Held, replay_run
 from manyhands.partition.pipeline.gpipe import gpipe
 from manyhands.partition.pipeline.one_f_one_b import one_f_one_b
 from manyhands.plan.description import strategy_from
@@ -100,9 +100,9 @@ def test_a_stage_holds_as_many_activations_as_it_has_micro_batches_in_flight(sch
     made = schedule(3, 6)
     for rank, in_flight in enumerate(most):
         held = Held(0, list(made.rows[rank]), {rank: each}, {}, update("sgd(lr=0.1)"))
-        assert replayed(held).live_B == in_flight * kept
+        assert replay_run(held).live_B == in_flight * kept
         again = dataclasses.replace(held, recompute=True)
-        assert replayed(again).live_B == kept
+        assert replay_run(again).live_B == kept
 
 
 def test_a_larger_batch_takes_more() -> None:
@@ -158,9 +158,9 @@ def test_a_hole_is_too_small_for_its_like_until_the_threads_cache_is_full() -> N
 def test_an_evaluation_gathers_what_a_step_gathers_and_carries_what_is_agreed_on() -> None:
     chunk = (("a", 1 << 10), ("a", -(1 << 10)))
     held = Held(0, [], {}, {}, update("sgd(lr=0.1)"), answers=[chunk], chunk_B=1)
-    assert replayed(held).live_B == (1 << 10) + 1
-    assert replayed(dataclasses.replace(held, whole_B=1 << 20)).live_B == (1 << 20) + (1 << 10) + 1
-    assert replayed(dataclasses.replace(held, agreed_B=1 << 20, carried_B=1 << 20)).live_B == 2 << 20
+    assert replay_run(held).live_B == (1 << 10) + 1
+    assert replay_run(dataclasses.replace(held, whole_B=1 << 20)).live_B == (1 << 20) + (1 << 10) + 1
+    assert replay_run(dataclasses.replace(held, agreed_B=1 << 20, carried_B=1 << 20)).live_B == 2 << 20
 
 
 def test_loading_comes_before_most_of_the_code() -> None:

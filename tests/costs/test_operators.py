@@ -14,11 +14,11 @@ from manyhands.cluster import load
 from manyhands.cluster.measured import OperatorTime
 from manyhands.costs import prediction
 from manyhands.costs.operations import count
-from manyhands.costs.operators import filling, gauge, measure, overhead, price, updates
+from manyhands.costs.operators import filling, gauge, measure, optimizer_step, overhead, price
 from manyhands.costs.operators.filling import Observed, observe, observed, table_of
-from manyhands.costs.operators.fitting import inverse_distance, nonnegative
+from manyhands.costs.operators.interpolation import inverse_distance, nonnegative
+from manyhands.costs.operators.nearest import Table, key, options_text
 from manyhands.costs.operators.networks import NETWORKS, OPTIMIZERS, Network, cells
-from manyhands.costs.operators.table import Table, key, options_text
 from manyhands.costs.prediction import computed
 from manyhands.errors import BadInput
 from manyhands.models import losses, optimizers
@@ -156,9 +156,9 @@ def test_rows_of_other_threads_are_not_used():
 
 def test_an_update_is_known_by_what_it_does():
     adam, momentum = optimizers.trial("adam"), optimizers.trial("sgd(lr=0.1, momentum=0.9)")
-    assert updates.of(adam, [8, 4]).name == "update:adam"
-    assert updates.of(momentum, [8, 4]).name == "update:sgd+momentum"
-    assert updates.of(adam, [8, 4]).moved_B == 4 * 12 * (4 + 3)  # parameter, gradient and two of state
+    assert optimizer_step.of(adam, [8, 4]).name == "update:adam"
+    assert optimizer_step.of(momentum, [8, 4]).name == "update:sgd+momentum"
+    assert optimizer_step.of(adam, [8, 4]).moved_B == 4 * 12 * (4 + 3)  # parameter, gradient and two of state
 
 
 # -- measuring ---------------------------------------------------------------------------------------------------------
@@ -261,16 +261,16 @@ def test_a_step_on_a_slower_machine_takes_so_many_times_as_long():
 
 def test_a_slot_is_as_slow_as_its_neighbours_together_and_a_stray_pulse_counts_for_nothing():
     slow = [2.0] * 10 + [3.0] * 11
-    assert filling.smoothed(slow) == pytest.approx([2 / 3] * 10 + [1.0] * 11)
-    assert filling.smoothed([1.0, 1.0, 1.0, 9.0, 1.0, 1.0]) == [1.0] * 6
-    assert filling.smoothed([4.0]) == [1.0]
+    assert filling.slowdown_by_slot(slow) == pytest.approx([2 / 3] * 10 + [1.0] * 11)
+    assert filling.slowdown_by_slot([1.0, 1.0, 1.0, 9.0, 1.0, 1.0]) == [1.0] * 6
+    assert filling.slowdown_by_slot([4.0]) == [1.0]
 
 
 def test_what_a_slot_of_a_slow_machine_took_is_told_as_it_would_have_been():
     running = filling._Running(cells([SMALL])[0], 0.0)
     for slot in (0, 1):
         running.run_for(0.0, slot)
-    as_taken, slow, second = (running.seen(slower) for slower in ([1.0, 1.0], [2.0, 2.0], [1.0, 4.0]))
+    as_taken, slow, second = (running.record(slower) for slower in ([1.0, 1.0], [2.0, 2.0], [1.0, 4.0]))
     for a, b in zip(as_taken["rows"], slow["rows"], strict=True):
         assert b["seconds"] == pytest.approx(a["seconds"] / 2)
     assert slow["step"][:2] == pytest.approx([s / 2 for s in as_taken["step"][:2]])
@@ -305,7 +305,7 @@ def test_fetching_is_of_whole_batches_on_the_plans_threads(monkeypatch):
 
 def test_only_computing_is_slower_on_a_slower_machine_and_fetching_is_as_measured():
     cost = StepCost(2.0, 0.5, 10, 100)
-    found = prediction.brought_up(prediction.Computed(cost, Delays((), 1, 0), "operators"), 3.0, 0.25).cost
+    found = prediction.correct_for_now(prediction.Computed(cost, Delays((), 1, 0), "operators"), 3.0, 0.25).cost
     assert (found.compute_s, found.update_s, found.rest_s) == (6.0, 1.5, 0.25)
 
 

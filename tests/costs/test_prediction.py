@@ -23,7 +23,7 @@ from manyhands.contract import Batch
 from manyhands.costs import lone_stage as alone
 from manyhands.costs import profile as profiles
 from manyhands.costs import profile_cache
-from manyhands.costs.lone_stage import END, FedHandover, feed
+from manyhands.costs.lone_stage import END, LoneHandover, feed
 from manyhands.costs.prediction import computed
 from manyhands.costs.profile_cache import Profile
 from manyhands.errors import BadInput
@@ -46,13 +46,13 @@ HERE = dataclasses.replace(load("laptop"), measured=Measured(when="2026-01-01"))
 
 def profile(rows=((1e-3, 1e-4, 5e-5, 0.0),) * 4, ranks=1, **more):
     told = {"rows": torch.tensor(rows, dtype=torch.float64), "samples": 50, "elements": 100.0, "exchanges": []}
-    return profiles.joined([told | {"actions": [], "hops": []} | more for _ in range(ranks)])
+    return profiles.join_records([told | {"actions": [], "hops": []} | more for _ in range(ranks)])
 
 
 # -- a rank among mirrors ----------------------------------------------------------------------------------------------
 
 
-def mirrored(strategy, size=4, steps=3, **how):
+def steps_on_mirror(strategy, size=4, steps=3, **how):
     """What a strategy asks of a mirror in so many steps."""
     torch.manual_seed(0)
     model = torch.nn.Linear(6, 5)
@@ -74,7 +74,7 @@ def mirrored(strategy, size=4, steps=3, **how):
     "strategy", ["synchronous(update='sharded')", "synchronous(update='replicated')", "synchronous(aggregate='median')"]
 )
 def test_a_mirrored_step_asks_for_what_the_strategy_declares(strategy):
-    mirror, model = mirrored(strategy)
+    mirror, model = steps_on_mirror(strategy)
     numel = sum(p.numel() for p in model.parameters())
     asked = [(op, n) for op, n in mirror.exchanges.items() if op.purpose == "step"]
     sent = sum(reference_B(op.name, op.payload_B, op.size) * n for op, n in asked)
@@ -83,20 +83,20 @@ def test_a_mirrored_step_asks_for_what_the_strategy_declares(strategy):
 
 def test_whoever_does_more_than_meet_is_not_mirrored():
     with pytest.raises(NotAlike):
-        mirrored("gossip")
+        steps_on_mirror("gossip")
     with pytest.raises(NotAlike):
-        mirrored("hogwild(lock='one')")
+        steps_on_mirror("hogwild(lock='one')")
 
 
 def test_ranks_that_are_alike_in_their_messages_are_mirrored():
-    mirror, model = mirrored("gossip", size=2, messages=True)
+    mirror, model = steps_on_mirror("gossip", size=2, messages=True)
     numel = sum(p.numel() for p in model.parameters())
     sent = sum(op.payload_B * n for op, n in mirror.exchanges.items() if op.name == "send")
     assert sent >= 3 * strategy_from("gossip").traffic(numel, 2).sent_B
 
 
 def test_a_server_that_adds_is_mirrored_and_what_is_done_under_its_lock_is_nobodys_work():
-    mirror, model = mirrored("ssp(staleness=0)", size=2, served=True)
+    mirror, model = steps_on_mirror("ssp(staleness=0)", size=2, served=True)
     numel = sum(p.numel() for p in model.parameters())
     pushed = sum(op.payload_B * n for op, n in mirror.exchanges.items() if op.name == "push")
     assert pushed == 3 * 4 * numel
@@ -105,15 +105,15 @@ def test_a_server_that_adds_is_mirrored_and_what_is_done_under_its_lock_is_nobod
     )  # the first step has what all began with
     assert mirror.spent.here_s > 0
     with pytest.raises(NotAlike):
-        mirrored("ssp", size=2)
+        steps_on_mirror("ssp", size=2)
 
 
 def test_a_server_that_updates_is_mirrored_and_its_visits_are_known_by_kind():
-    mirror, _ = mirrored("asynchronous", size=2, served=True)
+    mirror, _ = steps_on_mirror("asynchronous", size=2, served=True)
     assert mirror.spent.visits == {("push", "pull")}
-    mirror, _ = mirrored("downpour(fetch=2)", size=2, served=True)
+    mirror, _ = steps_on_mirror("downpour(fetch=2)", size=2, served=True)
     assert mirror.spent.visits == {("push",), ("push", "pull")}
-    mirror, _ = mirrored("ssp(staleness=0)", size=2, served=True)
+    mirror, _ = steps_on_mirror("ssp(staleness=0)", size=2, served=True)
     assert mirror.spent.visits == {("push",), ("pull",)}
 
 
@@ -172,7 +172,7 @@ def test_ranks_are_joined_step_by_step():
     quick = {"rows": torch.tensor([[1.0, 0.2, 0.0, 0.0]] * 6)}
     slow = {"rows": torch.tensor([[3.0, 0.2, 0.0, 0.5]] * 4)}
     common = {"samples": 8, "elements": 10.0, "exchanges": [], "actions": [], "hops": []}
-    found = profiles.joined([common | quick, common | slow])
+    found = profiles.join_records([common | quick, common | slow])
     assert found.steps == 4
     assert found.factors.shape == (4, 2)
     assert found.compute_s == 2.0 + 0.25  # the median of both, and half of what the cut of one of them would take
@@ -186,20 +186,20 @@ def test_a_profile_is_kept_and_read_again(tmp_path, monkeypatch):
     plan = mh.Plan(workers=2)
     exchanges = [["all_reduce", 40, 2, [0, 1], None, None, False, "step", 1.0]]
     found = profile(exchanges=exchanges, actions=[["F", 0, 1e-3]], hops=[[0, 64]])
-    profile_cache.keep(TASK, plan, found)
+    profile_cache.store(TASK, plan, found)
     profile_cache._HERE.clear()
-    again = profile_cache.kept(TASK, plan)
+    again = profile_cache.load(TASK, plan)
     assert isinstance(again, Profile)
     assert np.array_equal(again.factors, found.factors)
     assert dataclasses.replace(again, factors=0) == dataclasses.replace(found, factors=0)
     assert again.exchanges[0][0].ranks == (0, 1)
-    assert profile_cache.kept(TASK, mh.Plan(workers=3)) is None
+    assert profile_cache.load(TASK, mh.Plan(workers=3)) is None
     with monkeypatch.context() as m:
         m.setattr(profile_cache, "FRESH_S", -1.0)
-        assert profile_cache.kept(TASK, plan) is None
+        assert profile_cache.load(TASK, plan) is None
     (file,) = (tmp_path / "profiles").iterdir()
     file.write_text('{"half": ')
-    assert profile_cache.kept(TASK, plan) is None
+    assert profile_cache.load(TASK, plan) is None
 
 
 def test_a_factory_of_the_users_is_not_kept_on_disk():
@@ -439,7 +439,7 @@ def test_a_short_batch_is_fed_the_first_rows_of_a_longer_one():
 
 
 def test_what_a_whole_batch_hands_over_is_told_also_after_a_short_one():
-    handover = FedHandover(parse("gpipe").schedule_for(2, 2), {}, Spent())
+    handover = LoneHandover(parse("gpipe").schedule_for(2, 2), {}, Spent())
     for samples in (4, 2):
         handover.send(0, 0, samples, [torch.zeros(samples, 6)], Form(True, ()))
     assert handover.sent_B == {0: 4 * 6 * 4}
@@ -462,7 +462,7 @@ def test_what_a_mirror_takes_in_an_action_is_not_the_actions(monkeypatch):
     ticks = itertools.count(step=10)
     monkeypatch.setattr(alone, "time", SimpleNamespace(perf_counter=lambda: float(next(ticks))))
     mirrored = Spent()
-    actions = FedHandover(parse("gpipe").schedule_for(2, 2), {}, mirrored)
+    actions = LoneHandover(parse("gpipe").schedule_for(2, 2), {}, mirrored)
     actions.begin(parse("gpipe").schedule_for(2, 2))
     for _ in range(2):
         mirrored.here_s += 3.0
@@ -584,7 +584,7 @@ def test_exchanges_inside_a_model_get_the_price_that_was_measured_just_now():
     here = Curve(transport="shared", operation="all_reduce", ranks=2, sizes_B=(400,), seconds=(2e-4,), spread=(0.0,))
     given = made([[1, 1]], compute_s=1.5e-3, cut_s=5e-4, exchanges=[(exchange, 3.0)])
     plan = mh.Plan(workers=2, transport="shared", strategy=mh.Synchronous())
-    found = computed.cut_anew(computed.as_measured(plan, given), Prices(HERE, 2, "shared", [here]))
+    found = computed.reprice_cut(computed.as_measured(plan, given), Prices(HERE, 2, "shared", [here]))
     assert found.measured.cut_s == pytest.approx(6e-4)
     assert found.cost.compute_s == pytest.approx(1.6e-3)
 

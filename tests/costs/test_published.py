@@ -8,6 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from manyhands.costs import roofline, winograd
 from manyhands.costs.published import (
     bunch_mode,
     checkpoint_interval,
@@ -19,9 +20,7 @@ from manyhands.costs.published import (
     paleo,
     parameter_server,
     pipeline,
-    roofline,
     thakur,
-    winograd,
     yan,
 )
 from manyhands.costs.published.thakur import Hop

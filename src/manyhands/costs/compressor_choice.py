@@ -52,7 +52,6 @@ from manyhands.simulation.replica import Sizes
 from manyhands.task import Task
 from manyhands.training.workers.team import team
 
-AUTO = "auto"
 CANDIDATES = ("bfloat16", "int8", "one_bit", "qsgd", "top_k", "powersgd")
 #: Fraction of a dense exchange's time that a compressed one must save.
 WORTH = 0.25
@@ -270,7 +269,7 @@ def priced(cluster: Cluster, workers: int, curves: Sequence[Curve] = ()) -> Pric
 def probed(transport: str, size: int, threads: int, timeout_s: float, asked: Sequence[Operation]) -> Price:
     """Measures the ``asked`` operations with ``size`` workers of a transport, started on this machine."""
     with team(transport, size, threads=threads, timeout_s=timeout_s) as crew:
-        return priced(load("laptop"), size, exchanges.curves_here(crew, asked, 0.0))
+        return priced(load("laptop"), size, exchanges.curves_here(crew, transport, asked, 0.0))
 
 
 def tried(comm: Communicator, asked: Sequence[Operation]) -> Price:

@@ -32,21 +32,21 @@ MOST_SIZES = 6
 
 
 def curves_here(
-    crew: Team, operations: Iterable[Operation], compute_s: float, *, visited: bool = False
+    crew: Team, transport: str, operations: Iterable[Operation], compute_s: float, *, visited: bool = False
 ) -> tuple[Curve, ...]:
-    """Curves with a knot at each size in ``operations``, measured by all of ``crew`` on its transport.
+    """Curves with a knot at each size in ``operations``, measured by all of ``crew`` on its ``transport``.
 
     ``compute_s``: how long a step computes. ``visited``: access to the servers' memory is measured elsewhere
     (`visits`).
     """
-    kind = transport_named(crew.transport)
+    kind = transport_named(transport)
     patterns = patterns_for(
         operations, crew.size, shares_memory=kind.shares_memory, one_sided=kind.one_sided, visited=visited
     )
     if not patterns:
         return ()
     by_rank = measure(crew, job, patterns, compute_s, extra_s=4 * SECONDS * len(patterns))
-    return _curves(by_rank[0], crew.transport, crew.size)
+    return _curves(by_rank[0], transport, crew.size)
 
 
 def curves_by(comm: Communicator, operations: Iterable[Operation], compute_s: float) -> tuple[Curve, ...]:

@@ -31,7 +31,7 @@ END = "end"
 Handed = tuple[list[Tensor], bool]
 
 
-class FedHandover:
+class LoneHandover:
     """Replaces `Handover` on one rank, and times each kind of action of each stage.
 
     A recomputed forward counts as part of its backward. The exchanges of a stage that is itself cut are left out:
@@ -123,7 +123,7 @@ class FedHandover:
             return [rows_of(t, 0, samples) for t in tensors], alone
 
 
-def feed(pipeline: Pipeline, stages: Sequence[nn.Module], inputs: Any, count: int, *, mirrored: Spent) -> FedHandover:
+def feed(pipeline: Pipeline, stages: Sequence[nn.Module], inputs: Any, count: int, *, mirrored: Spent) -> LoneHandover:
     """Make ``pipeline`` run without neighbours.
 
     ``stages``: all stages of a separate copy of the model; ``inputs``: a batch of ``count`` samples.
@@ -139,7 +139,7 @@ def feed(pipeline: Pipeline, stages: Sequence[nn.Module], inputs: Any, count: in
                 outputs = stage(outputs)
                 alone = isinstance(outputs, Tensor)
                 examples[s, samples] = ([outputs] if alone else list(outputs)), alone
-    handover = FedHandover(schedule, examples, mirrored)
+    handover = LoneHandover(schedule, examples, mirrored)
     pipeline.handover = handover  # type: ignore[assignment]
     pipeline.observe = handover.computed
     return handover

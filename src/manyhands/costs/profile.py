@@ -36,7 +36,7 @@ from manyhands.consistency.synchronous import Synchronous
 from manyhands.contract import Batch
 from manyhands.costs import profile_cache, visits
 from manyhands.costs.exchanges import curves_here
-from manyhands.costs.lone_stage import FedHandover, feed
+from manyhands.costs.lone_stage import LoneHandover, feed
 from manyhands.costs.measuring import measure
 from manyhands.costs.profile_cache import Profile, operation
 from manyhands.costs.visits import Visits
@@ -86,7 +86,7 @@ def profiles(
     gradients, and an update of all parameters. ``asked`` returns the operations that such a strategy exchanges.
     """
     tasks = {batch: dataclasses.replace(task, batch_size=batch) for batch in batches}
-    cached = {batch: None if fresh else profile_cache.kept(tasks[batch], plan) for batch in tasks}
+    cached = {batch: None if fresh else profile_cache.load(tasks[batch], plan) for batch in tasks}
     by_batch = {batch: profile for batch, profile in cached.items() if profile is not None}
     if missing := [batch for batch in tasks if batch not in by_batch]:
         try:
@@ -96,7 +96,7 @@ def profiles(
             measured = _measure(task, plain, cluster, data_dir, missing, asked)
         for batch, profile in zip(missing, measured, strict=True):
             by_batch[batch] = profile
-            profile_cache.keep(tasks[batch], plan, profile)
+            profile_cache.store(tasks[batch], plan, profile)
     return by_batch
 
 
@@ -119,7 +119,7 @@ def job(member: Member, batches: Sequence[int], seconds: float, data_dir: str | 
     by_batch = []
     for batch in batches:
         try:
-            steps = mirrored(member, dataclasses.replace(task, batch_size=batch), plan, cluster, data_dir)
+            steps = steps_on_mirror(member, dataclasses.replace(task, batch_size=batch), plan, cluster, data_dir)
             member.comm.barrier()
             steps.take(seconds / 2)
             steps.begin()
@@ -133,7 +133,7 @@ def job(member: Member, batches: Sequence[int], seconds: float, data_dir: str | 
     return by_batch
 
 
-def mirrored(member: Member, task: Task, plan: Decided, cluster: Cluster | None, data_dir: str | None) -> Steps:
+def steps_on_mirror(member: Member, task: Task, plan: Decided, cluster: Cluster | None, data_dir: str | None) -> Steps:
     """Prepares this rank's run on a mirror communicator. Collective.
 
     Raises `NotAlike`, here or at the first step, if the strategy's ranks differ in what they exchange.
@@ -174,7 +174,7 @@ def _visits_are_measured(plan: Decided) -> bool:
     return plan.mesh["data"] == plan.workers and exchanges_here(plan)
 
 
-def _feed_pipeline(run: Run, mirror: MirrorCommunicator) -> FedHandover:
+def _feed_pipeline(run: Run, mirror: MirrorCommunicator) -> LoneHandover:
     """Replaces the neighbours of the run's pipeline stage by examples of what they send."""
     pipeline = run.replica.pipeline
     assert pipeline is not None
@@ -189,7 +189,7 @@ def _feed_pipeline(run: Run, mirror: MirrorCommunicator) -> FedHandover:
 class Steps:
     """Runs steps as the training loop does, and times the parts of each."""
 
-    def __init__(self, run: Run, mirror: MirrorCommunicator, handover: FedHandover | None) -> None:
+    def __init__(self, run: Run, mirror: MirrorCommunicator, handover: LoneHandover | None) -> None:
         self._run, self._mirror, self._handover = run, mirror, handover
         self._batches = batches(run, run.sampler.batches(epochs=10**9, steps=None))
         self.begin()
@@ -208,7 +208,7 @@ class Steps:
         run, replica, cut, spent = self._run, self._run.replica, self._mirror.spent_cut, self._mirror.spent
         clock = time.perf_counter
         separate = not run.plan.strategy.updates_within  # otherwise the actions include it
-        deadline, kept_rows, steps = clock() + seconds, len(self._rows), 0
+        deadline, rows_before, steps = clock() + seconds, len(self._rows), 0
         while steps < FEWEST_STEPS or (clock() < deadline and steps < MOST_STEPS):
             steps += 1
             before = self._computed_s, replica.update_s, cut.priced_s, cut.here_s + spent.here_s
@@ -225,7 +225,7 @@ class Steps:
             self._rows.append((compute_s, update_s, rest_s, cut.priced_s - before[2]))
             self._samples = max(self._samples, len(share.indices))
         self._steps_run += steps
-        del self._rows[kept_rows : kept_rows + skipped]
+        del self._rows[rows_before : rows_before + skipped]
 
     @property
     def _computed_s(self) -> float:
@@ -247,7 +247,7 @@ class Steps:
         return Visits(plan.strategy, self._run.replica, comm, sorted(kinds))
 
     def record(self) -> dict[str, Any]:
-        """The measurements of this rank, from which `joined` makes a profile."""
+        """The measurements of this rank, from which `join_records` makes a profile."""
         steps = self._steps_run  # includes steps whose times were discarded, since they exchanged, too
         return {
             "rows": torch.tensor(self._rows, dtype=torch.float64),
@@ -276,7 +276,7 @@ def _measure(
         for first, *_ in by_rank:
             if "not_alike" in first:
                 raise NotAlike(first["not_alike"])
-        profiles = [joined(records) for records in zip(*by_rank, strict=True)]
+        profiles = [join_records(records) for records in zip(*by_rank, strict=True)]
         plain = asked is not None
         operations = operations_of(profiles[0]) if asked is None else asked()
         visited = visits.curves([first.get("visits", ()) for first, *_ in by_rank], plan.transport, plan.workers)
@@ -291,9 +291,9 @@ def _curves(
     if not exchanges_here(plan):
         return ()
     if transport_named(plan.transport).takes_objects():
-        return curves_here(crew, operations, compute_s, visited=visited)
+        return curves_here(crew, plan.transport, operations, compute_s, visited=visited)
     with team(plan.transport, plan.workers, threads=plan.threads) as new_crew:
-        return curves_here(new_crew, operations, compute_s)
+        return curves_here(new_crew, plan.transport, operations, compute_s)
 
 
 def exchanges_here(plan: Decided) -> bool:
@@ -318,7 +318,7 @@ def _crew(task: Task, plan: Decided, cluster: Cluster | None) -> Team:
     return team(transport, co_runners(plan), threads=plan.threads, allocator=plan.allocator, live=live)  # type: ignore[arg-type]
 
 
-def joined(records: Sequence[dict[str, Any]]) -> Profile:
+def join_records(records: Sequence[dict[str, Any]]) -> Profile:
     """Combines the records of all ranks into one profile, over the steps that all ranks have done."""
     steps = min(len(record["rows"]) for record in records)
     rows = np.stack([record["rows"][:steps].numpy() for record in records], axis=1)  # (step, rank, part)

@@ -74,14 +74,14 @@ class Profile:
 _HERE: dict[str, Profile] = {}
 
 
-def kept(task: Task, plan: Decided) -> Profile | None:
+def load(task: Task, plan: Decided) -> Profile | None:
     """The profile of ``plan`` from the last day, or None."""
     key = _key(task, plan)
     profile = _HERE.get(key) or _read(key)
     return profile if profile is not None and time.time() - profile.when < FRESH_S else None
 
 
-def keep(task: Task, plan: Decided, profile: Profile) -> None:
+def store(task: Task, plan: Decided, profile: Profile) -> None:
     """Store ``profile``. If the cache cannot be written, the step is measured again next time."""
     key = _key(task, plan)
     _HERE[key] = profile

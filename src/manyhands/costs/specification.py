@@ -5,7 +5,7 @@
 - Matrix products on a GPU are computed in tiles, so rows and columns of the result are rounded up to a multiple of 64
   (the smallest tile in NVIDIA's "Matrix Multiplication Background User's Guide", tile quantization).
 - A convolution uses the faster of two algorithms: a matrix product, or Winograd's, for unit stride and 3×3 or 5×5
-  kernels, whose transforms are separate passes over memory (`manyhands.costs.published.winograd`). Its backward is two
+  kernels, whose transforms are separate passes over memory (`manyhands.costs.winograd`). Its backward is two
   convolutions, for the inputs and for the weights; the algorithm is chosen for each.
 - Batch normalisation reads its operand twice: the statistics must be known before anything is normalised.
 
@@ -20,9 +20,9 @@ import math
 import torch
 
 from manyhands.cluster import Device
+from manyhands.costs import roofline, winograd
 from manyhands.costs.operations import Operation, Operations, Shape
-from manyhands.costs.published import roofline, winograd
-from manyhands.costs.published.winograd import Convolution
+from manyhands.costs.winograd import Convolution
 
 _WINOGRAD = 4  # F(4×4, r×r): the largest tile that is accurate enough in float32 (Lavin & Gray 2016, section 4.3)
 _GPU_TILE = 64

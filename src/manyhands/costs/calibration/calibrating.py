@@ -106,7 +106,7 @@ def calibrate(
             operators = () if quick else run.operators()
             measured = run.measured(host, curves, operators)
     cluster = host.cluster(measured, versions() | {"kernel": str(measured.host["kernel"])})
-    calibration_cache.keep(cluster, path)
+    calibration_cache.store(cluster, path)
     return Calibration(cluster, path, time.monotonic() - began)
 
 
@@ -250,7 +250,7 @@ class _Run:
                 break
         if not repeating.best(tries).calm:
             self._disturbed.append(f"{name} {pattern} on {ranks}")
-        curves = repeating.settled(tries, name, ranks)
+        curves = repeating.best_curves(tries, name, ranks)
         self._say(f"{name}, {ranks} ranks: {pattern}  {_summary(curves[0])}")
         return curves
 

@@ -121,7 +121,7 @@ def check_writable(path: Path) -> None:
         ) from None
 
 
-def keep(cluster: Cluster, path: Path) -> None:
+def store(cluster: Cluster, path: Path) -> None:
     """Write the calibration, completely or not at all. Implausible figures are refused now, not when they are used."""
     parse(dumps(cluster), name=os.fspath(path))
     write(cluster, path)

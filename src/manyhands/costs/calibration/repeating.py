@@ -64,17 +64,17 @@ def best(tries: Sequence[Try]) -> Try:
     return min(tries, key=lambda t: (not t.calm, t.flipped, t.measured["noise"]))
 
 
-def settled(tries: Sequence[Try], transport: str, ranks: int) -> list[Curve]:
+def best_curves(tries: Sequence[Try], transport: str, ranks: int) -> list[Curve]:
     """The curves of the best try; if it is not calm, its spread includes the difference from the others."""
     chosen = best(tries)
     curves = chosen.curves(transport, ranks)
     if chosen.calm:
         return curves
     others = [t.curves(transport, ranks) for t in tries if t is not chosen]
-    return [widened(curve, [other[i] for other in others]) for i, curve in enumerate(curves)]
+    return [widen(curve, [other[i] for other in others]) for i, curve in enumerate(curves)]
 
 
-def widened(curve: Curve, others: Sequence[Curve]) -> Curve:
+def widen(curve: Curve, others: Sequence[Curve]) -> Curve:
     """``curve`` with the largest relative distance to ``others`` in its spread; without others it is doubled."""
     spread = []
     for size, seconds, before in zip(curve.sizes_B, curve.seconds, curve.spread, strict=True):
@@ -84,6 +84,6 @@ def widened(curve: Curve, others: Sequence[Curve]) -> Curve:
     return replace(curve, spread=tuple(spread))
 
 
-def digits(value: float, kept: int = 4) -> float:
-    """``value`` rounded to ``kept`` significant digits; measurements are not more precise."""
-    return float(f"{value:.{kept}g}")
+def digits(value: float, count: int = 4) -> float:
+    """``value`` rounded to ``count`` significant digits; measurements are not more precise."""
+    return float(f"{value:.{count}g}")

@@ -39,7 +39,7 @@ from manyhands.costs.memory import copies
 from manyhands.costs.memory.liveness import Pass, passes, peak_B, tree_B
 from manyhands.costs.memory.parts import Footprint, Memory
 from manyhands.costs.memory.process import LARGE_B, Loaded, Process, loaded, process
-from manyhands.costs.memory.timeline import Held, replayed
+from manyhands.costs.memory.timeline import Held, replay_run
 from manyhands.data import Splits
 from manyhands.data.dataset import Arrays, tensors
 from manyhands.models import losses, optimizers
@@ -146,7 +146,7 @@ class _Workers:
 
     def footprint(self, part: Part, traced: Traced, process_B: int, started_B: int, data: Loaded) -> Footprint:
         """The memory of one worker at its peak."""
-        replay = replayed(self._held(part, traced))
+        replay = replay_run(self._held(part, traced))
         mapped_B = self._mapped_B(part, traced)
         permanent_B = part.parameters_B + part.gradients_B + self._permanent_B()
         tuned = self.plan.allocator == "tuned"
@@ -175,8 +175,8 @@ class _Workers:
 
     def _held(self, part: Part, traced: Traced) -> Held:
         plan, strategy, schedule = self.plan, self.strategy, self.schedule
-        learnt = self._trained_B(part)
-        own_B = sum(learnt.values())
+        trained_B = self._trained_B(part)
+        own_B = sum(trained_B.values())
         stages = {s: traced.learning[s] for s in part.stages} if self.pipelined else {0: traced.learning[0]}
         if schedule is None:
             actions = [Action(kind, 0, i) for i in range(self.micro_batches) for kind in ("F", "B")]
@@ -191,7 +191,7 @@ class _Workers:
             batch_B=traced.batch_B if has_inputs else 0,
             actions=actions,
             stages=stages,
-            learnt_B=learnt,
+            trained_B=trained_B,
             update=self.update,
             updated=part.optimizer_B / (own_B * self.update.kept) if self.update.kept and own_B else self._updated(),
             recompute=plan.recompute,

@@ -32,7 +32,7 @@ class Held:
     actions: Sequence[Action]
     stages: dict[int, Pass]
     #: Bytes of each parameter that the worker updates, by name in the model's order.
-    learnt_B: dict[str, int]
+    trained_B: dict[str, int]
     update: Update
     updated: float = 1.0  # the fraction of its parameters that it updates
     recompute: bool = False
@@ -58,7 +58,7 @@ class Replay:
     reached_B: int = 0
 
 
-def replayed(held: Held) -> Replay:
+def replay_run(held: Held) -> Replay:
     """The peak over some steps, with an evaluation after each except the first."""
     heap, replay = Heap(), Replay()
     kinds: Counter[str] = Counter()
@@ -88,7 +88,7 @@ def run(held: Held) -> Iterable[Event]:
     """All events of a worker's run."""
     yield ("buffers", "kept"), held.kept_B
     for version in range(held.stashed):
-        yield ("buffers", "stash", version), sum(held.learnt_B.values())
+        yield ("buffers", "stash", version), sum(held.trained_B.values())
     for k in range(STEPS):
         yield from _step(held, k)
         if k == 0:
@@ -138,7 +138,7 @@ def _action(held: Held, action: Action, k: int, *, again: bool, frames: list[Eve
             if size:
                 yield ("activations", *at, block), size
             elif frames is not None:
-                ready += held.learnt_B.get(str(block), 0)
+                ready += held.trained_B.get(str(block), 0)
                 if ready >= BUCKET_B:
                     frames.append((("buffers", "frame", *at, len(frames)), ready))
                     yield frames[-1]
@@ -171,7 +171,7 @@ def _freed(blocks: Blocks, at: tuple[int, ...]) -> Iterable[Event]:
 
 def _update(held: Held, k: int) -> Iterable[Event]:
     update, part = held.update, held.updated
-    sizes = list(held.learnt_B.values()) if update.one_by_one else [sum(held.learnt_B.values())]
+    sizes = list(held.trained_B.values()) if update.one_by_one else [sum(held.trained_B.values())]
     for i, parameter_B in enumerate(sizes):
         size = int(parameter_B * part)
         if k == 0:

@@ -25,10 +25,10 @@ from manyhands.cluster.measured import OperatorTime
 from manyhands.communication.transports import between_processes
 from manyhands.costs import measuring
 from manyhands.costs.operations import Operation
-from manyhands.costs.operators import gauge, overhead, updates
+from manyhands.costs.operators import gauge, optimizer_step, overhead
+from manyhands.costs.operators.nearest import Key, anonymous, key, options_text
 from manyhands.costs.operators.networks import NETWORKS, Cell, Network, cells
 from manyhands.costs.operators.stamping import Stamps, excess_s, learn
-from manyhands.costs.operators.table import Key, anonymous, key, options_text
 from manyhands.errors import BadInput
 from manyhands.training.workers.member import Member
 from manyhands.training.workers.team import team
@@ -150,11 +150,11 @@ def work(member: Member, budget_s: float, rounds: int, networks: list[dict[str, 
         if slot_s.item() < 0:
             break
         trainings[cell_index].run_for(slot_s.item(), slot)
-    slower = smoothed(pulses)
-    return [x.seen(slower) for x in trainings if x.stamped]
+    slower = slowdown_by_slot(pulses)
+    return [x.record(slower) for x in trainings if x.stamped]
 
 
-def smoothed(pulses: Sequence[float]) -> list[float]:
+def slowdown_by_slot(pulses: Sequence[float]) -> list[float]:
     """For each slot, how much slower the machine was than in the median slot, smoothed over neighbouring slots."""
     median_s, reach = statistics.median(pulses), NEIGHBOURS // 2
     return [statistics.median(pulses[max(i - reach, 0) : i + reach + 1]) / median_s for i in range(len(pulses))]
@@ -168,7 +168,7 @@ class _Running(gauge.Training):
         self._excess, self._gauges = excess, cell in gauge.GAUGES
         self._course = learn(self.compute, self.model, self.gradients, self.loss)
         self._operators = [anonymous(x) for x in self._course.operations]
-        self._update_operator = updates.of(self.optimizer, [p.numel() for p in self.model.parameters()])
+        self._update_operator = optimizer_step.of(self.optimizer, [p.numel() for p in self.model.parameters()])
         for _ in range(WARM_UP):
             self.compute()
             self.update()
@@ -200,7 +200,7 @@ class _Running(gauge.Training):
         """The number of steps whose stamps match the recorded operators: all, unless control flow depends on values."""
         return len(self._operator_times[0])
 
-    def seen(self, slower: Sequence[float]) -> dict[str, Any]:
+    def record(self, slower: Sequence[float]) -> dict[str, Any]:
         """The fields of `Observed`, ready to send. ``slower``: by slot, how much slower the machine was."""
         course, median = self._course, statistics.median
         counts = (len(course.operations), course.views, course.calls)

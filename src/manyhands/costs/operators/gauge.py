@@ -22,9 +22,9 @@ from manyhands.communication.transports import between_processes
 from manyhands.communication.transports.single import SingleCommunicator
 from manyhands.contract import Batch
 from manyhands.costs.measuring import measure
+from manyhands.costs.operators.nearest import GAUGE
 from manyhands.costs.operators.networks import NETWORKS, Cell, cells
 from manyhands.costs.operators.stamping import WatchedLoss
-from manyhands.costs.operators.table import GAUGE
 from manyhands.errors import CommunicationError, WorkerFailed
 from manyhands.models import losses, optimizers
 from manyhands.partition.replica import DataReplica

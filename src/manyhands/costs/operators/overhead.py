@@ -13,7 +13,7 @@ from collections.abc import Mapping, Sequence
 import numpy as np
 
 from manyhands.cluster.measured import OperatorTime
-from manyhands.costs.operators.fitting import nonnegative
+from manyhands.costs.operators.interpolation import nonnegative
 
 PARTS = ("step", "operator", "view", "call")
 

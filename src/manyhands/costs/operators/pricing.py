@@ -14,9 +14,9 @@ from manyhands.cluster import Device
 from manyhands.cluster.measured import OperatorTime
 from manyhands.costs import specification
 from manyhands.costs.operations import Operation, Operations
-from manyhands.costs.operators import overhead, updates
-from manyhands.costs.operators.stamping import accumulated, cleared
-from manyhands.costs.operators.table import UNKNOWN, Table, anonymous
+from manyhands.costs.operators import optimizer_step, overhead
+from manyhands.costs.operators.nearest import UNKNOWN, Table, anonymous
+from manyhands.costs.operators.stamping import accumulate_operator, clear_operator
 from manyhands.errors import BadInput
 
 
@@ -113,10 +113,10 @@ def _as_trained(operations: Operations, optimizer: torch.optim.Optimizer | None)
     itemsize = getattr(torch, dtype).itemsize
     numels = [size_B // itemsize for size_B in operations.parameter_B.values()]
     if numels:
-        step.append(cleared(sum(numels), itemsize, dtype))
-        step += [accumulated(n, itemsize, dtype) for n in numels]
+        step.append(clear_operator(sum(numels), itemsize, dtype))
+        step += [accumulate_operator(n, itemsize, dtype) for n in numels]
     if optimizer is not None:
-        step.append(updates.of(optimizer, numels, dtype))
+        step.append(optimizer_step.of(optimizer, numels, dtype))
     return step
 
 

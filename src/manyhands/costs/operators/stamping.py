@@ -82,16 +82,16 @@ class Course(Recorder):  # type: ignore[no-untyped-call]
         super().record(func, name, args, kwargs, out)
         if name in ("zero_", "add_") and storage(args[0]) in self._gradients:
             numel = args[0].numel()
-            stand_in = cleared if name == "zero_" else accumulated
+            stand_in = clear_operator if name == "zero_" else accumulate_operator
             self.operations[-1] = stand_in(numel, args[0].element_size(), self.operations[-1].dtype)
 
 
-def cleared(numel: int, itemsize: int, dtype: str) -> Operation:
+def clear_operator(numel: int, itemsize: int, dtype: str) -> Operation:
     """The operator that sets a vector of gradients to zero."""
     return Operation(CLEAR, "forward", "", ((numel,),), ((numel,),), dtype, 0, 0, numel * itemsize)
 
 
-def accumulated(numel: int, itemsize: int, dtype: str) -> Operation:
+def accumulate_operator(numel: int, itemsize: int, dtype: str) -> Operation:
     """The operator that adds a parameter's gradient to its place in the vector."""
     shapes, size_B = ((numel,), (numel,)), numel * itemsize
     return Operation(ACCUMULATE, "backward", "", shapes, ((numel,),), dtype, numel, 2 * size_B, size_B)

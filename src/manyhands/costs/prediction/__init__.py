@@ -5,11 +5,11 @@ from manyhands.costs.prediction.computed import (
     Computed,
     Source,
     as_measured,
-    brought_up,
     computing,
+    correct_for_now,
 )
-from manyhands.costs.prediction.running import asked_by
 from manyhands.costs.prediction.step import ERRORS, Prediction, predicted, with_memory
+from manyhands.costs.prediction.virtual_run import requested_operations
 
 __all__ = [
     "ERRORS",
@@ -18,9 +18,9 @@ __all__ = [
     "Prediction",
     "Source",
     "as_measured",
-    "asked_by",
-    "brought_up",
     "computing",
+    "correct_for_now",
     "predicted",
+    "requested_operations",
     "with_memory",
 ]

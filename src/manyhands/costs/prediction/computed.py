@@ -25,7 +25,7 @@ from manyhands.communication.transports.events import Operation
 from manyhands.costs import operations, operators, specification
 from manyhands.costs.given import Given
 from manyhands.costs.lone_stage import END
-from manyhands.costs.operators import updates
+from manyhands.costs.operators import optimizer_step
 from manyhands.costs.profile import profile
 from manyhands.costs.profile_cache import Profile
 from manyhands.data import Dataset
@@ -88,15 +88,15 @@ def computing(
             f"compute={compute} with {plan.mesh}, shard={plan.shard}: parts of a model can only be measured, on a "
             "machine that can run them. Predict whole replicas (mesh=data=…), or leave compute out."
         )
-    calculated = _calculated(given, plan, compute)
+    calculated = _calculate(given, plan, compute)
     if compute != "operators" or not given.here:
         return calculated
     slower = operators.slower(*_nearest_rows(given.cluster, plan))
     samples = int(calculated.cost.samples)
-    return brought_up(calculated, slower, fetch_s(given.splits.train, samples, threads=plan.threads))
+    return correct_for_now(calculated, slower, fetch_s(given.splits.train, samples, threads=plan.threads))
 
 
-def brought_up(calculated: Computed, slower: float, rest_s: float) -> Computed:
+def correct_for_now(calculated: Computed, slower: float, rest_s: float) -> Computed:
     """``calculated`` from tables, corrected for a machine that is ``slower`` times as slow now; ``rest_s`` is added."""
     return replace(calculated, cost=replace(calculated.cost.times(slower), rest_s=rest_s))
 
@@ -123,7 +123,7 @@ def as_measured(plan: Decided, measured: Profile) -> Computed:
     )
 
 
-def cut_anew(computed: Computed, prices: Prices) -> Computed:
+def reprice_cut(computed: Computed, prices: Prices) -> Computed:
     """``computed``, with the exchanges inside a cut model priced anew by ``prices``."""
     measured = computed.measured
     if measured is None or not measured.cut_s:
@@ -135,7 +135,7 @@ def cut_anew(computed: Computed, prices: Prices) -> Computed:
     return replace(computed, cost=replace(computed.cost, compute_s=compute_s), measured=repriced)
 
 
-def _calculated(given: Given, plan: Decided, compute: Source) -> Computed:
+def _calculate(given: Given, plan: Decided, compute: Source) -> Computed:
     """The computing time of a traced step, at the largest share of a batch and at half of it."""
     task, cluster, model, splits = given.task, given.cluster, given.model, given.splits
     share = math.ceil(given.share(plan))
@@ -155,7 +155,7 @@ def _calculated(given: Given, plan: Decided, compute: Source) -> Computed:
             update_s, spread = priced.seconds["update"], priced.error_s / priced.total_s
         else:
             points.append((float(samples), specification.step_s(step, cluster.device)))
-            update = operations.update(step.parameter_B, state=updates.states(optimizer))
+            update = operations.update(step.parameter_B, state=optimizer_step.states(optimizer))
             update_s = specification.operator_s(update, cluster.device)
     if plan.engine not in (AUTO, EAGER):
         notes.append(f"compute={compute} prices engine=eager, not engine={plan.engine}; use compute=measured")

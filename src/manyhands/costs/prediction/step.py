@@ -16,7 +16,7 @@ Communication time does, too:
 - α + βn of the cluster's links
 
 Strategies run as in `simulation.sizes`. For a cut model, or a strategy that reads values (a robust rule, a compressor),
-one rank is measured on a mirror, and its steps are repeated for all ranks in lock-step (`running`).
+one rank is measured on a mirror, and its steps are repeated for all ranks in lock-step (`virtual_run`).
 """
 
 from __future__ import annotations
@@ -33,8 +33,8 @@ from manyhands.costs.given import Given
 from manyhands.costs.memory.fitting import fits, would_fit
 from manyhands.costs.memory.footprint import footprint
 from manyhands.costs.memory.parts import Memory
-from manyhands.costs.prediction.computed import Computed, Source, computing, cut_anew, through_stages
-from manyhands.costs.prediction.running import asked_by, by_sizes, in_lock_step, of_the_whole_run
+from manyhands.costs.prediction.computed import Computed, Source, computing, reprice_cut, through_stages
+from manyhands.costs.prediction.virtual_run import by_sizes, in_lock_step, of_the_whole_run, requested_operations
 from manyhands.errors import BadInput
 from manyhands.plan import Decided
 from manyhands.plan.cuts import cut_of
@@ -112,11 +112,11 @@ def predicted(
     cluster, here = given.cluster, given.here
     transport = plan.transport if here else None
     if computed is None:
-        computed = computing(given, plan, compute=compute, fresh=fresh, asked=lambda: asked_by(given, plan))
+        computed = computing(given, plan, compute=compute, fresh=fresh, asked=lambda: requested_operations(given, plan))
     curves = computed.curves if here else ()
     prices = Prices(cluster, plan.workers, transport, curves)
     if curves and computed.cost.compute_s:
-        computed = cut_anew(computed, prices)
+        computed = reprice_cut(computed, prices)
     profiled = computed.measured is not None and not computed.measured.plain
     if not profiled and plan.strategy.servers_update:  # otherwise the price of a push includes it
         itemsize = next((p.element_size() for p in given.model.parameters() if p.requires_grad), 4)

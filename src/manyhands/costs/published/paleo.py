@@ -6,7 +6,7 @@
 
 H. Qi, E. R. Sparks, A. Talwalkar 2017, "Paleo: A Performance Model for Deep Neural Networks", ICLR. There is no
 overlap, and one c for all layers, fitted to a platform. The paper's choice of a convolution algorithm is in
-`manyhands.costs.published.winograd`. Derived anew from the formulas; the public code omits biases and activations.
+`manyhands.costs.winograd`. Derived anew from the formulas; the public code omits biases and activations.
 """
 
 from __future__ import annotations

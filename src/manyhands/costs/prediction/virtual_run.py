@@ -120,7 +120,7 @@ class _RecordingPrices(Prices):
         return super().__call__(operation)
 
 
-def asked_by(given: Given, plan: Decided) -> list[Operation]:
+def requested_operations(given: Given, plan: Decided) -> list[Operation]:
     """The operations that a plan's strategy requests in a few steps; none if they depend on values."""
     numel = sum(p.numel() for p in given.model.parameters() if p.requires_grad)
     computed = Computed(StepCost(1e-3, 1e-4, 1.0, numel), Delays((), plan.workers, given.task.seed), "roofline")

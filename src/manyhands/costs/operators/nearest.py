@@ -18,7 +18,7 @@ from numpy.typing import NDArray
 
 from manyhands.cluster.measured import OperatorTime
 from manyhands.costs.operations import Operation, Shape
-from manyhands.costs.operators.fitting import Numbers, inverse_distance, nonnegative
+from manyhands.costs.operators.interpolation import Numbers, inverse_distance, nonnegative
 
 Key = tuple[str, str, tuple[tuple[int, ...], ...], tuple[tuple[int, ...], ...], str, str, str]
 
