@@ -31,8 +31,8 @@ Passes = Callable[[], tuple[Tensor, float]]
 class CheckedStep:
     """Runs the engine's ``step``; call `check` instead until the step has ``agreed`` with torch's passes."""
 
-    def __init__(self, step: WholeStep, engine: str, parameters: Sequence[Tensor], *, sums: bool, told: bool) -> None:
-        self._step, self._engine, self._parameters, self._sums, self._warns = step, engine, parameters, sums, told
+    def __init__(self, step: WholeStep, engine: str, parameters: Sequence[Tensor], *, sums: bool, warns: bool) -> None:
+        self._step, self._engine, self._parameters, self._sums, self._warns = step, engine, parameters, sums, warns
         self.agreed = False
         self.given_up = False
         self._covers = False  # whether the step writes all gradients, so that none has to be set to zero before
@@ -72,12 +72,12 @@ class CheckedStep:
             total = total + loss * share
         return total, 1.0 if self._sums else float(n)
 
-    def check(self, batch: Batch, micro_batches: int, shares: int, torchs: Passes) -> tuple[Tensor, float]:
+    def check(self, batch: Batch, micro_batches: int, shares: int, by_torch: Passes) -> tuple[Tensor, float]:
         """Compute a batch both ways. Use the engine's gradients if they agree with torch's, otherwise torch's."""
         why = self._step.prepare(batch.inputs) if not self._tries else ""
         if why:
             self._give_up(f"torch computes this model, since {why}")
-            return torchs()
+            return by_torch()
         self._covers = all(id(p) in self._step.written for p in self._parameters)
         self._tries += 1
         generator, buffers = torch.get_rng_state(), [buffer.clone() for buffer in self._step.changes]
@@ -86,7 +86,7 @@ class CheckedStep:
         torch.set_rng_state(generator)
         for buffer, before in zip(self._step.changes, buffers, strict=True):
             buffer.copy_(before)
-        loss, count = torchs()
+        loss, count = by_torch()
         if result is None or not self._alike(gradients, result[0], loss):
             if self._tries == TRIES:
                 why = "it does not take these batches" if result is None else "its gradients differ from torch's"
@@ -98,7 +98,7 @@ class CheckedStep:
                 parameter.grad.copy_(gradient)
         return result
 
-    def _alike(self, answer: Sequence[Tensor | None], loss: Tensor, torchs_loss: Tensor) -> bool:
+    def _alike(self, answer: Sequence[Tensor | None], loss: Tensor, expected_loss: Tensor) -> bool:
         pairs = [
             (g, p.grad) for g, p in zip(answer, self._parameters, strict=True) if g is not None and p.grad is not None
         ]
@@ -107,7 +107,7 @@ class CheckedStep:
             float((g - expected).norm()) <= GRADIENT * float(expected.norm()) + SMALL * total_norm
             for g, expected in pairs
         )
-        return near and abs(float(loss) - float(torchs_loss)) <= LOSS * (1e-3 + abs(float(torchs_loss)))
+        return near and abs(float(loss) - float(expected_loss)) <= LOSS * (1e-3 + abs(float(expected_loss)))
 
     def _give_up(self, why: str) -> None:
         self.given_up = True

@@ -11,8 +11,8 @@ import torch
 from torch import Tensor
 
 from manyhands.contract import Piece, StateSlice
-from manyhands.partition.packing import packed
-from manyhands.partition.update import SliceUpdate, Span, in_memory_order, shaped, strides_of
+from manyhands.partition.packing import pack
+from manyhands.partition.update import SliceUpdate, Span, in_memory_order, shaped
 
 #: Prefix of the keys of state that the optimizer keeps for a whole group; it is saved with each parameter.
 GROUP = "group."
@@ -34,10 +34,7 @@ class ClonedUpdate(SliceUpdate):
             whole = (start, stop) == (s.start, s.stop)
             view = piece.flat[start:stop]
             # A whole parameter keeps its shape, because optimizers that are not element by element depend on it.
-            part = torch.nn.Parameter(shaped(view, s.parameter) if whole else view)
-            self._parts.append(part)
-            for key, value in optimizer.state.get(s.parameter, {}).items():
-                clone.state[part][key] = _cut(value, s, start, stop, part)
+            self._parts.append(torch.nn.Parameter(shaped(view, s.parameter) if whole else view))
         options = {key: value for key, value in optimizer.param_groups[piece.group].items() if key != "params"}
         self._known_options = copy.deepcopy(options)
         clone.param_groups = [{**copy.deepcopy(options), "params": self._parts}]
@@ -45,9 +42,9 @@ class ClonedUpdate(SliceUpdate):
             clone._params = self._parts
         self._clone = clone
         self._has_modes = has_modes(clone)
+        self._load_initial_state()
 
     def __call__(self, gradients: Sequence[Tensor] | None = None) -> None:
-        """See `SliceUpdate.__call__`."""
         self.piece.entries = None  # an optimizer may write to gradients
         self._copy_changed_options()
         for i, (s, part) in enumerate(zip(self._spans, self._parts, strict=True)):
@@ -69,7 +66,6 @@ class ClonedUpdate(SliceUpdate):
         return self._has_modes
 
     def wake(self) -> None:
-        """See `SliceUpdate.wake`."""
         if self._has_modes:
             self._clone.train()  # type: ignore[attr-defined]
 
@@ -79,27 +75,21 @@ class ClonedUpdate(SliceUpdate):
         Values that the clone itself has put into its group stay.
         """
         clone_group = self._clone.param_groups[0]
-        for key, value in self._master.param_groups[self.piece.group].items():
-            if key != "params" and (key not in self._known_options or not _same(value, self._known_options[key])):
-                clone_group[key], self._known_options[key] = copy.deepcopy(value), copy.deepcopy(value)
+        for key, value in self._changed_options(self._master.param_groups[self.piece.group]).items():
+            clone_group[key], self._known_options[key] = copy.deepcopy(value), copy.deepcopy(value)
 
-    def _options_of_clone(self) -> dict[str, Any]:
-        """The values that the clone has put into its group."""
-        group = self._clone.param_groups[0].items()
-        return {
-            k: v
-            for k, v in group
-            if k != "params" and (k not in self._known_options or not _same(v, self._known_options[k]))
-        }
+    def _changed_options(self, group: dict[str, Any]) -> dict[str, Any]:
+        """The options of ``group`` that differ from those last copied to the clone."""
+        known = self._known_options
+        return {k: v for k, v in group.items() if k != "params" and (k not in known or not _same(v, known[k]))}
 
     def state(self) -> list[StateSlice]:
-        """See `SliceUpdate.state`."""
         result: list[StateSlice] = []
-        kept = self._options_of_clone()
+        own_options = self._changed_options(self._clone.param_groups[0])  # the clone has put them there
         for s, part in zip(self._spans, self._parts, strict=True):
             start, stop = s.within(self.lo, self.hi)
-            for key, value in kept.items():
-                result.extend(StateSlice(s.name, k, -1, -1, x) for k, x in packed(f"{GROUP}{key}", value).items())
+            for key, value in own_options.items():
+                result.extend(StateSlice(s.name, k, -1, -1, x) for k, x in pack(f"{GROUP}{key}", value).items())
             for key, value in self._clone.state.get(part, {}).items():
                 if isinstance(value, Tensor) and value.shape == part.shape and value.dim() > 0:
                     values = in_memory_order(value, part)
@@ -107,7 +97,7 @@ class ClonedUpdate(SliceUpdate):
                 elif isinstance(value, Tensor) and value.dim() == 0:
                     result.append(StateSlice(s.name, key, -1, -1, value))
                 else:
-                    result.extend(StateSlice(s.name, k, -1, -1, x) for k, x in packed(key, value).items())
+                    result.extend(StateSlice(s.name, k, -1, -1, x) for k, x in pack(key, value).items())
         return result
 
     def _load_whole(self, i: int, key: str, value: Any) -> None:
@@ -126,16 +116,6 @@ class ClonedUpdate(SliceUpdate):
 
 def _no_closure() -> Any:
     return torch.zeros(())
-
-
-def _cut(value: Any, span: Span, start: int, stop: int, part: Tensor) -> Any:
-    """The slice's part of the state that an optimizer has for a parameter before the first step (Adagrad does)."""
-    if not isinstance(value, Tensor) or value.shape != span.parameter.shape or value.dim() == 0:
-        return copy.copy(value) if not isinstance(value, Tensor) else value.clone()
-    flat = torch.empty(value.numel(), dtype=value.dtype, device=value.device)
-    flat.as_strided(value.shape, strides_of(span.parameter)).copy_(value)
-    piece = flat[start - span.start : stop - span.start].clone()
-    return shaped(piece, span.parameter) if part.shape == span.parameter.shape else piece
 
 
 def has_modes(optimizer: torch.optim.Optimizer) -> bool:

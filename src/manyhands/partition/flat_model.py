@@ -1,4 +1,4 @@
-"""A model whose parameters lie end to end in flat vectors, and their updates.
+"""A model whose parameters lie end to end in flat vectors, and their updates; a part of `contract.Replica`.
 
 Parameters of one group and dtype that the same workers hold share a flat vector, and so do their gradients. The model's
 parameters become views into it, so backward writes each gradient where the exchange needs it. Views keep the strides of
@@ -178,13 +178,11 @@ class FlatModel:
             tensor.data.copy_(put_down(shared, tensor))
 
     def before_lookup(self, piece: int, tell: Callable[[Tensor], None]) -> None:
-        """See `contract.Replica.before_lookup`."""
         before_lookup(self._tables[piece], tell)
 
     # -- update ----------------------------------------------------------------------------------------------------
 
     def apply(self, piece: Piece, lo: int, hi: int) -> None:
-        """See `contract.Replica.apply`."""
         if lo >= hi:
             return
         t0 = time.perf_counter()
@@ -196,7 +194,6 @@ class FlatModel:
         self.update_s += time.perf_counter() - t0
 
     def add_l2(self, bounds: Sequence[tuple[int, int]]) -> None:
-        """See `contract.Replica.add_l2`."""
         if self._l2 and not self._decayed:
             for i, (lo, hi) in enumerate(bounds):
                 self._add_l2(i, lo, hi)
@@ -212,7 +209,6 @@ class FlatModel:
                 piece.entries = None
 
     def norm(self, bounds: Sequence[tuple[int, int]]) -> Tensor:
-        """See `contract.Replica.norm`."""
         parts: dict[int, Tensor] = {}
         for piece, spans, (lo, hi) in zip(self.pieces, self._spans, bounds, strict=True):
             for s in spans:
@@ -234,7 +230,6 @@ class FlatModel:
         return self._comm.over(frozenset(self._comm.mesh) - {"data"})
 
     def own_norm(self) -> Tensor:
-        """See `contract.Replica.own_norm`."""
         bounds = [(0, piece.flat.numel()) for piece in self.pieces]
         group, mesh = self._inner(), self._comm.mesh
         if group.size == 1:
@@ -249,7 +244,6 @@ class FlatModel:
         return square.sqrt()[0]
 
     def any_of_us(self, flag: bool) -> bool:
-        """See `contract.Replica.any_of_us`."""
         group = self._inner()
         if group.size == 1:
             return flag
@@ -259,7 +253,6 @@ class FlatModel:
         return bool(flags.item())
 
     def rest(self) -> None:
-        """See `contract.Replica.rest`."""
         if not self._rests and self._updates.rest():
             self._rests = True
             self._meet_where_common()
@@ -275,11 +268,9 @@ class FlatModel:
             self._comm.barrier()
 
     def optimizer_state(self) -> list[StateSlice]:
-        """See `contract.Replica.optimizer_state`."""
         return self._updates.state()
 
     def load_optimizer_state(self, state: Sequence[StateSlice]) -> None:
-        """See `contract.Replica.load_optimizer_state`."""
         self._updates.load(state)
 
     # -- the model, for evaluation and export ----------------------------------------------------------------------
@@ -296,7 +287,7 @@ class FlatModel:
             else:
                 b.holder[b.key] = other
         pairs = [(own, other) for own, other in pairs if own.data_ptr() != other.data_ptr()]
-        kept = [own.detach().clone() for own, _ in pairs]
+        saved = [own.detach().clone() for own, _ in pairs]
         with torch.no_grad():
             for own, other in pairs:
                 own.copy_(other)
@@ -306,7 +297,7 @@ class FlatModel:
             for b, tensor in places:
                 b.holder[b.key] = tensor
             with torch.no_grad():
-                for (own, _), value in zip(pairs, kept, strict=True):
+                for (own, _), value in zip(pairs, saved, strict=True):
                     own.copy_(value)
 
 

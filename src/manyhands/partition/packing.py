@@ -16,7 +16,7 @@ from manyhands.errors import BadInput
 PACKED, LOST, _NUMBER = ":packed", ":lost", ":number"
 
 
-def packed(key: str, value: Any) -> dict[str, Tensor]:
+def pack(key: str, value: Any) -> dict[str, Tensor]:
     """``value`` as tensors; a value that cannot be stored is replaced by a marker."""
     tensors: list[Tensor] = []
     try:
@@ -44,20 +44,20 @@ def _jsonable(value: Any, tensors: list[Tensor]) -> Any:
     raise TypeError(type(value).__name__)
 
 
-def _unpacked(key: str, values: Mapping[str, Tensor], device: torch.device) -> Any:
-    def unpacked(value: Any) -> Any:
+def _unpack(key: str, values: Mapping[str, Tensor], device: torch.device) -> Any:
+    def unpack(value: Any) -> Any:
         if isinstance(value, list):
-            return [unpacked(v) for v in value]
+            return [unpack(v) for v in value]
         if not isinstance(value, dict):
             return value
         if "tensor" in value:
             x = values[f"{key}.{value['tensor']}"].clone()
             return x.to(device) if x.dim() else x
         if "tuple" in value:
-            return tuple(unpacked(v) for v in value["tuple"])
-        return {k: unpacked(v) for k, v in value["dict"]}
+            return tuple(unpack(v) for v in value["tuple"])
+        return {k: unpack(v) for k, v in value["dict"]}
 
-    return unpacked(json.loads(bytes(values[key].tolist())))
+    return unpack(json.loads(bytes(values[key].tolist())))
 
 
 def whole_values(parameter: str, saved: Mapping[str, Tensor], device: torch.device) -> dict[str, Any]:
@@ -70,7 +70,7 @@ def whole_values(parameter: str, saved: Mapping[str, Tensor], device: torch.devi
                 "resume is not possible. Only tensors, numbers, text, lists, tuples and dicts can be stored."
             )
         if key.endswith(PACKED):
-            values[key.removesuffix(PACKED)] = _unpacked(key, saved, device)
+            values[key.removesuffix(PACKED)] = _unpack(key, saved, device)
         elif key.endswith(_NUMBER):
             values[key.removesuffix(_NUMBER)] = tensor.item()
         elif PACKED not in key:

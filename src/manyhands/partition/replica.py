@@ -48,7 +48,7 @@ _NOTHING = contextlib.nullcontext()
 
 
 class DataReplica(FlatModel):
-    """A `FlatModel` that computes gradients from batches.
+    """A `FlatModel` that computes gradients from batches; `contract.Replica` describes its methods.
 
     - ``shares``: number of shares of a batch, by which a loss that is a sum is scaled (default: the mesh's data axis)
     - ``engine``: name of the engine that computes the gradients (`manyhands.engines`); float32 only
@@ -123,17 +123,15 @@ class DataReplica(FlatModel):
         self.answering = program.answers or self.model
         if program.step is not None:
             parameters = [s.parameter for group in self._spans for s in group]
-            self._engine = CheckedStep(program.step, name, parameters, sums=self._sums(), told=self._comm.rank == 0)
+            self._engine = CheckedStep(program.step, name, parameters, sums=self._sums(), warns=self._comm.rank == 0)
 
     # -- gradients -------------------------------------------------------------------------------------------------
 
     @property
     def runs(self) -> int:
-        """See `contract.Replica.runs`."""
         return runs(self.pieces, self._spans, self._bucket_B)
 
     def gradients(self, batch: Batch, ready: Ready | None = None) -> tuple[Tensor, float]:
-        """See `contract.Replica.gradients`."""
         t0 = time.perf_counter()
         self._decayed = False
         if self._rests:
@@ -263,11 +261,9 @@ class DataReplica(FlatModel):
         return getattr(self.loss, "reduction", "mean") == "sum"
 
     def regroup(self, comm: Communicator) -> None:
-        """See `contract.Replica.regroup`."""
         self._comm, self._shares = comm, comm.size
 
     def share(self, batch: Batch) -> float:
-        """See `contract.Replica.share`."""
         if self._sums() or batch.total is None:
             return 1 / self._shares
         return batch.count / batch.total
@@ -331,13 +327,11 @@ class DataReplica(FlatModel):
         )
 
     def reached(self) -> dict[int, Tensor]:
-        """See `contract.Replica.reached`."""
         return {
             i: torch.tensor([float(s.name in self._in_use) for s in self._spans[i]]) for i in sorted(self._unsettled)
         }
 
     def settle(self, reached: Mapping[int, Tensor]) -> None:
-        """See `contract.Replica.settle`."""
         unused = []
         for i, counts in reached.items():
             for s, workers in zip(self._spans[i], counts.tolist(), strict=True):
@@ -356,18 +350,15 @@ class DataReplica(FlatModel):
     # -- state -----------------------------------------------------------------------------------------------------
 
     def load_optimizer_state(self, state: Sequence[StateSlice]) -> None:
-        """See `contract.Replica.load_optimizer_state`."""
         super().load_optimizer_state(state)
         if state:
             self.watching, self._unsettled = True, set(range(len(self.pieces)))
             self._in_use = {s.parameter for s in state}
 
     def format_state(self) -> dict[str, Any]:
-        """See `contract.Replica.format_state`."""
         return {} if self._format is None else self._format.state_dict()
 
     def load_format_state(self, state: Mapping[str, Any]) -> None:
-        """See `contract.Replica.load_format_state`."""
         if self._format is not None:
             self._format.load_state_dict(state)
 

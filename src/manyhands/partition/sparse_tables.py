@@ -52,11 +52,11 @@ def take_gradient(piece: Piece, parameter: nn.Parameter) -> None:
 def before_lookup(module: nn.Module, tell: Callable[[Tensor], None]) -> None:
     """Before every training forward, call ``tell`` with the rows that it will look up, each listed once."""
 
-    def told(module: nn.Module, inputs: tuple[Any, ...]) -> None:
+    def report_rows(module: nn.Module, inputs: tuple[Any, ...]) -> None:
         if module.training and torch.is_grad_enabled():
             tell(torch.unique(inputs[0]))
 
-    module.register_forward_pre_hook(told)
+    module.register_forward_pre_hook(report_rows)
 
 
 class RowUpdate:

@@ -15,6 +15,7 @@ server, and where workers do not step together, a parameter that was reached onc
 
 from __future__ import annotations
 
+import copy
 from abc import ABC, abstractmethod
 from collections import defaultdict
 from collections.abc import Sequence
@@ -89,6 +90,17 @@ class SliceUpdate(ABC):
                 if part.key not in whole and lo < hi:
                     values = part.values.reshape(-1)[lo - s.start - part.lo : hi - s.start - part.lo]
                     self._load_values(i, part.key, lo - start, hi - start, values)
+
+    def _load_initial_state(self) -> None:
+        """Copy this slice's part of the state that the optimizer has before its first step (Adagrad does)."""
+        for i, s in enumerate(self._spans):
+            start, stop = s.within(self.lo, self.hi)
+            for key, value in self._master.state.get(s.parameter, {}).items():
+                if isinstance(value, Tensor) and value.shape == s.parameter.shape and value.dim() > 0:
+                    flat = in_memory_order(value, s.parameter)
+                    self._load_values(i, key, 0, stop - start, flat[start - s.start : stop - s.start])
+                else:
+                    self._load_whole(i, key, value.clone() if isinstance(value, Tensor) else copy.copy(value))
 
     @abstractmethod
     def _load_whole(self, i: int, key: str, value: Any) -> None:

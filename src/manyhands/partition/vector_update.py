@@ -84,18 +84,9 @@ class VectorUpdate(SliceUpdate):
         self._past: dict[str, _Past] = {}  # by parameter; neighbours of one run share theirs
         self._runs: list[_Run] | None = None  # None: to be computed again
         self._unused = {s.name for s in self._spans if s.unused}
-        for i, s in enumerate(self._spans):  # Adagrad has state before its first step
-            start, stop = s.within(lo, hi)
-            for key, value in optimizer.state.get(s.parameter, {}).items():
-                if isinstance(value, Tensor) and value.shape == s.parameter.shape and value.dim() > 0:
-                    flat = torch.empty(value.numel(), dtype=value.dtype, device=value.device)
-                    shaped(flat, s.parameter).copy_(value)
-                    self._load_values(i, key, 0, stop - start, flat[start - s.start : stop - s.start])
-                else:
-                    self._load_whole(i, key, value)
+        self._load_initial_state()
 
     def __call__(self, gradients: Sequence[Tensor] | None = None) -> None:
-        """See `SliceUpdate.__call__`."""
         group = self._master.param_groups[self.piece.group]
         if self._unused:
             self.look_again()
@@ -117,7 +108,6 @@ class VectorUpdate(SliceUpdate):
                 run.apply(flat, -grad if group["maximize"] else grad, state, run.past.steps, group)
 
     def look_again(self) -> None:
-        """See `SliceUpdate.look_again`."""
         unused = {s.name for s in self._spans if s.unused}
         if unused != self._unused:
             self._unused, self._runs = unused, None
@@ -177,7 +167,6 @@ class VectorUpdate(SliceUpdate):
     # -- state -----------------------------------------------------------------------------------------------------
 
     def state(self) -> list[StateSlice]:
-        """See `SliceUpdate.state`."""
         result = []
         for s in self._spans:
             past = self._past.get(s.name)
@@ -201,7 +190,6 @@ class VectorUpdate(SliceUpdate):
         return result
 
     def load(self, state: Sequence[StateSlice]) -> None:
-        """See `SliceUpdate.load`."""
         self._past = {name: past.copy() for name, past in self._past.items()}
         self._runs = None
         super().load(state)

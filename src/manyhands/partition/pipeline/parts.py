@@ -137,5 +137,4 @@ class Chain(Parts):
                 self.modules.append(child)
 
     def module(self, lo: int, hi: int) -> nn.Module:
-        """See `Parts.module`."""
         return in_mode(nn.Sequential(*self.modules[lo:hi]), self.model)

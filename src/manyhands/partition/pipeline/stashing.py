@@ -162,7 +162,6 @@ class StashingReplica(PipelineReplica):
     # -- hooks that the pipeline calls ---------------------------------------------------------------------------------
 
     def begin(self, order: Schedule) -> None:
-        """See `runtime.Apart.begin`."""
         if order is not self._order:
             self._order, self._versions = order, used(order, self._stage, vertical_sync=self._vertical_sync)
         self._weights.clear()

@@ -14,7 +14,7 @@ from __future__ import annotations
 import functools
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, NoReturn
 
 import torch
 from torch import Tensor, nn
@@ -262,7 +262,7 @@ class ShardedReplica(DataReplica):
                 self._refuse_late(k)
             self._return_to(k)
 
-    def _refuse_late(self, k: int) -> None:
+    def _refuse_late(self, k: int) -> NoReturn:
         raise BadInput(
             f"shard={self._stage}: backward returns to {self.units.units[k].modules[0]} after modules before it "
             "already have their gradients. Gradients are summed in a fixed order. Use shard=1 for such a model."
@@ -299,13 +299,12 @@ class ShardedReplica(DataReplica):
             return x
         return _View(vector, x.shape, x.stride(), int(x.storage_offset()))
 
-    def _unpack(self, kept: Tensor | _View) -> Tensor:
-        if not isinstance(kept, _View):
-            return kept
-        v = kept.vector
+    def _unpack(self, saved: Tensor | _View) -> Tensor:
+        if not isinstance(saved, _View):
+            return saved
+        v = saved.vector
         if self._phase == "backward":
             self._return_to(v.unit)
         if v.whole is None:
             self._refuse_late(v.unit)
-        assert v.whole is not None
-        return v.whole.as_strided(kept.shape, kept.strides, kept.offset)
+        return v.whole.as_strided(saved.shape, saved.strides, saved.offset)
