@@ -57,10 +57,10 @@ def test_a_product_equals_the_dense_one_and_sends_what_the_closed_form_says(size
             rows, columns = (-(-size // q) for size in whole.shape)
             i, j = grid.place
             part = whole[i * rows : (i + 1) * rows, j * columns : (j + 1) * columns]
-            block = grid.filled(part, *whole.shape)
+            block = grid.pad(part, *whole.shape)
             return block.t().contiguous() if is_transposed else block
 
-        got = grid.multiplied(stored(left, transposed[0]), stored(right, transposed[1]), transposed=transposed)
+        got = grid.multiply(stored(left, transposed[0]), stored(right, transposed[1]), transposed=transposed)
         return grid.place, got, comm.counters.sent_B("cut")
 
     rows, columns = -(-m // q), -(-n // q)

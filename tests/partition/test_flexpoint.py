@@ -8,7 +8,7 @@ from torch import nn
 
 import manyhands as mh
 from manyhands.errors import InvalidPlan
-from manyhands.partition.flexpoint import Flex16
+from manyhands.partition.flex16 import Flex16
 
 
 def exponent(chi: float) -> int:

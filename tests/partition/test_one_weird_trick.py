@@ -48,9 +48,9 @@ def batch(step, samples):
     return x, torch.randint(0, WIDTHS[-1], (samples,), generator=generator)
 
 
-def tried(model, said):
+def rehearse(model, said):
     """What becomes of it on two workers."""
-    return cut_of(mh.Plan(mesh="data=2", tensor=said)).tried(model.float(), torch.zeros(1, 2, 6, 6))
+    return cut_of(mh.Plan(mesh="data=2", tensor=said)).rehearse(model.float(), torch.zeros(1, 2, 6, 6))
 
 
 def trained(comm, how, counts, *, update="replicated", loss=F.cross_entropy, clip=None, poison=None):
@@ -121,7 +121,7 @@ def test_dense_layers_that_are_updated_after_each_pass_differ_and_say_so(scheme)
     convolutions = [parameters["0.weight"] for parameters, *_ in results]
     assert torch.equal(*convolutions), "which are averaged all the same"
     said = f"one_weird_trick(scheme={scheme}, updates=each)"
-    assert "unlike on one worker" in str(tried(built(), said))
+    assert "unlike on one worker" in str(rehearse(built(), said))
 
 
 def test_an_update_after_each_pass_is_plain_sgd_on_that_passs_rows():
@@ -254,7 +254,7 @@ class Named(nn.Module):
 
 def test_a_model_with_a_forward_of_its_own_names_them():
     said = "one_weird_trick(dense=classifier)"
-    assert tried(Named(), said).done == {
+    assert rehearse(Named(), said).done == {
         "classifier.0": "neurons 8 → 4",
         "classifier.2": "neurons 5 → 3",
     }
@@ -288,7 +288,7 @@ def test_a_model_with_a_forward_of_its_own_names_them():
 )
 def test_what_cannot_be_cut_is_refused(model, said, error, says):
     with pytest.raises(error, match=says):
-        tried(model(), f"one_weird_trick({said})")
+        rehearse(model(), f"one_weird_trick({said})")
 
 
 # -- evaluation --------------------------------------------------------------------------------------------------------

@@ -14,12 +14,17 @@ from manyhands.communication.topology import Mesh
 from manyhands.communication.transports.simulated import SimulatedWorld
 from manyhands.contract import Block
 from manyhands.errors import BadInput, UnknownName, WorkerFailed
-from manyhands.partition.conjugate import copied, divided, joined, summed
+from manyhands.partition.conjugate import (
+    copy_to_ranks,
+    join_parts,
+    sum_over_ranks,
+    take_part,
+)
 from manyhands.partition.lone_rank import LoneRank
 from manyhands.partition.replica import DataReplica
 from manyhands.partition.tensor.modules import cut_modules, own_randomness
 from manyhands.partition.tensor.rehearsal import rehearsed
-from manyhands.partition.tensor.rules import Rule, found, matched, parse
+from manyhands.partition.tensor.rules import Rule, found, match_patterns, parse
 from manyhands.partition.tensor.sequence import sequence as in_order
 
 EXACT = {"rtol": 1e-12, "atol": 1e-12}
@@ -73,13 +78,13 @@ def test_the_backward_of_each_collective_is_the_forward_of_its_conjugate(size):
         x = torch.arange(6.0, dtype=torch.float64).view(2, 3).requires_grad_()
         scale = rank + 1.0
         results = {}
-        results["copied"] = torch.autograd.grad((copied(x, comm) * scale).sum(), x)[0]
-        y = summed(x * scale, comm)
+        results["copied"] = torch.autograd.grad((copy_to_ranks(x, comm) * scale).sum(), x)[0]
+        y = sum_over_ranks(x * scale, comm)
         results["summed"] = y.detach()
         results["grad of summed"] = torch.autograd.grad(y.sum(), x)[0]
-        part = divided(x, comm)
+        part = take_part(x, comm)
         results["divided"] = part.detach()
-        again = joined(part, comm, -1, [p.shape[-1] for p in x.detach().tensor_split(size, -1)])
+        again = join_parts(part, comm, -1, [p.shape[-1] for p in x.detach().tensor_split(size, -1)])
         results["again"] = again.detach()
         results["grad of both"] = torch.autograd.grad((again * x.detach()).sum(), x)[0]
         return results
@@ -97,8 +102,8 @@ def test_the_backward_of_each_collective_is_the_forward_of_its_conjugate(size):
 
 def test_what_a_cut_exchanges_is_counted_apart_from_the_strategys_payload():
     def run(comm):
-        summed(torch.ones(8, requires_grad=True), comm).sum().backward()
-        copied(torch.ones(8, requires_grad=True), comm).sum().backward()
+        sum_over_ranks(torch.ones(8, requires_grad=True), comm).sum().backward()
+        copy_to_ranks(torch.ones(8, requires_grad=True), comm).sum().backward()
         return comm.counters.sent_B(), comm.counters.sent_B("cut")
 
     assert SimulatedWorld(2).run(run) == [(0, 2 * 8 * 4)] * 2
@@ -272,7 +277,7 @@ def test_a_gathered_column_layer_gives_all_outputs_to_all():
 
     def run(comm):
         mine = copy.deepcopy(whole)
-        done = cut_modules(mine, matched(mine, parse("0=column(gathered=True)")), comm)
+        done = cut_modules(mine, match_patterns(mine, parse("0=column(gathered=True)")), comm)
         return *answered(mine, x)[:3], done.blocks
 
     for own_y, own_grad_x, own_grads, blocks in SimulatedWorld(3).run(run):
@@ -375,7 +380,7 @@ def test_rules_are_read_and_the_last_that_matches_counts():
     rules = parse("mlp.up=column, *.qkv=column(groups=3, unit=2), mlp.*=whole,")
     assert rules == {"mlp.up": Rule("column"), "*.qkv": Rule("column", groups=3, unit=2), "mlp.*": Rule("whole")}
     model = nn.ModuleDict({"a": nn.ModuleDict({"mlp": nn.ModuleDict({"up": nn.Linear(2, 2)}), "qkv": nn.Linear(2, 6)})})
-    assert matched(model, rules) == {"a.qkv": Rule("column", groups=3, unit=2)}
+    assert match_patterns(model, rules) == {"a.qkv": Rule("column", groups=3, unit=2)}
 
 
 @pytest.mark.parametrize(
@@ -469,7 +474,9 @@ def test_the_mesh_is_where_ranks_are_told_apart():
     def run(comm):
         comm.mesh = Mesh(data=2, tensor=3)
         x = torch.full((1,), float(comm.rank))
-        return float(summed(x, comm.over(frozenset({"tensor"})))), float(summed(x, comm.over(frozenset({"data"}))))
+        return float(sum_over_ranks(x, comm.over(frozenset({"tensor"})))), float(
+            sum_over_ranks(x, comm.over(frozenset({"data"})))
+        )
 
     assert SimulatedWorld(6).run(run) == [(3.0, 3.0), (3.0, 5.0), (3.0, 7.0), (12.0, 3.0), (12.0, 5.0), (12.0, 7.0)]
 
@@ -521,7 +528,7 @@ def test_what_is_recognised_computes_the_same(name):
 def test_heads_without_projections_that_are_cut_are_refused():
     for model, rule in ((sequence(nn.Linear(4, 4)), "0=heads"), (nn.ModuleDict({"a": Attending(False)}), "a=heads")):
         with pytest.raises(BadInput, match="none of the layers in it is cut"):
-            cut_modules(model, matched(model, parse(rule)), LoneRank(0, 2))
+            cut_modules(model, match_patterns(model, parse(rule)), LoneRank(0, 2))
 
 
 def test_a_dropout_of_a_part_keeps_its_own_stream_when_a_replica_starts_alike():

@@ -43,8 +43,14 @@ from manyhands.communication.communicator import Communicator
 from manyhands.communication.topology import Mesh, shares
 from manyhands.contract import Block
 from manyhands.errors import BadInput
-from manyhands.partition.conjugate import TAG, copied, divided, joined
-from manyhands.partition.tensor.layers import as_autocast
+from manyhands.partition.conjugate import (
+    copy_to_ranks,
+    join_parts,
+    part_lengths,
+    send_and_receive,
+    take_part,
+)
+from manyhands.partition.tensor.layers import CutLayer, as_autocast
 from manyhands.partition.tensor.modules import CutModules, replace
 from manyhands.partition.tensor.sequence import perceptron
 
@@ -99,36 +105,32 @@ class Grid:
         """The number of samples on all ranks."""
         return math.prod(self.leading)
 
-    def filled(self, block: Tensor, rows: int, columns: int) -> Tensor:
+    def pad(self, block: Tensor, rows: int, columns: int) -> Tensor:
         """``block`` of a matrix of ``rows`` × ``columns``, padded with zeros to the size of its largest block."""
         high, wide = -(-rows // self.q), -(-columns // self.q)
         return F.pad(block, (0, wide - block.shape[1], 0, high - block.shape[0])).contiguous()
 
-    def multiplied(self, left: Tensor, right: Tensor, *, transposed: tuple[bool, bool] = (False, False)) -> Tensor:
+    def multiply(self, left: Tensor, right: Tensor, *, transposed: tuple[bool, bool] = (False, False)) -> Tensor:
         """This rank's block of L R, from its stored blocks of L and R, which are padded. Collective.
 
         ``transposed``: whether L and R are the transposes of the stored matrices.
         """
         i, j = self.place
         q = self.q
-        with self.group.counting("cut"):
-            left = self._moved(left, skew_left(i, j, q, transposed=transposed[0]))
-            right = self._moved(right, skew_right(i, j, q, transposed=transposed[1]))
-            product = left @ right
-            for _ in range(q - 1):
-                left = self._moved(left, Skew((i, (j - 1) % q), (i, (j + 1) % q)))
-                right = self._moved(right, Skew(((i - 1) % q, j), ((i + 1) % q, j)))
-                product.addmm_(left, right)
+        left = self._move(left, skew_left(i, j, q, transposed=transposed[0]))
+        right = self._move(right, skew_right(i, j, q, transposed=transposed[1]))
+        product = left @ right
+        for _ in range(q - 1):
+            left = self._move(left, Skew((i, (j - 1) % q), (i, (j + 1) % q)))
+            right = self._move(right, Skew(((i - 1) % q, j), ((i + 1) % q, j)))
+            product.addmm_(left, right)
         return product
 
-    def _moved(self, block: Tensor, way: Skew) -> Tensor:
+    def _move(self, block: Tensor, way: Skew) -> Tensor:
         if way.to == self.place:
             return block
         to, frm = (row * self.q + column for row, column in way)
-        work = self.group.send(block, to, TAG)
-        received = self.group.recv(torch.empty_like(block), frm, TAG).tensor
-        work.wait()
-        return received
+        return send_and_receive(block, to, torch.empty_like(block), frm, self.group)
 
 
 class _Cannon(torch.autograd.Function):
@@ -139,7 +141,7 @@ class _Cannon(torch.autograd.Function):
         m, k, n = *sizes, grid.samples
         ctx.save_for_backward(x, weight)
         ctx.grid, ctx.sizes = grid, (m, k, n)
-        product = grid.multiplied(grid.filled(weight, m, k), grid.filled(x.t(), k, n))
+        product = grid.multiply(grid.pad(weight, m, k), grid.pad(x.t(), k, n))
         return product[: len(weight), : len(x)].t().contiguous()
 
     @staticmethod
@@ -147,25 +149,23 @@ class _Cannon(torch.autograd.Function):
         x, weight = ctx.saved_tensors
         grid, (m, k, n) = ctx.grid, ctx.sizes
         grad_x = grad_weight = None
-        delta = grid.filled(grad.t(), m, n)
+        delta = grid.pad(grad.t(), m, n)
         if ctx.needs_input_grad[0]:
-            product = grid.multiplied(grid.filled(weight.t(), k, m), delta, transposed=(True, False))
+            product = grid.multiply(grid.pad(weight.t(), k, m), delta, transposed=(True, False))
             grad_x = product[: x.shape[1], : len(x)].t().contiguous()
         if ctx.needs_input_grad[1]:
-            product = grid.multiplied(delta, grid.filled(x, n, k), transposed=(False, True))
+            product = grid.multiply(delta, grid.pad(x, n, k), transposed=(False, True))
             grad_weight = product[: weight.shape[0], : weight.shape[1]].contiguous()
         return grad_x, grad_weight, None, None
 
 
-class CannonLinear(nn.Module):
+class CannonLinear(CutLayer):
     """A linear layer of whose weight this rank has a block; samples and neurons are divided over the grid, too."""
 
     def __init__(
         self, weight: Tensor, bias: Tensor | None, grid: Grid, sizes: tuple[int, int], *, first: bool, last: bool
     ) -> None:
-        super().__init__()
-        self.weight = nn.Parameter(weight)
-        self.bias = None if bias is None else nn.Parameter(bias)
+        super().__init__(weight, bias, grid.group)
         self._grid, self._sizes, self._first, self._last = grid, sizes, first, last
         self._outputs = shares(sizes[0], grid.q)
 
@@ -174,17 +174,17 @@ class CannonLinear(nn.Module):
         grid = self._grid
         if self._first:
             grid.leading = x.shape[:-1]
-            x = divided(x.reshape(-1, x.shape[-1]), grid.along_rows, -1)
-            x = divided(x, grid.along_columns, 0)
+            x = take_part(x.reshape(-1, x.shape[-1]), grid.along_rows, -1)
+            x = take_part(x, grid.along_columns, 0)
         x, weight = as_autocast(x, self.weight)  # type: ignore[assignment]
         y: Tensor = _Cannon.apply(x, weight, grid, self._sizes)  # type: ignore[no-untyped-call]
         if self.bias is not None:
             lo, hi = self._outputs[grid.place[0]]
-            y = y + copied(self.bias, grid.group)[lo:hi].to(y.dtype)
+            y = y + copy_to_ranks(self.bias, grid.group)[lo:hi].to(y.dtype)
         if not self._last:
             return y
-        y = joined(y, grid.along_columns, 0, [hi - lo for lo, hi in shares(grid.samples, grid.q)])
-        y = joined(y, grid.along_rows, -1, [hi - lo for lo, hi in self._outputs])
+        y = join_parts(y, grid.along_columns, 0, part_lengths(grid.samples, grid.q))
+        y = join_parts(y, grid.along_rows, -1, [hi - lo for lo, hi in self._outputs])
         return y.view(*grid.leading, -1)
 
 

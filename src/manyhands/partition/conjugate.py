@@ -1,11 +1,11 @@
 """Differentiable collectives in conjugate pairs: the backward pass of one is the forward pass of the other.
 
-    forward                      backward       use
-    copied   x                   Σ_p ∂x         each rank does a part of the work on the same x
-    summed   Σ_p x               ∂x             each rank has a summand
-    joined   all parts of x      own part       the end of a cut section
-    divided  own part of x       all parts      the start of a cut section
-    gathered all parts of x      Σ_p, own part  each rank has a part of x, and needs all of x for its part of the work
+                    forward          backward       use
+    copy_to_ranks   x                Σ_p ∂x         each rank does a part of the work on the same x
+    sum_over_ranks  Σ_p x            ∂x             each rank has a summand
+    join_parts      all parts of x   own part       the end of a cut section
+    take_part       own part of x    all parts      the start of a cut section
+    gather_parts    all parts of x   Σ_p, own part  each rank has a part of x, and needs all of x for its work
 
 Shoeybi et al. 2019, "Megatron-LM", arXiv:1909.08053, §3 (its f and g are the first two). Outside of cut sections all
 ranks of the group compute the same from the same values, so parameters there have equal gradients.
@@ -18,7 +18,7 @@ from __future__ import annotations
 
 import itertools
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import torch
@@ -30,6 +30,8 @@ from manyhands.communication.topology import shares
 #: Tag of messages within a cut, which keeps them apart from all others.
 TAG = 7201
 
+Map = Callable[[Tensor], Tensor]
+
 
 def start_sum_(x: Tensor, group: Communicator) -> Work:
     """Begin ``x ← Σ_p x``; ``x`` is contiguous."""
@@ -37,19 +39,23 @@ def start_sum_(x: Tensor, group: Communicator) -> Work:
         return group.all_reduce(x)
 
 
-def sum_(x: Tensor, group: Communicator) -> Tensor:
-    """``x ← Σ_p x``."""
+def _sum(x: Tensor, group: Communicator) -> Tensor:
+    total = x.clone(memory_format=torch.contiguous_format)
     with group.counting("cut"):
-        group.all_reduce(x).wait()
-    return x
+        group.all_reduce(total).wait()
+    return total
+
+
+def part_lengths(count: int, size: int) -> list[int]:
+    """The lengths of `topology.shares`."""
+    return [hi - lo for lo, hi in shares(count, size)]
 
 
 def join(part: Tensor, group: Communicator, dim: int, lengths: Sequence[int]) -> Tensor:
     """All ranks' parts, joined along ``dim``; rank p's part has length ``lengths[p]``."""
-    row = math.prod(n for d, n in enumerate(part.shape) if d != dim)  # elements per unit of length
-    ends = list(itertools.accumulate(length * row for length in lengths))
-    bounds = list(zip([0, *ends[:-1]], ends, strict=True))
-    flat = part.new_empty(ends[-1])
+    row = math.prod(n for d, n in enumerate(part.shape) if d != dim % part.dim())  # elements per unit of length
+    bounds = list(itertools.pairwise(itertools.accumulate((length * row for length in lengths), initial=0)))
+    flat = part.new_empty(sum(lengths) * row)
     lo, hi = bounds[group.rank]
     flat[lo:hi].copy_(part.reshape(-1))
     with group.counting("cut"):
@@ -62,20 +68,33 @@ def join(part: Tensor, group: Communicator, dim: int, lengths: Sequence[int]) ->
     return torch.cat(parts, dim)
 
 
+def send_and_receive(x: Tensor, to: int, into: Tensor, frm: int, group: Communicator) -> Tensor:
+    """Send ``x`` to rank ``to`` while ``into`` is filled by rank ``frm``; empty tensors are not sent."""
+    with group.counting("cut"):
+        work = group.send(x, to, TAG) if x.numel() else DONE
+        if into.numel():
+            group.recv(into, frm, TAG)
+        work.wait()
+    return into
+
+
+def exchange_parts(parts: Sequence[Tensor], shapes: Sequence[Sequence[int]], group: Communicator) -> list[Tensor]:
+    """Send ``parts[p]`` to each rank p; returns the part from each rank q, which has ``shapes[q]``."""
+    own = parts[group.rank].contiguous()
+    received = [own] * group.size
+    for shift in range(1, group.size):
+        to, frm = (group.rank + shift) % group.size, (group.rank - shift) % group.size
+        received[frm] = send_and_receive(parts[to].contiguous(), to, own.new_empty(shapes[frm]), frm, group)
+    return received
+
+
 def sum_part(whole: Tensor, group: Communicator, dim: int, lengths: Sequence[int]) -> Tensor:
     """This rank's part along ``dim`` of ``Σ_p whole_p``, added in rank order.
 
     This is a reduce-scatter by messages, whose parts may have any lengths, including 0.
     """
-    parts = [part.contiguous() for part in torch.split(whole, list(lengths), dim)]
-    summands = [parts[group.rank]] * group.size
-    with group.counting("cut"):
-        for shift in range(1, group.size):
-            to, frm = (group.rank + shift) % group.size, (group.rank - shift) % group.size
-            work = group.send(parts[to], to, TAG) if lengths[to] else DONE
-            if lengths[group.rank]:
-                summands[frm] = group.recv(torch.empty_like(parts[group.rank]), frm, TAG).tensor
-            work.wait()
+    parts = torch.split(whole, list(lengths), dim)
+    summands = exchange_parts(parts, [parts[group.rank].shape] * group.size, group)
     return torch.stack(summands).sum(0)
 
 
@@ -88,86 +107,51 @@ def from_every_rank(values: Sequence[float], group: Communicator) -> Tensor:
     return all_values
 
 
-class _Copied(torch.autograd.Function):
+class _Conjugate(torch.autograd.Function):
     @staticmethod
-    def forward(ctx: Any, x: Tensor, group: Communicator) -> Tensor:
-        ctx.group = group
-        return x.view_as(x)
-
-    @staticmethod
-    def backward(ctx: Any, grad: Tensor) -> Any:
-        return sum_(grad.clone(memory_format=torch.contiguous_format), ctx.group), None
-
-
-class _Summed(torch.autograd.Function):
-    @staticmethod
-    def forward(ctx: Any, x: Tensor, group: Communicator) -> Tensor:
-        return sum_(x.clone(memory_format=torch.contiguous_format), group)
+    def forward(ctx: Any, x: Tensor, forward: Map, backward: Map) -> Tensor:
+        ctx.map_gradient = backward
+        return forward(x)
 
     @staticmethod
     def backward(ctx: Any, grad: Tensor) -> Any:
-        return grad, None
+        return ctx.map_gradient(grad), None, None
 
 
-class _Joined(torch.autograd.Function):
-    @staticmethod
-    def forward(ctx: Any, x: Tensor, group: Communicator, dim: int, lengths: Sequence[int]) -> Tensor:
-        ctx.dim, ctx.start, ctx.length = dim, sum(lengths[: group.rank]), lengths[group.rank]
-        return join(x, group, dim, lengths)
-
-    @staticmethod
-    def backward(ctx: Any, grad: Tensor) -> Any:
-        return grad.narrow(ctx.dim, ctx.start, ctx.length), None, None, None
+def conjugate(x: Tensor, forward: Map, backward: Map) -> Tensor:
+    """``forward(x)``; the gradient of ``x`` is ``backward`` of the result's gradient."""
+    return _Conjugate.apply(x, forward, backward)  # type: ignore[no-untyped-call, no-any-return]
 
 
-class _Divided(torch.autograd.Function):
-    @staticmethod
-    def forward(ctx: Any, x: Tensor, group: Communicator, dim: int, lengths: Sequence[int]) -> Tensor:
-        ctx.group, ctx.dim, ctx.lengths = group, dim, lengths
-        return x.narrow(dim, sum(lengths[: group.rank]), lengths[group.rank]).contiguous()
-
-    @staticmethod
-    def backward(ctx: Any, grad: Tensor) -> Any:
-        return join(grad, ctx.group, ctx.dim, ctx.lengths), None, None, None
-
-
-class _Gathered(torch.autograd.Function):
-    @staticmethod
-    def forward(ctx: Any, x: Tensor, group: Communicator, dim: int, lengths: Sequence[int]) -> Tensor:
-        ctx.group, ctx.dim, ctx.lengths = group, dim, lengths
-        return join(x, group, dim, lengths)
-
-    @staticmethod
-    def backward(ctx: Any, grad: Tensor) -> Any:
-        return sum_part(grad, ctx.group, ctx.dim, ctx.lengths), None, None, None
-
-
-def copied(x: Tensor, group: Communicator) -> Tensor:
+def copy_to_ranks(x: Tensor, group: Communicator) -> Tensor:
     """``x``; its gradient is the sum over the group."""
-    return x if group.size == 1 else _Copied.apply(x, group)  # type: ignore[no-untyped-call]
+    return x if group.size == 1 else conjugate(x, lambda x: x.view_as(x), lambda grad: _sum(grad, group))
 
 
-def summed(x: Tensor, group: Communicator) -> Tensor:
+def sum_over_ranks(x: Tensor, group: Communicator) -> Tensor:
     """``Σ_p x``; the gradient passes unchanged."""
-    return x if group.size == 1 else _Summed.apply(x, group)  # type: ignore[no-untyped-call]
+    return x if group.size == 1 else conjugate(x, lambda x: _sum(x, group), lambda grad: grad)
 
 
-def joined(x: Tensor, group: Communicator, dim: int = -1, lengths: Sequence[int] | None = None) -> Tensor:
-    """All ranks' parts joined along ``dim``, in rank order; ``lengths`` of the parts (default: all equal)."""
+def join_parts(x: Tensor, group: Communicator, dim: int, lengths: Sequence[int]) -> Tensor:
+    """All ranks' parts joined along ``dim``, in rank order, with these ``lengths``."""
     if group.size == 1:
         return x
-    all_lengths = [x.shape[dim]] * group.size if lengths is None else lengths
-    return _Joined.apply(x, group, dim % x.dim(), all_lengths)  # type: ignore[no-untyped-call, no-any-return]
+    start, length = sum(lengths[: group.rank]), lengths[group.rank]
+    return conjugate(x, lambda x: join(x, group, dim, lengths), lambda grad: grad.narrow(dim, start, length))
 
 
-def divided(x: Tensor, group: Communicator, dim: int = -1, lengths: Sequence[int] | None = None) -> Tensor:
-    """This rank's part of ``x`` along ``dim``; ``lengths`` of all ranks' parts (default: `topology.shares`)."""
+def take_part(x: Tensor, group: Communicator, dim: int = -1) -> Tensor:
+    """This rank's part of ``x`` along ``dim``, by `topology.shares`."""
     if group.size == 1:
         return x
-    all_lengths = [hi - lo for lo, hi in shares(x.shape[dim], group.size)] if lengths is None else lengths
-    return _Divided.apply(x, group, dim % x.dim(), all_lengths)  # type: ignore[no-untyped-call, no-any-return]
+    lengths = part_lengths(x.shape[dim], group.size)
+    start, length = sum(lengths[: group.rank]), lengths[group.rank]
+    return conjugate(x, lambda x: x.narrow(dim, start, length).contiguous(), lambda g: join(g, group, dim, lengths))
 
 
-def gathered(x: Tensor, group: Communicator, dim: int, lengths: Sequence[int]) -> Tensor:
+def gather_parts(x: Tensor, group: Communicator, dim: int, lengths: Sequence[int]) -> Tensor:
     """All ranks' parts joined along ``dim``, with these ``lengths``; a part's gradient is summed over the group."""
-    return x if group.size == 1 else _Gathered.apply(x, group, dim % x.dim(), lengths)  # type: ignore[no-untyped-call]
+    if group.size == 1:
+        return x
+    return conjugate(x, lambda x: join(x, group, dim, lengths), lambda grad: sum_part(grad, group, dim, lengths))

@@ -21,12 +21,14 @@ from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple
 
 import torch
 from torch import Tensor, nn
+from torch.utils._pytree import tree_map_only
 
 from manyhands.communication.communicator import Communicator
 from manyhands.communication.topology import Mesh, shares
 from manyhands.contract import Block, Setting, Strategy
 from manyhands.data.dataset import Dataset
 from manyhands.errors import Problem
+from manyhands.partition.inspection import batch_norms, tensors_in
 from manyhands.partition.lone_rank import LoneRank
 from manyhands.partition.replica import DataReplica
 
@@ -234,21 +236,18 @@ def _passed_B(stages: Sequence[nn.Module], inputs: Any, comm: LoneRank) -> list[
     stages_B, value = [], inputs
     with torch.random.fork_rng(devices=[]):
         for k, stage in enumerate(stages):
-            for module in stage.modules():
-                if isinstance(module, nn.modules.batchnorm._BatchNorm):
-                    module.eval()  # a share may have one sample, which has no variance
+            batch_norms(stage).eval()  # a share may have one sample
             before = comm.counters.sent_B("cut")
-            received = torch.utils._pytree.tree_map(_leaf, value) if k else value
+            received = tree_map_only(Tensor, _leaf, value) if k else value
             value = stage(received)
-            outputs = [x for x in torch.utils._pytree.tree_leaves(value) if isinstance(x, Tensor)]
+            outputs = tensors_in(value)
             roots = [x for x in outputs if x.requires_grad]
             torch.autograd.backward(roots, [torch.ones_like(x) for x in roots])
             forward_B = sum(x.nbytes for x in outputs) if k + 1 < len(stages) else 0
-            leaves = torch.utils._pytree.tree_leaves(received) if k else []
-            backward_B = sum(x.nbytes for x in leaves if isinstance(x, Tensor) and x.requires_grad)
+            backward_B = sum(x.nbytes for x in tensors_in(received) if x.requires_grad) if k else 0
             stages_B.append(comm.counters.sent_B("cut") - before + forward_B + backward_B)
     return stages_B
 
 
-def _leaf(x: Any) -> Any:
-    return x.detach().requires_grad_(x.is_floating_point()) if isinstance(x, Tensor) else x
+def _leaf(x: Tensor) -> Tensor:
+    return x.detach().requires_grad_(x.is_floating_point())

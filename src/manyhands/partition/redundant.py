@@ -41,8 +41,13 @@ from manyhands.communication.communicator import Communicator
 from manyhands.communication.topology import Mesh, shares
 from manyhands.contract import Block
 from manyhands.errors import BadInput, UnknownName
-from manyhands.partition.conjugate import copied, gathered, join, joined
-from manyhands.partition.tensor.layers import ColumnLinear, as_autocast
+from manyhands.partition.conjugate import (
+    copy_to_ranks,
+    gather_parts,
+    join,
+    join_parts,
+)
+from manyhands.partition.tensor.layers import ColumnLinear, CutLayer, CutLinear, as_autocast
 from manyhands.partition.tensor.modules import CutModules, replace
 from manyhands.partition.tensor.sequence import parts, perceptron
 
@@ -50,6 +55,8 @@ COPIES = ("halo", "dual")
 
 Ranges = tuple[tuple[int, int], ...]
 Ranged = tuple[tuple[int, Ranges], ...]
+#: Every rank's number of inputs, and of outputs.
+Sizes = tuple[Sequence[int], Sequence[int]]
 
 
 def of_halo(count: int, rank: int, size: int) -> Ranges:
@@ -108,31 +115,26 @@ class _Halves:
         return x.roll(self._first, -1) if self._first else x
 
 
-class HaloLinear(nn.Module):
-    """A linear layer of which each rank has two blocks of inputs and computes two blocks of outputs.
+class HaloLinear(CutLinear):
+    """A linear layer with two blocks of inputs and two blocks of outputs, among ranks of one parity.
 
     ``inputs`` is None if each rank has all inputs, ``outputs`` is None if the outputs are not joined.
     """
 
-    def __init__(
-        self, weight: Tensor, bias: Tensor | None, alike: Communicator, inputs: _Halves | None, outputs: _Halves | None
-    ) -> None:
-        super().__init__()
-        self.weight = nn.Parameter(weight)
-        self.bias = None if bias is None else nn.Parameter(bias)
-        self.out_features, self.in_features = weight.shape
-        self._same_parity, self._inputs, self._outputs = alike, inputs, outputs
+    def __init__(self, *part: Any, inputs: _Halves | None, outputs: _Halves | None) -> None:
+        super().__init__(*part)
+        self._inputs, self._outputs = inputs, outputs
 
     def forward(self, x: Tensor) -> Tensor:
         """``(…, two blocks of inputs) → (…, two blocks of outputs)``, or all inputs or outputs."""
         if self._inputs is None:
-            x = copied(x, self._same_parity)
+            x = copy_to_ranks(x, self._group)
         else:
-            x = self._inputs.in_order(gathered(x, self._same_parity, -1, self._inputs.lengths))
+            x = self._inputs.in_order(gather_parts(x, self._group, -1, self._inputs.lengths))
         y = F.linear(x, self.weight, self.bias)
         if self._outputs is None:
             return y
-        return self._outputs.in_order(joined(y, self._same_parity, -1, self._outputs.lengths))
+        return self._outputs.in_order(join_parts(y, self._group, -1, self._outputs.lengths))
 
 
 def _halo(model: nn.Module, group: Communicator, layers: Sequence[tuple[str, nn.Linear]]) -> CutModules:
@@ -144,13 +146,9 @@ def _halo(model: nn.Module, group: Communicator, layers: Sequence[tuple[str, nn.
         ranges, copies = (own_rows, ()) if rank % 2 == 0 else (((0, ()),), own_rows)
         shape = tuple(linear.weight.shape)
         weight, bias, blocks = parts(linear, Block(shape, ranges, copies), Block((count,), ranges, copies))
-        new = HaloLinear(
-            weight,
-            bias,
-            same_parity,
-            None if path == layers[0][0] else _Halves(linear.in_features, rank, size),
-            _Halves(count, rank, size) if path == layers[-1][0] else None,
-        )
+        inputs = None if path == layers[0][0] else _Halves(linear.in_features, rank, size)
+        outputs = _Halves(count, rank, size) if path == layers[-1][0] else None
+        new = HaloLinear(weight, bias, same_parity, inputs=inputs, outputs=outputs)
         replace(model, path, new, blocks, f"rows {count} → {len(weight)}, each on two ranks", result)
     return result
 
@@ -162,16 +160,9 @@ class _Dual(torch.autograd.Function):
     """``z_p = W[p, :] a``, whose backward pass uses ``W[:, p]``; ``weight`` holds both, end to end."""
 
     @staticmethod
-    def forward(
-        ctx: Any,
-        x: Tensor,
-        weight: Tensor,
-        bias: Tensor | None,
-        group: Communicator,
-        inputs: Sequence[int],
-        outputs: Sequence[int],
-    ) -> Tensor:
-        ctx.group, ctx.inputs, ctx.outputs = group, inputs, outputs
+    def forward(ctx: Any, x: Tensor, weight: Tensor, bias: Tensor | None, group: Communicator, sizes: Sizes) -> Tensor:
+        ctx.group, ctx.sizes = group, sizes
+        inputs, outputs = sizes
         whole = join(x, group, 1, inputs)
         ctx.save_for_backward(whole, weight)
         receptive = weight[: outputs[group.rank] * sum(inputs)].view(-1, sum(inputs))
@@ -180,7 +171,7 @@ class _Dual(torch.autograd.Function):
     @staticmethod
     def backward(ctx: Any, grad: Tensor) -> Any:
         whole, weight = ctx.saved_tensors
-        group, inputs, outputs = ctx.group, ctx.inputs, ctx.outputs
+        group, (inputs, outputs) = ctx.group, ctx.sizes
         rank, own = group.rank, outputs[group.rank] * sum(inputs)
         deltas = join(grad, group, 1, outputs)
         grad_x = deltas @ weight[own:].view(sum(outputs), -1)
@@ -193,36 +184,24 @@ class _Dual(torch.autograd.Function):
             target.copy_(d[rank].t() @ part)
         for part, target in zip(d, torch.split(projective, outputs, 0), strict=True):
             target.copy_(part.t() @ a[rank])
-        return grad_x, grad_weight, grad.sum(0) if ctx.needs_input_grad[2] else None, None, None, None
+        return grad_x, grad_weight, grad.sum(0) if ctx.needs_input_grad[2] else None, None, None
 
 
-class DualLinear(nn.Module):
+class DualLinear(CutLayer):
     """A linear layer with receptive and projective weights, of which each rank has some inputs and outputs.
 
     ``weight`` is flat: first ``own outputs × in``, then ``out × own inputs``.
     """
 
-    def __init__(
-        self,
-        weight: Tensor,
-        bias: Tensor | None,
-        group: Communicator,
-        sizes: tuple[Sequence[int], Sequence[int]],
-        *,
-        last: bool,
-    ) -> None:
-        super().__init__()
-        self.weight = nn.Parameter(weight)
-        self.bias = None if bias is None else nn.Parameter(bias)
-        self._group, self._last = group, last
-        self._inputs, self._outputs = sizes
+    def __init__(self, *part: Any, sizes: Sizes) -> None:
+        super().__init__(*part)
+        self._sizes = sizes
 
     def forward(self, x: Tensor) -> Tensor:
         """``(…, own inputs) → (…, own outputs)``, or ``(…, out)``."""
         rows, weight, bias = as_autocast(x.reshape(-1, x.shape[-1]), self.weight, self.bias)
-        y: Tensor = _Dual.apply(rows, weight, bias, self._group, self._inputs, self._outputs)  # type: ignore[no-untyped-call]
-        y = y.view(*x.shape[:-1], y.shape[-1])
-        return joined(y, self._group, -1, self._outputs) if self._last else y
+        y: Tensor = _Dual.apply(rows, weight, bias, self._group, self._sizes)  # type: ignore[no-untyped-call]
+        return self._join_outputs(y.view(*x.shape[:-1], y.shape[-1]))
 
 
 def _dual(model: nn.Module, group: Communicator, layers: Sequence[tuple[str, nn.Linear]]) -> CutModules:
@@ -236,11 +215,8 @@ def _dual(model: nn.Module, group: Communicator, layers: Sequence[tuple[str, nn.
         weight, bias, blocks = parts(
             linear, Block(tuple(linear.weight.shape), rows, columns), Block((linear.out_features,), rows)
         )
-        new = (
-            ColumnLinear(weight, bias, group, lengths if last else None)
-            if first
-            else DualLinear(weight, bias, group, ([hi - lo for lo, hi in before], lengths), last=last)
-        )
+        part = weight, bias, group, lengths if last else None
+        new = ColumnLinear(*part) if first else DualLinear(*part, sizes=([hi - lo for lo, hi in before], lengths))
         change = f"rows {linear.out_features} → {lengths[group.rank]}"
         if not first:
             change += f" and columns {linear.in_features} → {before[group.rank][1] - before[group.rank][0]}"

@@ -31,7 +31,7 @@ from manyhands.partition.backward import backward
 from manyhands.partition.buckets import Announcer, runs
 from manyhands.partition.checked import CheckedStep
 from manyhands.partition.flat_model import FlatModel
-from manyhands.partition.flexpoint import Flex16
+from manyhands.partition.flex16 import Flex16
 from manyhands.partition.sparse_tables import take_gradient
 from manyhands.partition.update import Span
 from manyhands.partition.whole_batch import WholeBatch

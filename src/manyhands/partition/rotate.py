@@ -29,8 +29,10 @@ from manyhands.catalogue import Reference
 from manyhands.communication.communicator import Communicator
 from manyhands.communication.topology import shares
 from manyhands.contract import Block
-from manyhands.partition.conjugate import TAG, joined
-from manyhands.partition.tensor.layers import ColumnLinear, as_autocast
+from manyhands.partition.conjugate import (
+    send_and_receive,
+)
+from manyhands.partition.tensor.layers import ColumnLinear, CutLinear, as_autocast
 from manyhands.partition.tensor.modules import CutModules, replace
 from manyhands.partition.tensor.sequence import parts, perceptron
 
@@ -54,35 +56,28 @@ def shifted_B(widths: Sequence[int], rank: int, rows: int, itemsize: int) -> tup
 
 def _shift(block: Tensor, width: int, group: Communicator) -> Tensor:
     """Send ``block`` to the right neighbour and return the left neighbour's, which has ``width`` units."""
-    with group.counting("cut"):
-        work = group.send(block, (group.rank + 1) % group.size, TAG)
-        received = group.recv(block.new_empty(len(block), width), (group.rank - 1) % group.size, TAG).tensor
-        work.wait()
-    return received
+    right, left = (group.rank + 1) % group.size, (group.rank - 1) % group.size
+    return send_and_receive(block, right, block.new_empty(len(block), width), left, group)
 
 
-def _round(block: Tensor, bounds: Sequence[tuple[int, int]], group: Communicator) -> Iterator[tuple[int, Tensor]]:
-    """Rotate the blocks and yield each with its owner's rank, beginning with this rank's own."""
+def _round(block: Tensor, bounds: Sequence[tuple[int, int]], group: Communicator) -> Iterator[tuple[slice, Tensor]]:
+    """Rotate the blocks and yield each with its place among the inputs, beginning with this rank's own."""
     for shift in range(group.size):
-        owner = at_hand(group.rank, shift, group.size)
-        yield owner, block
-        if shift < group.size - 1:
-            lo, hi = bounds[at_hand(group.rank, shift + 1, group.size)]
+        lo, hi = bounds[at_hand(group.rank, shift, group.size)]
+        if shift:
             block = _shift(block, hi - lo, group)
+        yield slice(lo, hi), block
 
 
 class _Rotating(torch.autograd.Function):
     @staticmethod
-    def forward(
-        ctx: Any, x: Tensor, weight: Tensor, bias: Tensor | None, group: Communicator, bounds: Sequence[tuple[int, int]]
-    ) -> Tensor:
-        x = x.contiguous()
+    def forward(ctx: Any, x: Tensor, weight: Tensor, bias: Tensor | None, group: Communicator) -> Tensor:
+        x, bounds = x.contiguous(), shares(weight.shape[1], group.size)
         ctx.save_for_backward(x, weight)
         ctx.group, ctx.bounds = group, bounds
         y = x.new_zeros(len(x), len(weight)) if bias is None else bias.repeat(len(x), 1)
-        for owner, block in _round(x, bounds, group):
-            lo, hi = bounds[owner]
-            y.addmm_(block, weight[:, lo:hi].t())
+        for inputs, block in _round(x, bounds, group):
+            y.addmm_(block, weight[:, inputs].t())
         return y
 
     @staticmethod
@@ -100,31 +95,19 @@ class _Rotating(torch.autograd.Function):
                     sums = _shift(sums, hi - lo, group).addmm_(grad, weight[:, lo:hi])
         if wants_weight:
             grad_weight = torch.empty_like(weight)
-            for owner, block in _round(x, bounds, group):
-                lo, hi = bounds[owner]
-                grad_weight[:, lo:hi] = grad.t() @ block
-        return sums, grad_weight, grad.sum(0) if wants_bias else None, None, None
+            for inputs, block in _round(x, bounds, group):
+                grad_weight[:, inputs] = grad.t() @ block
+        return sums, grad_weight, grad.sum(0) if wants_bias else None, None
 
 
-class RotatingLinear(nn.Module):
-    """A linear layer of which each rank has some inputs and outputs; with ``lengths`` it returns all ranks' outputs."""
-
-    def __init__(
-        self, weight: Tensor, bias: Tensor | None, group: Communicator, lengths: Sequence[int] | None = None
-    ) -> None:
-        super().__init__()
-        self.weight = nn.Parameter(weight)
-        self.bias = None if bias is None else nn.Parameter(bias)
-        self.out_features, self.in_features = weight.shape
-        self._group, self._lengths = group, lengths
-        self._bounds = shares(self.in_features, group.size)
+class RotatingLinear(CutLinear):
+    """A linear layer of which each rank has some inputs and outputs."""
 
     def forward(self, x: Tensor) -> Tensor:
         """``(…, own inputs) → (…, own outputs)``, or ``(…, out)``."""
         rows, weight, bias = as_autocast(x.reshape(-1, x.shape[-1]), self.weight, self.bias)
-        y: Tensor = _Rotating.apply(rows, weight, bias, self._group, self._bounds)  # type: ignore[no-untyped-call]
-        y = y.view(*x.shape[:-1], y.shape[-1])
-        return y if self._lengths is None else joined(y, self._group, -1, self._lengths)
+        y: Tensor = _Rotating.apply(rows, weight, bias, self._group)  # type: ignore[no-untyped-call]
+        return self._join_outputs(y.view(*x.shape[:-1], y.shape[-1]))
 
 
 def rotate(model: nn.Module, group: Communicator, inputs: Any) -> CutModules:

@@ -43,7 +43,14 @@ from manyhands.communication.communicator import Communicator
 from manyhands.communication.topology import shares
 from manyhands.errors import BadInput
 from manyhands.models.cnn import ChannelsLast
-from manyhands.partition.conjugate import TAG, copied, joined, summed
+from manyhands.partition.conjugate import (
+    TAG,
+    conjugate,
+    copy_to_ranks,
+    join_parts,
+    sum_over_ranks,
+)
+from manyhands.partition.synchronised_norm import track_statistics
 from manyhands.partition.tensor.modules import CutModules, replace
 from manyhands.partition.tensor.sequence import elementwise, sequence
 
@@ -104,30 +111,28 @@ def halo_B(window: Window, row: int, rank: int, size: int, itemsize: int) -> tup
     return forward * row * itemsize, backward * row * itemsize
 
 
-class _Extended(torch.autograd.Function):
-    """Extends a tile by the neighbours' rows; their gradients are sent back and added there."""
+def _extend(tile: Tensor, group: Communicator, above: int, below: int) -> Tensor:
+    """Extend a tile by the neighbours' rows; their gradients are sent back and added there."""
 
-    @staticmethod
-    def forward(ctx: Any, x: Tensor, group: Communicator, above: int, below: int) -> Tensor:
-        ctx.group, ctx.halo = group, (above, below)
-        top, bottom = _exchanged(x, group, (below, above), (above, below))
+    def forward(x: Tensor) -> Tensor:
+        top, bottom = _exchange_rows(x, group, (below, above), (above, below))
         return torch.cat([t for t in (top, x, bottom) if t is not None], 2)
 
-    @staticmethod
-    def backward(ctx: Any, grad: Tensor) -> Any:
-        group, (above, below) = ctx.group, ctx.halo
+    def backward(grad: Tensor) -> Tensor:
         first, last = group.rank == 0, group.rank == group.size - 1
-        top, bottom = _exchanged(grad, group, (above, below), (below, above))
+        top, bottom = _exchange_rows(grad, group, (above, below), (below, above))
         start, stop = 0 if first else above, grad.shape[2] - (0 if last else below)
         own = grad[:, :, start:stop].clone()
         if top is not None:
             own[:, :, :below] += top
         if bottom is not None:
             own[:, :, own.shape[2] - above :] += bottom
-        return own, None, None, None
+        return own
+
+    return conjugate(tile, forward, backward)
 
 
-def _exchanged(
+def _exchange_rows(
     x: Tensor, group: Communicator, sent: tuple[int, int], wanted: tuple[int, int]
 ) -> tuple[Tensor | None, Tensor | None]:
     """Send the first and last rows to the neighbours, and return the rows from above and below.
@@ -160,7 +165,7 @@ class Tiling:
     first: bool
     last: bool
 
-    def extended(self, x: Tensor, edge: float = 0.0) -> Tensor:
+    def with_halo(self, x: Tensor, edge: float = 0.0) -> Tensor:
         """The input rows that this rank's outputs depend on; rows beyond the image have the value ``edge``."""
         group, window = self.group, self.window
         top, bottom = group.rank == 0, group.rank == group.size - 1
@@ -172,16 +177,16 @@ class Tiling:
                 )
             lo, hi = self.inputs[group.rank]
             lo, hi = lo if top else lo - window.above, hi if bottom else hi + window.below
-            x = copied(x, group)[:, :, lo:hi]
+            x = copy_to_ranks(x, group)[:, :, lo:hi]
         else:
-            x = _Extended.apply(x, group, window.above, window.below)  # type: ignore[no-untyped-call]
+            x = _extend(x, group, window.above, window.below)
         if window.padding and (top or bottom):
             x = F.pad(x, (0, 0, window.padding * top, window.padding * bottom), value=edge)
         return x
 
-    def told(self, y: Tensor) -> Tensor:
+    def join_if_last(self, y: Tensor) -> Tensor:
         """The output ``y``; after the last layer of the chain, all ranks' rows of it."""
-        return joined(y, self.group, 2, [hi - lo for lo, hi in self.outputs]) if self.last else y
+        return join_parts(y, self.group, 2, [hi - lo for lo, hi in self.outputs]) if self.last else y
 
 
 class TiledConvolution(nn.Module):
@@ -195,10 +200,10 @@ class TiledConvolution(nn.Module):
 
     def forward(self, x: Tensor) -> Tensor:
         """``(n, in, own rows, width) → (n, out, own rows, width)``; the first takes all rows, the last returns all."""
-        weight = copied(self.weight, self._tiling.group)
-        bias = None if self.bias is None else copied(self.bias, self._tiling.group)
-        y = F.conv2d(self._tiling.extended(x), weight, bias, padding=self._padding, **self._options)
-        return self._tiling.told(y)
+        weight = copy_to_ranks(self.weight, self._tiling.group)
+        bias = None if self.bias is None else copy_to_ranks(self.bias, self._tiling.group)
+        y = F.conv2d(self._tiling.with_halo(x), weight, bias, padding=self._padding, **self._options)
+        return self._tiling.join_if_last(y)
 
 
 class TiledPooling(nn.Module):
@@ -218,7 +223,7 @@ class TiledPooling(nn.Module):
 
     def forward(self, x: Tensor) -> Tensor:
         """``(n, channels, own rows, width)``; the first takes all rows, the last returns all."""
-        return self._tiling.told(self._pool(self._tiling.extended(x, self._edge)))
+        return self._tiling.join_if_last(self._pool(self._tiling.with_halo(x, self._edge)))
 
 
 class TiledBatchNorm(nn.BatchNorm2d):
@@ -232,8 +237,8 @@ class TiledBatchNorm(nn.BatchNorm2d):
     def forward(self, x: Tensor) -> Tensor:
         """Normalise ``(n, channels, own rows, width)``."""
         group = self._group
-        weight = copied(self.weight, group) if self.affine else None
-        bias = copied(self.bias, group) if self.affine else None
+        weight = copy_to_ranks(self.weight, group) if self.affine else None
+        bias = copy_to_ranks(self.bias, group) if self.affine else None
         if not self.training and self.running_mean is not None:
             return F.batch_norm(x, self.running_mean, self.running_var, weight, bias, False, 0.0, self.eps)
         values = x.float() if x.dtype in (torch.float16, torch.bfloat16) else x
@@ -241,7 +246,7 @@ class TiledBatchNorm(nn.BatchNorm2d):
         mean = self._over_all(values) / count
         centred = values - mean.view(1, -1, 1, 1)
         variance = self._over_all(centred.square()) / count
-        self._track(mean.detach(), variance.detach() * (count / max(count - 1, 1)))
+        track_statistics(self, mean, variance, count)
         y = centred * (variance + self.eps).rsqrt().view(1, -1, 1, 1)
         if weight is not None and bias is not None:
             y = y * weight.view(1, -1, 1, 1) + bias.view(1, -1, 1, 1)
@@ -249,17 +254,7 @@ class TiledBatchNorm(nn.BatchNorm2d):
 
     def _over_all(self, x: Tensor) -> Tensor:
         """The sum of each channel over all tiles; its gradient is summed over the ranks, too."""
-        return copied(summed(x.sum((0, 2, 3)), self._group), self._group)
-
-    def _track(self, mean: Tensor, variance: Tensor) -> None:
-        if not self.training or self.running_mean is None or self.running_var is None:
-            return
-        with torch.no_grad():
-            assert self.num_batches_tracked is not None
-            self.num_batches_tracked.add_(1)
-            new = 1.0 / float(self.num_batches_tracked) if self.momentum is None else self.momentum
-            self.running_mean.lerp_(mean.to(self.running_mean.dtype), new)
-            self.running_var.lerp_(variance.to(self.running_var.dtype), new)
+        return copy_to_ranks(sum_over_ranks(x.sum((0, 2, 3)), self._group), self._group)
 
 
 def _pair(value: Any) -> tuple[int, int]:
@@ -296,11 +291,7 @@ def window_of(module: nn.Module) -> Window:
         dilation = _pair(getattr(module, "dilation", 1))[0]
     else:
         raise ValueError(f"is a {type(module).__name__}, which does not work on tiles")
-    window = Window(
-        dilation * (_pair(module.kernel_size)[0] - 1) + 1,
-        _pair(module.stride)[0],
-        padding,
-    )
+    window = Window(dilation * (_pair(module.kernel_size)[0] - 1) + 1, _pair(module.stride)[0], padding)
     if window.padding >= window.reach:
         raise ValueError(f"pads {window.padding} rows, at least as many as its window has ({window.reach})")
     return window

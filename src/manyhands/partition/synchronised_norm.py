@@ -36,18 +36,24 @@ class Together(Protocol):
         ...
 
 
-def normalised(norm: nn.SyncBatchNorm, x: Tensor, step: Together) -> Tensor:
+def normalise(norm: nn.SyncBatchNorm, x: Tensor, step: Together) -> Tensor:
     """``x`` normalised by ``norm`` over all workers' samples in training; updates its running statistics."""
     norm._check_input_dim(x)
     mean, variance, count = _moments(x.detach(), step)
-    if norm.track_running_stats and norm.running_mean is not None and norm.running_var is not None:
-        with torch.no_grad():
-            assert norm.num_batches_tracked is not None
-            norm.num_batches_tracked.add_(1)
-            new = 1.0 / float(norm.num_batches_tracked) if norm.momentum is None else norm.momentum
-            norm.running_mean.lerp_(mean.to(norm.running_mean.dtype), new)
-            norm.running_var.lerp_((variance * (count / max(count - 1, 1))).to(norm.running_var.dtype), new)
+    if norm.track_running_stats:
+        track_statistics(norm, mean, variance, count)
     return _Normalised.apply(x, norm.weight, norm.bias, mean, variance, norm.eps, count, step)  # type: ignore[no-untyped-call, no-any-return]
+
+
+@torch.no_grad()
+def track_statistics(norm: nn.modules.batchnorm._BatchNorm, mean: Tensor, variance: Tensor, count: int) -> None:
+    """Update the running statistics of ``norm``, if any, by the mean and biased variance of ``count`` values."""
+    if norm.running_mean is not None and norm.running_var is not None:
+        assert norm.num_batches_tracked is not None
+        norm.num_batches_tracked.add_(1)
+        new = 1.0 / float(norm.num_batches_tracked) if norm.momentum is None else norm.momentum
+        norm.running_mean.lerp_(mean.to(norm.running_mean.dtype), new)
+        norm.running_var.lerp_((variance * (count / max(count - 1, 1))).to(norm.running_var.dtype), new)
 
 
 def _moments(x: Tensor, step: Together) -> tuple[Tensor, Tensor, int]:

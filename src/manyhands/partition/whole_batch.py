@@ -26,7 +26,7 @@ from torch import Tensor, nn
 from manyhands.communication.communicator import DTYPES, Communicator
 from manyhands.contract import Batch, carried, put_down
 from manyhands.errors import BadInput
-from manyhands.partition.synchronised_norm import normalised
+from manyhands.partition.synchronised_norm import normalise
 
 
 class WholeBatch:
@@ -78,7 +78,7 @@ class WholeBatch:
     def follow(self) -> None:
         """After this worker's last pass, contribute zeros to the others' exchanges until all are done."""
         while self._short:
-            active, numel, kind = self._announced(0, 0, 0)
+            active, numel, kind = self._announce(0, 0, 0)
             if not active:
                 return
             with self.group.counting("cut"):
@@ -87,12 +87,12 @@ class WholeBatch:
     def sum_(self, x: Tensor) -> Tensor:
         """``x ← Σ_p x``; contiguous."""
         if self._short:
-            self._announced(1, x.numel(), DTYPES.index(x.dtype))
+            self._announce(1, x.numel(), DTYPES.index(x.dtype))
         with self.group.counting("cut"):
             self.group.all_reduce(x).wait()
         return x
 
-    def _announced(self, *mine: int) -> list[int]:
+    def _announce(self, *mine: int) -> list[int]:
         sums = torch.tensor(mine)
         with self.group.counting("control"):
             self.group.all_reduce(sums).wait()
@@ -110,7 +110,7 @@ class WholeBatch:
         total, workers = self.sum_(torch.tensor([counted, 1.0], dtype=torch.float64)).tolist()
         return float(total / workers)
 
-    def gathered(self, x: Tensor) -> Tensor:
+    def gather(self, x: Tensor) -> Tensor:
         """See `gather`."""
         self._check("mh.gather")
         if not x.dim():
@@ -134,7 +134,7 @@ class WholeBatch:
                 f"{type(norm).__name__} overrides the forward of nn.SyncBatchNorm, which would then only see this "
                 "worker's samples. Write a module that contains an nn.SyncBatchNorm instead of a subclass."
             )
-        return normalised(norm, x, self)
+        return normalise(norm, x, self)
 
     def _check(self, what: str) -> None:
         if not self._in_step:
@@ -177,4 +177,4 @@ def gather(x: Tensor) -> Tensor:
     the whole batch. Returns ``x`` itself on a single worker, in evaluations, and outside of a run.
     """
     step = _under_way.get()
-    return x if step is None else step.gathered(x)
+    return x if step is None else step.gather(x)

@@ -12,14 +12,14 @@ from torch import nn
 
 from manyhands.catalogue import Reference
 from manyhands.communication.communicator import Communicator
-from manyhands.communication.topology import shares
 from manyhands.contract import Setting
 from manyhands.errors import BadInput, Problem
+from manyhands.partition.conjugate import part_lengths
 from manyhands.partition.cut import Division, Held, Workload, of_whole_tensors
 from manyhands.partition.lone_rank import LoneRank
 from manyhands.partition.one_weird_trick.network import SplitNetwork, split_network
 from manyhands.partition.one_weird_trick.replica import SplitNetworkReplica
-from manyhands.partition.tensor.rehearsal import Rehearsed, tried
+from manyhands.partition.tensor.rehearsal import Rehearsed, rehearse_scheme
 from manyhands.partition.undivided import Undivided
 
 
@@ -63,54 +63,43 @@ class OneWeirdTrick(Undivided):
         return batch
 
     def problems(self, setting: Setting) -> list[Problem]:
-        asked, problems = self.asked, super().problems(setting)
-        mesh = asked.mesh
+        return [*super().problems(setting), *self._conflicts(setting)]
+
+    def _conflicts(self, setting: Setting) -> Iterator[Problem]:
+        asked, mesh = self.asked, self.asked.mesh
         if any(mesh[axis] > 1 for axis in mesh if axis != "data"):
-            problems.append(
-                Problem(
-                    f"{self} on {mesh}",
-                    "the workers that share the batch also share the dense layers.",
-                    f"Use a mesh with a data axis only, e.g. mesh=data={mesh.size} (--mesh data={mesh.size}).",
-                )
+            yield Problem(
+                f"{self} on {mesh}",
+                "the workers that share the batch also share the dense layers.",
+                f"Use a mesh with a data axis only, e.g. mesh=data={mesh.size} (--mesh data={mesh.size}).",
             )
         if asked.shard:
-            problems.append(
-                Problem(
-                    f"shard={asked.shard} with {self}",
-                    "both divide tensors along the data axis.",
-                    "Use only one of them; shard=1 works with tensor=one_weird_trick.",
-                )
+            yield Problem(
+                f"shard={asked.shard} with {self}",
+                "both divide tensors along the data axis.",
+                "Use only one of them; shard=1 works with tensor=one_weird_trick.",
             )
         if not asked.strategy.averages_gradients:
-            problems.append(
-                Problem(
-                    f"{self} with {asked.strategy}",
-                    "all workers pass through the dense layers together in every step, and average all other "
-                    "gradients.",
-                    "Use strategy=synchronous.",
-                )
+            yield Problem(
+                f"{self} with {asked.strategy}",
+                "all workers pass through the dense layers together in every step, and average all other gradients.",
+                "Use strategy=synchronous.",
             )
         if asked.micro_batches not in (None, 1):
-            problems.append(
-                Problem(
-                    f"{self} with micro_batches={asked.micro_batches}",
-                    "a worker's share passes through the convolutions at once, and the scheme sets the passes of the "
-                    "dense layers.",
-                    "Leave micro_batches out, or use scheme=b or c for smaller passes.",
-                )
+            yield Problem(
+                f"{self} with micro_batches={asked.micro_batches}",
+                "a worker's share passes through the convolutions at once, and the scheme sets the passes of the "
+                "dense layers.",
+                "Leave micro_batches out, or use scheme=b or c for smaller passes.",
             )
         if not setting.elementwise and mesh["data"] > 1:
-            problems.append(of_whole_tensors(str(self)))
+            yield of_whole_tensors(str(self))
         if setting.clip and self.updates == "each":
-            problems.append(
-                Problem(
-                    f"{self} with clip",
-                    "the norm of all gradients is known after the last pass, but the dense layers are updated before "
-                    "it.",
-                    "Leave clip out, or use updates=step.",
-                )
+            yield Problem(
+                f"{self} with clip",
+                "the norm of all gradients is known after the last pass, but the dense layers are updated before it.",
+                "Leave clip out, or use updates=step.",
             )
-        return problems
 
     def fit(self, model: nn.Module, workload: Workload, notes: list[str]) -> dict[str, str]:
         if workload.loss is None:
@@ -119,14 +108,14 @@ class OneWeirdTrick(Undivided):
                 "model return outputs."
             )
         if self.divides:
-            rehearsal = self.tried(model, workload.sample[0])
+            rehearsal = self.rehearse(model, workload.sample[0])
             notes.append(f"cut among {self.asked.mesh['data']} workers: {rehearsal}")
         return {}
 
-    def tried(self, model: nn.Module, inputs: object) -> Rehearsed:
+    def rehearse(self, model: nn.Module, inputs: object) -> Rehearsed:
         """How ``model`` will be cut, tried on ``inputs``; the model is not changed. Raises `BadInput` if it fails."""
         size, text = self.asked.mesh["data"], str(self.asked.tensor)
-        return tried(model, self._split, size, inputs, text=text, alike=False)
+        return rehearse_scheme(model, self._split, size, inputs, text=text, alike=False)
 
     def _split(self, model: nn.Module, group: Communicator) -> SplitNetwork:
         return split_network(model, group, self.scheme, self.updates, self.dense)
@@ -147,7 +136,7 @@ class OneWeirdTrick(Undivided):
             yield from super().outline(model, workload, ranks)
             return
         mesh, images = self.asked.mesh, min(len(workload.train), workload.batch_size)
-        counts = [hi - lo for lo, hi in shares(images, mesh.size)]
+        counts = part_lengths(images, mesh.size)
         for rank in ranks:
             part = copy.deepcopy(model)
             network = self._split(part, LoneRank.on(mesh, rank))

@@ -12,7 +12,10 @@ from manyhands.communication.communicator import Communicator
 from manyhands.communication.topology import shares
 from manyhands.contract import Block
 from manyhands.errors import BadInput, UnknownName
-from manyhands.partition.conjugate import gathered
+from manyhands.partition.conjugate import (
+    gather_parts,
+    part_lengths,
+)
 from manyhands.partition.one_weird_trick.passes import Rows, exchanged_B
 from manyhands.partition.pipeline.stages import cut_into_stages
 from manyhands.partition.tensor.modules import CutModules, tied_parameters
@@ -75,7 +78,7 @@ def split_network(
     for path, linear in layers:
         whole = linear.out_features
         _gather_before(linear, rows, before)
-        before = [hi - lo for lo, hi in shares(whole, group.size)]
+        before = part_lengths(whole, group.size)
         result.blocks |= {f"{path}.{name}": block for name, block in _keep_own_(linear, group).items()}
         result.done[path] = f"neurons {whole} → {linear.out_features}"
     layers[-1][1].register_forward_hook(lambda _, __, y: rows.leave(y, before))  # type: ignore[arg-type]
@@ -153,4 +156,4 @@ def _gather_before(linear: nn.Linear, rows: Rows, lengths: Sequence[int] | None)
     if lengths is None:
         linear.register_forward_pre_hook(lambda _, x: (rows.enter(x[0]),))
     else:
-        linear.register_forward_pre_hook(lambda _, x: (gathered(x[0], rows.group, -1, lengths),))
+        linear.register_forward_pre_hook(lambda _, x: (gather_parts(x[0], rows.group, -1, lengths),))

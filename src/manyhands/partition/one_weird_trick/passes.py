@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Iterator, Sequence
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
@@ -13,7 +13,14 @@ from manyhands.communication.communicator import Communicator
 from manyhands.communication.counting import reference_B
 from manyhands.communication.topology import shares
 from manyhands.errors import BadInput
-from manyhands.partition.conjugate import TAG, from_every_rank, join, sum_part
+from manyhands.partition.conjugate import (
+    conjugate,
+    exchange_parts,
+    from_every_rank,
+    join,
+    part_lengths,
+    sum_part,
+)
 
 Bounds = tuple[int, int]
 
@@ -56,7 +63,7 @@ def exchanged_B(
     if size == 1:
         return Exchanged(0, 0, 0)
     features, *hidden, outputs = (width * itemsize for width in widths)
-    parts = [hi - lo for lo, hi in shares(widths[-1], size)]
+    parts = part_lengths(widths[-1], size)
     boundary_B, between_B = (total - own) * features, 0
     for rows in passes(scheme, counts):
         lengths = [hi - lo for lo, hi in rows]
@@ -87,60 +94,27 @@ def _only_rank(lengths: Sequence[int]) -> int | None:
 # -- differentiable exchanges ------------------------------------------------------------------------------------------
 
 
-class _GatheredRows(torch.autograd.Function):
-    """Gathers all ranks' rows; the gradient of a row is summed on its owner."""
-
-    @staticmethod
-    def forward(ctx: Any, x: Tensor, group: Communicator, lengths: Sequence[int]) -> Tensor:
-        ctx.group, ctx.lengths = group, lengths
-        root = _only_rank(lengths)
-        if root is None:
-            return join(x, group, 0, lengths)
-        rows = x.new_empty(lengths[root], x.shape[1])
-        if root == group.rank:
-            rows.copy_(x)
-        with group.counting("cut"):
-            group.broadcast(rows, root).wait()
-        return rows
-
-    @staticmethod
-    def backward(ctx: Any, grad: Tensor) -> Any:
-        return sum_part(grad, ctx.group, 0, ctx.lengths), None, None
+def _gather_rows(x: Tensor, group: Communicator, lengths: Sequence[int]) -> Tensor:
+    """All ranks' rows; by a broadcast if only one rank has any."""
+    root = _only_rank(lengths)
+    if root is None:
+        return join(x, group, 0, lengths)
+    rows = x.new_empty(lengths[root], x.shape[1])
+    if root == group.rank:
+        rows.copy_(x)
+    with group.counting("cut"):
+        group.broadcast(rows, root).wait()
+    return rows
 
 
-class _ExchangedColumns(torch.autograd.Function):
-    """Exchanges some columns of all rows for all columns of this rank's rows; the reverse in backward."""
-
-    @staticmethod
-    def forward(ctx: Any, y: Tensor, group: Communicator, rows: Sequence[int], columns: Sequence[int]) -> Tensor:
-        ctx.group, ctx.rows, ctx.columns = group, rows, columns
-        return _exchanged(y, group, 0, rows, columns)
-
-    @staticmethod
-    def backward(ctx: Any, grad: Tensor) -> Any:
-        return _exchanged(grad, ctx.group, 1, ctx.columns, ctx.rows), None, None, None
-
-
-def _exchanged(x: Tensor, group: Communicator, dim: int, lengths: Sequence[int], others: Sequence[int]) -> Tensor:
+def _redivide(x: Tensor, group: Communicator, dim: int, lengths: Sequence[int], others: Sequence[int]) -> Tensor:
     """Send each rank p its part of ``lengths[p]`` along ``dim``, and join the received parts along the other dim.
 
     The part from rank q has length ``others[q]`` along that dim.
     """
-    rank, size = group.rank, group.size
-    parts = [part.contiguous() for part in x.split(list(lengths), dim)]  # type: ignore[no-untyped-call]
-    shape = [lengths[rank], lengths[rank]]
-    received = [parts[rank]] * size
-    with group.counting("cut"):
-        for shift in range(1, size):
-            to, frm = (rank + shift) % size, (rank - shift) % size
-            shape[1 - dim] = others[frm]
-            work = group.send(parts[to], to, TAG) if parts[to].numel() else None
-            received[frm] = x.new_empty(shape)
-            if received[frm].numel():
-                group.recv(received[frm], frm, TAG)
-            if work is not None:
-                work.wait()
-    return torch.cat(received, 1 - dim)
+    own = lengths[group.rank]
+    shapes = [(own, other) if dim == 0 else (other, own) for other in others]
+    return torch.cat(exchange_parts(torch.split(x, list(lengths), dim), shapes, group), 1 - dim)
 
 
 class Rows:
@@ -152,7 +126,7 @@ class Rows:
         self._lengths_known = False
 
     @contextlib.contextmanager
-    def being(self, lengths: list[int]) -> Iterator[None]:
+    def of_pass(self, lengths: list[int]) -> Iterator[None]:
         """Set the numbers for a pass of a training step, where all ranks know them."""
         self.lengths, self._lengths_known = lengths, True
         try:
@@ -161,7 +135,7 @@ class Rows:
             self._lengths_known = False
 
     def enter(self, x: Tensor) -> Tensor:
-        """All ranks' rows; collective."""
+        """All ranks' rows; the gradient of a row is summed on its owner. Collective."""
         if x.dim() != 2:
             raise BadInput(
                 f"tensor=one_weird_trick: the first dense layer receives {x.dim()} dims; it takes (images, features). "
@@ -169,8 +143,12 @@ class Rows:
             )
         if not self._lengths_known:
             self.lengths = [int(n) for n in from_every_rank([len(x)], self.group)[:, 0]]
-        return _GatheredRows.apply(x, self.group, self.lengths)  # type: ignore[no-untyped-call, no-any-return]
+        group, rows = self.group, self.lengths
+        return conjugate(x, lambda x: _gather_rows(x, group, rows), lambda grad: sum_part(grad, group, 0, rows))
 
     def leave(self, y: Tensor, columns: Sequence[int]) -> Tensor:
-        """This rank's own rows of all neurons; collective."""
-        return _ExchangedColumns.apply(y, self.group, self.lengths, columns)  # type: ignore[no-untyped-call, no-any-return]
+        """This rank's rows of all neurons, for all rows of its neurons; the reverse in backward. Collective."""
+        group, rows = self.group, self.lengths
+        return conjugate(
+            y, lambda y: _redivide(y, group, 0, rows, columns), lambda grad: _redivide(grad, group, 1, columns, rows)
+        )

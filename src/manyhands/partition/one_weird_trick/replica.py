@@ -6,9 +6,8 @@ import math
 from typing import Any
 
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 
-from manyhands.communication.communicator import Communicator
 from manyhands.contract import Batch, Piece, rows_of
 from manyhands.partition.backward import backward
 from manyhands.partition.conjugate import from_every_rank
@@ -24,18 +23,9 @@ class SplitNetworkReplica(DataReplica):
     convolutions' gradients, so all workers must take part in every step. Every worker returns the loss of all.
     """
 
-    def __init__(
-        self,
-        model: nn.Module,
-        optimizer: torch.optim.Optimizer,
-        loss: Any,
-        comm: Communicator,
-        *,
-        network: SplitNetwork,
-        **options: Any,
-    ) -> None:
+    def __init__(self, *arguments: Any, network: SplitNetwork, **options: Any) -> None:
         assert network.rows is not None
-        super().__init__(model, optimizer, loss, comm, **options)
+        super().__init__(*arguments, **options)
         self._network, self._rows, self._group = network, network.rows, network.rows.group
         self._dense = [piece for piece in self.pieces if AXIS not in piece.replicated_over]
         weight = next(p for p in network.dense.parameters())
@@ -78,7 +68,7 @@ class SplitNetworkReplica(DataReplica):
 
     def _pass(self, part: Tensor, target: Any, lengths: list[int]) -> Tensor:
         """Forward and backward of the dense layers; returns this rank's total loss and its count."""
-        with self._rows.being(lengths):
+        with self._rows.of_pass(lengths):
             with self._autocast():
                 outputs = self._network.dense(part)
                 if len(part):

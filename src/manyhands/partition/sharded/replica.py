@@ -24,6 +24,7 @@ from manyhands.contract import BUCKET_B, Batch, Piece, rows_of
 from manyhands.errors import BadInput
 from manyhands.partition.backward import backward
 from manyhands.partition.conjugate import from_every_rank
+from manyhands.partition.inspection import parameter_names
 from manyhands.partition.replica import DataReplica, LastPass, arguments
 from manyhands.partition.sharded.units import exchanged_B, units_of
 from manyhands.partition.sharded.vector import Vector
@@ -85,9 +86,7 @@ class ShardedReplica(DataReplica):
                     m.parameter.register_hook(functools.partial(self._on_gradient, k))  # type: ignore[no-untyped-call]
 
     def _lay_out(self, common: bool, sparse: Mapping[int, nn.Module]) -> None:
-        names: dict[int, list[str]] = {}  # by parameter; several if modules share it
-        for name, p in self.model.named_parameters(remove_duplicate=False):
-            names.setdefault(id(p), []).append(name)
+        names = parameter_names(self.model)
         unit_of = {name: k for k, unit in enumerate(self.units.units) for name in unit.parameters}
         last = len(self.units.units)
         axes = frozenset(self._comm.mesh) - {"data"}

@@ -27,6 +27,7 @@ from torch.utils._pytree import tree_leaves, tree_map
 
 from manyhands.communication.counting import reference_B
 from manyhands.contract import BUCKET_B
+from manyhands.partition.inspection import batch_norms
 
 #: A unit is at most 1/PARTS of the model, so that what is gathered beside the slices stays small; but it may always
 #: have the size of a bucket, because smaller exchanges take as long.
@@ -191,9 +192,8 @@ def _observed(model: nn.Module, given: Sequence[Any], training: bool) -> _Observ
             seen.within[name] = seen.within.get(name, frozenset(inside)) & frozenset(inside)
 
     copied.train(training)
+    batch_norms(copied).eval()
     for path, module in copied.named_modules():
-        if isinstance(module, nn.modules.batchnorm._BatchNorm):
-            module.eval()  # one sample has no variance
         module.register_forward_pre_hook(lambda *_, path=path: enter(path))
         module.register_forward_hook(lambda *_, path=path: leave(path))
     with torch.no_grad(), torch.random.fork_rng(devices=[]), _Uses(used):

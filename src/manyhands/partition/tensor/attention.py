@@ -17,14 +17,15 @@ from torch import Tensor, nn
 
 from manyhands.communication.communicator import Communicator
 from manyhands.communication.topology import shares
-from manyhands.contract import Block
 from manyhands.errors import BadInput
-from manyhands.partition.conjugate import copied
-from manyhands.partition.tensor.layers import Blocks, RowLinear
+from manyhands.partition.conjugate import (
+    copy_to_ranks,
+)
+from manyhands.partition.tensor.layers import RowLinear, cut_weights
 
 
 class CutAttention(nn.Module):
-    """Replaces an `nn.MultiheadAttention`; this rank has some of its heads."""
+    """Replaces an `nn.MultiheadAttention`; this rank has some of its heads. Raises `ValueError` if it cannot."""
 
     #: Keeps torch's encoder layer from its fused path, which reads the whole weights.
     batch_first = False
@@ -32,24 +33,23 @@ class CutAttention(nn.Module):
     def __init__(self, whole: nn.MultiheadAttention, group: Communicator) -> None:
         super().__init__()
         heads, width = whole.num_heads, whole.head_dim
+        if heads < group.size:
+            raise ValueError(f"it has {heads} heads, fewer than the {group.size} ranks")
+        if not whole._qkv_same_embed_dim:
+            raise ValueError("its keys or values have another width than its queries (kdim, vdim)")
+        if whole.bias_k is not None or whole.add_zero_attn:
+            raise ValueError("it adds a key and a value of its own (add_bias_kv, add_zero_attn)")
         lo, hi = shares(heads, group.size)[group.rank]
         ranges = [(k * heads * width + lo * width, k * heads * width + hi * width) for k in range(3)]
         self._group, self._first_is_batch, self._p = group, whole.batch_first, whole.dropout
         self.num_heads, self.head_dim = hi - lo, width
-        self.blocks: Blocks = {"in_proj_weight": Block.of(whole.in_proj_weight, 0, ranges)}
-        self.in_proj_weight = nn.Parameter(self.blocks["in_proj_weight"].take(whole.in_proj_weight.detach()))
-        self.in_proj_bias = None
-        if "in_proj_bias" in dict(whole.named_parameters(recurse=False)):
-            self.blocks["in_proj_bias"] = Block.of(whole.in_proj_bias, 0, ranges)
-            self.in_proj_bias = nn.Parameter(self.blocks["in_proj_bias"].take(whole.in_proj_bias.detach()))
-        inputs = Block.of(whole.out_proj.weight, 1, [(lo * width, hi * width)])
-        self.blocks["out_proj.weight"] = inputs
-        bias = whole.out_proj.bias
-        self.out_proj = RowLinear(
-            inputs.take(whole.out_proj.weight.detach()),
-            None if bias is None else bias.detach(),  # type: ignore[redundant-expr]
-            group,
-        )
+        weight, bias, blocks = cut_weights(whole.in_proj_weight, whole.in_proj_bias, 0, ranges)
+        self.in_proj_weight = nn.Parameter(weight)
+        self.in_proj_bias = None if bias is None else nn.Parameter(bias)
+        self.blocks = {f"in_proj_{name}": block for name, block in blocks.items()}
+        weight, bias, blocks = cut_weights(whole.out_proj.weight, whole.out_proj.bias, 1, [(lo * width, hi * width)])
+        self.out_proj = RowLinear(weight, bias, group)
+        self.blocks["out_proj.weight"] = blocks["weight"]
 
     def forward(
         self,
@@ -66,9 +66,9 @@ class CutAttention(nn.Module):
         if query.dim() != 3:
             raise BadInput("A cut nn.MultiheadAttention takes batches of sequences (three dims), not one sequence.")
         same, same_value = key is query, value is key
-        query = copied(query, self._group)
-        key = query if same else copied(key, self._group)
-        value = key if same_value else copied(value, self._group)
+        query = copy_to_ranks(query, self._group)
+        key = query if same else copy_to_ranks(key, self._group)
+        value = key if same_value else copy_to_ranks(value, self._group)
         weights = self.in_proj_weight.chunk(3)
         biases: Any = (None, None, None) if self.in_proj_bias is None else self.in_proj_bias.chunk(3)
         q, k, v = (self._heads(F.linear(x, w, b)) for x, w, b in zip((query, key, value), weights, biases, strict=True))
@@ -76,44 +76,30 @@ class CutAttention(nn.Module):
         y = F.scaled_dot_product_attention(
             q, k, v, mask, self._p if self.training else 0.0, is_causal=is_causal and mask is None
         )
-        return self.out_proj(self._joined(y)), None
+        y = y.transpose(1, 2) if self._first_is_batch else y.permute(2, 0, 1, 3)
+        return self.out_proj(y.flatten(-2)), None
 
     def _heads(self, x: Tensor) -> Tensor:
         """``(batch, own heads, length, head_dim)``."""
         x = x.reshape(*x.shape[:-1], self.num_heads, self.head_dim)
         return x.transpose(1, 2) if self._first_is_batch else x.permute(1, 2, 0, 3)
 
-    def _joined(self, y: Tensor) -> Tensor:
-        y = y.transpose(1, 2) if self._first_is_batch else y.permute(2, 0, 1, 3)
-        return y.flatten(-2)
-
     def _mask(self, attn_mask: Tensor | None, padding: Tensor | None, q: Tensor) -> Tensor | None:
         """Both masks as one that is added to the scores; of a mask per head, (batch · heads, …), this rank's part."""
         mask: Tensor | None = None
         if attn_mask is not None:
-            mask = _added(attn_mask, q.dtype)
+            mask = _additive_mask(attn_mask, q.dtype)
             if mask.dim() == 3:
                 lo = shares(len(mask) // len(q), self._group.size)[self._group.rank][0]
                 mask = mask.reshape(len(q), -1, *mask.shape[1:])[:, lo : lo + self.num_heads]
         if padding is not None:
-            own = _added(padding, q.dtype)[:, None, None, :]
+            own = _additive_mask(padding, q.dtype)[:, None, None, :]
             mask = own if mask is None else mask + own
         return mask
 
 
-def _added(mask: Tensor, dtype: torch.dtype) -> Tensor:
+def _additive_mask(mask: Tensor, dtype: torch.dtype) -> Tensor:
     """A boolean mask (True: hidden) as one that is added to the scores."""
     if mask.dtype != torch.bool:
         return mask.to(dtype)
     return torch.zeros(mask.shape, dtype=dtype, device=mask.device).masked_fill(mask, float("-inf"))
-
-
-def refusal(whole: nn.MultiheadAttention, size: int) -> str | None:
-    """The reason why ``whole`` cannot be cut among ``size`` ranks, or None if it can."""
-    if whole.num_heads < size:
-        return f"it has {whole.num_heads} heads, fewer than the {size} ranks"
-    if not whole._qkv_same_embed_dim:
-        return "its keys or values have another width than its queries (kdim, vdim)"
-    if whole.bias_k is not None or whole.add_zero_attn:
-        return "it adds a key and a value of its own (add_bias_kv, add_zero_attn)"
-    return None

@@ -25,13 +25,30 @@ from torch import Tensor, nn
 
 from manyhands.communication.communicator import Communicator
 from manyhands.contract import Block
-from manyhands.partition.conjugate import copied, joined, start_sum_, summed
+from manyhands.partition.conjugate import (
+    copy_to_ranks,
+    join_parts,
+    start_sum_,
+    sum_over_ranks,
+)
 
 #: The tensors of a layer that are cut, by name.
 Blocks = dict[str, Block]
 
 CONVOLUTIONS = {nn.Conv1d: F.conv1d, nn.Conv2d: F.conv2d, nn.Conv3d: F.conv3d}
 NORMS = (nn.BatchNorm1d, nn.BatchNorm2d, nn.BatchNorm3d)
+
+
+def cut_weights(
+    weight: Tensor, bias: Tensor | None, dim: int, ranges: Sequence[tuple[int, int]]
+) -> tuple[Tensor, Tensor | None, Blocks]:
+    """These ``ranges`` of a layer's outputs (``dim`` 0), or of its inputs (1) with the whole bias; and their blocks."""
+    blocks = {"weight": Block.of(weight, dim, ranges)}
+    part = blocks["weight"].take(weight.detach())
+    if bias is None or dim == 1:
+        return part, None if bias is None else bias.detach().clone(), blocks
+    blocks["bias"] = Block.of(bias, 0, ranges)
+    return part, blocks["bias"].take(bias.detach()), blocks
 
 
 class _ColumnLinear(torch.autograd.Function):
@@ -71,96 +88,91 @@ def as_autocast(*tensors: Tensor | None) -> list[Tensor | None]:
     return [t if t is None or not t.is_floating_point() else t.to(dtype) for t in tensors]
 
 
-class ColumnLinear(nn.Module):
-    """A linear layer of which this rank computes some outputs; with ``lengths`` it returns all ranks' outputs."""
+class CutLayer(nn.Module):
+    """A layer with this rank's part of a weight and a bias.
 
-    def __init__(self, weight: Tensor, bias: Tensor | None, group: Communicator, lengths: Sequence[int] | None) -> None:
-        super().__init__()
-        self.weight = nn.Parameter(weight)
-        self.bias = None if bias is None else nn.Parameter(bias)
-        self.out_features, self.in_features = weight.shape
-        self._group, self._lengths = group, lengths
-
-    def forward(self, x: Tensor) -> Tensor:
-        """``(…, in) → (…, own outputs)``, or ``(…, out)``."""
-        cast = as_autocast(x, self.weight, self.bias)
-        y: Tensor = _ColumnLinear.apply(*cast, self._group)  # type: ignore[no-untyped-call]
-        return y if self._lengths is None else joined(y, self._group, -1, self._lengths)
-
-    def extra_repr(self) -> str:
-        """The layer's sizes, as torch's layers print them."""
-        return f"in_features={self.in_features}, out_features={self.out_features}, gathered={bool(self._lengths)}"
-
-
-class RowLinear(nn.Module):
-    """A linear layer of which this rank has some inputs."""
-
-    def __init__(self, weight: Tensor, bias: Tensor | None, group: Communicator) -> None:
-        super().__init__()
-        self.weight = nn.Parameter(weight)
-        self.bias = None if bias is None else nn.Parameter(bias)
-        self.out_features, self.in_features = weight.shape
-        self._group = group
-
-    def forward(self, x: Tensor) -> Tensor:
-        """``(…, own inputs) → (…, out)``, the same on all ranks."""
-        y = summed(F.linear(x, self.weight), self._group)
-        return y if self.bias is None else y + self.bias.to(y.dtype)
-
-    def extra_repr(self) -> str:
-        """The layer's sizes, as torch's layers print them."""
-        return f"in_features={self.in_features}, out_features={self.out_features}"
-
-
-class CutConvolution(nn.Module):
-    """A convolution of which this rank has some output channels, or some input channels."""
+    ``lengths``: every rank's number of outputs, if the layer returns those of all ranks; None: it returns its own.
+    """
 
     def __init__(
-        self,
-        conv: nn.Module,
-        weight: Tensor,
-        bias: Tensor | None,
-        group: Communicator,
-        *,
-        column: bool,
-        lengths: Sequence[int] | None,
+        self, weight: Tensor, bias: Tensor | None, group: Communicator, lengths: Sequence[int] | None = None
     ) -> None:
         super().__init__()
         self.weight = nn.Parameter(weight)
         self.bias = None if bias is None else nn.Parameter(bias)
+        self._group, self._lengths = group, lengths
+
+    def _join_outputs(self, y: Tensor, dim: int = -1) -> Tensor:
+        return y if self._lengths is None else join_parts(y, self._group, dim, self._lengths)
+
+
+class CutLinear(CutLayer):
+    """A `CutLayer` with the attributes of `nn.Linear`, from which a model's own code may read the sizes here."""
+
+    def __init__(
+        self, weight: Tensor, bias: Tensor | None, group: Communicator, lengths: Sequence[int] | None = None
+    ) -> None:
+        super().__init__(weight, bias, group, lengths)
+        self.out_features, self.in_features = weight.shape
+
+    def extra_repr(self) -> str:
+        return f"in_features={self.in_features}, out_features={self.out_features}, gathered={bool(self._lengths)}"
+
+
+class ColumnLinear(CutLinear):
+    """A linear layer of which this rank computes some outputs."""
+
+    def forward(self, x: Tensor) -> Tensor:
+        """``(…, in) → (…, own outputs)``, or ``(…, out)``."""
+        cast = as_autocast(x, self.weight, self.bias)
+        return self._join_outputs(_ColumnLinear.apply(*cast, self._group))  # type: ignore[no-untyped-call]
+
+
+class RowLinear(CutLinear):
+    """A linear layer of which this rank has some inputs."""
+
+    def forward(self, x: Tensor) -> Tensor:
+        """``(…, own inputs) → (…, out)``, the same on all ranks."""
+        y = sum_over_ranks(F.linear(x, self.weight), self._group)
+        return y if self.bias is None else y + self.bias.to(y.dtype)
+
+
+class CutConvolution(CutLayer):
+    """A convolution like ``conv`` of which this rank has some output channels (``column``), or some input channels."""
+
+    def __init__(self, *part: Any, conv: nn.Module, column: bool) -> None:
+        super().__init__(*part)
         self._apply_to: Callable[..., Tensor] = CONVOLUTIONS[type(conv)]  # type: ignore[index]
         self._options = {"stride": conv.stride, "padding": conv.padding, "dilation": conv.dilation}
-        self._group, self._column, self._lengths = group, column, lengths
-        self.out_channels, self.in_channels = weight.shape[:2]
+        self._column = column
+        self.out_channels, self.in_channels = self.weight.shape[:2]
 
     def forward(self, x: Tensor) -> Tensor:
         """``(n, in, …) → (n, out, …)``, with only this rank's part of the channels that are cut."""
         if not self._column:
-            y = summed(self._apply_to(x, self.weight, None, **self._options), self._group)
+            y = sum_over_ranks(self._apply_to(x, self.weight, None, **self._options), self._group)
             return y if self.bias is None else y + self.bias.to(y.dtype).view(-1, *[1] * (y.dim() - 2))
-        y = self._apply_to(copied(x, self._group), self.weight, self.bias, **self._options)
-        return y if self._lengths is None else joined(y, self._group, 1, self._lengths)
+        y = self._apply_to(copy_to_ranks(x, self._group), self.weight, self.bias, **self._options)
+        return self._join_outputs(y, 1)
 
 
-class CutEmbedding(nn.Module):
+class CutEmbedding(CutLayer):
     """An embedding of which this rank has some columns (joined after the look-up) or some rows (summed)."""
 
     def __init__(
         self, weight: Tensor, padding: int | None, group: Communicator, *, first: int, lengths: Sequence[int] | None
     ) -> None:
-        super().__init__()
-        self.weight = nn.Parameter(weight)
-        self._first, self._padding, self._group, self._lengths = first, padding, group, lengths
+        super().__init__(weight, None, group, lengths)
+        self._first, self._padding = first, padding
 
     def forward(self, indices: Tensor) -> Tensor:
         """``(…) → (…, width)``, the same on all ranks."""
         if self._lengths is not None:
-            part = F.embedding(indices, self.weight, self._padding)
-            return joined(part, self._group, -1, self._lengths)
+            return self._join_outputs(F.embedding(indices, self.weight, self._padding))
         own = indices - self._first
         elsewhere = (own < 0) | (own >= len(self.weight))
         padding = None if self._padding is None else self._padding - self._first
         if padding is not None and not 0 <= padding < len(self.weight):
             padding = None
         part = F.embedding(own.masked_fill(elsewhere, 0), self.weight, padding)
-        return summed(part.masked_fill(elsewhere.unsqueeze(-1), 0.0), self._group)
+        return sum_over_ranks(part.masked_fill(elsewhere.unsqueeze(-1), 0.0), self._group)

@@ -9,7 +9,6 @@ draw the same numbers.
 
 from __future__ import annotations
 
-import contextlib
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
@@ -21,12 +20,10 @@ from manyhands.communication.communicator import Communicator
 from manyhands.communication.topology import shares
 from manyhands.contract import OWN_STREAM, Block
 from manyhands.errors import BadInput
+from manyhands.partition.inspection import parameter_names
 from manyhands.partition.tensor import attention, layers
 from manyhands.partition.tensor.layers import CONVOLUTIONS, NORMS
-from manyhands.partition.tensor.rules import HEADS, Rule, divided
-
-#: Modules that draw random numbers and work element by element, so that a rank's part can have its own random stream.
-DRAWS = (nn.Dropout, nn.AlphaDropout, nn.Dropout1d, nn.Dropout2d, nn.Dropout3d, nn.FeatureAlphaDropout)
+from manyhands.partition.tensor.rules import HEADS, Rule
 
 
 @dataclass
@@ -48,17 +45,18 @@ def cut_modules(model: nn.Module, rules: Mapping[str, Rule], group: Communicator
     tied = tied_parameters(model)
     for path, rule in rules.items():
         module = model.get_submodule(path)
-        shared = sorted(name for name in tied if name.rpartition(".")[0] == path)
-        if shared:
-            _refuse(
-                path, rule, f"its {shared[0].rpartition('.')[2]} is shared with {tied[shared[0]]}", "Leave both whole."
+        refusal = f"tensor {path}={rule}: the module cannot be cut in this way"
+        shared = min((name for name in tied if name.rpartition(".")[0] == path), default=None)
+        if shared is not None:
+            raise BadInput(
+                f"{refusal}: its {shared.rpartition('.')[2]} is shared with {tied[shared]}. Leave both whole."
             )
         try:
             if rule.kind == "heads" and not _has_heads(module, path, rules):
                 raise ValueError("it is not an nn.MultiheadAttention, and none of the layers in it is cut by columns")
             new, blocks, change = _cut_module(module, rule, group)
         except ValueError as e:
-            _refuse(path, rule, str(e), f"Choose another rule for it, e.g. {path}=whole.")
+            raise BadInput(f"{refusal}: {e}. Choose another rule for it, e.g. {path}=whole.") from e
         replace(model, path, new, blocks, change, result)
     return result
 
@@ -68,15 +66,9 @@ def _has_heads(module: nn.Module, path: str, rules: Mapping[str, Rule]) -> bool:
     return isinstance(module, nn.MultiheadAttention) or any(rule.kind == "column" for rule in inside)
 
 
-def _refuse(path: str, rule: Rule, why: str, what_works: str) -> None:
-    raise BadInput(f"tensor {path}={rule}: the module cannot be cut in this way: {why}. {what_works}")
-
-
 def tied_parameters(model: nn.Module) -> dict[str, str]:
     """The names of parameters that have several, each with another name of the same parameter."""
-    names: dict[int, list[str]] = {}
-    for name, p in model.named_parameters(remove_duplicate=False):
-        names.setdefault(id(p), []).append(name)
+    names = parameter_names(model)
     return {n: next(m for m in same if m != n) for same in names.values() if len(same) > 1 for n in same}
 
 
@@ -108,10 +100,8 @@ def _cut_module(module: nn.Module, rule: Rule, group: Communicator) -> CutModule
         return _heads(module, group)
     if rule.kind == "channels":
         return _channels(module, group)
-    if type(module) is nn.Linear:
-        return _linear(module, rule, group)
-    if type(module) in CONVOLUTIONS:
-        return _convolution(module, rule, group)
+    if type(module) is nn.Linear or type(module) in CONVOLUTIONS:
+        return _linear_or_convolution(module, rule, group)
     if type(module) is nn.Embedding:
         return _embedding(module, rule, group)
     raise ValueError(f"{rule.kind} is for Linear, Conv and Embedding, and this is a {type(module).__name__}")
@@ -119,48 +109,33 @@ def _cut_module(module: nn.Module, rule: Rule, group: Communicator) -> CutModule
 
 def _ranges(count: int, rule: Rule, group: Communicator) -> tuple[list[tuple[int, int]], list[int]]:
     """This rank's ranges of ``count`` outputs or inputs, one range per group, and how many each rank has in all."""
-    units = divided(rule, count, group.size)
+    units, rest = divmod(count, rule.groups * rule.unit)
+    features = f"its {count} {'outputs' if rule.kind == 'column' else 'inputs'}"
+    if rest:
+        raise ValueError(f"{features} are not a multiple of {rule.groups * rule.unit} (groups × unit)")
+    if units < group.size:
+        raise ValueError(f"{features} give {units} units in each group, fewer than the {group.size} ranks")
     parts = shares(units, group.size)
     lo, hi = parts[group.rank]
     own = [((k * units + lo) * rule.unit, (k * units + hi) * rule.unit) for k in range(rule.groups)]
     return own, [(b - a) * rule.unit * rule.groups for a, b in parts]
 
 
-def _halves(
-    weight: Tensor, bias: Tensor | None, rule: Rule, group: Communicator
-) -> tuple[Tensor, Tensor | None, layers.Blocks, list[int]]:
-    """This rank's part of the weight (outputs × inputs × …) and bias of a layer, with blocks and all ranks' lengths."""
-    column = rule.kind == "column"
+def _linear_or_convolution(module: Any, rule: Rule, group: Communicator) -> CutModule:
+    linear, column = type(module) is nn.Linear, rule.kind == "column"
+    if not linear and (module.groups != 1 or module.padding_mode != "zeros"):
+        raise ValueError("only convolutions with one group and zero padding can be cut")
     if rule.groups > 1 and (not column or rule.gathered):
         raise ValueError("groups= is for column layers that are not gathered")
-    own, lengths = _ranges(weight.shape[0 if column else 1], rule, group)
-    blocks = {"weight": Block.of(weight, 0 if column else 1, own)}
-    part = blocks["weight"].take(weight.detach())
-    if bias is None or not column:
-        return part, None if bias is None else bias.detach().clone(), blocks, lengths
-    blocks["bias"] = Block.of(bias, 0, own)
-    return part, blocks["bias"].take(bias.detach()), blocks, lengths
-
-
-def _linear(module: nn.Linear, rule: Rule, group: Communicator) -> CutModule:
-    weight, bias, blocks, lengths = _halves(module.weight, module.bias, rule, group)
-    new = (
-        layers.ColumnLinear(weight, bias, group, lengths if rule.gathered else None)
-        if rule.kind == "column"
-        else layers.RowLinear(weight, bias, group)
-    )
+    dim = 0 if column else 1
+    own, lengths = _ranges(module.weight.shape[dim], rule, group)
+    weight, bias, blocks = layers.cut_weights(module.weight, module.bias, dim, own)
+    part = weight, bias, group, lengths if rule.gathered else None
+    if linear:
+        new: nn.Module = layers.ColumnLinear(*part) if column else layers.RowLinear(*part)
+    else:
+        new = layers.CutConvolution(*part, conv=module, column=column)
     return new, blocks, _change(rule, module.weight, weight)
-
-
-def _convolution(module: nn.Module, rule: Rule, group: Communicator) -> CutModule:
-    if module.groups != 1 or module.padding_mode != "zeros":
-        raise ValueError("only convolutions with one group and zero padding can be cut")
-    whole: Tensor = module.weight  # type: ignore[assignment]
-    weight, bias, blocks, lengths = _halves(whole, module.bias, rule, group)  # type: ignore[arg-type]
-    column = rule.kind == "column"
-    gathered = lengths if rule.gathered else None
-    new = layers.CutConvolution(module, weight, bias, group, column=column, lengths=gathered)
-    return new, blocks, _change(rule, whole, weight)
 
 
 def _embedding(module: nn.Embedding, rule: Rule, group: Communicator) -> CutModule:
@@ -168,12 +143,11 @@ def _embedding(module: nn.Embedding, rule: Rule, group: Communicator) -> CutModu
         raise ValueError("it has max_norm, scale_grad_by_freq or sparse gradients")
     dim = 1 if rule.kind == "column" else 0  # the inputs of an embedding are its words
     own, lengths = _ranges(module.weight.shape[dim], Rule(rule.kind, unit=rule.unit), group)
-    block = Block.of(module.weight, dim, own)
-    weight = block.take(module.weight.detach())
+    weight, _, blocks = layers.cut_weights(module.weight, None, dim, own)
     new = layers.CutEmbedding(
         weight, module.padding_idx, group, first=own[0][0], lengths=lengths if rule.kind == "column" else None
     )
-    return new, {"weight": block}, _change(rule, module.weight, weight)
+    return new, blocks, _change(rule, module.weight, weight)
 
 
 def _channels(module: nn.Module, group: Communicator) -> CutModule:
@@ -197,11 +171,9 @@ def _channels(module: nn.Module, group: Communicator) -> CutModule:
 
 def _heads(module: nn.Module, group: Communicator) -> CutModule:
     if isinstance(module, nn.MultiheadAttention):
-        why = attention.refusal(module, group.size)
-        if why is not None:
-            raise ValueError(why)
         new = attention.CutAttention(module, group)
-        own_randomness(new, group.rank, draws=module.dropout > 0)
+        if module.dropout > 0:
+            own_randomness(new, group.rank)
         return new, new.blocks, f"heads, {new.num_heads} of {module.num_heads}"
     counts = {name: n for name in HEADS if isinstance(n := getattr(module, name, None), int)}
     for name, n in counts.items():
@@ -219,10 +191,8 @@ def _change(rule: Rule, whole: Tensor, part: Tensor) -> str:
 # -- random numbers ------------------------------------------------------------------------------------------------
 
 
-def own_randomness(module: nn.Module, rank: int, *, draws: bool = True) -> None:
+def own_randomness(module: nn.Module, rank: int) -> None:
     """Let ``module`` draw from this rank's own random stream, without changing the stream that all ranks share."""
-    if not draws:
-        return
     seed = torch.initial_seed()
     generator = torch.Generator().manual_seed((seed * 2_654_435_761 + rank + 1) % 2**63)
     module.register_buffer(OWN_STREAM, generator.get_state(), persistent=False)
@@ -240,22 +210,3 @@ def own_randomness(module: nn.Module, rank: int, *, draws: bool = True) -> None:
 
     module.register_forward_pre_hook(swap_in)
     module.register_forward_hook(swap_out, always_call=True)
-
-
-@contextlib.contextmanager
-def inputs_of_draws(model: nn.Module) -> Any:
-    """Record the shape of each dropout's input, by path, in forward passes within the context."""
-    shapes: dict[str, tuple[int, ...]] = {}
-    hooks = []
-    for path, module in model.named_modules():
-        if isinstance(module, DRAWS) and module.p > 0:
-
-            def note(_: nn.Module, inputs: tuple[Any, ...], path: str = path) -> None:
-                shapes[path] = tuple(inputs[0].shape)
-
-            hooks.append(module.register_forward_pre_hook(note))
-    try:
-        yield shapes
-    finally:
-        for hook in hooks:
-            hook.remove()

@@ -7,6 +7,7 @@ ranks would draw different amounts of random numbers, after which all their rand
 
 from __future__ import annotations
 
+import contextlib
 import copy
 import functools
 import re
@@ -16,17 +17,22 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
+from torch.utils._pytree import tree_map_only
 
 from manyhands.calling import call
 from manyhands.communication.communicator import Communicator
 from manyhands.communication.transports.simulated import SimulatedWorld
 from manyhands.errors import BadInput
 from manyhands.grammar import Call
+from manyhands.partition.inspection import batch_norms, parents_and_self, tensors_in
 from manyhands.partition.lone_rank import LoneRank
 from manyhands.partition.tensor import check_known, scheme_of, schemes
 from manyhands.partition.tensor.attention import CutAttention
-from manyhands.partition.tensor.modules import DRAWS, CutModules, cut_modules, inputs_of_draws, own_randomness
-from manyhands.partition.tensor.rules import Rule, found_but, matched, parse, without
+from manyhands.partition.tensor.modules import CutModules, cut_modules, own_randomness
+from manyhands.partition.tensor.rules import Rule, auto_rules, match_patterns, parse, without
+
+#: Modules that draw random numbers and work element by element, so that a rank's part can have its own random stream.
+DRAWS = (nn.Dropout, nn.AlphaDropout, nn.Dropout1d, nn.Dropout2d, nn.Dropout3d, nn.FeatureAlphaDropout)
 
 #: A function that cuts a model in place, for one rank of a group.
 Way = Callable[[nn.Module, Communicator], CutModules]
@@ -79,12 +85,16 @@ def rehearsed(model: nn.Module, tensor: str | None, size: int, inputs: Any, *, c
     scheme = scheme_of(tensor)
     check_known(scheme)
     if scheme is not None:
-        return tried(model, functools.partial(_by_scheme, scheme, inputs), size, inputs, text=str(scheme))
+        return rehearse_scheme(model, functools.partial(_by_scheme, scheme, inputs), size, inputs, text=str(scheme))
     text = (tensor or "auto").strip()
     automatic = text == "auto" or text.startswith("auto,")
     if not text or (tensor is not None and not tensor.strip()):
         raise BadInput("tensor='' is empty: use auto, rules such as 'up=column, down=row', or a scheme.")
-    rules = found_but(model, size, text.removeprefix("auto").lstrip(", ")) if automatic else matched(model, parse(text))
+    rules = (
+        auto_rules(model, size, text.removeprefix("auto").lstrip(", "))
+        if automatic
+        else match_patterns(model, parse(text))
+    )
     left: dict[str, str] = {}
     while True:
         if not rules:
@@ -110,7 +120,7 @@ def rehearsed(model: nn.Module, tensor: str | None, size: int, inputs: Any, *, c
                 left[path] = "its forward does more than elementwise work between its layers"
                 rules = without(rules, path)
         except _DoesNotFit as e:
-            within = next((p for p in _path_and_parents(e.path) if any(_is_within(r, p) for r in rules)), None)
+            within = next((p for p in reversed(parents_and_self(e.path)) if without(rules, p) != rules), None)
             if not automatic or within is None:
                 raise BadInput(
                     f"tensor={tensor or 'auto'}: the cut model does not run: {e.path or type(model).__name__} raised "
@@ -146,7 +156,7 @@ def _computes_the_same(model: nn.Module, rules: Mapping[str, Rule], size: int, i
         given, tolerance = inputs, 1e-3
         try:
             double = copy.deepcopy(whole).double()
-            precise = torch.utils._pytree.tree_map(_in_double, inputs)
+            precise = tree_map_only(Tensor, lambda x: x.double() if x.is_floating_point() else x, inputs)
             expected = double(precise)
             whole, given, tolerance = double, precise, 1e-7
         except Exception:  # something in the model needs float32
@@ -162,14 +172,9 @@ def _computes_the_same(model: nn.Module, rules: Mapping[str, Rule], size: int, i
     return all(_nearly_equal(expected, output, tolerance) for output in outputs)
 
 
-def _in_double(x: Any) -> Any:
-    return x.double() if isinstance(x, Tensor) and x.is_floating_point() else x
-
-
 def _nearly_equal(expected: Any, answer: Any, tolerance: float) -> bool:
-    pairs = zip(torch.utils._pytree.tree_leaves(expected), torch.utils._pytree.tree_leaves(answer), strict=True)
-    for a, b in pairs:
-        if isinstance(a, Tensor) and a.is_floating_point() and a.numel():
+    for a, b in zip(tensors_in(expected), tensors_in(answer), strict=True):
+        if a.is_floating_point() and a.numel():
             scale = float(a.abs().max()) or 1.0
             if not float((a - b).abs().max()) <= tolerance * scale:
                 return False
@@ -187,7 +192,7 @@ def _by_scheme(scheme: Call, inputs: Any, model: nn.Module, group: Communicator)
     return cut
 
 
-def tried(model: nn.Module, way: Way, size: int, inputs: Any, *, text: str, alike: bool = True) -> Rehearsed:
+def rehearse_scheme(model: nn.Module, way: Way, size: int, inputs: Any, *, text: str, alike: bool = True) -> Rehearsed:
     """Try ``way``, which cuts a whole network; a plan's ``tensor`` names it as ``text``.
 
     ``way`` itself refuses what it cannot cut. If the cut network fails, `BadInput` names the module. ``alike``: all
@@ -225,15 +230,6 @@ class _DoesNotFit(Exception):
         self.path, self.error = path, f"{type(error).__name__}: {error}"
 
 
-def _path_and_parents(path: str) -> list[str]:
-    parts = path.split(".")
-    return [".".join(parts[:n]) for n in range(len(parts), 0, -1)]
-
-
-def _is_within(path: str, within: str) -> bool:
-    return path == within or path.startswith(f"{within}.")
-
-
 def _try_cut(
     model: nn.Module, way: Way, rules: Mapping[str, Rule], size: int, inputs: Any, *, alike: bool = True
 ) -> tuple[list[str], dict[str, str]]:
@@ -241,14 +237,14 @@ def _try_cut(
 
     If the ranks need not draw ``alike``, no dropout needs a random stream of its own.
     """
-    shapes, _, output = _forwarded(_copy_sharing_memory(model), inputs)
+    shapes, _, output = _run_forward(_copy_sharing_memory(model), inputs)
     states: list[Tensor] = []
     first: dict[str, str] = {}
     for rank in (0, size - 1):
         part = _copy_sharing_memory(model)
         done = way(part, LoneRank(rank, size)).done
         first = done if rank == 0 else first
-        own, _, own_output = _forwarded(part, inputs)
+        own, _, own_output = _run_forward(part, inputs)
         if own_output != output:
             raise _DoesNotFit("", ValueError(f"its output has shape {own_output}, and {output} when it is whole"))
         parts = [path for path, shape in shapes.items() if alike and own.get(path) != shape]
@@ -259,7 +255,7 @@ def _try_cut(
         ]
         for path in parts:
             own_randomness(part.get_submodule(path), rank)
-        states.append(_forwarded(part, inputs)[1])
+        states.append(_run_forward(part, inputs)[1])
     if alike and not torch.equal(*states):
         raise BadInput(
             f"The first and the last of {size} ranks would draw different amounts of random numbers in a forward pass "
@@ -286,38 +282,32 @@ def _draws_random_numbers(model: nn.Module, path: str, parts: Sequence[str], inp
         return False
     states: list[Tensor] = []
     note: Any = lambda *_: states.append(torch.get_rng_state())  # noqa: E731
-    hooks = [module.register_forward_pre_hook(note), module.register_forward_hook(note)]
-    try:
-        _forwarded(model, inputs)
-    finally:
-        for hook in hooks:
-            hook.remove()
+    with module.register_forward_pre_hook(note), module.register_forward_hook(note):
+        _run_forward(model, inputs)
     return len(states) > 1 and not torch.equal(states[0], states[1])
 
 
-def _forwarded(model: nn.Module, inputs: Any) -> tuple[dict[str, tuple[int, ...]], Tensor, Any]:
+def _run_forward(model: nn.Module, inputs: Any) -> tuple[dict[str, tuple[int, ...]], Tensor, Any]:
     """Run a forward pass: the shapes of the dropouts' inputs, the random state afterwards, and the output's shape."""
     model.train()
-    for module in model.modules():  # one sample has no variance
-        if isinstance(module, nn.modules.batchnorm._BatchNorm):
-            module.eval()
-    calls: list[str] = []
-    hooks = [
-        m.register_forward_pre_hook(lambda _m, _i, path=path: calls.append(path)) for path, m in model.named_modules()
-    ]
-    hooks += [m.register_forward_hook(lambda _m, _i, _o: calls.pop() and None) for _, m in model.named_modules()]
-    before = torch.get_rng_state()
-    try:
-        with torch.no_grad(), inputs_of_draws(model) as shapes:
+    batch_norms(model).eval()
+    shapes: dict[str, tuple[int, ...]] = {}
+    calls: list[str] = []  # the modules whose forward is running
+
+    def enter(path: str, module: nn.Module, given: tuple[Any, ...]) -> None:
+        calls.append(path)
+        if isinstance(module, DRAWS) and module.p > 0:
+            shapes[path] = tuple(given[0].shape)
+
+    def leave(*_: Any) -> None:
+        calls.pop()
+
+    with contextlib.ExitStack() as hooks, torch.no_grad(), torch.random.fork_rng(devices=[]):
+        for path, module in model.named_modules():
+            hooks.push(module.register_forward_pre_hook(functools.partial(enter, path)))
+            hooks.push(module.register_forward_hook(leave))
+        try:
             outputs = model(inputs)
-        return shapes, torch.get_rng_state(), _shape(outputs)
-    except Exception as e:
-        raise _DoesNotFit(calls[-1] if calls else "", e) from e
-    finally:
-        torch.set_rng_state(before)
-        for hook in hooks:
-            hook.remove()
-
-
-def _shape(outputs: Any) -> Any:
-    return torch.utils._pytree.tree_map(lambda t: tuple(t.shape) if isinstance(t, Tensor) else t, outputs)
+        except Exception as e:
+            raise _DoesNotFit(calls[-1] if calls else "", e) from e
+        return shapes, torch.get_rng_state(), tree_map_only(Tensor, lambda x: tuple(x.shape), outputs)

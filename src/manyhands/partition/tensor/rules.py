@@ -21,8 +21,8 @@ and in an `nn.Sequential` pairs of layers with only element by element functions
 from __future__ import annotations
 
 import fnmatch
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Mapping
+from dataclasses import dataclass
 
 from torch import nn
 
@@ -68,42 +68,40 @@ def parse(text: str) -> dict[str, Rule]:
     return rules
 
 
-def matched(model: nn.Module, rules: Mapping[str, Rule]) -> dict[str, Rule]:
+def match_patterns(model: nn.Module, rules: Mapping[str, Rule]) -> dict[str, Rule]:
     """The rule of each module that a pattern names; the last one wins. Raises `BadInput` if a pattern names none."""
     result: dict[str, Rule] = {}
     for pattern, rule in rules.items():
-        result |= dict.fromkeys(named(model, pattern, rule), rule)
+        result |= dict.fromkeys(_paths_matching(model, pattern, rule), rule)
     return {path: rule for path, rule in result.items() if rule.kind != "whole"}
 
 
-def named(model: nn.Module, pattern: str, rule: Rule) -> list[str]:
+def _paths_matching(model: nn.Module, pattern: str, rule: Rule) -> list[str]:
     """The modules that ``pattern`` names; raises `BadInput` if there is none."""
     paths = [path for path, _ in model.named_modules() if path]
     result = [
         p for p in paths if any(fnmatch.fnmatchcase(f".{p}", x) for x in (f".{pattern}", f"*.{pattern}", pattern))
     ]
     if not result:
+        listed = ", ".join(paths[:12]) + (f" and {len(paths) - 12} more" if len(paths) > 12 else "")
         raise BadInput(
-            f"tensor {pattern}={rule}: no module has this name. The model has {_some(paths)}; * stands for any part."
+            f"tensor {pattern}={rule}: no module has this name. The model has {listed}; * stands for any part."
         )
     return result
-
-
-def _some(paths: Sequence[str], most: int = 12) -> str:
-    return ", ".join(paths[:most]) + (f" and {len(paths) - most} more" if len(paths) > most else "")
 
 
 # -- rules found by auto -------------------------------------------------------------------------------------------
 
 #: Usual names of an attention's projections, of its output, and of a feed-forward part's two or three layers.
+FUSED = ("qkv", "qkv_proj", "in_proj", "to_qkv", "Wqkv", "c_attn")  # all three projections in one layer
 PROJECTIONS = (
     ("query", "key", "value"),
     ("q", "k", "v"),
     ("q_proj", "k_proj", "v_proj"),
     ("wq", "wk", "wv"),
     ("to_q", "to_k", "to_v"),
+    *((name,) for name in FUSED),
 )
-FUSED = ("qkv", "qkv_proj", "in_proj", "to_qkv", "Wqkv", "c_attn")
 OUTPUTS = ("out", "out_proj", "o_proj", "proj", "wo", "to_out", "dense", "c_proj", "output")
 UP_AND_DOWN = (
     (("up", "gate"), "down"),
@@ -135,21 +133,20 @@ def found(model: nn.Module, size: int) -> dict[str, Rule]:
     rules: dict[str, Rule] = {}
     for path, module in model.named_modules():
         if isinstance(module, nn.MultiheadAttention):
-            if path and module.num_heads >= size:
-                rules[path] = Rule("heads")
+            inner = {"": Rule("heads")} if path and module.num_heads >= size else {}
         elif isinstance(module, nn.Sequential):
-            rules |= _pairs(path, module, size)
+            inner = _pairs(module, size)
         else:
-            rules |= _attention(path, module, size) or {}
-            rules |= _feed_forward(path, module, size)
+            inner = _attention(module, size) | _feed_forward(module, size)
+        rules |= {f"{path}.{name}".strip("."): rule for name, rule in inner.items()}  # "" is the module itself
     return {path: rule for path, rule in rules.items() if not _within_attention(model, path)}
 
 
-def found_but(model: nn.Module, size: int, text: str) -> dict[str, Rule]:
+def auto_rules(model: nn.Module, size: int, text: str) -> dict[str, Rule]:
     """The rules of `found`, overridden by those in ``text``; ``whole`` removes a module and everything in it."""
     rules = found(model, size)
     for pattern, rule in parse(text).items():
-        for path in named(model, pattern, rule):
+        for path in _paths_matching(model, pattern, rule):
             rules = without(rules, path) | ({} if rule.kind == "whole" else {path: rule})
     return rules
 
@@ -160,73 +157,58 @@ def _within_attention(model: nn.Module, path: str) -> bool:
     return bool(parent) and isinstance(model.get_submodule(parent), nn.MultiheadAttention)
 
 
-def _linear(module: nn.Module, name: str) -> nn.Linear | None:
-    child = dict(module.named_children()).get(name)
-    return child if type(child) is nn.Linear else None
+def _linear_layers(module: nn.Module) -> dict[str, nn.Linear]:
+    return {name: child for name, child in module.named_children() if type(child) is nn.Linear}
 
 
-def _attention(path: str, module: nn.Module, size: int) -> dict[str, Rule] | None:
-    """Rules for an attention's projections and output; None if it is no attention or its head width is unknown."""
-    width = head_width(module)
-    output = next((name for name in OUTPUTS if _linear(module, name) is not None), None)
+def _attention(module: nn.Module, size: int) -> dict[str, Rule]:
+    """Rules for an attention's projections and output; none if it is no attention or its head width is unknown."""
+    layers, width = _linear_layers(module), _head_width(module)
+    output = next((name for name in OUTPUTS if name in layers), None)
     if width is None or output is None:
-        return None
-    prefix = f"{path}." if path else ""
+        return {}
     for names in PROJECTIONS:
-        layers = [_linear(module, name) for name in names]
-        if all(layer is not None and layer.out_features >= size * width for layer in layers):
-            column = {prefix + name: Rule("column", unit=width) for name in names}
-            return {path: Rule("heads"), **column, prefix + output: Rule("row", unit=width)}
-    for name in FUSED:
-        layer = _linear(module, name)
-        if layer is not None and layer.out_features >= 3 * size * width:
-            fused = Rule("column", groups=3, unit=width)
-            return {
-                path: Rule("heads"),
-                prefix + name: fused,
-                prefix + output: Rule("row", unit=width),
-            }
-    return None
+        groups = 3 // len(names)
+        if all(name in layers and layers[name].out_features >= groups * size * width for name in names):
+            columns = dict.fromkeys(names, Rule("column", groups=groups, unit=width))
+            return {"": Rule("heads"), **columns, output: Rule("row", unit=width)}
+    return {}
 
 
-def head_width(module: nn.Module) -> int | None:
+def _head_width(module: nn.Module) -> int | None:
     """The width of one of a module's heads, or None if its attributes do not tell."""
     widths = [n for name in HEAD_WIDTHS if isinstance(n := getattr(module, name, None), int)]
     if widths:
         return widths[0]
     heads = [n for name in HEADS if isinstance(n := getattr(module, name, None), int)]
-    layers = [
-        layer for names in (*PROJECTIONS, FUSED) for name in names if (layer := _linear(module, name)) is not None
-    ]
-    if not heads or not layers:
+    layers = _linear_layers(module)
+    first = next((name for names in PROJECTIONS for name in names if name in layers), None)
+    if not heads or first is None:
         return None
-    fused = 3 if any(_linear(module, name) is layers[0] for name in FUSED) else 1
-    width, rest = divmod(layers[0].out_features, fused * heads[0])
+    width, rest = divmod(layers[first].out_features, (3 if first in FUSED else 1) * heads[0])
     return width if not rest else None
 
 
-def _feed_forward(path: str, module: nn.Module, size: int) -> dict[str, Rule]:
-    prefix = f"{path}." if path else ""
+def _feed_forward(module: nn.Module, size: int) -> dict[str, Rule]:
+    layers = _linear_layers(module)
     for ups, down in UP_AND_DOWN:
-        present = [name for name in ups if _linear(module, name) is not None]
-        first, last = _linear(module, present[0]) if present else None, _linear(module, down)
-        if first is not None and last is not None and last.in_features == first.out_features >= size:
-            return {**{prefix + name: Rule("column") for name in present}, prefix + down: Rule("row")}
+        present = [name for name in ups if name in layers]
+        if present and down in layers and layers[down].in_features == layers[present[0]].out_features >= size:
+            return {**dict.fromkeys(present, Rule("column")), down: Rule("row")}
     return {}
 
 
-def _pairs(path: str, chain: nn.Sequential, size: int) -> dict[str, Rule]:
+def _pairs(chain: nn.Sequential, size: int) -> dict[str, Rule]:
     """Cut layers by column and row in turn, if everything between them works on parts."""
-    prefix = f"{path}." if path else ""
     rules: dict[str, Rule] = {}
     column: tuple[str, int] | None = None  # the last layer that may become a column layer, and its number of outputs
     between: list[str] = []  # norms since then
     for name, module in zip(chain._modules, chain, strict=True):  # named_children() leaves out repeated modules
         inputs, outputs = _sizes(module)
         if column is not None and inputs is not None and inputs % column[1] == 0:
-            rules[prefix + column[0]] = Rule("column")
-            rules |= {prefix + norm: Rule("channels") for norm in between}
-            rules[prefix + name] = Rule("row", unit=inputs // column[1])
+            rules[column[0]] = Rule("column")
+            rules |= {norm: Rule("channels") for norm in between}
+            rules[name] = Rule("row", unit=inputs // column[1])
             column, between = None, []
         elif outputs is not None:
             column, between = ((name, outputs) if outputs >= size else None), []
@@ -246,20 +228,6 @@ def _sizes(module: nn.Module) -> tuple[int | None, int | None]:
     return None, None
 
 
-def divided(rule: Rule, count: int, size: int) -> int:
-    """The number of units in each of the rule's groups, for ``count`` outputs or inputs.
-
-    Raises `ValueError` if that is no whole number, or fewer than ``size`` ranks need.
-    """
-    units, rest = divmod(count, rule.groups * rule.unit)
-    features = f"its {count} {'outputs' if rule.kind == 'column' else 'inputs'}"
-    if rest:
-        raise ValueError(f"{features} are not a multiple of {rule.groups * rule.unit} (groups × unit)")
-    if units < size:
-        raise ValueError(f"{features} give {units} units in each group, fewer than the {size} ranks")
-    return units
-
-
 def without(rules: Mapping[str, Rule], path: str) -> dict[str, Rule]:
     """The rules without those of the module ``path`` and of modules in it."""
-    return {p: replace(rule) for p, rule in rules.items() if p != path and not p.startswith(f"{path}.")}
+    return {p: rule for p, rule in rules.items() if p != path and not p.startswith(f"{path}.")}

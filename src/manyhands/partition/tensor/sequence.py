@@ -40,44 +40,38 @@ def perceptron(model: nn.Module, scheme: str, most: int, *, draws: bool = True) 
     Raises `BadInput`, naming the module, for any other model, for a layer with fewer than ``most`` outputs (one of
     ``most`` parts would be empty) and, unless ``draws``, for a dropout between two layers.
     """
+
+    def refuse(why: str) -> None:
+        raise BadInput(f"tensor={scheme}: {why}")
+
     layers: list[tuple[str, nn.Linear]] = []
     between: list[str] = []
     tied = tied_parameters(model)
     for path, module in sequence(model, scheme):
         if type(module) is nn.Linear:
             if module.out_features < most:
-                _refuse(
-                    scheme, path, f"has {module.out_features} outputs, too few for {most} parts", "Use fewer ranks."
-                )
+                refuse(f"{path} has {module.out_features} outputs, too few for {most} parts. Use fewer ranks.")
             shared = next((name for name in tied if name.rpartition(".")[0] == path), None)
             if shared is not None:
-                _refuse(scheme, path, f"shares a parameter with {tied[shared]}", "Cut other layers by rules, or none.")
+                refuse(f"{path} shares a parameter with {tied[shared]}. Cut other layers by rules, or none.")
             if between and not draws:
-                _refuse(
-                    scheme,
-                    between[0],
-                    "draws random numbers, which would differ between the two ranks that compute each neuron",
-                    "Remove it.",
+                refuse(
+                    f"{between[0]} draws random numbers, which would differ between the two ranks that compute each "
+                    "neuron. Remove it."
                 )
             layers.append((path, module))
         elif elementwise(module):
             if layers and isinstance(module, nn.Dropout | nn.AlphaDropout) and module.p > 0:
                 between.append(path)
         elif not (isinstance(module, nn.Flatten) and not layers):
-            _refuse(
-                scheme,
-                path,
-                f"is a {type(module).__name__}",
-                "The scheme cuts an nn.Sequential of Flatten, Linear and elementwise functions, such as "
-                "perceptron(hidden=(512, 512)). Cut other models by rules or auto, convolutions also by spatial.",
+            refuse(
+                f"{path} is a {type(module).__name__}. The scheme cuts an nn.Sequential of Flatten, Linear and "
+                "elementwise functions, such as perceptron(hidden=(512, 512)). Cut other models by rules or auto, "
+                "convolutions also by spatial."
             )
     if not layers:
-        _refuse(scheme, "the model", "has no Linear layer", "There is nothing to cut.")
+        refuse("the model has no Linear layer. There is nothing to cut.")
     return layers
-
-
-def _refuse(scheme: str, path: str, why: str, what_works: str) -> None:
-    raise BadInput(f"tensor={scheme}: {path} {why}. {what_works}")
 
 
 def parts(linear: nn.Linear, weight: Block, bias: Block) -> tuple[Tensor, Tensor | None, dict[str, Block]]:

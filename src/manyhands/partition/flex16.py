@@ -19,8 +19,8 @@ arXiv:1711.02213, sections 3 and 4.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Iterator, Mapping
+from contextlib import ExitStack, contextmanager
 from functools import partial
 from typing import Any
 
@@ -31,6 +31,7 @@ from manyhands.communication.compression.flexpoint import Flexpoint
 from manyhands.communication.compression.layout import Layout
 from manyhands.communication.compression.state import State
 from manyhands.contract import is_finite
+from manyhands.partition.conjugate import conjugate
 
 
 class Flex16:
@@ -63,30 +64,24 @@ class Flex16:
     @contextmanager
     def training(self) -> Iterator[None]:
         """Round the weights now, and activations and gradients as long as the context is open."""
-        hooks: list[Any] = []
-        with torch.no_grad():
-            for name, p in self._model.named_parameters():
-                p.copy_(self.rounded(name, p))
-                if p.requires_grad:
-                    hooks.append(p.register_hook(partial(self.rounded, f"gradient of {name}")))  # type: ignore[no-untyped-call]
-        for name, module in self._model.named_modules():
-            if not any(True for _ in module.children()):
-                hooks.append(module.register_forward_hook(self._hook(f"output of {name}")))
-        try:
+        with ExitStack() as hooks:
+            with torch.no_grad():
+                for name, p in self._model.named_parameters():
+                    p.copy_(self.rounded(name, p))
+                    if p.requires_grad:
+                        hooks.push(p.register_hook(partial(self.rounded, f"gradient of {name}")))  # type: ignore[no-untyped-call]
+            for name, module in self._model.named_modules():
+                if not any(True for _ in module.children()):
+                    hooks.push(module.register_forward_hook(partial(self._round_output, f"output of {name}")))
             yield
-        finally:
-            for hook in hooks:
-                hook.remove()
 
-    def _hook(self, name: str) -> Callable[[nn.Module, Any, Any], Any]:
-        def written(value: Any, at: str) -> Any:
-            if isinstance(value, tuple):
-                return tuple(written(v, f"{at}.{i}") for i, v in enumerate(value))
-            if isinstance(value, Tensor) and value.is_floating_point():
-                return _Written.apply(value, self, at)  # type: ignore[no-untyped-call]
-            return value
-
-        return lambda module, inputs, output: written(output, name)
+    def _round_output(self, name: str, module: nn.Module, inputs: Any, output: Any) -> Any:
+        """A forward hook that rounds activations now, and their gradients in the backward pass."""
+        if isinstance(output, tuple):
+            return tuple(self._round_output(f"{name}.{i}", module, inputs, x) for i, x in enumerate(output))
+        if isinstance(output, Tensor) and output.is_floating_point():
+            return conjugate(output, partial(self.rounded, name), partial(self.rounded, f"gradient of {name}"))
+        return output
 
     def state_dict(self) -> dict[str, Any]:
         """Autoflex's state for every tensor."""
@@ -95,18 +90,5 @@ class Flex16:
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Load a `state_dict`."""
         self._states.clear()
-        for name, kept in state.items():
-            self._state(name, Layout(((1,),))).load_state_dict(kept)
-
-
-class _Written(torch.autograd.Function):
-    """Rounds an activation in the forward pass and its gradient in the backward pass."""
-
-    @staticmethod
-    def forward(ctx: Any, x: Tensor, format: Flex16, name: str) -> Tensor:
-        ctx.format, ctx.name = format, name
-        return format.rounded(name, x)
-
-    @staticmethod
-    def backward(ctx: Any, gradient: Tensor) -> tuple[Tensor, None, None]:
-        return ctx.format.rounded(f"gradient of {ctx.name}", gradient), None, None
+        for name, saved in state.items():
+            self._state(name, Layout(((1,),))).load_state_dict(saved)
