@@ -17,7 +17,7 @@ from manyhands.data.list_reduction import list_reduction
 from manyhands.errors import ManyhandsError
 from manyhands.partition.ampnet.graph import Graph, graph_of
 from manyhands.partition.ampnet.list_reduction import list_rnn
-from manyhands.partition.ampnet.place import placed
+from manyhands.partition.ampnet.place import place_nodes
 from manyhands.partition.ampnet.replica import GraphReplica, keep_nodes
 from manyhands.partition.ampnet.strategy import AMPNet
 from manyhands.partition.ampnet.tree import tree_rnn
@@ -101,7 +101,7 @@ def replica_of(
     """As the training loop makes it."""
     comm.mesh = Mesh(pipeline=comm.size)
     graph = graph_of(model)
-    place = placed(graph, comm.size, sample)
+    place = place_nodes(graph, comm.size, sample)
     keep_nodes(model, graph, place, comm.rank)
     made = optimizer(opt, model.parameters())
     return GraphReplica(model, made, loss, comm, graph=graph, place=place, strategy=strategy, common=False)

@@ -10,11 +10,12 @@ from manyhands.communication.topology import Mesh
 from manyhands.contract import Batch
 from manyhands.errors import BadInput, NonFiniteLoss
 from manyhands.partition.pipeline import schedules
-from manyhands.partition.pipeline.pipedream_strategy import PipeDream, PipeDreamWorker
+from manyhands.partition.pipeline.pipedream_strategy import PipeDream
 from manyhands.partition.pipeline.replica import keep_stages
 from manyhands.partition.pipeline.runtime import Pipeline
 from manyhands.partition.pipeline.schedule import Schedule, parse
 from manyhands.partition.pipeline.stashing import StashingReplica
+from manyhands.partition.self_updating import SelfUpdatingWorker
 
 WIDTH = 6
 
@@ -323,7 +324,7 @@ OPTIMIZERS = {
 
 def pipedream(
     comm: Communicator, micro_batches: int, strategy: PipeDream, *, model="plain", opt="sgd", loss="mean", **options
-) -> tuple[nn.Sequential, PipeDreamWorker]:
+) -> tuple[nn.Sequential, SelfUpdatingWorker]:
     """This rank's stage of as many as the mesh's pipeline axis is long."""
     group = comm.over(frozenset({"pipeline"}))
     whole = nn.Sequential(*build(model, group.size))
@@ -413,7 +414,7 @@ def pipedream_is_the_delayed_rule(comm: Communicator, m: int, steps: list[int], 
         options.get("loss", "mean"),
     )
     log, most = [], 0
-    kept = worker.replica._stash._kept
+    kept = worker.replica._stash.copies
     keep = worker.replica._stash.keep
 
     def counting() -> None:

@@ -34,8 +34,8 @@ from manyhands.partition.ampnet import (
 )
 from manyhands.partition.ampnet.graph import check_norms, graph_of, whole_input
 from manyhands.partition.ampnet.learning import Learning
-from manyhands.partition.ampnet.nodes import Store
-from manyhands.partition.ampnet.place import _balanced, placed
+from manyhands.partition.ampnet.nodes.node import Store
+from manyhands.partition.ampnet.place import _balance, place_nodes
 from tests.partition import ampnets
 
 NAMES = st.sampled_from(["t", "n", "at", "depth"])
@@ -299,7 +299,7 @@ def test_runs_are_the_best_there_are(costs_and_messages, ranks):
             spent[at[i]] += costs[i] + sum(between[i][j] for j in range(n) if at[j] != at[i])
         return max(spent)
 
-    found = _balanced(costs, between, [True] * n, ranks)
+    found = _balance(costs, between, [True] * n, ranks)
     assert [i for lo, hi in found for i in range(lo, hi)] == list(range(n))
     cuts = itertools.combinations(range(1, n), ranks - 1)
     assert dearest(found) == min(dearest(list(itertools.pairwise((0, *c, n)))) for c in cuts)
@@ -309,12 +309,12 @@ def test_runs_are_the_best_there_are(costs_and_messages, ranks):
 @pytest.mark.parametrize("ranks", [1, 2, 3])
 def test_every_rank_owns_something_that_learns(name, ranks):
     graph = graph_of(ampnets.build(name))
-    place = placed(graph, ranks, ampnets.batch(name, 1)[0])
+    place = place_nodes(graph, ranks, ampnets.batch(name, 1)[0])
     assert set(place) == set(graph.nodes)
     assert {place[n] for n in graph.learners} == set(range(ranks))
     assert all(place[n] == 0 for n in graph.sources)
     with pytest.raises(BadInput, match="every rank needs at least one"):
-        placed(graph, 9, ampnets.batch(name, 1)[0])
+        place_nodes(graph, 9, ampnets.batch(name, 1)[0])
 
 
 @given(st.integers(1, 4), st.integers(1, 4), st.randoms(use_true_random=False))
@@ -326,9 +326,9 @@ def test_no_visit_is_staler_than_allowed_whatever_the_order(keys, frequency, ran
     while ahead or out:
         if ahead and (not out or random.random() < 0.5):
             out.append(ahead.pop(0))
-            node.went(out[-1])
+            node.count_forward(out[-1])
         else:
-            update = node.came_back(out.pop(random.randrange(len(out))), gradient=True)
+            update = node.count_backward(out.pop(random.randrange(len(out))), gradient=True)
             back += 1
             updates += [update] if update else []
     assert all(u.staleness <= keys and u.gathered >= frequency for u in updates)

@@ -6,10 +6,23 @@ import torch
 import manyhands as mh
 from manyhands.communication.transports.single import SingleCommunicator
 from manyhands.errors import BadInput, CommunicationError, Deadlock, InvalidPlan, WorkerFailed
-from manyhands.partition.ampnet import Concat, Cond, Graph, Group, Isu, Loss, Phi, Source, Transform, Ungroup
+from manyhands.partition.ampnet import (
+    Add,
+    Begin,
+    Broadcast,
+    Concat,
+    Cond,
+    Graph,
+    Group,
+    Isu,
+    Loss,
+    Phi,
+    Source,
+    Transform,
+    Ungroup,
+)
 from manyhands.partition.ampnet.graph import whole_input
-from manyhands.partition.ampnet.nodes import Add, Begin, Broadcast
-from manyhands.partition.ampnet.place import placed
+from manyhands.partition.ampnet.place import place_nodes
 from manyhands.partition.ampnet.runtime import Runtime
 from manyhands.testing import run_ranks
 from manyhands.training.checkpoints import checkpoint
@@ -148,7 +161,7 @@ def test_an_output_is_one_tensor():
     nodes = {"x": Source(whole_input), "a": Transform(Two()), "loss": Loss()}
     graph = Graph(nodes, ["x -> a", "a -> loss"], batched=True)
     with pytest.raises(BadInput, match="instance 0 brings 2 tensors to the loss"):
-        placed(graph, 0, torch.ones(1, 2))
+        place_nodes(graph, 0, torch.ones(1, 2))
     with pytest.raises(BadInput, match="node loss: instance 0 brings 2 tensors to the loss"):
         runtime(graph).train(torch.ones(1, 2), torch.ones(1, 2), 1)
 
@@ -164,7 +177,7 @@ def by_row(state, payload):
 def test_an_instance_comes_to_the_loss_once_whatever_its_data():
     nodes = {"x": Source(first_sample), "apart": Ungroup(by_row), "a": Transform(torch.nn.Linear(2, 1)), "loss": Loss()}
     graph, more = Graph(nodes, ["x -> apart", "apart -> a", "a -> loss"]), torch.ones(2, 2, 2)
-    assert set(placed(graph, 1, torch.ones(1, 1, 2)).values()) == {0}
+    assert set(place_nodes(graph, 1, torch.ones(1, 1, 2)).values()) == {0}
     with pytest.raises(BadInput, match="node loss: instance 0 reaches the loss again"):
         runtime(graph).train(more, torch.ones(2, 1), 2)
     with pytest.raises(BadInput, match=r"have ended, but instance 0 \[t=1\] is still on its way to loss"):

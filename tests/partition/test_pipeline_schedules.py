@@ -137,7 +137,7 @@ def test_pipedream_with_fewer_in_flight_or_one_version_for_all(ranks, micro_batc
     for (stage, i), version in pipedream.versions(made, vertical_sync=vertical).items():
         assert i - version == min(i, pipedream.staleness(ranks, stage, in_flight=d, vertical_sync=vertical))
     for stage in range(ranks):
-        by, outlived = pipedream.used(made, stage, vertical_sync=vertical)
+        by, outlived = pipedream.versions_of_stage(made, stage, vertical_sync=vertical)
         for i, version in by.items():
             assert (version in outlived) == any(v == version and k > v for k, v in by.items())
             assert outlived.get(version, i) >= i or version == i

@@ -11,8 +11,8 @@ from torch import nn
 from manyhands import models
 from manyhands.errors import BadInput, UnknownName
 from manyhands.partition.pipeline.balancing import balance
-from manyhands.partition.pipeline.opening import decoder
 from manyhands.partition.pipeline.stages import cut_into_stages, cut_points
+from manyhands.partition.pipeline.traceable_transformers import decoder
 
 
 class Block(nn.Module):

@@ -121,8 +121,8 @@ class HaloLinear(CutLinear):
     ``inputs`` is None if each rank has all inputs, ``outputs`` is None if the outputs are not joined.
     """
 
-    def __init__(self, *part: Any, inputs: _Halves | None, outputs: _Halves | None) -> None:
-        super().__init__(*part)
+    def __init__(self, *arguments: Any, inputs: _Halves | None, outputs: _Halves | None) -> None:
+        super().__init__(*arguments)
         self._inputs, self._outputs = inputs, outputs
 
     def forward(self, x: Tensor) -> Tensor:
@@ -193,8 +193,8 @@ class DualLinear(CutLayer):
     ``weight`` is flat: first ``own outputs × in``, then ``out × own inputs``.
     """
 
-    def __init__(self, *part: Any, sizes: Sizes) -> None:
-        super().__init__(*part)
+    def __init__(self, *arguments: Any, sizes: Sizes) -> None:
+        super().__init__(*arguments)
         self._sizes = sizes
 
     def forward(self, x: Tensor) -> Tensor:

@@ -15,24 +15,11 @@ A graph:
 
 from manyhands.partition.ampnet.graph import Graph
 from manyhands.partition.ampnet.message import Message, State
-from manyhands.partition.ampnet.nodes import (
-    Add,
-    Begin,
-    Broadcast,
-    Concat,
-    Cond,
-    Drop,
-    Flatmap,
-    Group,
-    Isu,
-    Loss,
-    Node,
-    Phi,
-    Source,
-    Split,
-    Transform,
-    Ungroup,
-)
+from manyhands.partition.ampnet.nodes.concat import Broadcast, Concat, Split
+from manyhands.partition.ampnet.nodes.control import Add, Begin, Cond, Drop, Isu, Phi
+from manyhands.partition.ampnet.nodes.group import Flatmap, Group, Ungroup
+from manyhands.partition.ampnet.nodes.node import Loss, Node, Source
+from manyhands.partition.ampnet.nodes.transform import Transform
 
 __all__ = [
     "Add",

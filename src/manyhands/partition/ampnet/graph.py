@@ -11,6 +11,7 @@
 
 from __future__ import annotations
 
+import graphlib
 import itertools
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -22,7 +23,9 @@ from torch import Tensor, nn
 from manyhands.contract import rows_of
 from manyhands.errors import BadInput, UnknownName
 from manyhands.partition.ampnet.message import Message
-from manyhands.partition.ampnet.nodes import Loss, Node, Source, Store, Transform
+from manyhands.partition.ampnet.nodes.node import Loss, Node, Source, Store
+from manyhands.partition.ampnet.nodes.transform import Transform
+from manyhands.partition.inspection import batch_norms, tensors_in
 
 
 class Port(NamedTuple):
@@ -94,12 +97,9 @@ class Graph(nn.Module):
         """The names of nodes with trainable parameters."""
         return [name for name, node in self.nodes.items() if isinstance(node, Transform) and node.learns]
 
-    def __str__(self) -> str:
+    def __repr__(self) -> str:
         lines = [f"  {name}: {node}" for name, node in self.nodes.items()] + [f"  {e}" for e in self.edges]
         return "\n".join(["Graph(", *lines, ")"])
-
-    def __repr__(self) -> str:
-        return str(self)
 
     def forward(self, inputs: Any) -> Tensor:
         """The outputs of all samples, in order along the first dim, with autograd's graph."""
@@ -142,6 +142,11 @@ class Graph(nn.Module):
         return self.edges[self.leaving[Port(name, way)]]
 
 
+def modules_of(graph: Graph) -> dict[str, nn.Module]:
+    """The module of each node that has one."""
+    return {name: node.module for name, node in graph.nodes.items() if isinstance(node, Transform)}
+
+
 def output_of(message: Message) -> Tensor:
     """The tensor that a message brings to the loss. Raises `BadInput` unless it is one tensor."""
     if len(message.payload) != 1 or message.payload[0] is None:
@@ -154,7 +159,7 @@ def output_of(message: Message) -> Tensor:
 
 def check_norms(graph: Graph, samples: int, batches: Iterable[int]) -> None:
     """Refuse instances of one sample with BatchNorm, which needs a variance; ``batches``: the sizes of batches."""
-    if not any(isinstance(m, nn.modules.batchnorm._BatchNorm) for m in graph.modules()):
+    if not batch_norms(graph):
         return
     sizes = set(batches)
 
@@ -186,7 +191,7 @@ def check_samples(graph: Graph, samples: int) -> None:
 
 def rows_in(inputs: Any) -> int:
     """How many samples a pytree of tensors holds."""
-    return next(len(x) for x in torch.utils._pytree.tree_leaves(inputs) if isinstance(x, Tensor))
+    return len(tensors_in(inputs)[0])
 
 
 def _edge(text: str, nodes: Mapping[str, Node]) -> Edge:
@@ -236,20 +241,10 @@ def _cycles(graph: Graph) -> list[str]:
     after: dict[str, list[str]] = {name: [] for name in graph.nodes}
     for e in graph.edges:
         after[e.start.node].append(e.end.node)
-    waiting = {name: 0 for name in graph.nodes}
-    for name, others in after.items():
-        if not graph.nodes[name].changes_state:
-            for other in others:
-                waiting[other] += 1
-    ordered = [name for name, n in waiting.items() if n == 0]
-    for name in ordered:
-        if not graph.nodes[name].changes_state:
-            for other in after[name]:
-                waiting[other] -= 1
-                if waiting[other] == 0:
-                    ordered.append(other)
-    on_cycle = [name for name in graph.nodes if name not in ordered]
-    if on_cycle:
+    try:
+        graphlib.TopologicalSorter({n: after[n] for n, node in graph.nodes.items() if not node.changes_state}).prepare()
+    except graphlib.CycleError as error:
+        on_cycle = [name for name in graph.nodes if name in error.args[1]]
         return [f"a cycle among {', '.join(on_cycle)} has no node that changes the state"]
     reached, pending = set(graph.sources), list(graph.sources)
     while pending:
@@ -263,11 +258,10 @@ def _cycles(graph: Graph) -> list[str]:
 def _shared(graph: Graph) -> list[str]:
     owner: dict[int, str] = {}
     faults = []
-    for name, node in graph.nodes.items():
-        if isinstance(node, Transform):
-            for p in node.module.parameters():
-                if owner.setdefault(id(p), name) != name:
-                    faults.append(f"{owner[id(p)]} and {name} share a parameter (let a loop visit one node twice)")
+    for name, module in modules_of(graph).items():
+        for p in module.parameters():
+            if owner.setdefault(id(p), name) != name:
+                faults.append(f"{owner[id(p)]} and {name} share a parameter (let a loop visit one node twice)")
     return list(dict.fromkeys(faults))
 
 

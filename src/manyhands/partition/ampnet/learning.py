@@ -45,12 +45,12 @@ class Learning:
     of_instance: Counter[int] = field(default_factory=Counter)  # visits under way, by instance
     wanted: set[int] = field(default_factory=set)  # instances for which a visit has brought a gradient
 
-    def went(self, state: State) -> None:
+    def count_forward(self, state: State) -> None:
         """Count a visit that has gone forward."""
         self.visits[state] = self.updates
         self.of_instance[state.key] += 1
 
-    def came_back(self, state: State, *, gradient: bool) -> Update | None:
+    def count_backward(self, state: State, *, gradient: bool) -> Update | None:
         """Count a visit that is back, with a gradient or without; returns the update that is now due, if any."""
         staleness = self.updates - self.visits.pop(state)
         if gradient:

@@ -17,20 +17,11 @@ from torch import Tensor, nn
 from manyhands.number_checks import whole
 from manyhands.partition.ampnet.graph import Graph
 from manyhands.partition.ampnet.message import Payload, State
-from manyhands.partition.ampnet.nodes import (
-    Add,
-    Begin,
-    Broadcast,
-    Concat,
-    Cond,
-    Drop,
-    Isu,
-    Loss,
-    Phi,
-    Source,
-    Transform,
-    Ungroup,
-)
+from manyhands.partition.ampnet.nodes.concat import Broadcast, Concat
+from manyhands.partition.ampnet.nodes.control import Add, Begin, Cond, Drop, Isu, Phi
+from manyhands.partition.ampnet.nodes.group import Ungroup
+from manyhands.partition.ampnet.nodes.node import Loss, Source
+from manyhands.partition.ampnet.nodes.transform import Transform
 from manyhands.partition.ampnet.strategy import AMPNet
 
 

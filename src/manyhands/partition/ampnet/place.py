@@ -20,8 +20,9 @@ from torch import nn
 from torch.utils.flop_counter import FlopCounterMode
 
 from manyhands.errors import BadInput
-from manyhands.partition.ampnet.graph import Edge, Graph, Port, check_samples, graph_of
-from manyhands.partition.ampnet.nodes import Loss, Source, Transform
+from manyhands.partition.ampnet.graph import Edge, Graph, Port, check_samples, graph_of, modules_of
+from manyhands.partition.ampnet.nodes.node import Loss, Source
+from manyhands.partition.ampnet.nodes.transform import Transform
 from manyhands.partition.ampnet.strategy import AMPNet
 from manyhands.partition.pipeline.balancing import cheapest_runs
 
@@ -38,10 +39,10 @@ def fitted(model: nn.Module, strategy: AMPNet, ranks: int, sample: Any) -> tuple
     """The graph of a model and the rank of every node; `BadInput` if model and options do not go together."""
     graph = graph_of(model)
     check_samples(graph, strategy.samples)
-    return graph, placed(graph, ranks, sample, strategy.samples)
+    return graph, place_nodes(graph, ranks, sample, strategy.samples)
 
 
-def placed(graph: Graph, ranks: int, sample: Any, samples: int = 1) -> dict[str, int]:
+def place_nodes(graph: Graph, ranks: int, sample: Any, samples: int = 1) -> dict[str, int]:
     """The rank of every node, for instances of ``samples`` samples. ``sample``: the inputs of one sample, (1, …).
 
     Raises `BadInput` where there are more ranks than parameterised nodes.
@@ -63,7 +64,7 @@ def placed(graph: Graph, ranks: int, sample: Any, samples: int = 1) -> dict[str,
         a, b = at[edge.start.node], at[edge.end.node]
         between[a][b] += count * MESSAGE_S
         between[b][a] += count * MESSAGE_S
-    blocks = _balanced(alone, between, [name in learners for name in order], ranks)
+    blocks = _balance(alone, between, [name in learners for name in order], ranks)
     rank_of = [rank for rank, (lo, hi) in enumerate(blocks) for _ in range(lo, hi)]
     return {name: 0 if name in graph.sources else rank_of[at[name]] for name in graph.nodes}
 
@@ -115,10 +116,9 @@ def _costs_and_messages(graph: Graph, sample: Any, samples: int) -> tuple[dict[s
             taking, before = edge.end.node, operations
             visit = MODULE_S if isinstance(graph.nodes[taking], Transform | Loss) else OTHER_S
             seconds[taking] = seconds.get(taking, 0.0) + visit
-    for name in seconds:
-        node = graph.nodes[name]
-        if isinstance(node, Transform):
-            seconds[name] += PARAMETER_S * sum(p.numel() for p in node.module.parameters())
+    for name, module in modules_of(graph).items():
+        if name in seconds:
+            seconds[name] += PARAMETER_S * sum(p.numel() for p in module.parameters())
     return seconds, messages
 
 
@@ -134,7 +134,7 @@ def _without_side_effects(graph: Graph) -> Iterator[None]:
         torch.set_rng_state(generator)
 
 
-def _balanced(
+def _balance(
     costs: Sequence[float], between: Sequence[Sequence[float]], learns: Sequence[bool], ranks: int
 ) -> list[tuple[int, int]]:
     """``ranks`` contiguous runs, each with something that learns, chosen so that the most expensive costs least.

@@ -14,13 +14,12 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
-from manyhands.communication.communicator import Communicator
 from manyhands.contract import Batch, Ready
 from manyhands.errors import NonFiniteLoss
-from manyhands.partition.ampnet.graph import Graph, rows_in
-from manyhands.partition.ampnet.nodes import Node, Transform
+from manyhands.partition.ampnet.graph import Graph, modules_of, rows_in
 from manyhands.partition.ampnet.runtime import Runtime
 from manyhands.partition.ampnet.strategy import AMPNet
+from manyhands.partition.pipeline.passing import Answering
 from manyhands.partition.pipeline.replica import keep_stages
 from manyhands.partition.replica import DataReplica
 
@@ -42,38 +41,29 @@ class GraphReplica(DataReplica):
     """
 
     def __init__(
-        self,
-        model: nn.Module,
-        optimizer: torch.optim.Optimizer,
-        loss: Any,
-        comm: Communicator,
-        *,
-        graph: Graph,
-        place: Mapping[str, int],
-        strategy: AMPNet,
-        **options: Any,
+        self, *arguments: Any, graph: Graph, place: Mapping[str, int], strategy: AMPNet, **options: Any
     ) -> None:
-        super().__init__(model, optimizer, loss, comm, divided=frozenset({"pipeline"}), **options)
-        group = comm.over(frozenset({"pipeline"}))
+        super().__init__(*arguments, divided=frozenset({"pipeline"}), **options)
+        group = self._comm.over(frozenset({"pipeline"}))
         self.watching = False  # a node that no instance has visited is not updated
         self.runtime = Runtime(
             graph,
             place,
             group,
-            loss=loss,
+            loss=self.loss,
             update=self._update_node,
             max_active_keys=strategy.max_active_keys,
             min_update_frequency=strategy.min_update_frequency,
             samples=strategy.samples,
             autocast=self._autocast,
         )
-        self.answering = Answering(model, self.runtime)
-        self._parts = {name: self._parts_of(graph.nodes[name]) for name in self.runtime.learning}
+        self.staleness = self.runtime.staleness
+        self.answering = Answering(self.model, [graph], lambda inputs: self.runtime.answer(inputs, rows_in(inputs)))
+        self._parts = {name: self._parts_of(graph.get_submodule(name)) for name in self.runtime.learning}
 
-    def _parts_of(self, node: Node) -> list[_Part]:
+    def _parts_of(self, module: nn.Module) -> list[_Part]:
         """A node's parts; there is one if its parameters have one optimizer group and one dtype."""
-        assert isinstance(node, Transform)
-        own_parameters = {id(p) for p in node.module.parameters()}
+        own_parameters = {id(p) for p in module.parameters()}
         parts: list[_Part] = []
         for i, spans in enumerate(self._spans):
             for s in spans:
@@ -135,35 +125,30 @@ class GraphReplica(DataReplica):
         t0, waited, updated = time.perf_counter(), self._comm.counters.wait_s, self.update_s
         self._whole.begin(batch)
         with self._whole, self._gathering():
-            outcome = self.runtime.train(batch.inputs, batch.target, batch.count)
+            loss, finite = self.runtime.train(batch.inputs, batch.target, batch.count)
         waited, updated = self._comm.counters.wait_s - waited, self.update_s - updated
         self.compute_s += time.perf_counter() - t0 - waited - updated
-        if not outcome.finite:
+        if not finite:
             raise NonFiniteLoss(self._comm.step)
         self.count = float(batch.count)
-        return torch.tensor(outcome.loss, dtype=torch.float64), self.count
+        return torch.tensor(loss, dtype=torch.float64), self.count
 
+    def update_state(self) -> dict[str, Any]:
+        """What nodes have gathered since their last updates; between steps nothing else is under way."""
+        return {
+            "gathered": {name: [x.updates, x.gathered, x.stalest] for name, x in self.runtime.learning.items()},
+            "gradients": [piece.grad.clone() for piece in self.pieces],
+        }
 
-class Answering(nn.Module):
-    """The model for evaluations: called on all ranks with the same inputs, forward only."""
-
-    def __init__(self, model: nn.Module, runtime: Runtime) -> None:
-        super().__init__()
-        self.model = model
-        self._runtime = runtime
-
-    def train(self, mode: bool = True) -> Answering:
-        """Also sets the mode of the nodes."""
-        super().train(mode)
-        self._runtime.graph.train(mode)
-        return self
-
-    def forward(self, inputs: Any) -> Tensor:
-        """The outputs of all samples, on every rank. Collective."""
-        return self._runtime.answer(inputs, rows_in(inputs))
+    def load_update_state(self, state: Mapping[str, Any]) -> None:
+        for name, counts in state["gathered"].items():
+            node = self.runtime.learning[name]
+            node.updates, node.gathered, node.stalest = counts
+        for piece, gradient in zip(self.pieces, state["gradients"], strict=True):
+            piece.grad.copy_(gradient)
 
 
 def keep_nodes(model: nn.Module, graph: Graph, place: Mapping[str, int], rank: int) -> None:
     """Remove from ``model`` the parameters and buffers of nodes on other ranks."""
-    kept = [node.module for name, node in graph.nodes.items() if isinstance(node, Transform) and place[name] == rank]
-    keep_stages(model, {rank: nn.ModuleList(kept)})
+    own_modules = [module for name, module in modules_of(graph).items() if place[name] == rank]
+    keep_stages(model, {rank: nn.ModuleList(own_modules)})

@@ -32,10 +32,10 @@ from manyhands.communication.communicator import DONE, Communicator, Work
 from manyhands.contract import rows_of
 from manyhands.errors import BadInput, CommunicationError, Deadlock
 from manyhands.partition.ampnet import wire
-from manyhands.partition.ampnet.graph import Graph, Port, check_samples, output_of
+from manyhands.partition.ampnet.graph import Graph, Port, check_samples, modules_of, output_of
 from manyhands.partition.ampnet.learning import Learning, Update
 from manyhands.partition.ampnet.message import Message, State
-from manyhands.partition.ampnet.nodes import Store, Transform
+from manyhands.partition.ampnet.nodes.node import Store
 from manyhands.partition.ampnet.wire import Kind, Parcel
 from manyhands.partition.backward import backward
 
@@ -44,11 +44,12 @@ LOGGED = 10_000
 
 
 @dataclass
-class Outcome:
-    """The mean loss of a batch's instances, weighted by their samples, and whether all were finite."""
+class _Direction:
+    """Forward or backward: the rank, node and port to which each edge leads, and the messages that wait here."""
 
-    loss: float
-    finite: bool
+    kind: Kind
+    targets: list[tuple[int, str, int]]
+    queue: deque[tuple[int, Message]] = field(default_factory=deque)
 
 
 @dataclass
@@ -108,31 +109,29 @@ class Runtime:
         self._comm, self._update, self._autocast = comm, update, autocast
         self._loss_node, self._loss_at = graph.loss, place[graph.loss]
         self._sources = graph.sources
-        self._modules = {name for name, node in graph.nodes.items() if isinstance(node, Transform)}
-        # By edge: the rank, node and port at its end, and those at its start.
-        self._ends = [(place[e.end.node], *e.end) for e in graph.edges]
-        self._starts = [(place[e.start.node], *e.start) for e in graph.edges]
+        self._modules = modules_of(graph)
+        self._forward = _Direction(Kind.FORWARD, [(place[e.end.node], *e.end) for e in graph.edges])
+        self._backward = _Direction(Kind.BACKWARD, [(place[e.start.node], *e.start) for e in graph.edges])
         # By node and port: the edge.
         self._out = {name: [graph.leaving[Port(name, i)] for i in range(n.ways_out)] for name, n in graph.nodes.items()}
         self._in = {name: [graph.coming[Port(name, i)] for i in range(n.ways_in)] for name, n in graph.nodes.items()}
         self._stores: dict[str, Store] = {}
-        self._forward: deque[tuple[int, Message]] = deque()
-        self._backward: deque[tuple[int, Message]] = deque()
         self._sent: list[Work] = []
         self._ended = False
         self._batch = _Batch(None, None, [], learning=False)
 
-    def train(self, inputs: Any, target: Any, count: int) -> Outcome:
+    def train(self, inputs: Any, target: Any, count: int) -> tuple[float, bool]:
         """Forward, backward and updates over ``count`` samples, as instances. Collective; the same on all ranks.
 
         Every rank passes the batch: rank 0 reads the inputs, and the rank of the loss reads the target. When this
         returns, no node holds anything of any instance. An instance whose loss is not finite sends no gradient back.
+        Returns the instances' mean loss, weighted by their samples, and whether all were finite.
         """
         self._run(_Batch(inputs, target, self._bounds(count, self.samples), learning=True))
         of_all = torch.tensor([self._batch.loss / (count or 1), float(self._batch.finite)], dtype=torch.float64)
         with self._comm.counting("control"):
             self._comm.broadcast(of_all, self._loss_at).wait()
-        return Outcome(float(of_all[0]), bool(of_all[1]))
+        return float(of_all[0]), bool(of_all[1])
 
     def answer(self, inputs: Any, count: int) -> Tensor:
         """The outputs of ``count`` samples along the first dim, on every rank, by forward passes alone. Collective."""
@@ -173,9 +172,10 @@ class Runtime:
             self._comm.barrier()  # else the next batch's first message might overtake the end of this one
         self._sent.clear()
         left = [f"{name} {store.left()}" for name, store in self._stores.items() if not store.empty]
-        left += [f"{message.state} is still on its way to {self._ends[edge][1]}" for edge, message in self._forward]
+        for edge, message in self._forward.queue:
+            left.append(f"{message.state} is still on its way to {self._forward.targets[edge][1]}")
         if left:
-            self._forward.clear()
+            self._forward.queue.clear()
             raise BadInput(
                 f"All instances have ended, but {'; '.join(left)}. All messages of an instance must be joined into "
                 "the one that reaches the loss."
@@ -187,22 +187,18 @@ class Runtime:
         while self._comm.size > 1 and wire.arrived(self._comm):
             self._receive()
             received = True
-        if self._backward:
-            edge, message = self._backward.popleft()
-            process = self._process_gradient
-            name = self._starts[edge][1]
-        elif self._forward:
-            edge, message = self._forward.popleft()
-            process = self._process_message
-            name = self._ends[edge][1]
-        elif self._comm.size == 1:
-            raise Deadlock("no message is on its way")
-        else:
+        direction = self._backward if self._backward.queue else self._forward
+        if not direction.queue:
+            if self._comm.size == 1:
+                raise Deadlock("no message is on its way")
             if not received:  # one that came may have said that an instance, or all, are over
                 self._receive()
             return
+        edge, message = direction.queue.popleft()
+        _, name, port = direction.targets[edge]
+        process = self._process_message if direction is self._forward else self._process_gradient
         try:
-            process(edge, message)
+            process(name, port, message)
         except Exception as e:
             _blame(e, name, message.state)
             raise
@@ -223,7 +219,7 @@ class Runtime:
                 except Exception as e:
                     _blame(e, name, State(key))
                     raise
-                self._send_forward(self._out[name][0], message)
+                self._send(self._forward, self._out[name][0], message)
         if not batch.active:
             self._ended = True
             for p in range(1, self._comm.size):
@@ -239,40 +235,36 @@ class Runtime:
 
     # -- messages ------------------------------------------------------------------------------------------------------
 
-    def _process_message(self, edge: int, message: Message) -> None:
+    def _process_message(self, name: str, port: int, message: Message) -> None:
         """Let one of this rank's nodes process a message."""
-        _, name, port = self._ends[edge]
         if name == self._loss_node:
-            self._process_output(edge, message)
+            self._process_output(self._in[name][port], message)
             return
         node, store = self.graph.nodes[name], self._stores[name]
         if name in self._modules:
             with self._autocast():
                 sent = node.forward(port, message, store)
             if store.learning and name in self.learning:
-                self.learning[name].went(message.state)
+                self.learning[name].count_forward(message.state)
         else:
             sent = node.forward(port, message, store)
-        ways = self._out[name]
         for way, outgoing in sent:
-            self._send_forward(ways[way], outgoing)
+            self._send(self._forward, self._out[name][way], outgoing)
 
-    def _process_gradient(self, edge: int, message: Message) -> None:
+    def _process_gradient(self, name: str, port: int, message: Message) -> None:
         """Let one of this rank's nodes process a gradient."""
-        _, name, port = self._starts[edge]
         if name in self._sources:
             self._count_returned(message.state.key)
             return
         back = self.graph.nodes[name].backward(port, message, self._stores[name])
         if name in self.learning:
             self._learn(name, message)
-        ways = self._in[name]
         for way, gradient in back:
-            self._send_back(ways[way], gradient)
+            self._send(self._backward, self._in[name][way], gradient)
 
     def _learn(self, name: str, message: Message) -> None:
         has_gradient = any(g is not None for g in message.payload)
-        update = self.learning[name].came_back(message.state, gradient=has_gradient)
+        update = self.learning[name].count_backward(message.state, gradient=has_gradient)
         if update is not None:
             self._update(name, update.gathered)
             self.updates.append(update)
@@ -306,23 +298,15 @@ class Runtime:
             batch.finite = False
         elif objective.requires_grad:
             backward(objective)
-        self._send_back(edge, Message((leaf.grad,), message.state))
+        self._send(self._backward, edge, Message((leaf.grad,), message.state))
 
-    def _send_forward(self, edge: int, message: Message) -> None:
-        """Send a message along its edge."""
-        rank = self._ends[edge][0]
+    def _send(self, direction: _Direction, edge: int, message: Message) -> None:
+        """Send a message along its edge, or a gradient back along it."""
+        rank = direction.targets[edge][0]
         if rank == self._comm.rank:
-            self._forward.append((edge, message))
+            direction.queue.append((edge, message))
         else:
-            self._post(rank, Parcel(Kind.FORWARD, edge, message))
-
-    def _send_back(self, edge: int, gradient: Message) -> None:
-        """Send a gradient back along an edge."""
-        rank = self._starts[edge][0]
-        if rank == self._comm.rank:
-            self._backward.append((edge, gradient))
-        else:
-            self._post(rank, Parcel(Kind.BACKWARD, edge, gradient))
+            self._post(rank, Parcel(direction.kind, edge, message))
 
     def _post(self, rank: int, parcel: Parcel) -> None:
         self._sent += [work for work in wire.send(self._comm, rank, parcel) if work is not DONE]
@@ -331,9 +315,9 @@ class Runtime:
         """Receive a message, waiting for it if none is here."""
         kind, edge, message = wire.receive(self._comm)
         if kind is Kind.FORWARD:
-            self._forward.append((edge, message))
+            self._forward.queue.append((edge, message))
         elif kind is Kind.BACKWARD:
-            self._backward.append((edge, message))
+            self._backward.queue.append((edge, message))
         elif kind is Kind.ANSWERED:
             self._count_returned(message.state.key)
         else:

@@ -1,4 +1,4 @@
-"""AMPNet as a strategy: its options, and the worker that passes a batch's instances through the graph.
+"""AMPNet as a strategy: its options, and what it refuses.
 
 A. L. Gaunt, M. A. Johnson, M. Riechert, D. Tarlow, R. Tomioka, D. Vytiniotis, S. Webster (2017), AMPNet: asynchronous
 model-parallel training for dynamic neural networks, arXiv 1705.09786.
@@ -12,25 +12,19 @@ keys it falls to 0.75 or less there, and reaches 0.86 at a rate of 0.1.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, ClassVar
-
-from torch import Tensor
+from typing import ClassVar
 
 from manyhands.catalogue import Reference
 from manyhands.communication import transport_named
-from manyhands.communication.communicator import Communicator
-from manyhands.contract import Batch, Exchange, Partners, Replica, Setting, Strategy, Traffic, Worker
+from manyhands.contract import Exchange, Partners, Setting
 from manyhands.errors import Problem
 from manyhands.number_checks import is_whole
-
-if TYPE_CHECKING:
-    from manyhands.partition.ampnet.replica import GraphReplica
+from manyhands.partition.self_updating import SelfUpdating
 
 
 @dataclass(frozen=True)
-class AMPNet(Strategy):
+class AMPNet(SelfUpdating):
     """Instances pass through a graph of nodes on the ranks of the mesh's pipeline axis; nodes update by themselves.
 
     - ``max_active_keys``: how many instances may be under way at once.
@@ -58,26 +52,17 @@ class AMPNet(Strategy):
         "arXiv 1705.09786",
         survey="V-C",
     )
-    bears_cuts: ClassVar[bool] = True
     exchange: ClassVar[Exchange] = Exchange(Partners.NODES)
     cut: ClassVar[str] = "manyhands.partition.ampnet.cut:AMPNetCut"
     plain_alone: ClassVar[bool] = False
     steadier: ClassVar[str] = "with ampnet, a smaller max_active_keys="
 
-    def traffic(self, numel: int, size: int, itemsize: int = 4) -> Traffic:
-        """No traffic for parameters: each belongs to one rank."""
-        return Traffic()
-
     def problems(self, setting: Setting) -> list[Problem]:
         """Refuses options out of range, replicas, NCCL and gradient clipping."""
         problems = [
             Problem(f"ampnet({name}={value!r})", f"{name} is a whole number from 1.", f"E.g. {name}=4.")
-            for name, value in (
-                ("max_active_keys", self.max_active_keys),
-                ("min_update_frequency", self.min_update_frequency),
-                ("samples", self.samples),
-            )
-            if not is_whole(value, 1)
+            for name in ("max_active_keys", "min_update_frequency", "samples")
+            if not is_whole(value := getattr(self, name), 1)
         ]
         if setting.workers > 1:
             problems.append(
@@ -104,38 +89,3 @@ class AMPNet(Strategy):
                 )
             )
         return problems
-
-    def start(self, replica: Replica, comm: Communicator) -> Worker:
-        """This rank's worker, for a `GraphReplica`."""
-        return AMPNetWorker(replica, comm)
-
-
-class AMPNetWorker(Worker):
-    """Leaves the step to the replica, whose nodes update by themselves."""
-
-    replica: GraphReplica
-
-    def step(self, batch: Batch) -> Tensor:
-        """Pass the instances of a batch through the graph; returns their mean loss."""
-        loss, _ = self.replica.gradients(batch)
-        return loss
-
-    @property
-    def staleness(self) -> Mapping[int, int]:
-        """Counts of this rank's updates by staleness (that of their stalest visit)."""
-        return self.replica.runtime.staleness
-
-    def state_dict(self) -> dict[str, Any]:
-        """What nodes have gathered since their last updates; between steps nothing else is under way."""
-        return {
-            "gathered": {name: [x.updates, x.gathered, x.stalest] for name, x in self.replica.runtime.learning.items()},
-            "gradients": [piece.grad.clone() for piece in self.replica.pieces],
-        }
-
-    def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Restore a `state_dict` of the same rank."""
-        for name, counts in state["gathered"].items():
-            node = self.replica.runtime.learning[name]
-            node.updates, node.gathered, node.stalest = counts
-        for piece, gradient in zip(self.replica.pieces, state["gradients"], strict=True):
-            piece.grad.copy_(gradient)

@@ -17,9 +17,9 @@ from torch import Tensor, nn
 
 from manyhands.catalogue import Reference
 from manyhands.number_checks import whole
+from manyhands.partition.ampnet import Concat, Cond, Drop, Group, Isu, Loss, Phi, Source, Transform, Ungroup
 from manyhands.partition.ampnet.graph import Graph
 from manyhands.partition.ampnet.message import Payload, State
-from manyhands.partition.ampnet.nodes import Concat, Cond, Drop, Group, Isu, Loss, Phi, Source, Transform, Ungroup
 
 
 class Look(nn.Module):

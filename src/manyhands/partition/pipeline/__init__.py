@@ -1,7 +1,7 @@
 """Layer pipelining: workers hold different stages of a network, and micro-batches pass through them (survey §V-C).
 
 `schedules` is the table of contents: a new schedule is one file with a pure function ``(ranks, micro_batches)`` that
-returns a `schedule.Schedule`, and one line here. `stages` divides a model, with the help of `parts`, and `runtime` runs
+returns a `schedule.Schedule`, and one line here. `stages` divides a model, by way of `divisible`, and `runtime` runs
 any schedule on the stages. `pipedream_strategy`, `pipedream_cut` and `stashing` are for PipeDream, whose stages update
 by themselves.
 """

@@ -9,7 +9,6 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import ClassVar
 
-import torch
 from torch import nn
 
 from manyhands.catalogue import Reference
@@ -17,6 +16,7 @@ from manyhands.communication.communicator import Communicator
 from manyhands.contract import Setting
 from manyhands.errors import BadInput, Problem
 from manyhands.partition.cut import Division, MakesReplica, Workload
+from manyhands.partition.inspection import batch_norms
 from manyhands.partition.pipeline import description
 from manyhands.partition.pipeline.description import MICRO_BATCHES, Pipelining
 from manyhands.partition.pipeline.rehearsal import rehearse
@@ -96,7 +96,7 @@ class PipelineCut(LayerCut):
         replicas, micro_batches = self.asked.mesh["data"], self.micro_batches
         share = min(workload.batch_size, len(workload.train)) // replicas
         fewest = share // micro_batches
-        if any(isinstance(m, torch.nn.modules.batchnorm._BatchNorm) for m in model.modules()):
+        if batch_norms(model):
             if fewest < 2:
                 raise BadInput(
                     f"a batch of {workload.batch_size} as {micro_batches} micro-batches on each of {replicas} "

@@ -22,7 +22,7 @@ from manyhands.grammar import format_call, parse_call
 from manyhands.partition.pipeline import schedules
 from manyhands.partition.pipeline.pipedream_strategy import PipeDream
 from manyhands.partition.pipeline.schedule import Schedule
-from manyhands.partition.pipeline.schedule import parse as drawn
+from manyhands.partition.pipeline.schedule import parse as parse_schedule
 from manyhands.partition.pipeline.written import text_of
 
 DEFAULT = "one_f_one_b"
@@ -47,7 +47,7 @@ class Pipelining:
         """The number in a schedule written by hand; None for others, which work with any number."""
         if self.schedule != "written":
             return None
-        return drawn(str(dict(self.options)["rows"]).replace("/", "\n")).micro_batches
+        return parse_schedule(str(dict(self.options)["rows"]).replace("/", "\n")).micro_batches
 
     def schedule_for(self, ranks: int, micro_batches: int) -> Schedule:
         """The validated schedule."""

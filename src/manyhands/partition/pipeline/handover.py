@@ -22,9 +22,10 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass
+from typing import Any
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from manyhands.communication.communicator import Board, Communicator, Work
 from manyhands.errors import BadInput
@@ -36,6 +37,23 @@ DTYPES = (
     *(torch.bool, torch.uint8, torch.int8, torch.int16, torch.int32, torch.int64),
 )
 _LINE_B = 64  # tensors in a slot begin on cache lines of their own
+
+
+def tensors_of(outputs: Any, stage: int, module: nn.Module) -> list[Tensor]:
+    """The tensors that a stage's ``module`` has returned; raises `BadInput` unless they can be handed over."""
+    tensors = [outputs] if isinstance(outputs, Tensor) else outputs
+    if not isinstance(tensors, tuple | list) or not all(isinstance(x, Tensor) for x in tensors):
+        raise BadInput(
+            f"Stage {stage} ({type(module).__name__}) returned a {type(outputs).__name__}: a stage must return a "
+            "tensor or a tuple of tensors. Cut where the model has one."
+        )
+    for x in tensors:
+        if x.dtype not in DTYPES or x.layout is not torch.strided:
+            raise BadInput(
+                f"Stage {stage} returned {x.dtype} in {x.layout} layout: stages can only pass on dense tensors of "
+                "common dtypes."
+            )
+    return list(tensors)
 
 
 @dataclass(frozen=True)
@@ -127,23 +145,20 @@ class _Order:
     """What follows from the order of all ranks' actions in a batch: positions and slots."""
 
     def __init__(self, schedule: Schedule) -> None:
-        self.schedule = schedule
+        self.schedule = schedule  # kept alive, because orders are looked up by its id
         self.lengths = [len(row) for row in schedule.rows]
         #: For each action, how many its rank has done when it is over.
         self.position = {a: at + 1 for row in schedule.rows for at, a in enumerate(row)}
         #: The slot of (boundary, micro-batch): taken by a forward, free after its backward.
         self.slots: dict[tuple[int, int], int] = {}
-        for row in schedule.rows:
-            free: dict[int, list[int]] = {}
-            slot_counts: dict[int, int] = {}
-            for kind, stage, i in row:
-                if kind == "F":
-                    reusable = free.setdefault(stage, [])
-                    slot = reusable.pop() if reusable else slot_counts.get(stage, 0)
-                    slot_counts[stage] = max(slot_counts.get(stage, 0), slot + 1)
-                    self.slots[stage, i] = slot
-                elif kind != "W":
-                    free[stage].append(self.slots[stage, i])
+        free = [
+            list(reversed(range(schedule.micro_batches))) for _ in range(schedule.stages)
+        ]  # last freed, first taken
+        for kind, stage, i in self.position:
+            if kind == "F":
+                self.slots[stage, i] = free[stage].pop()
+            elif kind != "W":
+                free[stage].append(self.slots[stage, i])
 
     def backward(self, stage: int, i: int) -> int:
         """The position of the action that computes the gradient of the inputs of ``stage``."""
@@ -160,7 +175,6 @@ class Handover:
     def __init__(self, comm: Communicator, schedule: Schedule, *, keeps: bool) -> None:
         self._comm, self._schedule, self._keeps = comm, schedule, keeps
         self._forms: dict[tuple[int, int], Form] = {}  # by boundary and number of samples
-        self._announced: set[tuple[int, int]] = set()  # those whose form the next stage knows
         self._slots: dict[int, _Slots] = {}
         self._board: Board | None = None  # how many actions each rank has done since there are slots
         self._done = [0] * comm.size  # the same, before this batch
@@ -174,10 +188,9 @@ class Handover:
 
     def begin(self, schedule: Schedule) -> None:
         """Begin a batch in this order: the schedule, without micro-batches that have no samples."""
-        if schedule is not self._order.schedule:
-            if id(schedule) not in self._orders:
-                self._orders[id(schedule)] = _Order(schedule)
-            self._order = self._orders[id(schedule)]
+        if id(schedule) not in self._orders:
+            self._orders[id(schedule)] = _Order(schedule)
+        self._order = self._orders[id(schedule)]
 
     def did(self, actions: int) -> None:
         """Tell other ranks how many actions of this batch are done here, with their outputs handed over."""
@@ -202,6 +215,7 @@ class Handover:
     def send(self, stage: int, i: int, samples: int, tensors: Sequence[Tensor], form: Form) -> None:
         """Send the outputs of ``stage`` for micro-batch ``i`` to the next stage."""
         peer, tag = self._schedule.stage_rank(stage + 1), self._tag(stage, i)
+        is_new = (stage, samples) not in self._forms
         expected = self._forms.setdefault((stage, samples), form)
         if expected != form:
             raise BadInput(
@@ -212,8 +226,7 @@ class Handover:
         if peer == self._comm.rank:
             self._local[tag, 0] = [t.detach() for t in tensors]
             return
-        if (stage, samples) not in self._announced:
-            self._announced.add((stage, samples))
+        if is_new:
             numbers = torch.tensor(form.numbers())
             with self._comm.counting("control"):
                 self._post(torch.tensor([numbers.numel()]), peer, self._tag_of_form(stage, samples))
@@ -229,22 +242,21 @@ class Handover:
         """The inputs of ``stage`` for micro-batch ``i``: leaves, some of which require a gradient."""
         boundary = stage - 1
         peer, tag = self._schedule.stage_rank(boundary), self._tag(boundary, i)
-        if peer == self._comm.rank:
-            form = self._forms[boundary, samples]
-            return _leaves(self._local.pop((tag, 0)), form), form
-        known_form = self._forms.get((boundary, samples))
-        if known_form is None:
+        if (boundary, samples) not in self._forms:
             form_tag = self._tag_of_form(boundary, samples)
             length = self._take(torch.empty(1, dtype=torch.int64), peer, form_tag)
             numbers = self._take(torch.empty(int(length), dtype=torch.int64), peer, form_tag)
-            known_form = self._forms[boundary, samples] = Form.read(numbers.tolist())
-        slots = self._slots_for(boundary, known_form)
+            self._forms[boundary, samples] = Form.read(numbers.tolist())
+        form = self._forms[boundary, samples]
+        if peer == self._comm.rank:
+            return _leaves(self._local.pop((tag, 0)), form), form
+        slots = self._slots_for(boundary, form)
         if slots is None:
-            buffers = [torch.empty(t.shape, dtype=t.dtype) for t in known_form.tensors]
-            return _leaves([self._take(x, peer, tag) for x in buffers], known_form), known_form
+            buffers = [torch.empty(t.shape, dtype=t.dtype) for t in form.tensors]
+            return _leaves([self._take(x, peer, tag) for x in buffers], form), form
         self._wait(peer, self._order.position[Action("F", boundary, i)], f"receiving the outputs of stage {boundary}")
-        views = slots.views(self._order.slots[boundary, i], samples, known_form)
-        return _leaves([v.clone() if self._keeps else v.data for v in views], known_form), known_form
+        views = slots.views(self._order.slots[boundary, i], samples, form)
+        return _leaves([v.clone() if self._keeps else v.data for v in views], form), form
 
     # -- backward ------------------------------------------------------------------------------------------------------
 
@@ -295,14 +307,9 @@ class Handover:
                 sizes[boundary] = max(int(sizes[boundary]), form.size_B)
         self._comm.all_reduce(sizes).wait()
         counts = [in_flight_of_stage(self._schedule, s) for s in range(len(sizes))]
-        memory = self._comm.allocate(
-            sum(n * c for n, c in zip(sizes.tolist(), counts, strict=True)), torch.uint8, common=True
-        )
-        offset_B = 0
-        for boundary, (size_B, count) in enumerate(zip(sizes.tolist(), counts, strict=True)):
-            if size_B:
-                self._slots[boundary] = _Slots(memory[offset_B : offset_B + size_B * count], count)
-            offset_B += size_B * count
+        totals_B = [size_B * count for size_B, count in zip(sizes.tolist(), counts, strict=True)]
+        memory = self._comm.allocate(sum(totals_B), torch.uint8, common=True).split_with_sizes(totals_B)
+        self._slots = {s: _Slots(part, counts[s]) for s, part in enumerate(memory) if len(part)}
         self._board = self._comm.board()
 
     def _slots_for(self, boundary: int, form: Form) -> _Slots | None:

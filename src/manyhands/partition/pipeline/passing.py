@@ -6,6 +6,7 @@ Ranks compute one after the other, so it takes as long as on one worker. Payload
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
 import torch
@@ -13,7 +14,7 @@ from torch import Tensor, nn
 
 from manyhands.communication.communicator import Communicator
 from manyhands.errors import BadInput
-from manyhands.partition.pipeline.handover import DTYPES
+from manyhands.partition.pipeline.handover import DTYPES, tensors_of
 from manyhands.partition.pipeline.schedule import Schedule
 
 #: Greatest number of dims of a tensor. A description begins with the dtype and the number of dims.
@@ -21,92 +22,64 @@ _DIMS = 14
 _TAG = 7101
 
 
-class Passing(nn.Module):
-    """Called by all ranks of the pipeline with the same inputs; ``model`` holds the modules of this rank's stages."""
+class Answering(nn.Module):
+    """Stands for a cut ``model`` in evaluations; all ranks call it with the same inputs.
 
-    def __init__(self, model: nn.Module, stages: dict[int, nn.Module], schedule: Schedule, group: Communicator) -> None:
+    ``answer`` computes the outputs by this rank's ``parts``, which hold the model's modules.
+    """
+
+    def __init__(self, model: nn.Module, parts: Iterable[nn.Module], answer: Callable[[Any], Any]) -> None:
         super().__init__()
         self.model = model
-        self._stages, self._schedule, self._group = stages, schedule, group
+        self._parts, self._answer = list(parts), answer
 
-    def train(self, mode: bool = True) -> Passing:
-        """Also sets the mode of the stages."""
+    def train(self, mode: bool = True) -> Answering:
+        """Also sets the mode of the parts."""
         super().train(mode)
-        for stage in self._stages.values():
-            stage.train(mode)
+        for part in self._parts:
+            part.train(mode)
         return self
 
     def forward(self, inputs: Any) -> Any:
-        """The output of the last stage, on every rank. Collective."""
-        group, value = self._group, inputs
-        last = self._schedule.stages - 1
-        for s in range(last + 1):
-            owner = self._schedule.stage_rank(s)
-            if owner != group.rank:
-                continue
-            before = self._schedule.stage_rank(s - 1) if s else owner
-            if before != owner:
-                value = self._receive(before)
-            value = self._stages[s](value)
-            after = self._schedule.stage_rank(s + 1) if s < last else owner
-            if after != owner:
-                self._send(value, after)
-        return self._broadcast_output(value if group.rank == self._schedule.stage_rank(last) else None)
-
-    def _send(self, value: Any, to: int) -> None:
-        tensors, how_many = tensors_of(value)
-        group = self._group
-        group.send(torch.tensor([how_many]), to, _TAG).wait()
-        for x in tensors:
-            group.send(_description(x), to, _TAG).wait()
-            group.send(x.contiguous().view(-1).view(torch.uint8), to, _TAG).wait()
-
-    def _receive(self, frm: int) -> Any:
-        group = self._group
-        how_many = int(group.recv(torch.zeros(1, dtype=torch.int64), frm, _TAG).tensor)
-        tensors = []
-        for _ in range(abs(how_many)):
-            like = _empty_like(group.recv(torch.zeros(_DIMS + 2, dtype=torch.int64), frm, _TAG).tensor)
-            group.recv(like.view(-1).view(torch.uint8), frm, _TAG)
-            tensors.append(like)
-        return tensors[0] if how_many < 0 else tuple(tensors)
-
-    def _broadcast_output(self, value: Any) -> Any:
-        """The last stage's output, sent to all ranks."""
-        group, root = self._group, self._schedule.stage_rank(self._schedule.stages - 1)
-        tensors, how_many = ([], 0) if group.rank != root else tensors_of(value)
-        count = torch.tensor([how_many])
-        group.broadcast(count, root).wait()
-        result = []
-        for i in range(abs(int(count))):
-            description = _description(tensors[i]) if tensors else torch.zeros(_DIMS + 2, dtype=torch.int64)
-            group.broadcast(description, root).wait()
-            like = tensors[i].detach().contiguous() if tensors else _empty_like(description)
-            group.broadcast(like.view(-1).view(torch.uint8), root).wait()
-            result.append(like)
-        return result[0] if int(count) < 0 else tuple(result)
+        return self._answer(inputs)
 
 
-def tensors_of(value: Any) -> tuple[list[Tensor], int]:
-    """The tensors that a stage hands over, and their number; −1 for one that is not in a tuple."""
-    if isinstance(value, Tensor):
-        return [value], -1
-    if isinstance(value, tuple | list) and all(isinstance(x, Tensor) for x in value):
-        return list(value), len(value)
-    raise BadInput(f"A stage returned a {type(value).__name__}: it must return a tensor or a tuple of tensors.")
+def pass_through(stages: Mapping[int, nn.Module], schedule: Schedule, group: Communicator, value: Any) -> Any:
+    """The output of the last stage for the inputs ``value``, on every rank. Collective."""
+    last = schedule.stages - 1
+    before, after, root = (schedule.stage_rank(s) for s in (group.rank - 1, group.rank + 1, last))
+    for s in schedule.stages_of(group.rank):
+        if s > 0 and group.size > 1:
+            value = _receive(lambda x: group.recv(x, before, _TAG))
+        value = stages[s](value)
+        if s < last and group.size > 1:
+            _send(value, s, stages[s], lambda x: group.send(x, after, _TAG).wait())
+    if group.rank == root:
+        return _send(value, last, stages[last], lambda x: group.broadcast(x, root).wait())
+    return _receive(lambda x: group.broadcast(x, root).wait())
 
 
-def _description(x: Tensor) -> Tensor:
-    if x.dtype not in DTYPES or x.dim() > _DIMS:
-        raise BadInput(
-            f"A stage returned {x.dtype} with {x.dim()} dims: stages can only pass on common dtypes and at most "
-            f"{_DIMS} dims."
-        )
-    described = torch.zeros(_DIMS + 2, dtype=torch.int64)
-    described[: x.dim() + 2] = torch.tensor([DTYPES.index(x.dtype), x.dim(), *x.shape])
-    return described
+def _send(outputs: Any, stage: int, module: nn.Module, send: Callable[[Tensor], object]) -> Any:
+    """Send the number of tensors (−1: one, in no tuple), then each one's shape and bytes; returns what was sent."""
+    tensors = [x.detach().contiguous() for x in tensors_of(outputs, stage, module)]
+    alone = isinstance(outputs, Tensor)
+    send(torch.tensor([-1 if alone else len(tensors)]))
+    for x in tensors:
+        if x.dim() > _DIMS:
+            raise BadInput(f"A stage returned {x.dtype} with {x.dim()} dims: stages can pass on at most {_DIMS} dims.")
+        send(torch.tensor([DTYPES.index(x.dtype), x.dim(), *x.shape] + [0] * (_DIMS - x.dim())))
+        send(x.view(-1).view(torch.uint8))
+    return tensors[0] if alone else tuple(tensors)
 
 
-def _empty_like(described: Tensor) -> Tensor:
-    kind, dims, *shape = described.tolist()
-    return torch.empty(shape[:dims], dtype=DTYPES[kind])
+def _receive(fill: Callable[[Tensor], object]) -> Any:
+    """What `_send` has sent; ``fill`` receives the next message into a tensor."""
+    count, description = torch.zeros(1, dtype=torch.int64), torch.zeros(_DIMS + 2, dtype=torch.int64)
+    fill(count)
+    tensors = []
+    for _ in range(abs(int(count))):
+        fill(description)
+        dtype, dims, *shape = description.tolist()
+        tensors.append(torch.empty(shape[:dims], dtype=DTYPES[dtype]))
+        fill(tensors[-1].view(-1).view(torch.uint8))
+    return tensors[0] if count < 0 else tuple(tensors)

@@ -56,7 +56,7 @@ def versions(schedule: Schedule, *, vertical_sync: bool = False) -> dict[tuple[i
     return result
 
 
-class Used(NamedTuple):
+class Versions(NamedTuple):
     """The versions of its weights that one stage uses in a batch."""
 
     #: Mini-batch → the version it uses.
@@ -65,12 +65,12 @@ class Used(NamedTuple):
     outlived: dict[int, int]
 
 
-def used(schedule: Schedule, stage: int, *, vertical_sync: bool = False) -> Used:
+def versions_of_stage(schedule: Schedule, stage: int, *, vertical_sync: bool = False) -> Versions:
     """The versions that ``stage`` uses and has to keep. Backwards come in the order of forwards."""
     all_versions = versions(schedule, vertical_sync=vertical_sync)
     order = [a.micro_batch for a in schedule.rows[schedule.stage_rank(stage)] if a.kind == "B" and a.stage == stage]
     version_of = {i: all_versions[stage, i] for i in order}
-    return Used(version_of, {version_of[i]: i for updates, i in enumerate(order) if version_of[i] < updates})
+    return Versions(version_of, {version_of[i]: i for updates, i in enumerate(order) if version_of[i] < updates})
 
 
 def staleness(ranks: int, stage: int, *, in_flight: int | None = None, vertical_sync: bool = False) -> int:
@@ -79,7 +79,7 @@ def staleness(ranks: int, stage: int, *, in_flight: int | None = None, vertical_
     return min(ranks - 1 if vertical_sync else ranks - 1 - stage, ahead)
 
 
-vars(pipedream)["paper"] = Reference(
+PAPER = vars(pipedream)["paper"] = Reference(
     "D. Narayanan, A. Harlap, A. Phanishayee, V. Seshadri, N. R. Devanur, G. R. Ganger, P. B. Gibbons, M. Zaharia",
     "PipeDream: generalized pipeline parallelism for DNN training",
     2019,

@@ -9,11 +9,12 @@ from typing import cast
 
 from torch import nn
 
+from manyhands.communication.counting import reference_B
 from manyhands.partition.cut import Held, MakesReplica, Workload
 from manyhands.partition.pipeline import description
 from manyhands.partition.pipeline.cut import PipelineCut
 from manyhands.partition.pipeline.description import Pipelining
-from manyhands.partition.pipeline.pipedream import used
+from manyhands.partition.pipeline.pipedream import versions_of_stage
 from manyhands.partition.pipeline.pipedream_strategy import PipeDream
 from manyhands.partition.pipeline.stashing import StashingReplica
 
@@ -45,12 +46,12 @@ class PipeDreamCut(PipelineCut):
         return decided
 
     def stashed(self, stage: int) -> int:
-        return len(used(self.schedule, stage, vertical_sync=self.strategy.vertical_sync).outlived)
+        return len(versions_of_stage(self.schedule, stage, vertical_sync=self.strategy.vertical_sync).outlived)
 
     def outline(self, model: nn.Module, workload: Workload, ranks: Sequence[int]) -> Iterator[Held]:
         """Adds what replicas send to average the gradients of every micro-batch."""
         updates = min(self.micro_batches, self.share(workload))
         for held in super().outline(model, workload, ranks):
             learnt_B = sum(p.nbytes for p in held.model.parameters() if p.requires_grad)
-            averaged_B = self.strategy.averaged_B(learnt_B, self.asked.mesh["data"], updates)
+            averaged_B = updates * reference_B("all_reduce", learnt_B, self.asked.mesh["data"])
             yield held._replace(sent_B=held.sent_B + averaged_B)

@@ -11,24 +11,18 @@ It lies in ``partition`` because the update is part of the cut. The order of act
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, ClassVar
-
-from torch import Tensor
+from typing import ClassVar
 
 from manyhands.catalogue import Reference
-from manyhands.communication.communicator import Communicator
-from manyhands.communication.counting import reference_B
-from manyhands.contract import Batch, Exchange, Partners, Replica, Setting, Strategy, Traffic, Worker
+from manyhands.contract import Exchange, Partners, Setting
 from manyhands.errors import Problem
-
-if TYPE_CHECKING:
-    from manyhands.partition.pipeline.stashing import StashingReplica
+from manyhands.partition.pipeline.pipedream import PAPER
+from manyhands.partition.self_updating import SelfUpdating
 
 
 @dataclass(frozen=True)
-class PipeDream(Strategy):
+class PipeDream(SelfUpdating):
     """Stages update after every micro-batch, which passes forward and backward with the same weights at each stage.
 
     A step's batch is divided into the plan's ``micro_batches`` (the paper's mini-batches), each with its own mean and
@@ -53,26 +47,11 @@ class PipeDream(Strategy):
     vertical_sync: bool = False
 
     name: ClassVar[str] = "pipedream"
-    paper: ClassVar[Reference] = Reference(
-        "D. Narayanan, A. Harlap, A. Phanishayee, V. Seshadri, N. R. Devanur, G. R. Ganger, P. B. Gibbons, M. Zaharia",
-        "PipeDream: generalized pipeline parallelism for DNN training",
-        2019,
-        "SOSP, arXiv 1806.03377",
-        survey="V-C",
-    )
+    paper: ClassVar[Reference] = PAPER
     identical: ClassVar[bool] = True
-    bears_cuts: ClassVar[bool] = True
     exchange: ClassVar[Exchange] = Exchange(Partners.STAGES)
     cut: ClassVar[str] = "manyhands.partition.pipeline.pipedream_cut:PipeDreamCut"
     steadier: ClassVar[str] = "with pipedream, a smaller in_flight="
-
-    def traffic(self, numel: int, size: int, itemsize: int = 4) -> Traffic:
-        """No traffic of its own: the cut averages the gradients and counts what it sends."""
-        return Traffic()
-
-    def averaged_B(self, gradients_B: int, replicas: int, micro_batches: int) -> int:
-        """Bytes that a rank sends in a step to average its stage's gradients over the replicas."""
-        return micro_batches * reference_B("all_reduce", gradients_B, replicas)
 
     def problems(self, setting: Setting) -> list[Problem]:
         """Refuses a ``vertical_sync`` that is not boolean, and gradient clipping."""
@@ -94,31 +73,3 @@ class PipeDream(Strategy):
                 )
             )
         return problems
-
-    def start(self, replica: Replica, comm: Communicator) -> Worker:
-        """This rank's worker, for a `StashingReplica`."""
-        return PipeDreamWorker(replica, comm)
-
-
-class PipeDreamWorker(Worker):
-    """Leaves the step to the replica, whose stages update by themselves."""
-
-    replica: StashingReplica
-
-    def step(self, batch: Batch) -> Tensor:
-        """Pass all micro-batches of a batch forward and backward, each with its update; returns their mean loss."""
-        loss, _ = self.replica.gradients(batch)
-        return loss
-
-    @property
-    def staleness(self) -> Mapping[int, int]:
-        """Counts of this stage's gradients by the number of updates that they lacked."""
-        return self.replica.staleness
-
-    def state_dict(self) -> dict[str, Any]:
-        """The number of updates; between steps nothing is in flight and nothing is stashed."""
-        return {"updates": self.replica.updates}
-
-    def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Restore a `state_dict` of the same rank."""
-        self.replica.updates = state["updates"]

@@ -20,11 +20,13 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
+from torch.utils._pytree import tree_map_only
 
 from manyhands.errors import BadInput
-from manyhands.partition.pipeline.passing import tensors_of
+from manyhands.partition.inspection import tensors_in
+from manyhands.partition.pipeline.handover import tensors_of
 from manyhands.partition.pipeline.replica import refuse_untrainable
-from manyhands.partition.pipeline.restoring import restored
+from manyhands.partition.pipeline.restoring import undo_changes
 from manyhands.partition.pipeline.schedule import Schedule
 from manyhands.partition.pipeline.stages import Stages
 
@@ -41,10 +43,10 @@ def rehearse(model: nn.Module, into: Stages, schedule: Schedule, sample: Any) ->
         own_stages = schedule.stages_of(rank)
         if not any(p.requires_grad for s in own_stages for p in into.stages[s].parameters()):
             refuse_untrainable(own_stages)
-    whole, cut = _observed(model, [model], sample), _observed(model, into.stages, sample, into.at)
+    whole, cut = _observe(model, [model], sample), _observe(model, into.stages, sample, into.at)
     _refuse_shared(model, into, whole)
     differing = _difference(whole, cut)
-    if differing and not _difference(whole, _observed(model, [model], sample)):  # else the model differs from itself
+    if differing and not _difference(whole, _observe(model, [model], sample)):  # else the model differs from itself
         raise BadInput(
             f"{type(model).__name__} cut before {', '.join(into.at[1:])} would not train like the whole model. On a "
             f"sample, {differing[0]}{f' (and {len(differing) - 1} more)' if len(differing) > 1 else ''}. "
@@ -62,11 +64,11 @@ class _Observed:
     gradients: dict[str, Tensor | None]  # some of them, see `_excerpt`
     buffers: dict[str, Tensor]
     changed: list[str]  # names of the buffers that the passes changed
-    drawn: tuple[Tensor, Any]
+    random_states: tuple[Tensor, Any]
 
 
-def _observed(model: nn.Module, modules: Sequence[nn.Module], sample: Any, names: Sequence[str] = ("",)) -> _Observed:
-    with restored(model):
+def _observe(model: nn.Module, modules: Sequence[nn.Module], sample: Any, names: Sequence[str] = ("",)) -> _Observed:
+    with undo_changes(model):
         for module in (model, *modules):
             module.train()
         before = {name: b.clone() for name, b in model.named_buffers()}
@@ -82,16 +84,16 @@ def _observed(model: nn.Module, modules: Sequence[nn.Module], sample: Any, names
 def _pass(model: nn.Module, modules: Sequence[nn.Module], sample: Any, names: Sequence[str]) -> list[Tensor]:
     """Forward and backward through all ``modules``; returns the last outputs. Gradients add up in the parameters."""
     records: list[tuple[str, list[Tensor], list[Tensor]]] = []
-    given, leaves = _mapped(Tensor.clone, sample), list[Tensor]()
+    given, leaves = tree_map_only(Tensor, Tensor.clone, sample), list[Tensor]()
     for at, (module, name) in enumerate(zip(modules, names, strict=True)):
         label = type(model).__name__ + (f", stage {at} from {name}," if len(modules) > 1 else "")
         with _named_in_errors(label):
             outputs = module(given)
         if at < len(modules) - 1:
-            tensors_of(outputs)
-        records.append((label, leaves, _tensors(outputs)))
-        copied = _mapped(lambda x: x.detach().requires_grad_(x.requires_grad), outputs)
-        given, leaves = _mapped(Tensor.clone, copied), _tensors(copied)
+            tensors_of(outputs, at, module)
+        records.append((label, leaves, tensors_in(outputs)))
+        copied = tree_map_only(Tensor, lambda x: x.detach().requires_grad_(x.requires_grad), outputs)
+        given, leaves = tree_map_only(Tensor, Tensor.clone, copied), tensors_in(copied)
     results = records[-1][2]
     generator = torch.Generator().manual_seed(0)  # not ones: the sum of normalised outputs has no gradient
     gradients = [torch.randn(x.shape, generator=generator).to(x) for x in results if x.requires_grad]
@@ -118,14 +120,6 @@ def _excerpt(gradient: Tensor) -> Tensor:
     return torch.cat([flat.norm()[None].to(flat), flat[:: -(-max(flat.numel(), 1) // _NUMBERS)]])
 
 
-def _tensors(tree: Any) -> list[Tensor]:
-    return [x for x in torch.utils._pytree.tree_leaves(tree) if isinstance(x, Tensor)]
-
-
-def _mapped(do: Any, tree: Any) -> Any:
-    return torch.utils._pytree.tree_map(lambda x: do(x) if isinstance(x, Tensor) else x, tree)
-
-
 def _difference(whole: _Observed, cut: _Observed) -> list[str]:
     """What differs, in words."""
     differences = []
@@ -143,7 +137,7 @@ def _difference(whole: _Observed, cut: _Observed) -> list[str]:
         for name, b in whole.buffers.items()
         if not _nearly_equal(b, cut.buffers.get(name))
     ]
-    if not torch.equal(whole.drawn[0], cut.drawn[0]) or whole.drawn[1] != cut.drawn[1]:
+    if not torch.equal(whole.random_states[0], cut.random_states[0]) or whole.random_states[1] != cut.random_states[1]:
         differences.append("it draws other random numbers")
     return differences
 
@@ -162,7 +156,7 @@ def _refuse_shared(model: nn.Module, into: Stages, seen: _Observed) -> None:
 
 
 def _nearly_equal(a: Tensor | None, b: Tensor | None) -> bool:
-    """Whether both are equal up to rounding; opened transformers use other kernels with masks (see `opening`)."""
+    """Whether both are equal up to rounding; `traceable_transformers` use other kernels with masks."""
     if a is None or b is None:
         return a is b
     if a.shape != b.shape or a.dtype != b.dtype:

@@ -11,6 +11,7 @@ Payload per rank and step: activations forward and gradients backward at each cu
 
 from __future__ import annotations
 
+import functools
 import time
 from collections.abc import Collection, Iterable, Sequence
 from typing import Any, NoReturn
@@ -18,10 +19,9 @@ from typing import Any, NoReturn
 import torch
 from torch import Tensor, nn
 
-from manyhands.communication.communicator import Communicator
 from manyhands.contract import Batch
 from manyhands.errors import BadInput
-from manyhands.partition.pipeline.passing import Passing
+from manyhands.partition.pipeline.passing import Answering, pass_through
 from manyhands.partition.pipeline.runtime import Pipeline
 from manyhands.partition.pipeline.schedule import Schedule
 from manyhands.partition.replica import DataReplica, LastPass
@@ -63,31 +63,23 @@ class PipelineReplica(DataReplica):
     pipeline: Pipeline
 
     def __init__(
-        self,
-        model: nn.Module,
-        optimizer: torch.optim.Optimizer,
-        loss: Any,
-        comm: Communicator,
-        *,
-        stages: dict[int, nn.Module],
-        schedule: Schedule,
-        recompute: bool = False,
-        **options: Any,
+        self, *arguments: Any, stages: dict[int, nn.Module], schedule: Schedule, recompute: bool = False, **options: Any
     ) -> None:
-        super().__init__(model, optimizer, loss, comm, divided=frozenset({"pipeline"}), **options)
-        self._group = comm.over(frozenset({"pipeline"}))
+        super().__init__(*arguments, divided=frozenset({"pipeline"}), **options)
+        self._group = self._comm.over(frozenset({"pipeline"}))
         last = schedule.stages - 1
         self.pipeline = Pipeline(
             stages,
             schedule,
             self._group,
-            loss if last in stages else None,
+            self.loss if last in stages else None,
             recompute=recompute,
             shares=self._shares,
             autocast=self._autocast,
         )
         self._source = schedule.stage_rank(last)
-        self.answering = Passing(model, stages, schedule, self._group)
+        answer = functools.partial(pass_through, stages, schedule, self._group)
+        self.answering = Answering(self.model, stages.values(), answer)
 
     def _passes(self, batch: Batch, last_pass: LastPass) -> tuple[Tensor, float]:
         loss, count, divisor = self._through(batch)
@@ -101,11 +93,8 @@ class PipelineReplica(DataReplica):
         t0 = time.perf_counter()
         with self._group.counting("cut"):
             outcome = self.pipeline.run(batch.inputs, batch.target, batch.count, others)
-        outcome_of_all = torch.zeros(3, dtype=torch.float64)
-        if outcome is not None:
-            outcome_of_all.copy_(
-                torch.tensor([float(outcome.loss), outcome.count, outcome.divisor], dtype=torch.float64)
-            )
+        numbers = [0.0] * 3 if outcome is None else [float(outcome.loss), outcome.count, outcome.divisor]
+        outcome_of_all = torch.tensor(numbers, dtype=torch.float64)
         with self._group.counting("control"):
             self._group.broadcast(outcome_of_all, self._source).wait()
         # Only forwards and backwards of its own stages count as this rank's compute time.

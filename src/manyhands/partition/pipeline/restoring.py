@@ -10,9 +10,11 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from manyhands.partition.inspection import tensors_in
+
 
 @contextlib.contextmanager
-def restored(model: nn.Module) -> Iterator[None]:
+def undo_changes(model: nn.Module) -> Iterator[None]:
     """Undo, at the end, what forwards and backwards have changed.
 
     That is buffers, gradients, modes and other attributes of modules, and the random numbers of torch and Python.
@@ -20,12 +22,12 @@ def restored(model: nn.Module) -> Iterator[None]:
     buffers = [(b, b.clone()) for b in model.buffers()]
     gradients = [(p, p.grad) for p in model.parameters()]
     attributes = [(m, dict(vars(m)), dict(m._buffers)) for m in model.modules()]
-    drawn = random.getstate()
+    random_state = random.getstate()
     try:
         with torch.random.fork_rng(devices=cuda_devices([*model.parameters()])):
             yield
     finally:
-        random.setstate(drawn)
+        random.setstate(random_state)
         for module, saved, saved_buffers in attributes:
             # torch.fx keeps the constants of a trace there, and stages need them.
             saved |= {name: x for name, x in vars(module).items() if name.startswith("_tensor_constant")}
@@ -41,8 +43,7 @@ def restored(model: nn.Module) -> Iterator[None]:
 
 def cuda_devices(tree: Any) -> list[int]:
     """The CUDA devices on which tensors of ``tree`` lie."""
-    tensors = (x for x in torch.utils._pytree.tree_leaves(tree) if isinstance(x, Tensor))
-    return sorted({x.get_device() for x in tensors if x.device.type == "cuda"})
+    return sorted({x.get_device() for x in tensors_in(tree) if x.device.type == "cuda"})
 
 
 def generator_state(near: Any) -> Tensor:

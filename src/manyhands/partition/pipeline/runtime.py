@@ -22,18 +22,21 @@ from typing import Any, Protocol
 
 import torch
 from torch import Tensor, nn
+from torch.utils._pytree import tree_map_only
 
 from manyhands.communication.communicator import Communicator
 from manyhands.contract import rows_of
 from manyhands.errors import BadInput, CommunicationError
 from manyhands.models.loss_counts import counter, weight_of
 from manyhands.partition.backward import backward, backward_from
-from manyhands.partition.pipeline.handover import DTYPES, Form, Handover
+from manyhands.partition.inspection import tensors_in
+from manyhands.partition.pipeline.handover import Form, Handover, tensors_of
 from manyhands.partition.pipeline.later import Later, inputs_first
 from manyhands.partition.pipeline.restoring import generator_state, set_generator_state
 from manyhands.partition.pipeline.schedule import Action, Schedule
 
 _DOING = {"F": "forward", "B": "backward", "I": "backward (inputs)", "W": "backward (weights)"}
+_NOTHING = contextlib.nullcontext()
 
 
 @dataclass(frozen=True)
@@ -150,18 +153,14 @@ class Pipeline:
         self.times = Times()
         self._batch = _Batch(inputs, target, _divide(count, self.schedule.micro_batches), count)
         do = {"F": self._forward, "B": self._backward, "I": self._input_gradients, "W": self._weight_gradients}
-        order = self._ordered({count, *others})
+        order = self._order_for({count, *others})
         self.handover.begin(order)
         if self.apart is not None:
             self.apart.begin(order)
         action: Action | None = None
         try:
             for done, action in enumerate(order.rows[self._comm.rank], 1):
-                if self.apart is None:
-                    do[action.kind](action.stage, action.micro_batch)
-                    self.handover.did(done)
-                    continue
-                with self.apart.around(action):
+                with _NOTHING if self.apart is None else self.apart.around(action):
                     do[action.kind](action.stage, action.micro_batch)
                     self.handover.did(done)
             action = None
@@ -177,7 +176,7 @@ class Pipeline:
         self.times.batch_s = time.perf_counter() - t0
         return self._batch.outcome() if self._last in self.stages else None
 
-    def _ordered(self, counts: set[int]) -> Schedule:
+    def _order_for(self, counts: set[int]) -> Schedule:
         """The schedule without the micro-batches that are empty for each of these ``counts`` of samples."""
         m = self.schedule.micro_batches
         if max(counts) >= m:
@@ -204,19 +203,14 @@ class Pipeline:
         t0 = time.perf_counter()
         if repeats:
             held.rng = generator_state(held.given)
-            with torch.no_grad():
-                outputs, alone = self._compute(stage, i, held)
-        else:
+        with torch.no_grad() if repeats else _NOTHING:
             outputs, alone = self._compute(stage, i, held)
         self._record_time(Action("F", stage, i), t0)
-        if stage == self._last:
-            if not repeats:
-                held.outputs = [x for x in outputs if x.requires_grad]
-            return
-        needs = [self._needs_gradient(stage, held, x) if repeats else x.requires_grad for x in outputs]
         if not repeats:
-            held.outputs = [x for x, n in zip(outputs, needs, strict=True) if n]
-        self.handover.send(stage, i, hi - lo, outputs, Form.of(outputs, needs, alone=alone))
+            held.outputs = [x for x in outputs if x.requires_grad]
+        if stage != self._last:
+            needs = [self._needs_gradient(stage, held, x) if repeats else x.requires_grad for x in outputs]
+            self.handover.send(stage, i, hi - lo, outputs, Form.of(outputs, needs, alone=alone))
 
     def _record_time(self, action: Action, t0: float) -> None:
         now = time.perf_counter()
@@ -229,41 +223,27 @@ class Pipeline:
         given = held.given
         copies = []
         if self._overwrites.get(stage, True):
-            given = torch.utils._pytree.tree_map(lambda t: t.clone() if isinstance(t, Tensor) else t, given)
-            copies = [(t, t._version) for t in torch.utils._pytree.tree_leaves(given) if isinstance(t, Tensor)]
+            given = tree_map_only(Tensor, Tensor.clone, given)
+            copies = [(t, t._version) for t in tensors_in(given)]
         with self._autocast():
             outputs = self.stages[stage](given)
             if stage not in self._overwrites:
                 self._overwrites[stage] = any(t._version != version for t, version in copies)
             if stage == self._last:
-                assert self.loss is not None
-                return [
-                    self._objective(i, self.loss(outputs, rows_of(self._batch.target, *self._batch.bounds[i])))
-                ], True
-        alone = isinstance(outputs, Tensor)
-        tensors = [outputs] if alone else outputs
-        if not isinstance(tensors, tuple | list) or not all(isinstance(x, Tensor) for x in tensors):
-            raise BadInput(
-                f"Stage {stage} ({type(self.stages[stage]).__name__}) returned a {type(outputs).__name__}: a stage "
-                "must return a tensor or a tuple of tensors. Cut where the model has one."
-            )
-        for x in tensors:
-            if x.dtype not in DTYPES or x.layout is not torch.strided:
-                raise BadInput(
-                    f"Stage {stage} returned {x.dtype} in {x.layout} layout: stages can only pass on dense tensors of "
-                    "common dtypes."
-                )
-        return list(tensors), alone
+                return [self._objective(i, outputs)], True
+        return tensors_of(outputs, stage, self.stages[stage]), isinstance(outputs, Tensor)
 
     def _needs_gradient(self, stage: int, held: _Held, x: Tensor) -> bool:
         """Whether an output that was computed without a graph will need a gradient."""
         learns = any(p.requires_grad for p in self.stages[stage].parameters())
         return (x.is_floating_point() or x.is_complex()) and (learns or any(t.requires_grad for t in held.inputs))
 
-    def _objective(self, i: int, result: Any) -> Tensor:
+    def _objective(self, i: int, outputs: Any) -> Tensor:
         """What this micro-batch adds to the objective. The first pass also adds up loss and count."""
         batch = self._batch
         lo, hi = batch.bounds[i]
+        assert self.loss is not None
+        result = self.loss(outputs, rows_of(batch.target, lo, hi))
         first_pass = i not in batch.counted
         batch.counted.add(i)
         if isinstance(result, Tensor):

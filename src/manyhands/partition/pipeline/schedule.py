@@ -14,10 +14,11 @@ Stage s lives on rank s mod p, so p ranks hold p stages, or a multiple of p (int
 from __future__ import annotations
 
 import functools
+import itertools
 import re
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Literal, NamedTuple, get_args
+from typing import Literal, NamedTuple, cast
 
 from manyhands.errors import BadInput
 from manyhands.number_checks import whole
@@ -183,24 +184,21 @@ class Schedule:
         return None
 
     def _stuck(self) -> _Fault | None:
-        _, stuck = simulate(self, UNIT)
+        times, stuck = simulate(self, UNIT)
         if not stuck:
             return None
-        done = {a for row, at in zip(self.rows, self._progress(stuck), strict=True) for a in row[:at]}
+        done = {t.action for row in times for t in row}
         rank, at = min(stuck.items(), key=lambda entry: entry[1])
         action = self.rows[rank][at]
         needed = " and ".join(str(d) for d in _needs(action, self) if d not in done)
         return _Fault(rank, at, f"{action} waits for ever: {needed} cannot come before it")
-
-    def _progress(self, stuck: Mapping[int, int]) -> list[int]:
-        return [stuck.get(rank, len(row)) for rank, row in enumerate(self.rows)]
 
     def _too_many(self, in_flight: int | Sequence[int] | None) -> _Fault | None:
         if in_flight is None:
             return None
         bounds = [in_flight] * self.ranks if isinstance(in_flight, int) else list(in_flight)
         for rank, (row, bound) in enumerate(zip(self.rows, bounds, strict=True)):
-            for at, held in enumerate(_held(self, row)):
+            for at, held in enumerate(_held(row)):
                 if held > bound:
                     return _Fault(rank, at, f"{row[at]} puts {held} micro-batches in flight, and {bound} are allowed")
         return None
@@ -237,12 +235,9 @@ def parse(text: str) -> Schedule:
                     "and a micro-batch, with the stage before it where a rank has several: F0, B3, 2F0."
                 )
             stage, kind, micro_batch = match.groups()
-            row.append(Action(_KINDS[kind], int(stage) if stage else number, int(micro_batch)))
+            row.append(Action(cast(Kind, kind), int(stage) if stage else number, int(micro_batch)))
         rows.append(tuple(row))
     return Schedule(tuple(rows))
-
-
-_KINDS: dict[str, Kind] = {k: k for k in get_args(Kind)}
 
 
 def simulate(
@@ -291,26 +286,17 @@ def bubble(schedule: Schedule, costs: Mapping[Kind, float] = UNIT) -> float:
 
 def in_flight(schedule: Schedule) -> list[int]:
     """By rank: the most (stage, micro-batch) pairs that are held between forward and the end of backward."""
-    return [max(_held(schedule, row), default=0) for row in schedule.rows]
+    return [max(_held(row), default=0) for row in schedule.rows]
 
 
 def in_flight_of_stage(schedule: Schedule, stage: int) -> int:
     """The same for one stage alone, but held only until its input gradient is done (B or I)."""
-    held = most = 0
-    for a in schedule.rows[schedule.stage_rank(stage)]:
-        if a.stage == stage and a.kind != "W":
-            held += 1 if a.kind == "F" else -1
-            most = max(most, held)
-    return most
+    return max(_held([a for a in schedule.rows[schedule.stage_rank(stage)] if a.stage == stage], "BI"), default=0)
 
 
-def _held(schedule: Schedule, row: Sequence[Action]) -> list[int]:
-    """How many are held after each action: those that have had their F, but not yet their B (or W)."""
-    held, result = 0, []
-    for a in row:
-        held += 1 if a.kind == "F" else -1 if a.kind in "BW" else 0
-        result.append(held)
-    return result
+def _held(row: Sequence[Action], until: str = "BW") -> list[int]:
+    """How many are held after each action: those that have had their F, but no action of a kind in ``until`` yet."""
+    return list(itertools.accumulate(1 if a.kind == "F" else -1 if a.kind in until else 0 for a in row))
 
 
 def _needs(action: Action, schedule: Schedule) -> list[Action]:

@@ -1,6 +1,6 @@
 """Cuts a model into contiguous stages, by measured cost or at modules that the user names.
 
-Two kinds of models can be cut without a change: a `Chain`, and anything whose forward `torch.fx` can trace (`traced`).
+Two kinds of models can be cut without a change: a `Chain`, and anything whose forward `torch.fx` can trace (`Traced`).
 Tracing keeps only operations (see `tracing`). So a chain is traced only if its own boundaries do not suffice, and of
 other models only the forwards around a cut are traced: modules without a cut stay whole. `rehearsal` detects what
 tracing loses.
@@ -19,13 +19,15 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
+from torch.utils._pytree import tree_map_only
 
 from manyhands.errors import BadInput, UnknownName
 from manyhands.number_checks import whole
+from manyhands.partition.inspection import tensors_in
 from manyhands.partition.pipeline.balancing import balance
-from manyhands.partition.pipeline.parts import Chain, Parts, is_chain, refuse_tied
-from manyhands.partition.pipeline.restoring import cuda_devices, restored
-from manyhands.partition.pipeline.traced import Traced
+from manyhands.partition.pipeline.divisible import Chain, Parts, is_chain, refuse_tied
+from manyhands.partition.pipeline.restoring import cuda_devices, undo_changes
+from manyhands.partition.pipeline.tracing import Traced
 
 _REPEATS = 3  # timings of each part, of which the least counts
 _INSIDE = "A cut lies between modules of a chain or of a forward that torch.fx can trace."
@@ -95,7 +97,7 @@ def cut_points(model: nn.Module, stages: int, sample: Any) -> list[str]:
             f"one of those. Use {learning} stages or fewer."
             + "".join(f" {parts.why_one_part(name)}" for name in parts.closed)
         )
-    costs = _timed(parts, sample)
+    costs = _time_parts(parts, sample)
     parameters = [sum(p.numel() for p in of_part) for of_part in parts.parameters]
     starts = balance(costs, parameters, stages, parts.forbidden(), parts.trains())
     return [parts.names[start] for start in starts[1:]]
@@ -132,39 +134,37 @@ def _may_be_opened(module: nn.Module) -> bool:
     return not from_library and next(module.children(), None) is not None
 
 
-def _timed(parts: Parts, sample: Any) -> list[float]:
+def _time_parts(parts: Parts, sample: Any) -> list[float]:
     """Seconds of forward and backward of each part; its inputs are the outputs of the part before."""
     result = []
     inputs = sample
-    with restored(parts.model):
+    with undo_changes(parts.model):
         for k in range(len(parts)):
             module = parts.module(k, k + 1)
-            timings = [_timed_once(module, inputs, parts.names[k]) for _ in range(_REPEATS)]
+            timings = [_time_once(module, inputs, parts.names[k]) for _ in range(_REPEATS)]
             result.append(min(seconds for seconds, _ in timings))
             inputs = timings[-1][1]
     return result
 
 
-def _timed_once(module: nn.Module, inputs: Any, name: str) -> tuple[float, Any]:
-    leaves = torch.utils._pytree.tree_map(_leaf, inputs)
+def _time_once(module: nn.Module, inputs: Any, name: str) -> tuple[float, Any]:
+    leaves = tree_map_only(Tensor, _leaf, inputs)
     t0 = time.perf_counter()
     try:
         outputs = module(leaves)
     except Exception as e:
         raise BadInput(f"timing {name} on the sample failed: {type(e).__name__}: {e}") from e
-    roots = [x for x in torch.utils._pytree.tree_leaves(outputs) if isinstance(x, Tensor) and x.requires_grad]
-    targets = [x for x in torch.utils._pytree.tree_leaves(leaves) if isinstance(x, Tensor) and x.requires_grad]
+    roots = [x for x in tensors_in(outputs) if x.requires_grad]
+    targets = [x for x in tensors_in(leaves) if x.requires_grad]
     targets += [p for p in module.parameters() if p.requires_grad]
     if roots and targets:
         torch.autograd.grad(roots, targets, [torch.ones_like(x) for x in roots], allow_unused=True)
     for device in cuda_devices(outputs):
         torch.cuda.synchronize(device)
     seconds = time.perf_counter() - t0
-    return seconds, torch.utils._pytree.tree_map(lambda x: x.detach() if isinstance(x, Tensor) else x, outputs)
+    return seconds, tree_map_only(Tensor, Tensor.detach, outputs)
 
 
-def _leaf(x: Any) -> Any:
-    if not isinstance(x, Tensor) or not x.is_floating_point():
-        return x
+def _leaf(x: Tensor) -> Tensor:
     # Not the leaf itself, because a module may overwrite its input.
-    return x.detach().clone().requires_grad_().clone()
+    return x.detach().clone().requires_grad_().clone() if x.is_floating_point() else x

@@ -14,7 +14,7 @@ import contextlib
 import math
 import time
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import torch
@@ -22,11 +22,11 @@ from torch import Tensor
 
 from manyhands.contract import Batch, Piece, Ready, is_finite
 from manyhands.errors import NonFiniteLoss
-from manyhands.partition.pipeline.pipedream import Used, used
+from manyhands.partition.pipeline.pipedream import Versions, versions_of_stage
 from manyhands.partition.pipeline.pipedream_strategy import PipeDream
 from manyhands.partition.pipeline.replica import PipelineReplica
 from manyhands.partition.pipeline.schedule import Action, Schedule
-from manyhands.partition.update import Span
+from manyhands.partition.update import Span, shaped
 
 
 class Visit(NamedTuple):
@@ -44,59 +44,46 @@ class Visit(NamedTuple):
         return self.newest - self.backward
 
 
+class _Copy(NamedTuple):
+    """A copy of a stage's weights: a flat vector for each piece, and the parameters' views into them."""
+
+    flats: list[Tensor]
+    views: list[Tensor]
+
+
 class Stash:
     """Versions of a stage's weights by number; the newest lies in the pieces."""
 
     def __init__(self, pieces: Sequence[Piece], spans: Sequence[Sequence[Span]]) -> None:
         self.newest = self.at = 0  # ``at``: the version that the model uses now
-        self._pieces, self._spans = pieces, [s for group in spans for s in group]
-        self._span_counts = [len(group) for group in spans]
-        self._own = self._current = [s.parameter.data for s in self._spans]
-        self._kept: dict[int, list[Tensor]] = {}  # flat copies, one a piece
-        self._spare: list[list[Tensor]] = []
-        self._views: dict[int, list[Tensor]] = {}  # the parameters in a copy, by its address
-
-    def __len__(self) -> int:
-        return len(self._kept)
+        self.copies: dict[int, _Copy] = {}
+        self._spare: list[_Copy] = []
+        self._pieces, self._spans = pieces, [(i, s) for i, of_piece in enumerate(spans) for s in of_piece]
+        self._own = self._current = [s.parameter.data for _, s in self._spans]
 
     def keep(self) -> None:
         """Copy the newest version, unless there is a copy already."""
-        if self.newest not in self._kept:
-            flats = self._spare.pop() if self._spare else [torch.empty_like(p.flat) for p in self._pieces]
-            for flat, piece in zip(flats, self._pieces, strict=True):
+        if self.newest not in self.copies:
+            copy = self.copies[self.newest] = self._spare.pop() if self._spare else self._allocate()
+            for flat, piece in zip(copy.flats, self._pieces, strict=True):
                 flat.copy_(piece.flat)
-            self._kept[self.newest] = flats
 
     def use(self, version: int) -> None:
-        """Point the model's parameters to ``version``: to its copy, if there is one."""
-        assert version in self._kept or version == self.newest, f"version {version} is gone"
-        self._point(self._parameters_in(self._kept[version]) if version in self._kept else self._own)
-        self.at = version
-
-    def use_own(self) -> None:
-        """Point the model's parameters to the pieces again, which always hold the newest version."""
-        self._point(self._own)
-        self.at = self.newest
-
-    def _point(self, values: list[Tensor]) -> None:
+        """Point the model's parameters to ``version``: to its copy if there is one, else to the pieces."""
+        assert version in self.copies or version == self.newest, f"version {version} is gone"
+        values = self.copies[version].views if version in self.copies else self._own
         if values is not self._current:
-            for span, value in zip(self._spans, values, strict=True):
+            for (_, span), value in zip(self._spans, values, strict=True):
                 span.parameter.data = value
-            self._current = values
+        self.at, self._current = version, values
 
     def drop(self, version: int) -> None:
         """Release the copy of ``version``, which is no longer needed."""
-        self._spare.append(self._kept.pop(version))
+        self._spare.append(self.copies.pop(version))
 
-    def _parameters_in(self, flats: Sequence[Tensor]) -> list[Tensor]:
-        key = flats[0].data_ptr()
-        if key not in self._views:
-            of_spans = (flat for flat, n in zip(flats, self._span_counts, strict=True) for _ in range(n))
-            self._views[key] = [
-                flat[s.start : s.stop].as_strided(s.parameter.shape, s.parameter.stride(), s.start)
-                for flat, s in zip(of_spans, self._spans, strict=True)
-            ]
-        return self._views[key]
+    def _allocate(self) -> _Copy:
+        flats = [torch.empty_like(piece.flat) for piece in self._pieces]
+        return _Copy(flats, [shaped(flats[i][s.start : s.stop], s.parameter) for i, s in self._spans])
 
 
 class StashingReplica(PipelineReplica):
@@ -113,20 +100,18 @@ class StashingReplica(PipelineReplica):
         self.staleness: Counter[int] = Counter()
         self._stage_replicas = self._comm.over(frozenset({"data"}))  # the same stage of other replicas
         self._order: Schedule | None = None  # of the batch under way, and what it uses
-        self._versions = Used({}, {})
+        self._versions = Versions({}, {})
         self._version_at_start = 0  # the newest version when the step began
         self._used_forward: dict[int, int] = {}  # of micro-batches under way: the version their forward has used
         self._weights: dict[int, float] = {}  # by micro-batch: this replica's part of it
         self._finite = True
 
-    @property
-    def updates(self) -> int:
-        """The number of updates that this stage has had."""
-        return self._stash.newest
+    def update_state(self) -> dict[str, Any]:
+        """The number of updates; between steps nothing is in flight and nothing is stashed."""
+        return {"updates": self._stash.newest}
 
-    @updates.setter
-    def updates(self, value: int) -> None:
-        self._stash.newest = value
+    def load_update_state(self, state: Mapping[str, Any]) -> None:
+        self._stash.newest = state["updates"]
 
     def gradients(self, batch: Batch, ready: Ready | None = None) -> tuple[Tensor, float]:
         """Pass all micro-batches forward and backward; the stages have updated when this returns. Collective.
@@ -145,8 +130,8 @@ class StashingReplica(PipelineReplica):
         self._whole.begin(batch)
         with self._whole, self._watch() if self.watching else contextlib.nullcontext():
             loss, self.count, _ = self._through(batch, others)
-        self._stash.use_own()
-        assert not len(self._stash), "at the end of a step nothing is under way"
+        assert not self._stash.copies, "at the end of a step nothing is under way"
+        self._stash.use(self._stash.newest)
         self.compute_s += time.perf_counter() - t0
         if not self._all_finite():
             raise NonFiniteLoss(self._comm.step)
@@ -159,16 +144,19 @@ class StashingReplica(PipelineReplica):
             self._comm.all_reduce(bad).wait()
         return not bad.item()
 
-    # -- hooks that the pipeline calls ---------------------------------------------------------------------------------
+    # -- hooks that the pipeline calls (`runtime.Apart`) ---------------------------------------------------------------
 
     def begin(self, order: Schedule) -> None:
         if order is not self._order:
-            self._order, self._versions = order, used(order, self._stage, vertical_sync=self._vertical_sync)
+            self._order, self._versions = (
+                order,
+                versions_of_stage(order, self._stage, vertical_sync=self._vertical_sync),
+            )
         self._weights.clear()
 
     @contextlib.contextmanager
     def around(self, action: Action) -> Iterator[None]:
-        """See `runtime.Apart.around`: selects the micro-batch's weights, and updates after its backward."""
+        """Selects the micro-batch's weights, and updates after its backward."""
         i, stash = action.micro_batch, self._stash
         version = self._versions.by[i]
         if action.kind == "F":
@@ -192,7 +180,7 @@ class StashingReplica(PipelineReplica):
             stash.drop(self._version_at_start + version)
 
     def objective(self, micro_batch: int, mean: Tensor, weight: float) -> Tensor:
-        """See `runtime.Apart.objective`: scaled so that all replicas' gradients add up to that of the joined mean."""
+        """Scaled so that all replicas' gradients add up to that of the joined mean."""
         if not math.isfinite(mean.item()):
             self._finite = False
             return mean * math.nan  # so that no stage applies its gradient

@@ -140,8 +140,8 @@ class RowLinear(CutLinear):
 class CutConvolution(CutLayer):
     """A convolution like ``conv`` of which this rank has some output channels (``column``), or some input channels."""
 
-    def __init__(self, *part: Any, conv: nn.Module, column: bool) -> None:
-        super().__init__(*part)
+    def __init__(self, *arguments: Any, conv: nn.Module, column: bool) -> None:
+        super().__init__(*arguments)
         self._apply_to: Callable[..., Tensor] = CONVOLUTIONS[type(conv)]  # type: ignore[index]
         self._options = {"stride": conv.stride, "padding": conv.padding, "dilation": conv.dilation}
         self._column = column

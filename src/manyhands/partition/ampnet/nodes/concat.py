@@ -2,15 +2,22 @@
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Sequence
 from dataclasses import dataclass
 
 import torch
 
 from manyhands.errors import BadInput
-from manyhands.partition.ampnet.message import Message
+from manyhands.partition.ampnet.message import (
+    Message,
+    Payload,
+    add_gradients,
+    join_gradients,
+    mark_like,
+    only_tensor,
+)
 from manyhands.partition.ampnet.nodes.node import Node, Sent, Store
-from manyhands.partition.ampnet.nodes.payload import added, joined, marked, only
 
 
 @dataclass(frozen=True, eq=False)
@@ -31,15 +38,14 @@ class Concat(Node):
         if self.dim is None:
             store.keep(message.state, [len(m.payload) for m in messages])
             return [(0, Message(tuple(x for m in messages for x in m.payload), message.state))]
-        parts = [only(m) for m in messages]
+        parts = [only_tensor(m) for m in messages]
         store.keep(message.state, [x.shape[self.dim] for x in parts])
-        return [(0, Message((marked(torch.cat(parts, self.dim), parts),), message.state))]
+        return [(0, Message((mark_like(torch.cat(parts, self.dim), parts),), message.state))]
 
     def backward(self, port: int, message: Message, store: Store) -> Sent:
         sizes = store.take(message.state)
         if self.dim is None:
-            ends = [sum(sizes[: i + 1]) for i in range(self.ways)]
-            parts = [message.payload[end - n : end] for n, end in zip(sizes, ends, strict=True)]
+            parts = _split_payload(message.payload, sizes)
         else:
             (g,) = message.payload
             parts = [(None,)] * self.ways if g is None else [(x,) for x in g.split_with_sizes(sizes, self.dim)]
@@ -71,11 +77,10 @@ class Split(Node):
                 raise BadInput(
                     f"a split received {len(message.payload)} tensors; its sizes {self.sizes} need {sum(self.sizes)}."
                 )
-            ends = [sum(self.sizes[: i + 1]) for i in range(self.ways_out)]
-            parts = [message.payload[end - n : end] for n, end in zip(self.sizes, ends, strict=True)]
+            parts = _split_payload(message.payload, self.sizes)
         else:
-            x = only(message)
-            parts = [(marked(part, [x]),) for part in x.split_with_sizes(list(self.sizes), self.dim)]
+            x = only_tensor(message)
+            parts = [(mark_like(part, [x]),) for part in x.split_with_sizes(list(self.sizes), self.dim)]
         store.keep(message.state, [None if self.dim is None else part[0] for part in parts])
         return [(i, Message(part, message.state)) for i, part in enumerate(parts)]
 
@@ -86,7 +91,7 @@ class Split(Node):
         likes = store.take(message.state)
         if self.dim is None:
             return [(0, Message(tuple(g for m in gradients for g in m.payload), message.state))]
-        return [(0, Message((joined([m.payload[0] for m in gradients], likes, self.dim),), message.state))]
+        return [(0, Message((join_gradients([m.payload[0] for m in gradients], likes, self.dim),), message.state))]
 
     def widths(self, before: Sequence[int | None]) -> list[int | None]:
         if self.dim != -1:
@@ -115,7 +120,11 @@ class Broadcast(Node):
         if gradients is None:
             return []
         store.take(message.state)
-        return [(0, Message(added([m.payload for m in gradients]), message.state))]
+        return [(0, Message(add_gradients([m.payload for m in gradients]), message.state))]
 
     def widths(self, before: Sequence[int | None]) -> list[int | None]:
         return [before[0]] * self.ways
+
+
+def _split_payload(payload: Payload, sizes: Sequence[int]) -> list[Payload]:
+    return [payload[lo:hi] for lo, hi in itertools.pairwise(itertools.accumulate(sizes, initial=0))]

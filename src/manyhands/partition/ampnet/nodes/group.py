@@ -9,9 +9,16 @@ from typing import ClassVar
 import torch
 
 from manyhands.errors import BadInput
-from manyhands.partition.ampnet.message import Message, Payload, State
+from manyhands.partition.ampnet.message import (
+    Message,
+    Payload,
+    State,
+    add_gradients,
+    join_gradients,
+    mark_like,
+    tensor,
+)
 from manyhands.partition.ampnet.nodes.node import Node, Sent, Store
-from manyhands.partition.ampnet.nodes.payload import added, joined, marked, tensor
 
 #: Maps a message's state and payload to the states of the messages that it becomes.
 ToStates = Callable[[State, Payload], Sequence[State]]
@@ -35,7 +42,7 @@ class Ungroup(Node):
         for i, state in enumerate(states):
             store.keep(state, (message.state, i, states, tensors))
         return [
-            (0, Message(tuple(marked(x[i : i + 1], [x]) for x in tensors), state)) for i, state in enumerate(states)
+            (0, Message(tuple(mark_like(x[i : i + 1], [x]) for x in tensors), state)) for i, state in enumerate(states)
         ]
 
     def backward(self, port: int, message: Message, store: Store) -> Sent:
@@ -45,11 +52,10 @@ class Ungroup(Node):
             return []
         for state in states:
             store.take(state)
-        gradients = [joined([m.payload[k] for m in returned], [x[:1]] * len(states), 0) for k, x in enumerate(tensors)]
+        gradients = [
+            join_gradients([m.payload[k] for m in returned], [x[:1]] * len(states), 0) for k, x in enumerate(tensors)
+        ]
         return [(0, Message(tuple(gradients), before))]
-
-    def widths(self, before: Sequence[int | None]) -> list[int | None]:
-        return [None]
 
 
 @dataclass(frozen=True, eq=False)
@@ -72,7 +78,7 @@ class Flatmap(Node):
             return []
         for state in states:
             store.take(state)
-        return [(0, Message(added([m.payload for m in gradients]), before))]
+        return [(0, Message(add_gradients([m.payload for m in gradients]), before))]
 
     def widths(self, before: Sequence[int | None]) -> list[int | None]:
         return [before[0]]
@@ -97,15 +103,12 @@ class Group(Node):
             return []
         columns = [[tensor(m.payload[k]) for m in messages] for k in range(len(message.payload))]
         store.keep(state, ([m.state for m in messages], [len(x) for x in columns[0]]))
-        return [(0, Message(tuple(marked(torch.cat(column), column) for column in columns), state))]
+        return [(0, Message(tuple(mark_like(torch.cat(column), column) for column in columns), state))]
 
     def backward(self, port: int, message: Message, store: Store) -> Sent:
         states, sizes = store.take(message.state)
         columns = [[None] * len(states) if g is None else g.split_with_sizes(sizes) for g in message.payload]
         return [(0, Message(tuple(column[i] for column in columns), state)) for i, state in enumerate(states)]
-
-    def widths(self, before: Sequence[int | None]) -> list[int | None]:
-        return [None]
 
 
 def _distinct(states: Sequence[State], parent: State) -> list[State]:

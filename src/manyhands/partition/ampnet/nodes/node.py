@@ -1,4 +1,4 @@
-"""The interface of an AMPNet node, and what a node stores for instances that are under way.
+"""The interface of an AMPNet node, what it stores for instances under way, and a graph's ends: `Source` and `Loss`.
 
 A node defines what it sends for a message that comes forward and for a gradient that comes back. All nodes keep one
 invariant: each message that went along an edge forward comes back along it once, with the same state and the gradient
@@ -13,12 +13,14 @@ graph may also be run with autograd through all nodes (`Graph.forward`).
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Hashable, Sequence
+from collections.abc import Callable, Hashable, Sequence
 from dataclasses import dataclass, field
 from typing import Any, ClassVar
 
+from torch import Tensor
+
 from manyhands.errors import BadInput
-from manyhands.partition.ampnet.message import Message
+from manyhands.partition.ampnet.message import Message, State
 
 #: Messages by the port they leave through (forward: an out port, backward: an in port).
 Sent = list[tuple[int, Message]]
@@ -105,3 +107,47 @@ class Node(ABC):
 
     def __str__(self) -> str:
         return type(self).__name__
+
+
+@dataclass(frozen=True, eq=False)
+class Source(Node):
+    """Where instances enter: ``pick(inputs) → (tensors, counters)``, from an instance's rows of the batch's inputs.
+
+    Sends one message for each instance, with the counters in its state; when it is back, that part of the instance is
+    over.
+    """
+
+    pick: Callable[[Any], tuple[tuple[Tensor, ...], dict[str, int]]]
+
+    @property
+    def ways_in(self) -> int:
+        return 0
+
+    def begin(self, key: int, inputs: Any) -> Message:
+        """The message of instance ``key``."""
+        payload, counters = self.pick(inputs)
+        return Message(tuple(payload), State.of(key, **counters))
+
+    def forward(self, port: int, message: Message, store: Store) -> Sent:
+        raise AssertionError("nothing leads to a source")
+
+    def backward(self, port: int, message: Message, store: Store) -> Sent:
+        return []
+
+
+@dataclass(frozen=True, eq=False)
+class Loss(Node):
+    """Where an instance's output arrives, once: the runtime compares it with the target and sends back the gradient.
+
+    The loss function is the task's.
+    """
+
+    @property
+    def ways_out(self) -> int:
+        return 0
+
+    def forward(self, port: int, message: Message, store: Store) -> Sent:
+        raise AssertionError("the runtime takes what comes to the loss")
+
+    def backward(self, port: int, message: Message, store: Store) -> Sent:
+        raise AssertionError("gradients begin at the loss")

@@ -15,6 +15,7 @@ from dataclasses import dataclass
 from torch import nn
 
 from manyhands.errors import BadInput
+from manyhands.partition.inspection import parameter_names, parents_and_self
 
 
 @dataclass(frozen=True)
@@ -58,8 +59,7 @@ class Parts(ABC):
 
     def refuse_inside(self, name: str) -> None:
         """Raise `BadInput` if ``name`` is a module that lies within a part."""
-        parents = list(itertools.accumulate(name.split("."), lambda a, b: f"{a}.{b}"))[:-1]
-        outer = [p for p in parents if p in self.names]
+        outer = [p for p in parents_and_self(name)[:-1] if p in self.names]
         if outer and any(name == existing for existing, _ in self.model.named_modules()):
             raise BadInput(f"Cannot cut before {name}, which is inside {outer[-1]}. {self.why_one_part(outer[-1])}")
 
@@ -83,9 +83,7 @@ class Parts(ABC):
         for k in range(len(self)):
             for p in self.parameters[k]:
                 users.setdefault(id(p), []).append(k)
-        names: dict[int, list[str]] = {}
-        for name, p in self.model.named_parameters(remove_duplicate=False):
-            names.setdefault(id(p), []).append(name)
+        names = parameter_names(self.model)
         return [Tied(tuple(names[p]), min(parts), max(parts)) for p, parts in users.items() if len(parts) > 1]
 
 
