@@ -87,7 +87,6 @@ class DeepGradientCompression(Sparsifier):
         return entries(self.density(0), layout.numel) * (4 + layout.itemsize)
 
     def prepare(self, state: State) -> None:
-        """See `Compressor.prepare`."""
         super().prepare(state)
         state.tensors["velocity"] = torch.zeros(state.layout.numel, dtype=state.layout.dtype)
 
@@ -102,12 +101,10 @@ class DeepGradientCompression(Sparsifier):
         return super().aggregate(gradient.copy_(velocity), comm, state)
 
     def encode(self, x: Tensor, state: State) -> Tensor:
-        """See `OneShot.encode`."""
         values = x.numpy()
         indices = largest(values, entries(self.density(state.count()), values.size))
         state.tensors["velocity"].numpy()[indices] = 0
         return pack(indices, values[indices])
 
     def entries(self, payload: Tensor, state: State) -> Entries:
-        """See `OneShot.entries`."""
         return unpack(payload, state.layout, self.name)

@@ -33,10 +33,9 @@ class Sparsifier(OneShot):
 
     @abstractmethod
     def entries(self, payload: Tensor, state: State) -> Entries | None:
-        """See `OneShot.entries`."""
+        """The decoded ``payload``; None only where the scheme has an `add_` of its own."""
 
     def add_(self, out: Tensor, payload: Tensor, state: State, sign: int = 1) -> None:
-        """See `OneShot.add_`."""
         received = self.entries(payload, state)
         assert received is not None
         out.numpy()[received.indices] += received.values if sign > 0 else -received.values

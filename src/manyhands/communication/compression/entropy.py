@@ -79,25 +79,20 @@ class Entropy(OneShot):
 
     @property
     def unbiased(self) -> bool:  # type: ignore[override]
-        """That of the scheme."""
         return self.inner.unbiased
 
     @property
     def lossless(self) -> bool:  # type: ignore[override]
-        """That of the scheme."""
         return self.inner.lossless
 
     @property
     def longest(self) -> int | None:  # type: ignore[override]
-        """That of the scheme."""
         return self.inner.longest
 
     def contraction(self, numel: int) -> float:
-        """That of the scheme."""
         return self.inner.contraction(numel)
 
     def variance(self, numel: int) -> float:
-        """That of the scheme."""
         return self.inner.variance(numel)
 
     def payload_B(self, layout: Layout) -> int:
@@ -105,11 +100,9 @@ class Entropy(OneShot):
         return self.inner.payload_B(layout) + 1
 
     def prepare(self, state: State) -> None:
-        """See `Compressor.prepare`."""
         self.inner.prepare(state)
 
     def encode(self, x: Tensor, state: State) -> Tensor:
-        """See `OneShot.encode`."""
         payload = self.inner.encode(x, state).numpy()
         if isinstance(self.inner, Strom):
             kind, coded = GAPS, _code_words(payload)
@@ -129,11 +122,9 @@ class Entropy(OneShot):
         return state.layout.itemsize if self.inner.lossless else 1
 
     def entries(self, payload: Tensor, state: State) -> Entries | None:
-        """See `OneShot.entries`."""
         return self.inner.entries(self._decoded(payload, state), state) if isinstance(self.inner, Sparsifier) else None
 
     def add_(self, out: Tensor, payload: Tensor, state: State, sign: int = 1) -> None:
-        """See `OneShot.add_`."""
         self.inner.add_(out, self._decoded(payload, state), state, sign)
 
     def _decoded(self, payload: Tensor, state: State) -> Tensor:

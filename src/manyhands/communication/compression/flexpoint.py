@@ -79,7 +79,6 @@ class Flexpoint(OneShot):
         return 2 * layout.numel + len(layout.tensors)
 
     def prepare(self, state: State) -> None:
-        """See `Compressor.prepare`."""
         super().prepare(state)
         count = len(state.layout.tensors)
         state.tensors["exponents"] = torch.full((count,), -1)  # for the next write; -1: nothing was written yet
@@ -122,7 +121,6 @@ class Flexpoint(OneShot):
         exponents[:] = exponent_for(self.alpha * (mean + np.maximum(self.beta * deviation, self.gamma * kappa)))
 
     def add_(self, out: Tensor, payload: Tensor, state: State, sign: int = 1) -> None:
-        """See `OneShot.add_`."""
         layout, values, coded = state.layout, out.numpy(), payload.numpy()
         check_length(coded, self.payload_B(layout), self.name)
         exponents = coded[2 * layout.numel :].astype(np.int64)

@@ -44,7 +44,6 @@ class Half(OneShot):
         return sum_cost("sum", size, self.payload_B(layout)) if size > 1 and layout.numel else NOTHING
 
     def rounds(self, layout: Layout, size: int, payload_B: int) -> list[Round]:
-        """See `Compressor.rounds`."""
         return Compressor.rounds(self, layout, size, payload_B)
 
     def rounded(self, x: Tensor) -> Tensor:
@@ -56,11 +55,9 @@ class Half(OneShot):
         return self.rounded(x).view(torch.uint8)
 
     def add_(self, out: Tensor, payload: Tensor, state: State, sign: int = 1) -> None:
-        """See `OneShot.add_`."""
         out.add_(self.decode(payload, state), alpha=sign)
 
     def decode(self, payload: Tensor, state: State) -> Tensor:
-        """See `OneShot.decode`."""
         check_length(payload, self.payload_B(state.layout), self.name)
         values = payload.view(self.format).to(state.layout.dtype)
         # Summing takes a tenth of the time of checking each value; a sum that is not finite may have overflowed.
@@ -69,7 +66,6 @@ class Half(OneShot):
         return values
 
     def exchange(self, x: Tensor, out: Tensor, comm: Communicator, state: State) -> Sent:
-        """See `Compressor.exchange`."""
         payload = self.rounded(x)
         sent = payload.clone() if self.feedback else None
         comm.all_reduce(payload, weight=1.0).wait()

@@ -58,7 +58,6 @@ class Int8(OneShot):
         return layout.numel + layout.itemsize * len(layout.blocks(self.block))
 
     def encode(self, x: Tensor, state: State) -> Tensor:
-        """See `OneShot.encode`."""
         values, starts = x.numpy(), state.layout.blocks(self.block)
         magnitude = np.abs(values)
         scales = np.maximum.reduceat(magnitude, starts) / LARGEST
@@ -71,7 +70,6 @@ class Int8(OneShot):
         return torch.from_numpy(np.concatenate([scales.view(np.uint8), rounded.view(np.uint8)]))
 
     def add_(self, out: Tensor, payload: Tensor, state: State, sign: int = 1) -> None:
-        """See `OneShot.add_`."""
         layout, values, coded = state.layout, out.numpy(), payload.numpy()
         check_length(coded, self.payload_B(layout), self.name)
         starts = layout.blocks(self.block)

@@ -43,7 +43,6 @@ class Uncompressed(OneShot):
         return 1.0
 
     def variance(self, numel: int) -> float:
-        """0."""
         return 0.0
 
     def payload_B(self, layout: Layout) -> int:
@@ -55,15 +54,12 @@ class Uncompressed(OneShot):
         return sum_cost("dense", size, self.payload_B(layout)) if size > 1 and layout.numel else NOTHING
 
     def rounds(self, layout: Layout, size: int, payload_B: int) -> list[Round]:
-        """See `Compressor.rounds`."""
         return Compressor.rounds(self, layout, size, payload_B)
 
     def encode(self, x: Tensor, state: State) -> Tensor:
-        """See `OneShot.encode`."""
         return x.clone().view(torch.uint8)
 
     def add_(self, out: Tensor, payload: Tensor, state: State, sign: int = 1) -> None:
-        """See `OneShot.add_`."""
         check_length(payload, self.payload_B(state.layout), self.name)
         values = out.numpy()
         received = payload.numpy().view(values.dtype)

@@ -72,14 +72,12 @@ class OneBit(OneShot):
         return 2 * layout.itemsize * len(layout.columns) + -(-layout.numel // 8)
 
     def encode(self, x: Tensor, state: State) -> Tensor:
-        """See `OneShot.encode`."""
         values = x.numpy()
         positive = values >= 0
         means = levels(values, positive, state.layout.columns)
         return torch.from_numpy(np.concatenate([means.view(np.uint8).ravel(), np.packbits(positive)]))
 
     def add_(self, out: Tensor, payload: Tensor, state: State, sign: int = 1) -> None:
-        """See `OneShot.add_`."""
         layout, values, coded = state.layout, out.numpy(), payload.numpy()
         check_length(coded, self.payload_B(layout), self.name)
         head = 2 * layout.itemsize * len(layout.columns)

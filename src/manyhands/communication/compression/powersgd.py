@@ -109,7 +109,6 @@ class PowerSGD(Compressor):
         return sum_cost("sum", size, *(n_B for _, n_B in self.rounds(layout, size, 0)))
 
     def rounds(self, layout: Layout, size: int, payload_B: int) -> list[Round]:
-        """See `Compressor.rounds`."""
         if size == 1 or not layout.numel:
             return []
         ps, whole, qs = self._lengths(layout)
@@ -124,7 +123,6 @@ class PowerSGD(Compressor):
             state.tensors["q"] = torch.from_numpy(draw).to(state.layout.dtype)
 
     def exchange(self, x: Tensor, out: Tensor, comm: Communicator, state: State) -> Sent:
-        """See `Compressor.exchange`."""
         if not x.numel():
             return lambda _: None
         low, whole = self.matrices(state.layout)

@@ -144,7 +144,6 @@ class QSGD(OneShot):
         return np.concatenate(norms), level
 
     def encode(self, x: Tensor, state: State) -> Tensor:
-        """See `OneShot.encode`."""
         values = x.numpy()
         norms, level = self.quantized(values, state.random(self.seed).bit_generator)
         parts = [norms.view(np.uint8)]
@@ -156,7 +155,6 @@ class QSGD(OneShot):
         return torch.from_numpy(np.concatenate([*parts, np.packbits(values < 0), planes(level, self.bits)]))
 
     def add_(self, out: Tensor, payload: Tensor, state: State, sign: int = 1) -> None:
-        """See `OneShot.add_`."""
         layout, values, coded = state.layout, out.numpy(), payload.numpy()
         head = int(self.variable) + self._head_B(layout)
         if coded.size < head:

@@ -92,7 +92,6 @@ class RandomK(Compressor):
         return out
 
     def exchange(self, x: Tensor, out: Tensor, comm: Communicator, state: State) -> Sent:
-        """See `Compressor.exchange`."""
         if not x.numel():
             return lambda _: None
         indices = self.indices(state)

@@ -70,7 +70,6 @@ class SignSGD(OneShot):
         return (layout.itemsize * len(layout.tensors) if self.feedback else 0) + -(-layout.numel // 8)
 
     def encode(self, x: Tensor, state: State) -> Tensor:
-        """See `OneShot.encode`."""
         values, layout = x.numpy(), state.layout
         step, up = state.count(), values > 0
         zero = np.flatnonzero(values == 0)
@@ -82,7 +81,6 @@ class SignSGD(OneShot):
         return torch.from_numpy(np.concatenate([head, np.packbits(up)]))
 
     def add_(self, out: Tensor, payload: Tensor, state: State, sign: int = 1) -> None:
-        """See `OneShot.add_`."""
         layout, values, coded = state.layout, out.numpy(), payload.numpy()
         check_length(coded, self.payload_B(layout), self.name)
         head = coded.size - -(-layout.numel // 8)

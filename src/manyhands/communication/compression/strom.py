@@ -81,11 +81,9 @@ class Strom(Sparsifier):
         return 4 * layout.numel
 
     def encode(self, x: Tensor, state: State) -> Tensor:
-        """See `OneShot.encode`."""
         return torch.from_numpy(encode(x.numpy(), self.threshold).view(np.uint8))
 
     def entries(self, payload: Tensor, state: State) -> Entries:
-        """See `OneShot.entries`."""
         if payload.numel() % 4:
             raise DamagedPayload(f"strom: the payload has {payload.numel()} bytes, which is not a multiple of 4")
         indices, signs = decode(payload.numpy().view(np.uint32), state.layout.numel)

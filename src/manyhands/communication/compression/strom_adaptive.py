@@ -96,7 +96,6 @@ class StromAdaptive(Sparsifier):
         return 8 + min(4 * layout.numel, planes_B(layout.numel, 2))
 
     def prepare(self, state: State) -> None:
-        """See `Compressor.prepare`."""
         super().prepare(state)
         state.numbers.update(threshold=self.threshold, clipped=0.0)
 
@@ -144,7 +143,6 @@ class StromAdaptive(Sparsifier):
         return Entries(indices, layout.scalar(header) * signs)
 
     def add_(self, out: Tensor, payload: Tensor, state: State, sign: int = 1) -> None:
-        """See `OneShot.add_`."""
         header, values = _header(payload, state.layout), out.numpy()
         if header > 0:
             super().add_(out, payload, state, sign)

@@ -95,7 +95,6 @@ class TernGrad(OneShot):
         return min(gathered, added, key=lambda cost: cost[:2])
 
     def rounds(self, layout: Layout, size: int, payload_B: int) -> list[Round]:
-        """See `Compressor.rounds`."""
         if self.cost(layout, size).route != "sum":
             return super().rounds(layout, size, payload_B)
         words = -(-layout.numel // (63 // bits_of_sum(size)))
@@ -127,13 +126,11 @@ class TernGrad(OneShot):
         return plus, minus
 
     def encode(self, x: Tensor, state: State) -> Tensor:
-        """See `OneShot.encode`."""
         scales = self.scales(x, state.layout)
         planes = signed_planes(*self.draw(x, scales, state))
         return torch.from_numpy(np.concatenate([scales.numpy().view(np.uint8), planes]))
 
     def add_(self, out: Tensor, payload: Tensor, state: State, sign: int = 1) -> None:
-        """See `OneShot.add_`."""
         layout, values, coded = state.layout, out.numpy(), payload.numpy()
         check_length(coded, self.payload_B(layout), self.name)
         head = layout.itemsize * len(layout.tensors)

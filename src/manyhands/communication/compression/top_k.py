@@ -52,12 +52,10 @@ class TopK(Sparsifier):
         return entries(self.ratio, layout.numel) * (4 + layout.itemsize)
 
     def encode(self, x: Tensor, state: State) -> Tensor:
-        """See `OneShot.encode`."""
         values = x.numpy()
         indices = largest(values, entries(self.ratio, values.size))
         return pack(indices, values[indices])
 
     def entries(self, payload: Tensor, state: State) -> Entries:
-        """See `OneShot.entries`."""
         check_length(payload, self.payload_B(state.layout), self.name)
         return unpack(payload, state.layout, self.name)

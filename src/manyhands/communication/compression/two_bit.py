@@ -50,12 +50,10 @@ class TwoBit(OneShot):
         return planes_B(layout.numel, 2)
 
     def encode(self, x: Tensor, state: State) -> Tensor:
-        """See `OneShot.encode`."""
         values = x.numpy()
         return torch.from_numpy(signed_planes(values >= self.threshold, values <= -self.threshold))
 
     def add_(self, out: Tensor, payload: Tensor, state: State, sign: int = 1) -> None:
-        """See `OneShot.add_`."""
         values = out.numpy()
         check_length(payload, self.payload_B(state.layout), self.name)
         values += values.dtype.type(sign * self.threshold) * from_signed_planes(payload.numpy(), values.size)

@@ -137,7 +137,6 @@ class Elapsed:
         return self.at
 
     def missing(self) -> str:
-        """Nobody."""
         return "nobody"
 
     def give_up(self, rank: int) -> None:

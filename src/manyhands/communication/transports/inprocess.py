@@ -66,7 +66,6 @@ class InProcessCommunicator(Communicator):
         return result
 
     def is_common(self, x: Tensor) -> bool:
-        """Whether ``x`` lies in memory that all ranks see as one copy."""
         entry = self.world.common.get(_address(x))
         return entry is not None and entry[1].issuperset(self.group.members)
 
@@ -274,7 +273,6 @@ class InProcessBoard:
         self._comm, self._counters = comm, counters
 
     def post(self, value: int) -> None:
-        """Set this rank's counter."""
         comm = self._comm
         comm.world.settle(comm)
         with comm.world.exclusive():
@@ -283,17 +281,14 @@ class InProcessBoard:
                 comm.world.wake(sorted(counters.waiting))
 
     def read(self) -> list[int]:
-        """All counters, in rank order."""
         return list(self._counters.values)
 
     def wait(self, least: int, doing: str, *, rank: int | None = None) -> int:
-        """Wait until the other ranks' counters (or that of ``rank``) are at least ``least``; return the lowest."""
         comm = self._comm
         self._until(FarEnough(self._counters, comm.group.members, least, doing, me=comm.rank, only=rank))
         return self._counters.least
 
     def wait_for_one(self, least: int, doing: str) -> None:
-        """Return when any counter is at least ``least``."""
         comm = self._comm
         self._until(OneFarEnough(self._counters, comm.group.members, least, doing, me=comm.rank))
 

@@ -139,7 +139,6 @@ class SimulatedWorld(World):
         self._no_lock = threading.RLock()  # never contended; entering it takes a tenth of the time of a `nullcontext`
 
     def join(self, group: Group, index: int) -> SimulatedCommunicator:
-        """The communicator of rank ``index`` of ``group``."""
         return SimulatedCommunicator(self, group, index)
 
     def exclusive(self) -> AbstractContextManager[object]:

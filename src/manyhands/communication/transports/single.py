@@ -29,7 +29,6 @@ class Single(Transport):
 
     @classmethod
     def problem(cls, workers: int, *, gpus: int, shared_memory: bool) -> Problem | None:
-        """See `Transport.problem`."""
         if workers == 1:
             return None
         request = f"transport=single with {workers} workers"
@@ -37,7 +36,6 @@ class Single(Transport):
 
     @classmethod
     def world(cls, size: int, *, timeout_s: float) -> World:
-        """See `Transport.world`."""
         return _SingleWorld(size, timeout_s=timeout_s)
 
 

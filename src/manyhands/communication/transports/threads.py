@@ -37,7 +37,6 @@ class Threads(Transport):
 
     @classmethod
     def notes(cls, workers: int, device: str, *, launched: bool) -> Iterator[str]:
-        """See `Transport.notes`."""
         if workers > 1:
             yield (
                 "threads share one random number generator and one interpreter lock: results repeat only for models "
@@ -46,7 +45,6 @@ class Threads(Transport):
 
     @classmethod
     def world(cls, size: int, *, timeout_s: float) -> World:
-        """See `Transport.world`."""
         return ThreadsWorld(size, timeout_s=timeout_s)
 
 
@@ -69,7 +67,6 @@ class ThreadsWorld(World):
         self._stamps = itertools.count()
 
     def join(self, group: Group, index: int) -> ThreadsCommunicator:
-        """The communicator of rank ``index`` of ``group``."""
         return ThreadsCommunicator(self, group, index)
 
     def exclusive(self) -> AbstractContextManager[object]:

@@ -25,20 +25,17 @@ class Gloo(TorchTransport):
 
     @classmethod
     def communicator(cls) -> type[GlooCommunicator]:
-        """See `TorchTransport.communicator`."""
         from manyhands.communication.transports.gloo.communicator import GlooCommunicator
 
         return GlooCommunicator
 
     @classmethod
     def notes(cls, workers: int, device: str, *, launched: bool) -> Iterator[str]:
-        """See `Transport.notes`."""
         if device == "cuda":
             yield "gloo copies GPU tensors through the host's memory; this has not been tested on GPUs yet"
 
     @classmethod
     def missing(cls) -> Missing | None:
-        """See `Transport.missing`."""
         import torch
 
         if torch.distributed.is_available() and torch.distributed.is_gloo_available():
@@ -47,7 +44,6 @@ class Gloo(TorchTransport):
 
     @classmethod
     def rendezvous(cls, size: int) -> Rendezvous:
-        """See `Transport.rendezvous`."""
         return _Folder()
 
 

@@ -75,7 +75,6 @@ class GlooCommunicator(TorchCommunicator):
         return Received(peer, like)
 
     def close(self) -> None:
-        """Close the connections. Messages and collectives in progress are lost, so call `barrier` first."""
         if self._listener is not None:
             if self._listener.busy:
                 # Gloo ends the other waits only when one times out. A thread that still waits when the interpreter ends
@@ -99,7 +98,6 @@ class GlooCommunicator(TorchCommunicator):
         return [] if notices is None else [p for p in range(self.size) if notices.gone(self._names[p])]
 
     def goes_on_without(self, rank: int) -> bool:
-        """See `Communicator.goes_on_without`."""
         if self._launchers_notices is None or not self._launchers_notices.wait_for(self._names[rank]):
             return False
         self._errors.clear()  # the group itself still works

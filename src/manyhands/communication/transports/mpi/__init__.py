@@ -28,13 +28,11 @@ class Mpi(Transport):
 
     @classmethod
     def notes(cls, workers: int, device: str, *, launched: bool) -> Iterator[str]:
-        """See `Transport.notes`."""
         if not launched:
             yield "MPI's launcher opens listeners on all interfaces of this machine while it runs"
 
     @classmethod
     def missing(cls) -> Missing | None:
-        """See `Transport.missing`."""
         cure = "pip install 'manyhands[mpi]': an MPI from a wheel"
         if importlib.util.find_spec("mpi4py") is None:
             return Missing("mpi4py is not installed", cure)
@@ -42,12 +40,10 @@ class Mpi(Transport):
 
     @classmethod
     def join(cls, seat: Seat) -> Communicator:
-        """See `Transport.join`."""
         return cls.join_launcher(timeout_s=seat.timeout_s)
 
     @classmethod
     def join_launcher(cls, *, timeout_s: float) -> Communicator:
-        """See `Transport.join_launcher`."""
         from manyhands.communication.transports.mpi.communicator import MpiCommunicator
 
         return MpiCommunicator.join(timeout_s=timeout_s)

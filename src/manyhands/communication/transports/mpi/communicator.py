@@ -92,7 +92,6 @@ class MpiCommunicator(ExternalCommunicator):
     # -- memory ----------------------------------------------------------------------------------------------------
 
     def window(self, size_B: int) -> Window:
-        """See `Communicator.window`."""
         return MpiWindow(self, size_B)
 
     def locks(self, count: int) -> list[Lock]:

@@ -63,11 +63,9 @@ class MpiWindow(_OneSided):
     """See `communicator.Window`."""
 
     def get(self, frm: int, *parts: tuple[At, Tensor]) -> None:
-        """Fill the tensors from the memory of rank ``frm``."""
         self._access("get", self._window.Get, frm, parts)
 
     def put(self, to: int, *parts: tuple[At, Tensor]) -> None:
-        """Write the tensors to the memory of rank ``to``."""
         self._access("put", self._window.Put, to, parts)
 
     def _access(
@@ -142,25 +140,21 @@ class MpiBoard(_OneSided):
         self._others = [p for p in range(comm.size) if p != comm.rank]
 
     def post(self, value: int) -> None:
-        """Set this rank's counter."""
         (_, new), (_, old) = self._words(value), self._words(0)
         with self._comm._translating("board"):
             self._window.Fetch_and_op(new, old, 0, self._comm.rank * WORD_B, self._mpi.REPLACE)
             self._window.Flush(0)
 
     def read(self) -> list[int]:
-        """All counters, in rank order."""
         with self._comm._translating("board"):
             return self._read()
 
     def wait(self, least: int, doing: str, *, rank: int | None = None) -> int:
-        """Wait until the other ranks' counters (or that of ``rank``) are at least ``least``; return the lowest."""
         among = self._others if rank is None else [rank]
         self._until(lambda counters: [p for p in among if counters[p] < least], doing)
         return int(self._counters.min())
 
     def wait_for_one(self, least: int, doing: str) -> None:
-        """Return when any counter is at least ``least``."""
         self._until(lambda counters: [] if max(counters) >= least else self._others or [0], doing)
 
     def _until(self, behind: Callable[[list[int]], list[int]], doing: str) -> None:

@@ -21,14 +21,12 @@ class Nccl(TorchTransport):
 
     @classmethod
     def communicator(cls) -> type[NcclCommunicator]:
-        """See `TorchTransport.communicator`."""
         from manyhands.communication.transports.nccl.communicator import NcclCommunicator
 
         return NcclCommunicator
 
     @classmethod
     def problem(cls, workers: int, *, gpus: int, shared_memory: bool) -> Problem | None:
-        """See `Transport.problem`."""
         if workers <= gpus:
             return None
         return Problem(
@@ -39,7 +37,6 @@ class Nccl(TorchTransport):
 
     @classmethod
     def missing(cls) -> Missing | None:
-        """See `Transport.missing`."""
         import torch
 
         if not torch.cuda.is_available():

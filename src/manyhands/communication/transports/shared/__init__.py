@@ -23,26 +23,22 @@ class Shared(Transport):
 
     @classmethod
     def problem(cls, workers: int, *, gpus: int, shared_memory: bool) -> Problem | None:
-        """See `Transport.problem`."""
         return (
             None if shared_memory else Problem("transport=shared", "it needs Linux on x86-64.", "Use transport=gloo.")
         )
 
     @classmethod
     def missing(cls) -> Missing | None:
-        """See `Transport.missing`."""
         if futex.AVAILABLE and hasattr(os, "memfd_create"):
             return None
         return Missing("it needs Linux on x86-64", "gloo is used instead")
 
     @classmethod
     def rendezvous(cls, size: int) -> Rendezvous:
-        """See `Transport.rendezvous`."""
         return _MemoryFile(size)
 
     @classmethod
     def join(cls, seat: Seat) -> Communicator:
-        """See `Transport.join`."""
         from manyhands.communication.transports.shared.communicator import SharedCommunicator
         from manyhands.communication.transports.shared.segment import FIRST_B, Segment
 

@@ -45,7 +45,6 @@ class SharedBoard:
         self._spins = self._size <= futex.cores()
 
     def post(self, value: int) -> None:
-        """Set this rank's counter."""
         words = self._words
         words[self._rank * LINE_WORDS] = value
         futex.fence()
@@ -59,12 +58,10 @@ class SharedBoard:
         return [NEVER if gone(self._names[p]) else self._words[p * LINE_WORDS] for p in range(self._size)]
 
     def wait(self, least: int, doing: str, *, rank: int | None = None) -> int:
-        """Wait until the other ranks' counters (or that of ``rank``) are at least ``least``; return the lowest."""
         self._until(functools.partial(self._behind, least, self._others if rank is None else (rank,)), doing)
         return min(self.read())
 
     def wait_for_one(self, least: int, doing: str) -> None:
-        """Return when any counter is at least ``least``."""
         self._until(functools.partial(self._none_reached, least), doing)
 
     def _behind(self, least: int, among: Sequence[int]) -> int | None:

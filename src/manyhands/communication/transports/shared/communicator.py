@@ -215,7 +215,6 @@ class SharedCommunicator(Communicator):
         self._meet("release", calls.RELEASE)
 
     def is_common(self, x: Tensor) -> bool:
-        """Whether ``x`` lies in the one copy that all ranks see."""
         symmetric = self._find(x)
         return symmetric is not None and symmetric.common
 

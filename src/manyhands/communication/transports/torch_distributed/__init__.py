@@ -31,16 +31,13 @@ class TorchTransport(Transport):
 
     @classmethod
     def rendezvous(cls, size: int) -> Rendezvous:
-        """See `Transport.rendezvous`."""
         return TeamFolder()
 
     @classmethod
     def join(cls, seat: Seat) -> Communicator:
-        """See `Transport.join`."""
         file = Path(seat.folder) / MEETING
         return cls.communicator().join_file(file, seat.rank, seat.size, timeout_s=seat.timeout_s)
 
     @classmethod
     def join_launcher(cls, *, timeout_s: float) -> Communicator:
-        """See `Transport.join_launcher`."""
         return cls.communicator().join_launcher(timeout_s=timeout_s)

@@ -370,7 +370,6 @@ class Pending:
         self._comm, self._doing, self._works, self._then, self._peer = comm, doing, works, then, peer
 
     def wait(self) -> None:
-        """See `communicator.Work`."""
         works, then = self._works, self._then
         self._works, self._then = (), None
         self._comm._await(works, self._doing, self._peer)
