@@ -70,17 +70,17 @@ def test_the_ratio_is_dense_bytes_over_sent_ones():
 
 
 def test_differences_are_those_of_the_time_between():
-    meter = Meter(dense_B=8, sent_B=2, given=4.0, left=1.0, kept_of=3.0)
+    meter = Meter(dense_B=8, sent_B=2, whole_squared=4.0, unsent_squared=1.0, sent_squared=3.0)
     before = meter.copy()
-    meter.looked(torch.tensor([3.0, 4.0]), torch.tensor([3.0, 0.0]))
+    meter.record(torch.tensor([3.0, 4.0]), torch.tensor([3.0, 0.0]))
     since = meter - before
     assert (since.error, since.kept) == (pytest.approx(0.6), pytest.approx(16 / 25))
     assert since.ratio is None
     assert not since.used
-    assert before.given == 4.0
+    assert before.whole_squared == 4.0
 
 
 def test_one_exchange_in_so_many_is_looked_at():
     state = compressor_from("top_k").start(Layout(((4,),)), 0, 2)
-    looked = [i for i in range(3 * EVERY) if state.is_looked_at()]
+    looked = [i for i in range(3 * EVERY) if state.measures_error()]
     assert looked == [FIRST, FIRST + EVERY, FIRST + 2 * EVERY]

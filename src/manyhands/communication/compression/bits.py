@@ -13,7 +13,9 @@ import math
 from typing import Any
 
 import numpy as np
+import torch
 from numpy.typing import NDArray
+from torch import Tensor
 
 from manyhands.errors import DamagedPayload
 
@@ -23,6 +25,16 @@ Whole = NDArray[np.int64]
 CHUNK = 2**16
 #: A number with more bits than this means a damaged payload: vectors have fewer elements.
 MOST_BITS = 40
+
+
+def as_bytes(*parts: NDArray[Any]) -> Bytes:
+    """The bytes of flat arrays, one after the other."""
+    return np.concatenate([part.view(np.uint8) for part in parts])
+
+
+def as_payload(*parts: NDArray[Any]) -> Tensor:
+    """`as_bytes` as a tensor."""
+    return torch.from_numpy(as_bytes(*parts))
 
 
 def chunks(numel: int, width: int = 8) -> list[slice]:
@@ -97,7 +109,8 @@ def from_gamma(coded: Bytes, count: int) -> Whole:
 
 def rice(values: Whole, r: int) -> Bytes:
     """Numbers from 0 in Rice code with parameter ``r``."""
-    return np.concatenate([np.packbits(_unary(values >> r)), planes(values & ((1 << r) - 1), r) if r else _no_bytes()])
+    upper = np.packbits(_unary(values >> r))
+    return as_bytes(upper, planes(values & ((1 << r) - 1), r)) if r else upper
 
 
 def from_rice(coded: Bytes, count: int, r: int) -> Whole:
@@ -154,7 +167,3 @@ def _from_remainders(flags: NDArray[np.uint8], lengths: Whole) -> Whole:
         longer = np.flatnonzero(lengths > j)
         values[longer] = (values[longer] << 1) | flags[begins[longer] + j]
     return values
-
-
-def _no_bytes() -> Bytes:
-    return np.zeros(0, np.uint8)

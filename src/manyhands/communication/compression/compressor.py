@@ -19,7 +19,7 @@ import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import ClassVar, Literal, NamedTuple
 
 import torch
@@ -35,6 +35,8 @@ from manyhands.communication.counting import reference_B
 from manyhands.errors import BadInput
 from manyhands.grammar import format_description
 
+#: The publication of a scheme; the survey treats them all in one section.
+Paper = partial(Reference, survey="VI-B")
 #: Subtracts what was sent from the vector that was compressed.
 Sent = Callable[[Tensor], None]
 
@@ -80,8 +82,12 @@ class Compressor(ABC):
     feedback: bool = field(default=True, kw_only=True)
 
     def __post_init__(self) -> None:
-        if not isinstance(self.feedback, bool):
-            raise ValueError(f"feedback={self.feedback!r}: it must be True or False")
+        self._require("feedback", isinstance(self.feedback, bool), "True or False")
+
+    def _require(self, option: str, valid: bool, rule: str) -> None:
+        """Refuse the value of ``option`` unless it is ``valid``; ``rule`` completes "it must be …"."""
+        if not valid:
+            raise ValueError(f"{option}={getattr(self, option)!r}: it must be {rule}")
 
     def __str__(self) -> str:
         return format_description(name_of(self), self)
@@ -116,9 +122,13 @@ class Compressor(ABC):
     def payload_B(self, layout: Layout) -> int:
         """Bytes of one vector's payload; an upper bound where it is `variable`."""
 
-    @abstractmethod
     def cost(self, layout: Layout, size: int) -> Cost:
-        """What each of ``size`` ranks sends in a step; an upper bound where it is `variable`."""
+        """What each of ``size`` ranks sends in a step; an upper bound where it is `variable`.
+
+        The default is for schemes whose `rounds` are all-reduces.
+        """
+        rounds = self.rounds(layout, size, self.payload_B(layout))
+        return sum_cost("sum", size, *(n_B for _, n_B in rounds)) if rounds else NOTHING
 
     def rounds(self, layout: Layout, size: int, payload_B: int) -> list[Round]:
         """The collectives that `exchange` runs for a payload of ``payload_B`` bytes, except ``control``."""
@@ -161,10 +171,10 @@ class Compressor(ABC):
         x = gradient.to(state.layout.dtype)
         if self.feedback:
             unsent = state.tensors["residual"].add_(x)
-            original = unsent.clone() if state.is_looked_at() else None
+            original = unsent.clone() if state.measures_error() else None
             self.exchange(unsent, x, comm, state)(unsent)
         else:
-            original = x.clone() if state.is_looked_at() and not self.votes else None
+            original = x.clone() if state.measures_error() and not self.votes else None
             unsent = x if original is None else x.clone()
             subtract = self.exchange(x, x, comm, state)
             if original is not None:
@@ -174,7 +184,7 @@ class Compressor(ABC):
         meter.sent_B += counters.sent_B(comm.context.purpose) - before[0]
         meter.coding_s += time.perf_counter() - t0 - (counters.communicate_s + counters.wait_s - before[1])
         if original is not None:
-            meter.looked(original, unsent)
+            meter.record(original, unsent)
         return x if x is gradient else gradient.copy_(x)
 
 

@@ -23,13 +23,12 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass
-from typing import ClassVar
 
 import torch
 from torch import Tensor
 
-from manyhands.catalogue import Reference
 from manyhands.communication.communicator import Communicator
+from manyhands.communication.compression.compressor import Paper
 from manyhands.communication.compression.entries import Sparsifier, check_ratio, entries, largest, pack, unpack
 from manyhands.communication.compression.layout import Layout
 from manyhands.communication.compression.one_shot import Entries
@@ -44,15 +43,14 @@ WARM = 0.25
 class DeepGradientCompression(Sparsifier):
     """Top-k of accumulated velocities: ``momentum`` is applied here, before anything is left out."""
 
-    name: ClassVar[str] = "dgc"
-    paper: ClassVar[Reference] = Reference(
+    name = "dgc"
+    paper = Paper(
         "Lin, Han, Mao, Wang & Dally",
         "Deep gradient compression: reducing the communication bandwidth for distributed training",
         2018,
         "ICLR, arXiv:1712.01887",
-        survey="VI-B",
     )
-    replaces_optimizer: ClassVar[bool] = True
+    replaces_optimizer = True
 
     ratio: float = 0.001
     momentum: float = 0.9
@@ -66,12 +64,13 @@ class DeepGradientCompression(Sparsifier):
             raise ValueError(
                 "feedback=False: this scheme always uses feedback, because it sends accumulated velocities"
             )
-        if not (self.momentum == 0 or is_positive(self.momentum)) or self.momentum >= 1:
-            raise ValueError(f"momentum={self.momentum!r}: it must be at least 0 and below 1")
-        if not is_whole(self.warmup, 0):
-            raise ValueError(f"warmup={self.warmup!r}: it must be a whole number of steps, or 0 for none")
-        if self.clip is not None and not is_positive(self.clip):
-            raise ValueError(f"clip={self.clip!r}: it must be a norm above 0, or None")
+        self._require(
+            "momentum",
+            self.momentum == 0 or (is_positive(self.momentum) and self.momentum < 1),
+            "at least 0 and below 1",
+        )
+        self._require("warmup", is_whole(self.warmup, 0), "a whole number of steps, or 0 for none")
+        self._require("clip", self.clip is None or is_positive(self.clip), "a norm above 0, or None")
 
     @property
     def variable(self) -> bool:

@@ -7,14 +7,13 @@ from __future__ import annotations
 
 import math
 from abc import abstractmethod
-from typing import Any, ClassVar
+from typing import Any
 
 import numpy as np
-import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from manyhands.communication.compression.bits import chunks
+from manyhands.communication.compression.bits import as_payload, chunks
 from manyhands.communication.compression.layout import Layout
 from manyhands.communication.compression.one_shot import Entries, OneShot, check_length, check_numbers
 from manyhands.communication.compression.state import State
@@ -29,7 +28,7 @@ SAMPLE = 16_384
 class Sparsifier(OneShot):
     """A scheme whose payload holds some entries of the vector; all others are zero."""
 
-    longest: ClassVar[int | None] = LONGEST
+    longest = LONGEST
 
     @abstractmethod
     def entries(self, payload: Tensor, state: State) -> Entries | None:
@@ -92,8 +91,7 @@ def largest(x: NDArray[Any], k: int) -> NDArray[np.int64]:
 
 def pack(indices: NDArray[np.int64], values: NDArray[Any]) -> Tensor:
     """Entries as bytes."""
-    parts = indices.astype(np.int32).view(np.uint8), values.view(np.uint8)
-    return torch.from_numpy(np.concatenate(parts))
+    return as_payload(indices.astype(np.int32), values)
 
 
 def unpack(payload: Tensor, layout: Layout, name: str) -> Entries:

@@ -19,15 +19,13 @@ from __future__ import annotations
 import zlib
 from dataclasses import dataclass
 from functools import cached_property
-from typing import ClassVar
 
 import numpy as np
 import torch
 from torch import Tensor
 
-from manyhands.catalogue import Reference
-from manyhands.communication.compression.bits import Bytes, best_rice, from_rice, rice
-from manyhands.communication.compression.compressor import Compressor, compressor_from
+from manyhands.communication.compression.bits import Bytes, as_bytes, as_payload, best_rice, from_rice, rice
+from manyhands.communication.compression.compressor import Compressor, Paper, compressor_from
 from manyhands.communication.compression.entries import Sparsifier, check_indices
 from manyhands.communication.compression.layout import Layout
 from manyhands.communication.compression.one_shot import Entries, OneShot
@@ -47,10 +45,9 @@ SAMPLE, WORTH = 65_536, 0.03
 class Entropy(OneShot):
     """The payload of the scheme ``of`` in fewer bytes, without loss: Rice code for indices, Huffman code for others."""
 
-    name: ClassVar[str] = "entropy"
-    paper: ClassVar[Reference] = Reference(
-        "Rice", "Some practical universal noiseless coding techniques", 1979, "JPL publication 79-22", survey="VI-B"
-    )
+    name = "entropy"
+    paper = Paper("Rice", "Some practical universal noiseless coding techniques", 1979, "JPL publication 79-22")
+    variable = True  # how well a payload can be coded depends on its content
 
     of: str = "strom"
 
@@ -73,20 +70,18 @@ class Entropy(OneShot):
         return inner
 
     @property
-    def variable(self) -> bool:
-        """True: how well a payload can be coded depends on its content."""
-        return True
-
-    @property
     def unbiased(self) -> bool:  # type: ignore[override]
+        """That of the scheme."""
         return self.inner.unbiased
 
     @property
     def lossless(self) -> bool:  # type: ignore[override]
+        """That of the scheme."""
         return self.inner.lossless
 
     @property
     def longest(self) -> int | None:  # type: ignore[override]
+        """That of the scheme."""
         return self.inner.longest
 
     def contraction(self, numel: int) -> float:
@@ -111,24 +106,27 @@ class Entropy(OneShot):
             indices = payload[: 4 * k].view(np.uint32).astype(np.int64)
             gaps = _code_gaps(indices)
             values = code_planes(payload[4 * k :], state.layout.itemsize)
-            kind, coded = GAPS, np.concatenate([np.array([gaps.size], np.uint32).view(np.uint8), gaps, values])
+            kind, coded = GAPS, as_bytes(np.array([gaps.size], np.uint32), gaps, values)
         else:
             kind, coded = PLANES, code_planes(payload, self._word_B(state))
         if coded.size >= payload.size:
             kind, coded = RAW, payload
-        return torch.from_numpy(np.concatenate([np.array([kind], np.uint8), coded]))
+        return as_payload(np.array([kind], np.uint8), coded)
 
     def _word_B(self, state: State) -> int:
         return state.layout.itemsize if self.inner.lossless else 1
 
     def entries(self, payload: Tensor, state: State) -> Entries | None:
-        return self.inner.entries(self._decoded(payload, state), state) if isinstance(self.inner, Sparsifier) else None
+        return (
+            self.inner.entries(self._inner_payload(payload, state), state)
+            if isinstance(self.inner, Sparsifier)
+            else None
+        )
 
     def add_(self, out: Tensor, payload: Tensor, state: State, sign: int = 1) -> None:
-        self.inner.add_(out, self._decoded(payload, state), state, sign)
+        self.inner.add_(out, self._inner_payload(payload, state), state, sign)
 
-    def _decoded(self, payload: Tensor, state: State) -> Tensor:
-        """The payload of the scheme itself."""
+    def _inner_payload(self, payload: Tensor, state: State) -> Tensor:
         coded = payload.numpy()
         if not coded.size or coded[0] > PLANES:
             raise DamagedPayload(f"entropy: a payload of {coded.size} bytes does not say how it is coded")
@@ -142,7 +140,7 @@ class Entropy(OneShot):
             at = 4 + int(coded[:4].view(np.uint32)[0])
             indices = _decode_gaps(coded[4:at], numel)
             values = decode_planes(coded[at:], state.layout.itemsize, most)
-            coded = np.concatenate([indices.astype(np.int32).view(np.uint8), values])
+            coded = as_bytes(indices.astype(np.int32), values)
         elif kind == PLANES:
             coded = decode_planes(coded, self._word_B(state), most)
         # A copy, so that the bytes are aligned and can be viewed as words.
@@ -153,8 +151,7 @@ def _code_gaps(indices: np.ndarray) -> Bytes:
     """Ascending indices as bytes: their number (4 bytes), the code's parameter (1 byte), then the gaps."""
     gaps = np.diff(indices, prepend=-1) - 1
     r = best_rice(gaps)
-    head = np.array([indices.size], np.uint32).view(np.uint8), np.array([r], np.uint8)
-    return np.concatenate([*head, rice(gaps, r)])
+    return as_bytes(np.array([indices.size], np.uint32), np.array([r], np.uint8), rice(gaps, r))
 
 
 def _decode_gaps(coded: Bytes, numel: int) -> np.ndarray:
@@ -203,9 +200,8 @@ def decode_planes(coded: Bytes, word: int, most_B: int) -> Bytes:
     """The payload that `code_planes` was given, of at most ``most_B`` bytes."""
     planes, at = list[Bytes](), 0
     for _ in range(word):
-        head = (
-            int(coded[at : at + 4].view(np.uint32)[0]) if at + 4 <= coded.size else 2 * CODED
-        )  # too long for anything
+        # A missing head counts as too long for anything.
+        head = int(coded[at : at + 4].view(np.uint32)[0]) if at + 4 <= coded.size else 2 * CODED
         at, length = at + 4, head & ~CODED
         if at + length > coded.size:
             raise DamagedPayload(f"entropy: {coded.size} bytes are too few for {word} planes")

@@ -22,14 +22,14 @@ arXiv:1711.02213. The paper's text that we have does not give α; history, β an
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import ClassVar
 
 import numpy as np
 import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from manyhands.catalogue import Reference
+from manyhands.communication.compression.bits import as_payload
+from manyhands.communication.compression.compressor import Paper
 from manyhands.communication.compression.layout import Layout
 from manyhands.communication.compression.one_shot import OneShot, check_length
 from manyhands.communication.compression.state import State
@@ -50,15 +50,14 @@ def exponent_for(largest: NDArray[np.float64]) -> NDArray[np.int64]:
 class Flexpoint(OneShot):
     """Whole numbers of 16 bits with one exponent per tensor, predicted from the last ``history`` writes."""
 
-    name: ClassVar[str] = "flexpoint"
-    paper: ClassVar[Reference] = Reference(
+    name = "flexpoint"
+    paper = Paper(
         "Köster et al.",
         "Flexpoint: an adaptive numerical format for efficient training of deep neural networks",
         2017,
         "NeurIPS, arXiv:1711.02213",
-        survey="VI-B",
     )
-    scatters: ClassVar[bool] = True
+    scatters = True
 
     history: int = 16
     alpha: float = 2.0
@@ -68,11 +67,9 @@ class Flexpoint(OneShot):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        if not is_whole(self.history, 1):
-            raise ValueError(f"history={self.history!r}: it must be a whole number of writes from 1")
+        self._require("history", is_whole(self.history, 1), "a whole number of writes from 1")
         for name in ("alpha", "beta", "gamma"):
-            if not is_positive(getattr(self, name)):
-                raise ValueError(f"{name}={getattr(self, name)!r}: it must be a number above 0")
+            self._require(name, is_positive(getattr(self, name)), "a number above 0")
 
     def payload_B(self, layout: Layout) -> int:
         """Two bytes per value, and one per tensor."""
@@ -101,8 +98,7 @@ class Flexpoint(OneShot):
         largest = np.maximum.reduceat(np.abs(whole), starts).astype(np.float64)
         self._predict_exponents(largest, state)
         np.clip(whole, -LARGEST, LARGEST, out=whole)
-        parts = whole.astype(np.int16).view(np.uint8), used.astype(np.uint8)
-        return torch.from_numpy(np.concatenate(parts))
+        return as_payload(whole.astype(np.int16), used.astype(np.uint8))
 
     def _predict_exponents(self, largest: NDArray[np.float64], state: State) -> None:
         """Autoflex: predict the exponents of the next write from the largest mantissas of this one."""

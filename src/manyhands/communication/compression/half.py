@@ -20,31 +20,30 @@ from typing import ClassVar
 import torch
 from torch import Tensor
 
-from manyhands.catalogue import Reference
 from manyhands.communication.communicator import Communicator
-from manyhands.communication.compression.compressor import NOTHING, Compressor, Cost, Round, Sent, sum_cost
+from manyhands.communication.compression.compressor import Compressor, Paper, Sent
 from manyhands.communication.compression.layout import Layout
 from manyhands.communication.compression.one_shot import OneShot, check_length
 from manyhands.communication.compression.state import State
 from manyhands.errors import DamagedPayload
 
 
+@dataclass(frozen=True)
 class Half(OneShot):
     """Values of two bytes, added up by the transport."""
 
-    summable: ClassVar[bool] = True
+    summable = True
     format: ClassVar[torch.dtype]
+
+    feedback: bool = field(default=False, kw_only=True)
 
     def payload_B(self, layout: Layout) -> int:
         """Two bytes per value."""
         return 2 * layout.numel
 
-    def cost(self, layout: Layout, size: int) -> Cost:
-        """The cost of one all-reduce."""
-        return sum_cost("sum", size, self.payload_B(layout)) if size > 1 and layout.numel else NOTHING
-
-    def rounds(self, layout: Layout, size: int, payload_B: int) -> list[Round]:
-        return Compressor.rounds(self, layout, size, payload_B)
+    # Always one all-reduce, not the cheapest route.
+    cost = Compressor.cost
+    rounds = Compressor.rounds
 
     def rounded(self, x: Tensor) -> Tensor:
         """``x`` rounded to the format."""
@@ -81,13 +80,9 @@ class Half(OneShot):
 class Float16(Half):
     """Values in float16, the 16-bit IEEE format."""
 
-    name: ClassVar[str] = "float16"
-    paper: ClassVar[Reference] = Reference(
-        "Micikevicius et al.", "Mixed precision training", 2018, "ICLR, arXiv:1710.03740", survey="VI-B"
-    )
-    format: ClassVar[torch.dtype] = torch.float16
-
-    feedback: bool = field(default=False, kw_only=True)
+    name = "float16"
+    paper = Paper("Micikevicius et al.", "Mixed precision training", 2018, "ICLR, arXiv:1710.03740")
+    format = torch.float16
 
     def rounded(self, x: Tensor) -> Tensor:
         """``x`` in float16, clamped to its range."""
@@ -99,14 +94,6 @@ class Float16(Half):
 class BFloat16(Half):
     """Values in bfloat16: the upper half of a float32."""
 
-    name: ClassVar[str] = "bfloat16"
-    paper: ClassVar[Reference] = Reference(
-        "Kalamkar et al.",
-        "A study of BFLOAT16 for deep learning training",
-        2019,
-        "arXiv:1905.12322",
-        survey="VI-B",
-    )
-    format: ClassVar[torch.dtype] = torch.bfloat16
-
-    feedback: bool = field(default=False, kw_only=True)
+    name = "bfloat16"
+    paper = Paper("Kalamkar et al.", "A study of BFLOAT16 for deep learning training", 2019, "arXiv:1905.12322")
+    format = torch.bfloat16

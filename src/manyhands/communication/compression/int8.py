@@ -13,15 +13,14 @@ T. Dettmers (2016), 8-bit approximations for parallelism in deep learning, arXiv
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import ClassVar
 
 import numpy as np
-import torch
 from torch import Tensor
 
-from manyhands.catalogue import Reference
+from manyhands.communication.compression.bits import as_payload
+from manyhands.communication.compression.compressor import Paper
 from manyhands.communication.compression.layout import Layout
-from manyhands.communication.compression.one_shot import OneShot, check_length, check_numbers
+from manyhands.communication.compression.one_shot import OneShot
 from manyhands.communication.compression.state import State
 from manyhands.number_checks import is_whole
 
@@ -32,22 +31,15 @@ LARGEST = 127
 class Int8(OneShot):
     """Values rounded to 8-bit whole numbers, with one scale per ``block``."""
 
-    name: ClassVar[str] = "int8"
-    paper: ClassVar[Reference] = Reference(
-        "Dettmers",
-        "8-bit approximations for parallelism in deep learning",
-        2016,
-        "ICLR, arXiv:1511.04561",
-        survey="VI-B",
-    )
-    scatters: ClassVar[bool] = True
+    name = "int8"
+    paper = Paper("Dettmers", "8-bit approximations for parallelism in deep learning", 2016, "ICLR, arXiv:1511.04561")
+    scatters = True
 
     block: int = 256
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        if not is_whole(self.block, 1):
-            raise ValueError(f"block={self.block!r}: it must be a whole number of values from 1")
+        self._require("block", is_whole(self.block, 1), "a whole number of values from 1")
 
     def contraction(self, numel: int) -> float:
         """1 − b/(4·127²) if positive, else 0; the factor 1.001 allows for floating-point rounding."""
@@ -67,16 +59,11 @@ class Int8(OneShot):
         reciprocals = np.where(scales > 0, 1 / np.maximum(scales, tiny), 0).astype(values.dtype)
         scaled = np.multiply(values, np.repeat(reciprocals, state.layout.lengths(starts)), out=magnitude)
         rounded = np.rint(scaled, out=scaled).astype(np.int8)
-        return torch.from_numpy(np.concatenate([scales.view(np.uint8), rounded.view(np.uint8)]))
+        return as_payload(scales, rounded)
 
     def add_(self, out: Tensor, payload: Tensor, state: State, sign: int = 1) -> None:
-        layout, values, coded = state.layout, out.numpy(), payload.numpy()
-        check_length(coded, self.payload_B(layout), self.name)
-        starts = layout.blocks(self.block)
-        head = layout.itemsize * len(starts)
-        scales = coded[:head].view(values.dtype)
-        check_numbers(scales, self.name, 128)
-        scales = scales * values.dtype.type(sign)
-        decoded = np.repeat(scales, layout.lengths(starts))
-        decoded *= coded[head:].view(np.int8).astype(values.dtype)
+        layout, values, starts = state.layout, out.numpy(), state.layout.blocks(self.block)
+        scales, codes = self._scales_and_codes(payload, layout, len(starts), 128)
+        decoded = np.repeat(scales * values.dtype.type(sign), layout.lengths(starts))
+        decoded *= codes.view(np.int8).astype(values.dtype)
         values += decoded

@@ -23,19 +23,11 @@ class Layout:
     def __init__(self, shapes: Sequence[Shape], dtype: torch.dtype = torch.float32) -> None:
         self.shapes = tuple(tuple(shape) for shape in shapes)
         self.dtype = torch.float64 if dtype == torch.float64 else torch.float32
+        self.scalar: type[np.floating[Any]] = np.float64 if dtype == torch.float64 else np.float32  # NumPy's dtype
+        self.itemsize = self.dtype.itemsize  # of a value in calculations, and in payloads that contain values
         sizes = [math.prod(shape) for shape in self.shapes]
         self.numel = sum(sizes)
         self._ends = np.cumsum(np.array(sizes, np.int64))
-
-    @property
-    def itemsize(self) -> int:
-        """Bytes of a value in calculations, and in payloads that contain values."""
-        return 8 if self.dtype == torch.float64 else 4
-
-    @property
-    def scalar(self) -> type[np.floating[Any]]:
-        """NumPy's type of the same dtype."""
-        return np.float64 if self.dtype == torch.float64 else np.float32
 
     @cached_property
     def tensors(self) -> NDArray[np.int64]:

@@ -14,7 +14,7 @@ have no magnitude, so they have no error either.
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from torch import Tensor, linalg
 
@@ -29,22 +29,22 @@ class Meter:
     dense_B: int = 0
     sent_B: int = 0
     coding_s: float = 0.0
-    given: float = 0.0  # ‖x‖² of the measured vectors
-    left: float = 0.0  # ‖x − C(x)‖²
-    kept_of: float = 0.0  # ‖C(x)‖²
+    whole_squared: float = 0.0  # ‖x‖² of the measured vectors
+    unsent_squared: float = 0.0  # ‖x − C(x)‖²
+    sent_squared: float = 0.0  # ‖C(x)‖²
 
     def __sub__(self, before: Meter) -> Meter:
         return Meter(*(getattr(self, f) - getattr(before, f) for f in self.__dataclass_fields__))
 
     def copy(self) -> Meter:
         """The current values, as a new meter."""
-        return Meter(*(getattr(self, f) for f in self.__dataclass_fields__))
+        return replace(self)
 
-    def looked(self, given: Tensor, left: Tensor) -> None:
-        """Count a vector and the part of it that was not sent; ``given`` is overwritten."""
-        self.given += _squared(given)
-        self.left += _squared(left)
-        self.kept_of += _squared(given.sub_(left))
+    def record(self, whole: Tensor, unsent: Tensor) -> None:
+        """Count a vector and the part of it that was not sent; ``whole`` is overwritten."""
+        self.whole_squared += _squared_norm(whole)
+        self.unsent_squared += _squared_norm(unsent)
+        self.sent_squared += _squared_norm(whole.sub_(unsent))
 
     @property
     def used(self) -> bool:
@@ -59,18 +59,13 @@ class Meter:
     @property
     def error(self) -> float | None:
         """‖x − C(x)‖ / ‖x‖ over all measured vectors; None if there were none or all were zero."""
-        return math.sqrt(self.left / self.given) if self.given else None
+        return math.sqrt(self.unsent_squared / self.whole_squared) if self.whole_squared else None
 
     @property
     def kept(self) -> float | None:
         """‖C(x)‖² / ‖x‖² over all measured vectors; None if there were none or all were zero."""
-        return self.kept_of / self.given if self.given else None
+        return self.sent_squared / self.whole_squared if self.whole_squared else None
 
 
-def is_looked_at(exchange: int) -> bool:
-    """Whether the error of this exchange of a vector, counted from 0, is measured."""
-    return exchange % EVERY == FIRST
-
-
-def _squared(x: Tensor) -> float:
+def _squared_norm(x: Tensor) -> float:
     return float(linalg.vector_norm(x)) ** 2

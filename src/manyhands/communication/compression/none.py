@@ -8,13 +8,11 @@ P. Patarasu & X. Yuan (2009), Bandwidth optimal all-reduce algorithms for cluste
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import ClassVar
 
 import torch
 from torch import Tensor
 
-from manyhands.catalogue import Reference
-from manyhands.communication.compression.compressor import NOTHING, Compressor, Cost, Round, sum_cost
+from manyhands.communication.compression.compressor import NOTHING, Compressor, Cost, Paper, sum_cost
 from manyhands.communication.compression.layout import Layout
 from manyhands.communication.compression.one_shot import OneShot, check_length, check_numbers
 from manyhands.communication.compression.state import State
@@ -24,17 +22,16 @@ from manyhands.communication.compression.state import State
 class Uncompressed(OneShot):
     """The whole gradient, uncompressed."""
 
-    name: ClassVar[str] = "none"
-    paper: ClassVar[Reference] = Reference(
+    name = "none"
+    paper = Paper(
         "Patarasu & Yuan",
         "Bandwidth optimal all-reduce algorithms for clusters of workstations",
         2009,
         "J. Parallel Distrib. Comput. 69",
-        survey="VI-B",
     )
-    summable: ClassVar[bool] = True
-    unbiased: ClassVar[bool] = True
-    lossless: ClassVar[bool] = True
+    summable = True
+    unbiased = True
+    lossless = True
 
     feedback: bool = field(default=False, kw_only=True)
 
@@ -53,8 +50,7 @@ class Uncompressed(OneShot):
         """The cost of one all-reduce."""
         return sum_cost("dense", size, self.payload_B(layout)) if size > 1 and layout.numel else NOTHING
 
-    def rounds(self, layout: Layout, size: int, payload_B: int) -> list[Round]:
-        return Compressor.rounds(self, layout, size, payload_B)
+    rounds = Compressor.rounds
 
     def encode(self, x: Tensor, state: State) -> Tensor:
         return x.clone().view(torch.uint8)

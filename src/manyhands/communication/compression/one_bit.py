@@ -17,17 +17,17 @@ distributed training of speech DNNs, Interspeech.
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Any, ClassVar
+from typing import Any
 
 import numpy as np
 import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from manyhands.catalogue import Reference
-from manyhands.communication.compression.bits import add_chosen_
+from manyhands.communication.compression.bits import add_chosen_, as_payload
+from manyhands.communication.compression.compressor import Paper
 from manyhands.communication.compression.layout import Layout
-from manyhands.communication.compression.one_shot import OneShot, check_length, check_numbers
+from manyhands.communication.compression.one_shot import OneShot
 from manyhands.communication.compression.state import State
 
 
@@ -53,15 +53,14 @@ def _sums(x: NDArray[Any], starts: NDArray[np.int64]) -> NDArray[np.float64]:
 class OneBit(OneShot):
     """Signs, and for each column of weights the means of its positive and of its negative values."""
 
-    name: ClassVar[str] = "one_bit"
-    paper: ClassVar[Reference] = Reference(
+    name = "one_bit"
+    paper = Paper(
         "Seide, Fu, Droppo, Li & Yu",
         "1-bit stochastic gradient descent and its application to data-parallel distributed training of speech DNNs",
         2014,
         "Interspeech",
-        survey="VI-B",
     )
-    scatters: ClassVar[bool] = True
+    scatters = True
 
     def contraction(self, numel: int) -> float:
         """1/n, reached by a vector with a single large value."""
@@ -75,15 +74,11 @@ class OneBit(OneShot):
         values = x.numpy()
         positive = values >= 0
         means = levels(values, positive, state.layout.columns)
-        return torch.from_numpy(np.concatenate([means.view(np.uint8).ravel(), np.packbits(positive)]))
+        return as_payload(means.ravel(), np.packbits(positive))
 
     def add_(self, out: Tensor, payload: Tensor, state: State, sign: int = 1) -> None:
-        layout, values, coded = state.layout, out.numpy(), payload.numpy()
-        check_length(coded, self.payload_B(layout), self.name)
-        head = 2 * layout.itemsize * len(layout.columns)
-        above, below = coded[:head].view(values.dtype).reshape(2, -1)
-        check_numbers(coded[:head].view(values.dtype), self.name)
-        if sign < 0:
-            above, below = -above, -below
-        positive = np.unpackbits(coded[head:], count=layout.numel)
-        add_chosen_(values, positive, above, below, layout.lengths(layout.columns))
+        layout = state.layout
+        means, codes = self._scales_and_codes(payload, layout, 2 * len(layout.columns))
+        above, below = (sign * means).reshape(2, -1)
+        positive = np.unpackbits(codes, count=layout.numel)
+        add_chosen_(out.numpy(), positive, above, below, layout.lengths(layout.columns))

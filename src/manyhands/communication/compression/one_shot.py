@@ -29,6 +29,7 @@ from manyhands.communication.compression.layout import Layout
 from manyhands.communication.compression.state import State
 from manyhands.communication.counting import reference_B
 from manyhands.communication.reduction import slices
+from manyhands.communication.topology import shares
 from manyhands.errors import DamagedPayload
 
 #: If fewer than one element in ``FEW`` is non-zero, only these are processed: each costs one or two cache misses.
@@ -71,6 +72,16 @@ class OneShot(Compressor):
         out = torch.zeros(state.layout.numel, dtype=state.layout.dtype)
         self.add_(out, payload, state)
         return out
+
+    def _scales_and_codes(
+        self, payload: Tensor, layout: Layout, count: int, most: float = 1.0
+    ) -> tuple[NDArray[Any], NDArray[np.uint8]]:
+        """Check a payload of fixed length, and split it into ``count`` scales and codes of numbers up to ``most``."""
+        check_length(payload, self.payload_B(layout), self.name)
+        coded, head_B = payload.numpy(), count * layout.itemsize
+        scales = coded[:head_B].view(layout.scalar)
+        check_numbers(scales, self.name, most)
+        return scales, coded[head_B:]
 
     def start(self, layout: Layout, rank: int = 0, size: int = 1, index: int = 0) -> State:
         """The state before the first step, including the state of each slice where slices are encoded separately."""
@@ -119,7 +130,7 @@ class OneShot(Compressor):
         """Exchange by the cheapest route."""
         layout, size = state.layout, comm.size
         if not layout.numel:
-            return _subtract_nothing
+            return lambda _: None
         route = self.cost(layout, size).route
         if route == "scatter":
             return self._scatter(x, out, comm, state)
@@ -178,7 +189,7 @@ class OneShot(Compressor):
             self.add_(mean, summary, own, -1)
         summaries = torch.zeros(size, slice_B, dtype=torch.uint8)
         summaries[comm.rank, : summary.numel()] = summary
-        comm.all_gather(summaries.view(-1), [(p * slice_B, (p + 1) * slice_B) for p in range(size)]).wait()
+        comm.all_gather(summaries.view(-1), shares(summaries.numel(), size)).wait()
         out.zero_()
         for (lo, hi), part, row in zip(cuts, parts, summaries, strict=True):
             self.add_(out[lo:hi], row[: self.payload_B(part.layout)], part)
@@ -216,15 +227,10 @@ def _gather_lengths(length: int, comm: Communicator) -> list[int]:
     return result
 
 
-def _subtract_nothing(residual: Tensor) -> None:
-    return
-
-
 def check_length(payload: Tensor | NDArray[np.uint8], wanted: int, name: str) -> None:
     """Refuse a payload whose length is not the scheme's."""
-    length = payload.numel() if isinstance(payload, Tensor) else payload.size
-    if length != wanted:
-        raise DamagedPayload(f"{name}: the payload has {length} bytes; this vector needs {wanted}")
+    if payload.nbytes != wanted:
+        raise DamagedPayload(f"{name}: the payload has {payload.nbytes} bytes; this vector needs {wanted}")
 
 
 def check_numbers(numbers: NDArray[Any], name: str, most: float = 1.0) -> None:

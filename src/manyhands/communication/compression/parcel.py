@@ -54,13 +54,13 @@ def pack_(x: Tensor, compressor: OneShot, comm: Communicator, state: State, *, c
         unsent, residual = x.to(layout.dtype), state.tensors.get("residual")
         if residual is not None:
             unsent = residual.add_(unsent)
-        original = unsent.clone() if state.is_looked_at() else None
+        original = unsent.clone() if state.measures_error() else None
         payload = compressor.encode(unsent, state)
         decoded = compressor.decode(payload, state)
         if residual is not None or original is not None:
             unsent.sub_(decoded)
         if original is not None:
-            meter.looked(original, unsent)
+            meter.record(original, unsent)
         x.copy_(decoded)
         if residual is not None:
             compressor.trim(state)

@@ -23,14 +23,13 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import ClassVar, NamedTuple
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
 
-from manyhands.catalogue import Reference
 from manyhands.communication.communicator import Communicator
-from manyhands.communication.compression.compressor import NOTHING, Compressor, Cost, Round, Sent, sum_cost
+from manyhands.communication.compression.compressor import Compressor, Paper, Round, Sent
 from manyhands.communication.compression.layout import Layout
 from manyhands.communication.compression.state import State
 from manyhands.number_checks import is_whole
@@ -55,25 +54,22 @@ def orthogonalised(p: Tensor) -> Tensor:
 class PowerSGD(Compressor):
     """Every matrix as the product of two narrow ones with ``rank`` columns; other tensors are sent unchanged."""
 
-    name: ClassVar[str] = "powersgd"
-    paper: ClassVar[Reference] = Reference(
+    name = "powersgd"
+    paper = Paper(
         "Vogels, Karimireddy & Jaggi",
         "PowerSGD: practical low-rank gradient compression for distributed optimization",
         2019,
         "NeurIPS, arXiv:1905.13727",
-        survey="VI-B",
     )
-    summable: ClassVar[bool] = True
+    summable = True
 
     rank: int = 4
     seed: int = 0
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        if not is_whole(self.rank, 1):
-            raise ValueError(f"rank={self.rank!r}: it must be a whole number from 1")
-        if not is_whole(self.seed, 0):
-            raise ValueError(f"seed={self.seed!r}: it must be a whole number from 0")
+        self._require("rank", is_whole(self.rank, 1), "a whole number from 1")
+        self._require("seed", is_whole(self.seed, 0), "a whole number from 0")
 
     def matrices(self, layout: Layout) -> tuple[list[Matrix], list[tuple[int, int]]]:
         """The matrices that are sent at low rank, and the bounds of what is sent unchanged."""
@@ -102,13 +98,8 @@ class PowerSGD(Compressor):
         """Both factors, and the unchanged tensors."""
         return sum(self._lengths(layout)) * layout.itemsize
 
-    def cost(self, layout: Layout, size: int) -> Cost:
-        """Two all-reduces; one if no matrix is sent at low rank."""
-        if size == 1 or not layout.numel:
-            return NOTHING
-        return sum_cost("sum", size, *(n_B for _, n_B in self.rounds(layout, size, 0)))
-
     def rounds(self, layout: Layout, size: int, payload_B: int) -> list[Round]:
+        """Two all-reduces; one if no matrix is sent at low rank."""
         if size == 1 or not layout.numel:
             return []
         ps, whole, qs = self._lengths(layout)
@@ -128,12 +119,8 @@ class PowerSGD(Compressor):
         low, whole = self.matrices(state.layout)
         matrices = [_view(x, matrix) for matrix in low]
         qs = _cut(state.tensors["q"], [(m.columns, m.rank) for m in low])
-        first = torch.cat(
-            [
-                *((m @ q).view(-1) for m, q in zip(matrices, qs, strict=True)),
-                *(x[lo:hi] for lo, hi in whole),
-            ]
-        )
+        products = [(m @ q).view(-1) for m, q in zip(matrices, qs, strict=True)]
+        first = torch.cat(products + [x[lo:hi] for lo, hi in whole])
         comm.all_reduce(first, weight=1.0).wait()
         ps = [orthogonalised(p) for p in _cut(first, [(m.rows, m.rank) for m in low])]
         if low:

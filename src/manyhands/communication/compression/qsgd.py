@@ -22,23 +22,14 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass, field
-from typing import Any, ClassVar, Literal
+from typing import Any, Literal
 
 import numpy as np
-import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from manyhands.catalogue import Reference
-from manyhands.communication.compression.bits import (
-    Bytes,
-    chunks,
-    from_gamma,
-    from_planes,
-    gamma,
-    planes,
-    planes_B,
-)
+from manyhands.communication.compression import bits
+from manyhands.communication.compression.compressor import Paper
 from manyhands.communication.compression.entries import LONGEST, check_indices
 from manyhands.communication.compression.layout import Layout
 from manyhands.communication.compression.one_shot import OneShot, check_length, check_numbers
@@ -55,16 +46,16 @@ FRACTION = 23
 class QSGD(OneShot):
     """Unbiased random rounding to ``levels`` steps per sign, for each ``bucket``; ``coding`` is fixed or elias."""
 
-    name: ClassVar[str] = "qsgd"
-    paper: ClassVar[Reference] = Reference(
+    name = "qsgd"
+    paper = Paper(
         "Alistarh, Grubic, Li, Tomioka & Vojnović",
         "QSGD: communication-efficient SGD via gradient quantization and encoding",
         2017,
         "NeurIPS, arXiv:1610.02132",
-        survey="VI-B",
     )
-    unbiased: ClassVar[bool] = True
-    longest: ClassVar[int | None] = LONGEST
+    unbiased = True
+    longest = LONGEST
+    approaches = False  # random rounding may end farther from x than 0 is
 
     levels: int = 7
     bucket: int = 512
@@ -74,14 +65,10 @@ class QSGD(OneShot):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        if not is_whole(self.levels, 1) or self.levels > 255:
-            raise ValueError(f"levels={self.levels!r}: it must be a whole number from 1 to 255")
-        if not is_whole(self.bucket, 1):
-            raise ValueError(f"bucket={self.bucket!r}: it must be a whole number of values from 1")
-        if self.coding not in ("fixed", "elias"):
-            raise ValueError(f"coding={self.coding!r}: it must be fixed or elias")
-        if not is_whole(self.seed, 0):
-            raise ValueError(f"seed={self.seed!r}: it must be a whole number from 0")
+        self._require("levels", is_whole(self.levels, 1) and self.levels <= 255, "a whole number from 1 to 255")
+        self._require("bucket", is_whole(self.bucket, 1), "a whole number of values from 1")
+        self._require("coding", self.coding in ("fixed", "elias"), "fixed or elias")
+        self._require("seed", is_whole(self.seed, 0), "a whole number from 0")
 
     @property
     def variable(self) -> bool:
@@ -89,7 +76,7 @@ class QSGD(OneShot):
         return self.coding == "elias"
 
     @property
-    def bits(self) -> int:
+    def level_bits(self) -> int:
         """Bits per level."""
         return math.ceil(math.log2(self.levels + 1))
 
@@ -98,14 +85,9 @@ class QSGD(OneShot):
         d = min(self.bucket, numel)
         return min(d / self.levels**2, math.sqrt(d) / self.levels)
 
-    @property
-    def approaches(self) -> bool:
-        """False: random rounding may end farther from x than 0 is."""
-        return False
-
     def payload_B(self, layout: Layout) -> int:
         """A sign and a level per value, and one value per bucket."""
-        return int(self.variable) + self._head_B(layout) + planes_B(layout.numel, 1 + self.bits)
+        return int(self.variable) + self._head_B(layout) + bits.planes_B(layout.numel, 1 + self.level_bits)
 
     def _head_B(self, layout: Layout) -> int:
         return layout.itemsize * len(layout.blocks(self.bucket))
@@ -117,7 +99,7 @@ class QSGD(OneShot):
         fraction is then cut off.
         """
         level, norms = np.empty(x.size, np.uint8), []
-        for part in chunks(x.size, self.bucket):
+        for part in bits.chunks(x.size, self.bucket):
             values = x[part]
             starts = np.arange(0, values.size, self.bucket)
             with np.errstate(over="ignore"):
@@ -146,13 +128,13 @@ class QSGD(OneShot):
     def encode(self, x: Tensor, state: State) -> Tensor:
         values = x.numpy()
         norms, level = self.quantized(values, state.random(self.seed).bit_generator)
-        parts = [norms.view(np.uint8)]
+        parts = [norms]
         if self.coding == "elias":
-            coded, fixed_B = elias(level, values < 0), planes_B(values.size, 1 + self.bits)
+            coded, fixed_B = elias(level, values < 0), bits.planes_B(values.size, 1 + self.level_bits)
             if coded.size < fixed_B:
-                return torch.from_numpy(np.concatenate([np.array([ELIAS], np.uint8), *parts, coded]))
+                return bits.as_payload(np.array([ELIAS], np.uint8), *parts, coded)
             parts.insert(0, np.array([FIXED], np.uint8))
-        return torch.from_numpy(np.concatenate([*parts, np.packbits(values < 0), planes(level, self.bits)]))
+        return bits.as_payload(*parts, np.packbits(values < 0), bits.planes(level, self.level_bits))
 
     def add_(self, out: Tensor, payload: Tensor, state: State, sign: int = 1) -> None:
         layout, values, coded = state.layout, out.numpy(), payload.numpy()
@@ -167,13 +149,13 @@ class QSGD(OneShot):
             values[indices] += signed.astype(values.dtype) * steps[indices // self.bucket]
             return
         check_length(coded, self.payload_B(layout), self.name)
-        bitmaps = coded[head:].reshape(1 + self.bits, -1)
+        bitmaps = coded[head:].reshape(1 + self.level_bits, -1)
         integer: np.dtype[Any] = np.dtype(np.int8 if self.levels < 128 else np.int16)
-        for part in chunks(values.size, self.bucket):
-            negative, *level_bits = bitmaps[:, part.start // 8 : -(-part.stop // 8)]
+        for part in bits.chunks(values.size, self.bucket):
+            negative, *planes = bitmaps[:, part.start // 8 : -(-part.stop // 8)]
             size = part.stop - part.start
-            whole = from_planes(np.concatenate(level_bits), size, self.bits)
-            if self.levels < 2**self.bits - 1 and whole.max() > self.levels:
+            whole = bits.from_planes(np.concatenate(planes), size, self.level_bits)
+            if self.levels < 2**self.level_bits - 1 and whole.max() > self.levels:
                 raise DamagedPayload(f"qsgd: the payload has a level of {whole.max()}; the highest is {self.levels}")
             minus = -np.unpackbits(negative, count=size).astype(integer)  # 0 or −1, which has all bits set
             level = ((whole.astype(integer) ^ minus) - minus).astype(values.dtype)
@@ -181,26 +163,26 @@ class QSGD(OneShot):
             values[part] += level
 
 
-def elias(level: NDArray[np.uint8], negative: NDArray[np.bool_]) -> Bytes:
+def elias(level: NDArray[np.uint8], negative: NDArray[np.bool_]) -> bits.Bytes:
     """Elias coding: number of non-zero levels, length of the gaps' code (4 bytes each), gaps, signs, levels."""
     indices = np.flatnonzero(level)
-    gaps = gamma(np.diff(indices, prepend=-1))
-    head = np.array([indices.size, gaps.size], np.uint32).view(np.uint8)
-    return np.concatenate([head, gaps, np.packbits(negative[indices]), gamma(level[indices].astype(np.int64))])
+    gaps = bits.gamma(np.diff(indices, prepend=-1))
+    head = np.array([indices.size, gaps.size], np.uint32)
+    return bits.as_bytes(head, gaps, np.packbits(negative[indices]), bits.gamma(level[indices].astype(np.int64)))
 
 
-def from_elias(coded: Bytes, numel: int, levels: int) -> tuple[NDArray[np.int64], NDArray[np.int64]]:
+def from_elias(coded: bits.Bytes, numel: int, levels: int) -> tuple[NDArray[np.int64], NDArray[np.int64]]:
     """The indices of the non-zero levels, and these levels with their signs."""
     if coded.size < 8:
         raise DamagedPayload(f"qsgd: the Elias code has {coded.size} bytes; its lengths alone need 8")
     count, gaps_B = coded[:8].view(np.uint32).tolist()
-    signs_B = planes_B(count, 1)
+    signs_B = bits.planes_B(count, 1)
     if count > numel or gaps_B + signs_B > coded.size - 8:
         raise DamagedPayload(f"qsgd: {count} levels in {coded.size} bytes do not fit a vector of {numel} values")
-    indices = np.cumsum(from_gamma(coded[8 : 8 + gaps_B], count)) - 1
+    indices = np.cumsum(bits.from_gamma(coded[8 : 8 + gaps_B], count)) - 1
     check_indices(indices, numel, "qsgd")
     negative = np.unpackbits(coded[8 + gaps_B :][:signs_B], count=count).view(np.bool_)
-    level = from_gamma(coded[8 + gaps_B + signs_B :], count)
+    level = bits.from_gamma(coded[8 + gaps_B + signs_B :], count)
     if count and level.max() > levels:
         raise DamagedPayload(f"qsgd: the payload has a level of {level.max()}; the highest is {levels}")
     return indices, np.where(negative, -level, level)

@@ -18,16 +18,15 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass
-from typing import Any, ClassVar
+from typing import Any
 
 import numpy as np
 import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from manyhands.catalogue import Reference
 from manyhands.communication.communicator import Communicator
-from manyhands.communication.compression.compressor import NOTHING, Compressor, Cost, Sent, sum_cost
+from manyhands.communication.compression.compressor import Compressor, Paper, Sent
 from manyhands.communication.compression.entries import check_ratio, entries
 from manyhands.communication.compression.layout import Layout
 from manyhands.communication.compression.state import State
@@ -38,16 +37,15 @@ from manyhands.number_checks import is_whole
 class RandomK(Compressor):
     """The same random ``ratio`` of the values on every worker, drawn anew in every step; only values are sent."""
 
-    name: ClassVar[str] = "random_k"
-    paper: ClassVar[Reference] = Reference(
+    name = "random_k"
+    paper = Paper(
         "Wangni, Wang, Liu & Zhang",
         "Gradient sparsification for communication-efficient distributed optimization",
         2018,
         "NeurIPS, arXiv:1710.09854",
-        survey="VI-B",
     )
-    summable: ClassVar[bool] = True
-    unbiased: ClassVar[bool] = True
+    summable = True
+    unbiased = True
 
     ratio: float = 0.01
     seed: int = 0
@@ -55,8 +53,7 @@ class RandomK(Compressor):
     def __post_init__(self) -> None:
         super().__post_init__()
         check_ratio(self.ratio)
-        if not is_whole(self.seed, 0):
-            raise ValueError(f"seed={self.seed!r}: it must be a whole number from 0")
+        self._require("seed", is_whole(self.seed, 0), "a whole number from 0")
 
     def contraction(self, numel: int) -> float:
         """k/n in the mean, with feedback."""
@@ -69,10 +66,6 @@ class RandomK(Compressor):
     def payload_B(self, layout: Layout) -> int:
         """One value per entry."""
         return entries(self.ratio, layout.numel) * layout.itemsize
-
-    def cost(self, layout: Layout, size: int) -> Cost:
-        """An all-reduce of the chosen values."""
-        return sum_cost("sum", size, self.payload_B(layout)) if size > 1 and layout.numel else NOTHING
 
     def indices(self, state: State) -> NDArray[np.int64]:
         """The entries that this step sends; each call draws those of the next step."""

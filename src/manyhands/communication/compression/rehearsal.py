@@ -16,6 +16,7 @@ from manyhands.communication.communicator import Communicator
 from manyhands.communication.compression.compressor import Compressor, compressor_from
 from manyhands.communication.compression.layout import Layout
 from manyhands.communication.compression.one_shot import OneShot
+from manyhands.communication.topology import shares
 
 #: Length of the vector that is encoded to measure its payload.
 SAMPLE = 1 << 14
@@ -35,11 +36,11 @@ def typical_B(compressor: Compressor, layout: Layout) -> int:
     if not compressor.variable or not layout.numel:
         return compressor.payload_B(layout)
     assert isinstance(compressor, OneShot)
-    return min(compressor.payload_B(layout), round(layout.numel * _bytes_a_value(compressor)))
+    return min(compressor.payload_B(layout), round(layout.numel * _bytes_per_value(compressor)))
 
 
 @functools.lru_cache(maxsize=64)
-def _bytes_a_value(compressor: OneShot) -> float:
+def _bytes_per_value(compressor: OneShot) -> float:
     state = Compressor.start(compressor, Layout(((SAMPLE,),)), 0, 2)
     return compressor.encode(sample(compressor, SAMPLE), state).numel() / SAMPLE
 
@@ -52,9 +53,7 @@ def rehearse(x: Tensor, compressor: Compressor, comm: Communicator, layout: Layo
         if operation == "all_reduce":
             comm.all_reduce(x.new_empty(n_B // 2, dtype=torch.float16)).wait()  # nothing is added, only moved
         elif operation == "all_gather":
-            own_B = n_B // comm.size
-            whole = x.new_empty(n_B, dtype=torch.uint8)
-            comm.all_gather(whole, [(p * own_B, (p + 1) * own_B) for p in range(comm.size)]).wait()
+            comm.all_gather(x.new_empty(n_B, dtype=torch.uint8), shares(n_B, comm.size)).wait()
         else:
             comm.all_to_all(x.new_empty(n_B, dtype=torch.uint8))
     meter.dense_B += 2 * (comm.size - 1) * x.nbytes // comm.size

@@ -21,17 +21,15 @@ problems, arXiv:1802.04434; S. P. Karimireddy, Q. Rebjock, S. U. Stich & M. Jagg
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import ClassVar
 
 import numpy as np
-import torch
 from torch import Tensor
 
-from manyhands.catalogue import Reference
 from manyhands.communication.communicator import Communicator
-from manyhands.communication.compression.compressor import Sent
+from manyhands.communication.compression.bits import as_payload
+from manyhands.communication.compression.compressor import Paper, Sent
 from manyhands.communication.compression.layout import Layout
-from manyhands.communication.compression.one_shot import OneShot, check_length, check_numbers
+from manyhands.communication.compression.one_shot import OneShot
 from manyhands.communication.compression.state import State
 
 
@@ -39,15 +37,14 @@ from manyhands.communication.compression.state import State
 class SignSGD(OneShot):
     """The sign that most workers have for each value; with ``feedback``, the mean of scaled signs."""
 
-    name: ClassVar[str] = "sign_sgd"
-    paper: ClassVar[Reference] = Reference(
+    name = "sign_sgd"
+    paper = Paper(
         "Bernstein, Wang, Azizzadenesheli & Anandkumar",
         "signSGD: compressed optimisation for non-convex problems",
         2018,
         "ICML, arXiv:1802.04434",
-        survey="VI-B",
     )
-    scatters: ClassVar[bool] = True
+    scatters = True
 
     feedback: bool = field(default=False, kw_only=True)
 
@@ -74,20 +71,16 @@ class SignSGD(OneShot):
         step, up = state.count(), values > 0
         zero = np.flatnonzero(values == 0)
         up[zero] = (zero + step + state.rank) % 2 == 0
-        head = np.zeros(0, np.uint8)
-        if self.feedback:
-            sums = np.add.reduceat(np.abs(values), layout.tensors, dtype=np.float64)
-            head = (sums / layout.lengths(layout.tensors)).astype(values.dtype).view(np.uint8)
-        return torch.from_numpy(np.concatenate([head, np.packbits(up)]))
+        if not self.feedback:
+            return as_payload(np.packbits(up))
+        sums = np.add.reduceat(np.abs(values), layout.tensors, dtype=np.float64)
+        return as_payload((sums / layout.lengths(layout.tensors)).astype(values.dtype), np.packbits(up))
 
     def add_(self, out: Tensor, payload: Tensor, state: State, sign: int = 1) -> None:
-        layout, values, coded = state.layout, out.numpy(), payload.numpy()
-        check_length(coded, self.payload_B(layout), self.name)
-        head = coded.size - -(-layout.numel // 8)
-        signs = np.unpackbits(coded[head:], count=layout.numel).view(np.int8) * np.int8(2 * sign) - np.int8(sign)
+        layout, values = state.layout, out.numpy()
+        scales, codes = self._scales_and_codes(payload, layout, len(layout.tensors) if self.feedback else 0)
+        signs = np.unpackbits(codes, count=layout.numel).view(np.int8) * np.int8(2 * sign) - np.int8(sign)
         if self.feedback:
-            scales = coded[:head].view(values.dtype)
-            check_numbers(scales, self.name)
             values += signs * np.repeat(scales, layout.lengths(layout.tensors))
         else:
             values += signs

@@ -30,10 +30,10 @@ class State:
     #: The ascending positions where the last mean may be non-zero, if they are few; else None. Not in a checkpoint.
     touched: Tensor | None = None
 
-    def is_looked_at(self) -> bool:
+    def measures_error(self) -> bool:
         """Whether the error of the exchange that begins now is measured (see `meter`)."""
         self.exchanges += 1
-        return meter.is_looked_at(self.exchanges - 1)
+        return (self.exchanges - 1) % meter.EVERY == meter.FIRST
 
     def count(self, name: str = "step") -> int:
         """How often this has been called before with ``name``."""

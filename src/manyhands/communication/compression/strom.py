@@ -18,14 +18,14 @@ N. Strom (2015), Scalable distributed DNN training using commodity GPU cloud com
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Any, ClassVar
+from typing import Any
 
 import numpy as np
 import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from manyhands.catalogue import Reference
+from manyhands.communication.compression.compressor import Paper
 from manyhands.communication.compression.entries import Sparsifier, beyond, check_indices
 from manyhands.communication.compression.layout import Layout
 from manyhands.communication.compression.one_shot import Entries
@@ -51,30 +51,27 @@ def decode(words: NDArray[np.uint32], numel: int) -> tuple[NDArray[np.int64], ND
     return indices, 1 - 2 * (words >> np.uint32(31)).astype(np.int8)
 
 
+def entries_of(coded: NDArray[np.uint8], threshold: float, layout: Layout, name: str, *, head_B: int = 0) -> Entries:
+    """The entries of a payload whose words begin after ``head_B`` bytes."""
+    if coded.size % 4:
+        raise DamagedPayload(f"{name}: the payload has {coded.size} bytes, which is not a multiple of 4")
+    indices, signs = decode(coded[head_B:].view(np.uint32), layout.numel)
+    return Entries(indices, layout.scalar(threshold) * signs)
+
+
 @dataclass(frozen=True)
 class Strom(Sparsifier):
     """Send ``threshold`` wherever that much has accumulated: an index and a sign, 4 bytes per entry."""
 
-    name: ClassVar[str] = "strom"
-    paper: ClassVar[Reference] = Reference(
-        "Strom",
-        "Scalable distributed DNN training using commodity GPU cloud computing",
-        2015,
-        "Interspeech",
-        survey="VI-B",
-    )
+    name = "strom"
+    paper = Paper("Strom", "Scalable distributed DNN training using commodity GPU cloud computing", 2015, "Interspeech")
+    variable = True  # the number of entries depends on the values
 
     threshold: float = 1e-3
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        if not is_positive(self.threshold):
-            raise ValueError(f"threshold={self.threshold!r}: it must be above 0, in units of the gradient")
-
-    @property
-    def variable(self) -> bool:
-        """True: the number of entries depends on the values."""
-        return True
+        self._require("threshold", is_positive(self.threshold), "above 0, in units of the gradient")
 
     def payload_B(self, layout: Layout) -> int:
         """At most 4 bytes per value."""
@@ -84,7 +81,4 @@ class Strom(Sparsifier):
         return torch.from_numpy(encode(x.numpy(), self.threshold).view(np.uint8))
 
     def entries(self, payload: Tensor, state: State) -> Entries:
-        if payload.numel() % 4:
-            raise DamagedPayload(f"strom: the payload has {payload.numel()} bytes, which is not a multiple of 4")
-        indices, signs = decode(payload.numpy().view(np.uint32), state.layout.numel)
-        return Entries(indices, state.layout.scalar(self.threshold) * signs)
+        return entries_of(payload.numpy(), self.threshold, state.layout, self.name)

@@ -23,16 +23,15 @@ Strom 2015; Skymind, Deeplearning4j 1.0, distributed training: gradient sharing 
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import ClassVar
 
 import numpy as np
 import torch
 from torch import Tensor
 
-from manyhands.catalogue import Reference
 from manyhands.communication.communicator import Communicator
 from manyhands.communication.compression import strom
-from manyhands.communication.compression.bits import from_signed_planes, planes_B, signed_planes
+from manyhands.communication.compression.bits import as_payload, from_signed_planes, planes_B, signed_planes
+from manyhands.communication.compression.compressor import Paper
 from manyhands.communication.compression.entries import Sparsifier, check_ratio
 from manyhands.communication.compression.layout import Layout
 from manyhands.communication.compression.one_shot import Entries, check_length
@@ -45,14 +44,14 @@ from manyhands.number_checks import is_positive, is_whole
 class StromAdaptive(Sparsifier):
     """Strom's scheme with a threshold that adapts, so that between ``least`` and ``most`` of the values are sent."""
 
-    name: ClassVar[str] = "strom_adaptive"
-    paper: ClassVar[Reference] = Reference(
+    name = "strom_adaptive"
+    paper = Paper(
         "Skymind",
         "Deeplearning4j: distributed training by gradient sharing, after Strom (2015)",
         2019,
         "deeplearning4j.org",
-        survey="VI-B",
     )
+    variable = True  # the number of entries depends on the values
 
     threshold: float = 1e-3
     least: float = 1e-4
@@ -80,16 +79,9 @@ class StromAdaptive(Sparsifier):
             raise ValueError(
                 f"adapt={self.adapt!r}: the factor by which the threshold shrinks must be above 0 and below 1"
             )
-        if not is_positive(self.clip) or self.clip < 1:
-            raise ValueError(f"clip={self.clip!r}: it must be at least 1, in units of the threshold")
+        self._require("clip", is_positive(self.clip) and self.clip >= 1, "at least 1, in units of the threshold")
         for name in ("clip_every", "shake"):
-            if not is_whole(getattr(self, name), 0):
-                raise ValueError(f"{name}={getattr(self, name)!r}: it must be a whole number of steps, or 0 for never")
-
-    @property
-    def variable(self) -> bool:
-        """True: the number of entries depends on the values."""
-        return True
+            self._require(name, is_whole(getattr(self, name), 0), "a whole number of steps, or 0 for never")
 
     def payload_B(self, layout: Layout) -> int:
         """At most two bits per value, and the threshold."""
@@ -130,17 +122,14 @@ class StromAdaptive(Sparsifier):
                 state.numbers["threshold"] /= self.adapt
             elif words.size < self.least * x.numel():
                 state.numbers["threshold"] *= self.adapt
-        return torch.from_numpy(np.concatenate([np.array([header]).view(np.uint8), body]))
+        return as_payload(np.array([header]), body)
 
     def entries(self, payload: Tensor, state: State) -> Entries | None:
         """See `OneShot.entries`; None if the payload has two bits per value."""
         coded, layout, header = payload.numpy(), state.layout, _header(payload, state.layout)
         if header < 0:
             return None
-        if coded.size % 4:
-            raise DamagedPayload(f"strom_adaptive: the payload has {coded.size} bytes, which is not a multiple of 4")
-        indices, signs = strom.decode(coded[8:].view(np.uint32), layout.numel)
-        return Entries(indices, layout.scalar(header) * signs)
+        return strom.entries_of(coded, header, layout, self.name, head_B=8)
 
     def add_(self, out: Tensor, payload: Tensor, state: State, sign: int = 1) -> None:
         header, values = _header(payload, state.layout), out.numpy()

@@ -20,21 +20,26 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass, field
-from typing import ClassVar
 
 import numpy as np
 import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from manyhands.catalogue import Reference
 from manyhands.communication.communicator import Communicator
-from manyhands.communication.compression.bits import chunks, from_signed_planes, planes_B, signed_planes
-from manyhands.communication.compression.compressor import Cost, Round, Sent
+from manyhands.communication.compression.bits import (
+    as_payload,
+    chunks,
+    from_signed_planes,
+    planes_B,
+    signed_planes,
+)
+from manyhands.communication.compression.compressor import Cost, Paper, Round, Sent
 from manyhands.communication.compression.layout import Layout
-from manyhands.communication.compression.one_shot import OneShot, check_length, check_numbers
+from manyhands.communication.compression.one_shot import OneShot
 from manyhands.communication.compression.state import State
 from manyhands.communication.counting import reference_B
+from manyhands.communication.topology import shares
 from manyhands.number_checks import is_positive, is_whole
 
 
@@ -47,15 +52,15 @@ def bits_of_sum(workers: int) -> int:
 class TernGrad(OneShot):
     """Random signs whose mean is the gradient, times the largest value of each tensor."""
 
-    name: ClassVar[str] = "terngrad"
-    paper: ClassVar[Reference] = Reference(
+    name = "terngrad"
+    paper = Paper(
         "Wen, Xu, Yan, Wu, Wang, Chen & Li",
         "TernGrad: ternary gradients to reduce communication in distributed deep learning",
         2017,
         "NeurIPS, arXiv:1705.07878",
-        survey="VI-B",
     )
-    summable: ClassVar[bool] = True
+    summable = True
+    approaches = False  # a random C(x) is usually farther from x than 0 is
 
     clip: float = 2.5
     seed: int = 0
@@ -63,10 +68,10 @@ class TernGrad(OneShot):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        if self.clip != 0 and not is_positive(self.clip):
-            raise ValueError(f"clip={self.clip!r}: it must be a number of standard deviations, or 0 for no clipping")
-        if not is_whole(self.seed, 0):
-            raise ValueError(f"seed={self.seed!r}: it must be a whole number from 0")
+        self._require(
+            "clip", self.clip == 0 or is_positive(self.clip), "a number of standard deviations, or 0 for no clipping"
+        )
+        self._require("seed", is_whole(self.seed, 0), "a whole number from 0")
 
     @property
     def unbiased(self) -> bool:  # type: ignore[override]
@@ -77,11 +82,6 @@ class TernGrad(OneShot):
         """√n − 1 if nothing is clipped."""
         return math.inf if self.clip else math.sqrt(numel) - 1
 
-    @property
-    def approaches(self) -> bool:
-        """False: a random C(x) is usually farther from x than 0 is."""
-        return False
-
     def payload_B(self, layout: Layout) -> int:
         """Two bits per value, and one value per tensor."""
         return layout.itemsize * len(layout.tensors) + planes_B(layout.numel, 2)
@@ -89,16 +89,14 @@ class TernGrad(OneShot):
     def cost(self, layout: Layout, size: int) -> Cost:
         """The cost of the cheaper route: that of `OneShot`, or adding up whole numbers."""
         gathered = super().cost(layout, size)
-        scales_B = reference_B("all_gather", size * layout.itemsize * len(layout.tensors), size)
-        sums_B = reference_B("all_reduce", 8 * -(-layout.numel // (63 // bits_of_sum(size))), size)
-        added = Cost(scales_B + sums_B, 3 * (size - 1), "sum")
+        sent_B = sum(reference_B(operation, n_B, size) for operation, n_B in _rounds_of_sum(layout, size))
+        added = Cost(sent_B, 3 * (size - 1), "sum")
         return min(gathered, added, key=lambda cost: cost[:2])
 
     def rounds(self, layout: Layout, size: int, payload_B: int) -> list[Round]:
         if self.cost(layout, size).route != "sum":
             return super().rounds(layout, size, payload_B)
-        words = -(-layout.numel // (63 // bits_of_sum(size)))
-        return [("all_gather", size * layout.itemsize * len(layout.tensors)), ("all_reduce", 8 * words)]
+        return _rounds_of_sum(layout, size)
 
     def scales(self, x: Tensor, layout: Layout) -> Tensor:
         """The scale of every tensor: its largest value, or ``clip`` standard deviations if that is less."""
@@ -128,16 +126,13 @@ class TernGrad(OneShot):
     def encode(self, x: Tensor, state: State) -> Tensor:
         scales = self.scales(x, state.layout)
         planes = signed_planes(*self.draw(x, scales, state))
-        return torch.from_numpy(np.concatenate([scales.numpy().view(np.uint8), planes]))
+        return as_payload(scales.numpy(), planes)
 
     def add_(self, out: Tensor, payload: Tensor, state: State, sign: int = 1) -> None:
-        layout, values, coded = state.layout, out.numpy(), payload.numpy()
-        check_length(coded, self.payload_B(layout), self.name)
-        head = layout.itemsize * len(layout.tensors)
-        scales = coded[:head].view(values.dtype)
-        check_numbers(scales, self.name)
+        layout, values = state.layout, out.numpy()
+        scales, codes = self._scales_and_codes(payload, layout, len(layout.tensors))
         decoded = np.repeat(values.dtype.type(sign) * scales, layout.lengths(layout.tensors))
-        decoded *= from_signed_planes(coded[head:], layout.numel).astype(values.dtype)
+        decoded *= from_signed_planes(codes, layout.numel).astype(values.dtype)
         values += decoded
 
     def exchange(self, x: Tensor, out: Tensor, comm: Communicator, state: State) -> Sent:
@@ -147,8 +142,7 @@ class TernGrad(OneShot):
             return super().exchange(x, out, comm, state)
         all_scales = torch.empty(size, len(layout.tensors), dtype=layout.dtype)
         all_scales[comm.rank] = self.scales(x, layout)
-        count = len(layout.tensors)
-        comm.all_gather(all_scales, [(p * count, (p + 1) * count) for p in range(size)]).wait()
+        comm.all_gather(all_scales, shares(all_scales.numel(), size)).wait()
         scales = all_scales.amax(0)
         plus, minus = self.draw(x, scales, state)
         signs = plus.view(np.int8) - minus.view(np.int8)
@@ -161,6 +155,11 @@ class TernGrad(OneShot):
             residual.sub_(torch.from_numpy(scale_of_value * signs))
 
         return subtract
+
+
+def _rounds_of_sum(layout: Layout, size: int) -> list[Round]:
+    words = -(-layout.numel // (63 // bits_of_sum(size)))
+    return [("all_gather", size * layout.itemsize * len(layout.tensors)), ("all_reduce", 8 * words)]
 
 
 def _sum_signs(signs: NDArray[np.int8], comm: Communicator) -> NDArray[np.int64]:

@@ -13,11 +13,10 @@ J.-B. Cordonnier & M. Jaggi (2018), Sparsified SGD with memory, arXiv:1809.07599
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import ClassVar
 
 from torch import Tensor
 
-from manyhands.catalogue import Reference
+from manyhands.communication.compression.compressor import Paper
 from manyhands.communication.compression.entries import Sparsifier, check_ratio, entries, largest, pack, unpack
 from manyhands.communication.compression.layout import Layout
 from manyhands.communication.compression.one_shot import Entries, check_length
@@ -28,13 +27,9 @@ from manyhands.communication.compression.state import State
 class TopK(Sparsifier):
     """The ``ratio`` of the values with the largest magnitude, sent as index and value."""
 
-    name: ClassVar[str] = "top_k"
-    paper: ClassVar[Reference] = Reference(
-        "Aji & Heafield",
-        "Sparse communication for distributed gradient descent",
-        2017,
-        "EMNLP, arXiv:1704.05021",
-        survey="VI-B",
+    name = "top_k"
+    paper = Paper(
+        "Aji & Heafield", "Sparse communication for distributed gradient descent", 2017, "EMNLP, arXiv:1704.05021"
     )
 
     ratio: float = 0.01

@@ -15,13 +15,12 @@ Apache MXNet 1.x, Gradient compression (faq).
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import ClassVar
 
 import torch
 from torch import Tensor
 
-from manyhands.catalogue import Reference
 from manyhands.communication.compression.bits import from_signed_planes, planes_B, signed_planes
+from manyhands.communication.compression.compressor import Paper
 from manyhands.communication.compression.layout import Layout
 from manyhands.communication.compression.one_shot import OneShot, check_length
 from manyhands.communication.compression.state import State
@@ -32,18 +31,15 @@ from manyhands.number_checks import is_positive
 class TwoBit(OneShot):
     """Every value as −``threshold``, 0 or +``threshold``, whichever it reaches."""
 
-    name: ClassVar[str] = "two_bit"
-    paper: ClassVar[Reference] = Reference(
-        "Apache MXNet", "Gradient compression", 2017, "mxnet.apache.org, faq", survey="VI-B"
-    )
-    scatters: ClassVar[bool] = True
+    name = "two_bit"
+    paper = Paper("Apache MXNet", "Gradient compression", 2017, "mxnet.apache.org, faq")
+    scatters = True
 
     threshold: float = 0.5
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        if not is_positive(self.threshold):
-            raise ValueError(f"threshold={self.threshold!r}: it must be above 0, in units of the gradient")
+        self._require("threshold", is_positive(self.threshold), "above 0, in units of the gradient")
 
     def payload_B(self, layout: Layout) -> int:
         """Two bits per value."""
