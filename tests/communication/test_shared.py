@@ -211,7 +211,7 @@ def test_tensors_from_elsewhere_are_not_remembered():
             assert comm._find(x) is not None
             assert comm._find(torch.zeros(64)) is None
             assert comm._find(x[:0]) is None
-        return len(comm._symmetric._found)
+        return len(comm._symmetric._cache)
 
     assert run(rank, 2) == [10, 10]
 

@@ -20,7 +20,7 @@ from typing import ClassVar, Protocol
 import torch
 from torch import Tensor
 
-from manyhands.communication.counting import Context, Counters, Tally, reference_B
+from manyhands.communication.counting import Context, Counters, reference_B
 from manyhands.communication.reduction import check_veto, slices
 from manyhands.communication.topology import Mesh
 from manyhands.errors import BadInput, CommunicationError
@@ -90,7 +90,6 @@ class Done:
     """The `Work` of an operation that had finished when the call returned."""
 
     def wait(self) -> None:
-        """Return at once."""
         return
 
 
@@ -137,7 +136,7 @@ class Communicator(ABC):
         self.context = Context()
         self._mesh = Mesh(data=size)
         self._groups: dict[frozenset[str], Communicator] | None = None  # groups of this mesh; None: not made yet
-        self._made: list[Communicator] = []  # groups to be closed, of this mesh or the last one
+        self._open_groups: list[Communicator] = []  # groups to be closed, of this mesh or the last one
 
     @property
     def mesh(self) -> Mesh:
@@ -231,7 +230,7 @@ class Communicator(ABC):
         self.mesh = Mesh(data=self.size)
         if self.size > 1:
             self._barrier()  # others may still be using one of the groups
-        self._close_made()
+        self._close_groups()
 
     # -- collectives -----------------------------------------------------------------------------------------------
 
@@ -290,13 +289,13 @@ class Communicator(ABC):
 
     def broadcast(self, x: Tensor, root: int = 0) -> Work:
         """Copy the root's ``x`` into ``x`` on every rank."""
-        self._peer(root)
-        self._count("broadcast", x, 1, root=root)
+        self._check_rank(root)
+        self._count("broadcast", x, 1, place=(self.rank - root) % self.size)
         return DONE if self.size == 1 else self._broadcast(_flat(x), root)
 
     def barrier(self) -> None:
         """Return when every rank has called it."""
-        self._tally("barrier").calls += 1
+        self.counters.tallies[self.context.purpose]["barrier"].calls += 1
         if self.size > 1:
             self._barrier()
 
@@ -304,7 +303,7 @@ class Communicator(ABC):
 
     def send(self, x: Tensor, to: int, tag: int = 0) -> Work:
         """Send ``x``, which must not change before ``wait()``. Messages with equal sender and tag arrive in order."""
-        self._peer(to)
+        self._check_rank(to)
         self._count("send", x, 1)
         return self._send(_flat(x), to, tag)
 
@@ -314,7 +313,7 @@ class Communicator(ABC):
         A message whose length differs from ``like``'s is an error; `GlooCommunicator` documents how gloo handles it.
         """
         if frm is not None:
-            self._peer(frm)
+            self._check_rank(frm)
         return Received(self._recv(_flat(like), frm, tag).source, like)
 
     def arrived(self, tag: int = 0) -> bool:
@@ -341,7 +340,7 @@ class Communicator(ABC):
         """
         group = self.split(int(self.rank >= self.size - servers))
         group.servers = self
-        self._made.append(group)
+        self._open_groups.append(group)
         return group
 
     def split(self, color: int) -> Communicator:
@@ -354,7 +353,7 @@ class Communicator(ABC):
         """A separate group of the same ranks with another mesh. Collective. The group ends with this one."""
         group = self.split(0)
         group.mesh = mesh
-        self._made.append(group)
+        self._open_groups.append(group)
         return group
 
     def over(self, axes: frozenset[str]) -> Communicator:
@@ -369,7 +368,7 @@ class Communicator(ABC):
         if key not in self._groups:  # along no axis: this rank alone
             alone = self._groups[key] = self._alone()
             alone.context, alone.mesh = self.context, Mesh()
-            self._made.append(alone)
+            self._open_groups.append(alone)
         return self._groups[key]
 
     def _make_groups(self) -> dict[frozenset[str], Communicator]:
@@ -384,13 +383,13 @@ class Communicator(ABC):
                 # Groups over fewer axes contain the same ranks, whether reached from here or from the whole mesh.
                 group._groups = {a: g for a, g in groups.items() if a <= axes}
                 new.append(group)
-                self._close_made()  # all ranks have split, so none still uses a group of the last mesh
-        self._made += new
+                self._close_groups()  # all ranks have split, so none still uses a group of the last mesh
+        self._open_groups += new
         return groups
 
-    def _close_made(self) -> None:
-        while self._made:
-            self._made.pop().close()
+    def _close_groups(self) -> None:
+        while self._open_groups:
+            self._open_groups.pop().close()
 
     def lost(self) -> list[int]:
         """The ranks of this group that the launcher has reported dead so far, while the others continue.
@@ -433,7 +432,7 @@ class Communicator(ABC):
 
         On mpi this is collective over each group, because MPI frees windows and groups only on all their ranks at once.
         """
-        self._close_made()
+        self._close_groups()
 
     # -- counting --------------------------------------------------------------------------------------------------
 
@@ -446,19 +445,16 @@ class Communicator(ABC):
         finally:
             self.context.purpose = before
 
-    def _tally(self, operation: str) -> Tally:
-        return self.counters.tallies[self.context.purpose][operation]
-
-    def _count(self, operation: str, x: Tensor, messages: int, *, root: int | None = None) -> None:
+    def _count(self, operation: str, x: Tensor, messages: int, *, place: int = 0) -> None:
+        """Count one operation; ``place`` is this rank's distance from the root of a broadcast."""
         context, size = self.context, self.size
         tally = context.counters.tallies[context.purpose][operation]
         tally.calls += 1
         if size > 1:
             tally.messages += messages
-            place = 0 if root is None else (self.rank - root) % size
             tally.sent_B += reference_B(operation, x.nbytes, size, place)
 
-    def _peer(self, rank: int) -> None:
+    def _check_rank(self, rank: int) -> None:
         if not 0 <= rank < self.size:
             raise BadInput(f"rank {rank}: this group has ranks 0 to {self.size - 1}.")
 

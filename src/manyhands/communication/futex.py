@@ -33,7 +33,8 @@ class _Timespec(ctypes.Structure):
     _fields_ = (("tv_sec", ctypes.c_long), ("tv_nsec", ctypes.c_long))
 
 
-def _timespec(seconds: float) -> _Timespec:
+def timespec(seconds: float) -> _Timespec:
+    """``seconds`` as C's struct."""
     whole = int(seconds)
     return _Timespec(whole, int((seconds - whole) * 1e9))
 
@@ -72,15 +73,8 @@ def leave_core(core: int) -> None:
 
 def wait(address: int, expected: int, seconds: float) -> None:
     """Sleep while the 32-bit word at ``address`` equals ``expected``, for at most ``seconds``."""
-    _syscall(
-        _SYS_FUTEX,
-        ctypes.c_void_p(address),
-        _WAIT,
-        ctypes.c_uint32(expected & 0xFFFFFFFF),
-        ctypes.byref(_timespec(seconds)),
-        None,
-        0,
-    )
+    word, value = ctypes.c_void_p(address), ctypes.c_uint32(expected & 0xFFFFFFFF)
+    _syscall(_SYS_FUTEX, word, _WAIT, value, ctypes.byref(timespec(seconds)), None, 0)
 
 
 def wake(address: int) -> None:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import itertools
 import math
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
 from manyhands.errors import BadInput
@@ -76,6 +76,11 @@ def shares(count: int, size: int) -> list[tuple[int, int]]:
     least, rest = divmod(count, size)
     bounds = [rank * least + min(rank, rest) for rank in range(size + 1)]
     return list(itertools.pairwise(bounds))
+
+
+def name_ranks(ranks: Sequence[int]) -> str:
+    """``rank 3`` or ``ranks 0, 2``."""
+    return f"rank{'s' if len(ranks) > 1 else ''} {', '.join(str(r) for r in ranks)}"
 
 
 def parse_mesh(text: str) -> Mesh:

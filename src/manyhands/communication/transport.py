@@ -167,7 +167,7 @@ class Transport(ABC):
     # -- how workers meet: which of these is used depends on `start` ------------------------------------------------
 
     @classmethod
-    def world(cls, size: int, *, timeout_s: float) -> World:
+    def world(cls, size: int, *, timeout_s: float) -> World[Any]:
         """All workers, where they run inside the caller's process."""
         raise NotImplementedError(f"{cls.name} starts no workers inside the caller's process")
 

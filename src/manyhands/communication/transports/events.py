@@ -6,20 +6,22 @@ Pure bookkeeping: nothing here blocks. An event knows when it is due, which rank
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
 from collections import defaultdict, deque
 from collections.abc import Sequence
-from dataclasses import dataclass
-from typing import Any, NamedTuple, Protocol
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple
 
 from torch import Tensor
+
+from manyhands.communication.topology import name_ranks
 
 
 class Operation(NamedTuple):
     """One collective or message, as a price function sees it. Ranks are those of the world, also inside a group."""
 
-    name: (
-        str  # all_reduce, reduce_scatter, all_gather, all_to_all, broadcast, barrier, send; allocate and split are free
-    )
+    #: all_reduce, reduce_scatter, all_gather, all_to_all, broadcast, barrier, send; allocate and split are free
+    name: str
     payload_B: int  # n in the table of reference algorithms: the bytes of one rank's tensor
     size: int  # number of ranks that take part
     ranks: tuple[int, ...]  # the ranks that take part; for a send, source and destination
@@ -29,36 +31,38 @@ class Operation(NamedTuple):
     purpose: str = "step"  # see the table in `counting`
 
 
-class Event(Protocol):
+class Event(ABC):
     """Something a rank waits for; its text completes "rank 0 waits in …"."""
 
-    cost_s: float  # the part of the wait that is the operation itself, not waiting for peers (virtual time only)
+    cost_s = 0.0  # the part of the wait that is the operation itself, not waiting for peers (virtual time only)
 
+    @abstractmethod
     def due(self) -> float | None:
         """When it happened on the world's clock, or None if it has not yet."""
 
     def missing(self) -> str:
         """The ranks that must act before it can happen."""
+        return "nobody"
 
     def give_up(self, rank: int) -> None:
-        """``rank`` no longer waits for it."""
+        """``rank`` no longer waits for it. Only a meeting and a lock depend on who waits."""
+        return
 
 
-class Meeting:
+@dataclass(eq=False)
+class Meeting(Event):
     """One collective in progress: which ranks have arrived, and what each has brought."""
 
-    def __init__(self, group: Group, operation: Operation, terms: tuple[object, ...], number: int) -> None:
-        self.group = group
-        self.operation = operation
-        self.terms = terms
-        self.number = number
-        self.first = -1  # world rank of the first to arrive, for the message about a mismatch
-        self.offers: dict[int, Any] = {}
-        self.results: Any = None
-        self.at: float | None = None
-        self.raised: Exception | None = None  # from moving the data: every rank raises it, and the group continues
-        self.error: str | None = None  # the ranks called different operations: the group is unusable from now on
-        self.cost_s = 0.0
+    group: Group
+    operation: Operation
+    terms: tuple[object, ...]
+    number: int
+    first: int  # world rank of the first to arrive, for the message about a mismatch
+    offers: dict[int, Any] = field(default_factory=dict)
+    results: Any = None
+    at: float | None = None
+    raised: Exception | None = None  # from moving the data: every rank raises it, and the group continues
+    error: str | None = None  # the ranks called different operations: the group is unusable from now on
 
     def __str__(self) -> str:
         return f"{self.operation.name} #{self.number}{self.group.label}"
@@ -85,10 +89,8 @@ class Message(NamedTuple):
     tensor: Tensor
 
 
-class Receive:
+class Receive(Event):
     """A rank waiting for a message with ``tag`` from ``frm`` (None: from any rank)."""
-
-    cost_s = 0.0
 
     def __init__(self, group: Group, rank: int, frm: int | None, tag: int) -> None:
         self.group, self.rank, self.frm, self.tag = group, rank, frm, tag
@@ -111,9 +113,6 @@ class Receive:
         members = self.group.members
         return "a message from anyone" if self.frm is None else f"a message from rank {members[self.frm]}"
 
-    def give_up(self, rank: int) -> None:
-        """Nothing to do: a later receive may still take the message."""
-
     def take(self) -> Message:
         """Remove and return the first matching message: by arrival, then by the sender's rank."""
         message = min(self._candidates(), key=lambda m: m[:2])
@@ -122,7 +121,7 @@ class Receive:
 
 
 @dataclass
-class Elapsed:
+class Elapsed(Event):
     """The passing of a rank's own time, while it is ``doing`` something."""
 
     at: float
@@ -136,12 +135,6 @@ class Elapsed:
         """Known from the start."""
         return self.at
 
-    def missing(self) -> str:
-        return "nobody"
-
-    def give_up(self, rank: int) -> None:
-        """Cannot happen: it is due from the start."""
-
 
 class Turns:
     """A lock: its holder and the ranks that wait for it, in the order of asking."""
@@ -151,20 +144,15 @@ class Turns:
         self.queue: deque[tuple[int, int]] = deque()  # (index in the group, rank in the world); the first has the lock
         self.free_at = 0.0  # when the last holder released it, on the world's clock
 
-    def __str__(self) -> str:
-        return self.label
 
-
-class Turn:
+class Turn(Event):
     """A rank waiting for its turn with a lock."""
-
-    cost_s = 0.0
 
     def __init__(self, turns: Turns, index: int, rank: int) -> None:
         self.turns, self.me = turns, (index, rank)
 
     def __str__(self) -> str:
-        return str(self.turns)
+        return self.turns.label
 
     def due(self) -> float | None:
         """When the previous holder released the lock."""
@@ -211,15 +199,13 @@ class Counters:
         return changed
 
 
-class FarEnough:
+class FarEnough(Event):
     """A rank waiting until the counters of all others, or only that of ``only``, are at least ``least``.
 
     Usually the waiting rank's own counter is that high already. Then the minimum of all counters decides, and neither
     asking nor posting takes longer with more ranks. The event is due at the last change: a rank that already waits is
     checked at every relevant change, and one that comes later continues at once.
     """
-
-    cost_s = 0.0
 
     def __init__(
         self, counters: Counters, members: Sequence[int], least: int, doing: str, *, me: int, only: int | None = None
@@ -247,9 +233,6 @@ class FarEnough:
         """The ranks that are behind."""
         return name_ranks([self.members[i] for i in self.among if self.counters.values[i] < self.least])
 
-    def give_up(self, rank: int) -> None:
-        """Nothing to do: the board does not depend on waiting ranks."""
-
 
 class OneFarEnough(FarEnough):
     """A rank waiting until any counter of a board is at least ``least``."""
@@ -275,7 +258,7 @@ class Group:
         self.members = members
         self.label = label
         self.meeting: Meeting | None = None
-        self.held: dict[str, int] = defaultdict(int)  # meetings so far, by operation
+        self.meeting_counts: dict[str, int] = defaultdict(int)  # meetings so far, by operation
         self.mailboxes: list[dict[tuple[int, int], deque[Message]]] = [defaultdict(deque) for _ in members]
 
     def join(self, index: int, operation: Operation, terms: tuple[object, ...], offer: object) -> Meeting:
@@ -283,9 +266,8 @@ class Group:
         meeting = self.meeting
         me = self.members[index]
         if meeting is None:
-            self.held[operation.name] += 1
-            meeting = self.meeting = Meeting(self, operation, terms, self.held[operation.name])
-            meeting.first = me
+            self.meeting_counts[operation.name] += 1
+            meeting = self.meeting = Meeting(self, operation, terms, self.meeting_counts[operation.name], me)
         elif meeting.error is None and meeting.terms != terms:
             meeting.error = (
                 f"rank {me} called {describe(terms)}, but rank {meeting.first} is in {meeting}, called as "
@@ -295,11 +277,6 @@ class Group:
         if meeting.error is None:
             meeting.offers[index] = offer
         return meeting
-
-
-def name_ranks(ranks: Sequence[int]) -> str:
-    """``rank 3`` or ``ranks 0, 2``."""
-    return f"rank{'s' if len(ranks) > 1 else ''} {', '.join(str(r) for r in ranks)}"
 
 
 def amount(numel: object, dtype: object) -> str:

@@ -24,9 +24,9 @@ def all_reduce(parts: Sequence[Tensor], weights: Sequence[float | None]) -> None
     factors = coefficients(weights)
     if parts[0].is_meta:
         return
-    total = _reduced(parts[0], parts, factors)
+    _reduce(parts[0], parts, factors)
     for part in parts[1:]:
-        _copy(part, total)
+        _copy(part, parts[0])
 
 
 def reduce_scatter(parts: Sequence[Tensor], weights: Sequence[float | None]) -> None:
@@ -37,7 +37,7 @@ def reduce_scatter(parts: Sequence[Tensor], weights: Sequence[float | None]) -> 
     bounds = slices(parts[0].numel(), len(parts))
     if len(parts) < MANY:
         for part, (lo, hi) in zip(parts, bounds, strict=True):
-            _reduced(part[lo:hi], [p[lo:hi] for p in parts], factors)
+            _reduce(part[lo:hi], [p[lo:hi] for p in parts], factors)
         return
     total = torch.empty_like(parts[0])
     reduce_into(total, parts, factors)
@@ -80,7 +80,7 @@ def broadcast(parts: Sequence[Tensor], root: int) -> None:
         _copy(part, parts[root])
 
 
-def _reduced(out: Tensor, parts: Sequence[Tensor], factors: Sequence[float] | None) -> Tensor:
+def _reduce(out: Tensor, parts: Sequence[Tensor], factors: Sequence[float] | None) -> None:
     # Several ranks may pass the same common memory; a running sum would then read itself.
     if sum(_same(out, part) for part in parts) > 1:
         scratch = torch.empty_like(out)
@@ -88,7 +88,6 @@ def _reduced(out: Tensor, parts: Sequence[Tensor], factors: Sequence[float] | No
         out.copy_(scratch)
     else:
         reduce_into(out, parts, factors)
-    return out
 
 
 def _copy(to: Tensor, frm: Tensor) -> None:

@@ -7,10 +7,14 @@ whole team, also inside groups of groups.
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator, Sequence
+from abc import abstractmethod
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import Any
 
 from manyhands.communication.communicator import Communicator
+from manyhands.communication.topology import name_ranks
 from manyhands.errors import DeadlineExceeded, PeerLost
 
 
@@ -30,13 +34,17 @@ class ExternalCommunicator(Communicator):
         #: The world's rank of each rank of this group.
         self._names: list[int] = list(range(size)) if within is None else [within[0]._names[r] for r in within[1]]
 
+    @abstractmethod
+    def _await(self, request: Any, doing: str, peer: int | None) -> None:
+        """Return when the library's ``request`` is done, or raise an error that says why it is not."""
+
     def _step(self) -> int | None:
         return self._world.step if self.step is None else self.step
 
     def _late(self, doing: str, seconds: float, whom: Sequence[int] | None = None) -> DeadlineExceeded:
         """The error of a wait that took too long, for these ranks of the group; None: it is unknown for which."""
         ranks = [r for r in range(self.size) if r != self.rank] if whom is None else whom
-        names = f"rank{'s' if len(ranks) > 1 else ''} {', '.join(str(self._names[r]) for r in ranks)}"
+        names = name_ranks([self._names[r] for r in ranks])
         if whom is None and len(ranks) > 1:
             names = f"one or more of {names}"
         return DeadlineExceeded(self._names[self.rank], names, self._step(), seconds, doing)
@@ -58,3 +66,22 @@ class ExternalCommunicator(Communicator):
                 self.counters.wait_s += spent_s
             else:
                 self.counters.communicate_s += spent_s
+
+
+@dataclass(eq=False)
+class Pending:
+    """The `Work` of a library's operation in progress; ``then`` is called once, when it has ended."""
+
+    comm: ExternalCommunicator
+    doing: str
+    request: Any
+    then: Callable[[], object] | None = None
+    peer: int | None = None
+
+    def wait(self) -> None:
+        request, then = self.request, self.then
+        self.request = self.then = None
+        if request is not None:
+            self.comm._await(request, self.doing, self.peer)
+        if then is not None:
+            then()

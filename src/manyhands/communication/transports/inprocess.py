@@ -14,6 +14,7 @@ import torch
 from torch import Tensor
 
 from manyhands.communication.communicator import DONE, Board, Communicator, Lock, Received, Work
+from manyhands.communication.topology import name_ranks
 from manyhands.communication.transports import exchange
 from manyhands.communication.transports.events import (
     Counters,
@@ -28,7 +29,6 @@ from manyhands.communication.transports.events import (
     Turn,
     Turns,
     amount,
-    name_ranks,
 )
 from manyhands.communication.transports.world import World
 from manyhands.errors import CommunicationError
@@ -40,7 +40,7 @@ class InProcessCommunicator(Communicator):
     shares_memory: ClassVar[bool] = True
     counts_moved: ClassVar[bool] = True
 
-    def __init__(self, world: World, group: Group, index: int) -> None:
+    def __init__(self, world: World[InProcessCommunicator], group: Group, index: int) -> None:
         super().__init__(index, len(group.members), timeout_s=world.timeout_s)
         self.world = world
         self.group = group
@@ -70,13 +70,18 @@ class InProcessCommunicator(Communicator):
         return entry is not None and entry[1].issuperset(self.group.members)
 
     def _all_reduce(self, x: Tensor, weight: float | None) -> Work:
-        self._meet("all_reduce", x, (x, weight), _unzipping(exchange.all_reduce), _weighted(weight))
+        self._reduce("all_reduce", exchange.all_reduce, x, weight)
         self.counters.moved_B += x.nbytes
         return DONE
 
     def _reduce_scatter(self, x: Tensor, weight: float | None) -> None:
-        self._meet("reduce_scatter", x, (x, weight), _unzipping(exchange.reduce_scatter), _weighted(weight))
+        self._reduce("reduce_scatter", exchange.reduce_scatter, x, weight)
         self.counters.moved_B += x.nbytes // self.size
+
+    def _reduce(self, name: str, move: Callable[..., None], x: Tensor, weight: float | None) -> None:
+        """Meet and call ``move`` with all ranks' tensors and all their weights."""
+        detail = "" if weight is None else "weighted"
+        self._meet(name, x, (x, weight), lambda offers: move([t for t, _ in offers], [w for _, w in offers]), detail)
 
     def _all_gather(self, x: Tensor, bounds: Sequence[tuple[int, int]]) -> Work:
         spans = tuple((lo, hi) for lo, hi in bounds)
@@ -120,19 +125,16 @@ class InProcessCommunicator(Communicator):
 
     def locks(self, count: int) -> list[Lock]:
         """Locks that pass from rank to rank in the order of asking."""
-
-        def make(offers: list[None]) -> list[list[Turns]]:
-            return [[Turns(f"lock {i}") for i in range(count)]] * len(offers)
-
-        return [self._lock(turns) for turns in self._meet("allocate", None, None, make, "locks", count)]
+        shared = self._make_once(lambda: [Turns(f"lock {i}") for i in range(count)], "locks", count)
+        return [self._lock(turns) for turns in shared]
 
     def board(self) -> Board:
         """Counters in the process's memory that record when they changed."""
+        return self._board(self._make_once(lambda: Counters(self.size), "board"))
 
-        def make(offers: list[None]) -> list[Counters]:
-            return [Counters(len(offers))] * len(offers)
-
-        return self._board(self._meet("allocate", None, None, make, "board"))
+    def _make_once(self, make: Callable[[], object], what: str, count: int | None = None) -> Any:
+        """One object for all ranks of the group. Collective."""
+        return self._meet("allocate", None, None, lambda _: [make()] * self.size, what, count)
 
     def _lock(self, turns: Turns) -> Lock:
         return InProcessLock(self, turns)
@@ -145,7 +147,7 @@ class InProcessCommunicator(Communicator):
         priced = Operation(
             operation, x.nbytes, 2, (me,), me, self.group.members[at % self.size], True, self.context.purpose
         )
-        with self._timed(operation):
+        with _Timed(self, operation):
             with world.exclusive():
                 ends, cost_s = world.charge(priced, (me,))
             world.wait(self, Elapsed(ends, operation, cost_s))
@@ -158,7 +160,7 @@ class InProcessCommunicator(Communicator):
         destination = group.members[to]
         ranks = self.world_rank, destination
         operation = Operation("send", x.nbytes, 2, ranks, *ranks, self.is_common(x), self.context.purpose)
-        with self._timed(f"send(to rank {destination}, tag {tag})"):
+        with _Timed(self, f"send(to rank {destination}, tag {tag})"):
             copy = x.detach().clone()
             with world.exclusive():
                 at, cost_s = world.charge(operation, (self.world_rank,))
@@ -170,7 +172,7 @@ class InProcessCommunicator(Communicator):
 
     def _recv(self, like: Tensor, frm: int | None, tag: int) -> Received:
         receive = Receive(self.group, self.rank, frm, tag)
-        with self._timed(str(receive)):
+        with _Timed(self, str(receive)):
             self.world.wait(self, receive)
             with self.world.exclusive():
                 _, source, tensor = receive.take()
@@ -210,7 +212,7 @@ class InProcessCommunicator(Communicator):
             numel, dtype, payload_B, common = x.numel(), x.dtype, x.nbytes, self.is_common(x)
         source = None if root is None else group.members[root]
         operation = Operation(name, payload_B, self.size, group.members, source, None, common, self.context.purpose)
-        with self._timed(name):
+        with _Timed(self, name):
             with world.exclusive():
                 meeting = group.join(self.rank, operation, (name, numel, dtype, detail), offer)
                 complete = len(meeting.offers) == self.size
@@ -240,13 +242,12 @@ class InProcessCommunicator(Communicator):
             group.meeting = None
             world.wake(group.members)
 
-    def _timed(self, doing: str) -> _Timed:
-        """Count the time inside as communicating, without waits; refuse to begin in an aborted world."""
-        return _Timed(self, doing)
-
 
 class _Timed:
-    """See `InProcessCommunicator._timed`; a class, because a generator takes twice as long."""
+    """Counts the time inside as communicating, without waits; refuses to begin in an aborted world.
+
+    A class, because a generator takes twice as long.
+    """
 
     __slots__ = ("_begun", "_comm", "_doing", "_waited")
 
@@ -294,7 +295,7 @@ class InProcessBoard:
 
     def _until(self, event: FarEnough) -> None:
         comm, counters = self._comm, self._counters
-        with comm._timed(event.doing):
+        with _Timed(comm, event.doing):
             with comm.world.exclusive():
                 counters.careful += event.careful
                 counters.waiting.add(comm.world_rank)
@@ -321,7 +322,7 @@ class InProcessLock:
             turns.queue.append(self._turn.me)
             free = len(turns.queue) == 1 and turns.free_at <= comm.world.now(comm.world_rank)
         if not free or comm.world.failure is not None:
-            with comm._timed(turns.label):
+            with _Timed(comm, turns.label):
                 comm.world.wait(comm, self._turn)
 
     def __exit__(self, *_: object) -> None:
@@ -334,20 +335,12 @@ class InProcessLock:
                 world.wake([turns.queue[0][1]])
 
 
-def _unzipping(move: Callable[[list[Tensor], list[float | None]], None]) -> Callable[[list[Any]], None]:
-    return lambda offers: move([x for x, _ in offers], [w for _, w in offers])
-
-
 def _copy_of_error(e: Exception) -> Exception:
     """A copy of ``e``: the error of the last rank to arrive concerns all ranks, and each thread must raise its own."""
     copy = type(e).__new__(type(e))
     copy.__dict__.update(e.__dict__)
     copy.args = e.args
     return copy
-
-
-def _weighted(weight: float | None) -> str:
-    return "" if weight is None else "weighted"
 
 
 def _address(x: Tensor) -> int:

@@ -38,8 +38,9 @@ from contextlib import AbstractContextManager
 import torch
 from torch import Tensor
 
+from manyhands.communication.topology import name_ranks
 from manyhands.communication.transport import Start, Transport
-from manyhands.communication.transports.events import Elapsed, Event, Group, Operation, Receive, name_ranks
+from manyhands.communication.transports.events import Elapsed, Event, Group, Operation, Receive
 from manyhands.communication.transports.inprocess import InProcessCommunicator
 from manyhands.communication.transports.world import World
 from manyhands.errors import BadInput, CommunicationError, Deadlock
@@ -59,7 +60,7 @@ class Simulated(Transport):
     virtual = True
 
     @classmethod
-    def world(cls, size: int, *, timeout_s: float) -> World:
+    def world(cls, size: int, *, timeout_s: float) -> SimulatedWorld:
         """See `Transport.world`. A deadlock is found at once, so no wait has a deadline."""
         return SimulatedWorld(size)
 
@@ -103,7 +104,7 @@ class SimulatedCommunicator(InProcessCommunicator):
         return at is not None and at <= self.now
 
 
-class SimulatedWorld(World):
+class SimulatedWorld(World[InProcessCommunicator]):
     """``size`` ranks on virtual clocks that start at 0.
 
     - ``price`` returns the cost of an operation in seconds (None: all are free).
@@ -195,10 +196,6 @@ class SimulatedWorld(World):
             comm.counters.wait_s += waited
         if self.observe is not None:
             self.observe(comm, event, before, now)
-
-    def settle(self, comm: InProcessCommunicator) -> None:
-        """Nothing to do: the rank that runs is the earliest already."""
-        return
 
     def lost(self, comm: InProcessCommunicator, doing: str) -> CommunicationError:
         """A deadlock concerns every rank; otherwise the error names the peer that failed."""

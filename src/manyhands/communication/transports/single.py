@@ -6,14 +6,12 @@ So the serial program is the parallel one with one worker, and needs no branches
 from __future__ import annotations
 
 import contextlib
-import itertools
-import time
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 from typing import Any
 
 from manyhands.communication.transport import Start, Transport
-from manyhands.communication.transports.events import Event, Group, Operation
+from manyhands.communication.transports.events import Event, Group
 from manyhands.communication.transports.inprocess import InProcessCommunicator
 from manyhands.communication.transports.world import World
 from manyhands.errors import CommunicationError, Deadlock, Problem, WorkerFailed
@@ -35,7 +33,7 @@ class Single(Transport):
         return Problem(request, "single has only one worker.", "Use workers=1, or transport=auto.")
 
     @classmethod
-    def world(cls, size: int, *, timeout_s: float) -> World:
+    def world(cls, size: int, *, timeout_s: float) -> _SingleWorld:
         return _SingleWorld(size, timeout_s=timeout_s)
 
 
@@ -44,19 +42,15 @@ class SingleCommunicator(InProcessCommunicator):
 
     transport = Single.name
 
-    def __init__(self, *, timeout_s: float = 60.0, within: tuple[World, Group] | None = None) -> None:
+    def __init__(self, *, timeout_s: float = 60.0, within: tuple[_SingleWorld, Group] | None = None) -> None:
         if within is None:
             world = _SingleWorld(1, timeout_s=timeout_s)
             within = world, world.everyone
         super().__init__(*within, 0)
 
 
-class _SingleWorld(World):
+class _SingleWorld(World[InProcessCommunicator]):
     """There is no other rank: an event that is not due now never will be."""
-
-    def __init__(self, size: int, *, timeout_s: float) -> None:
-        super().__init__(size, timeout_s=timeout_s)
-        self._stamps = itertools.count()
 
     def join(self, group: Group, index: int) -> InProcessCommunicator:
         return SingleCommunicator(within=(self, group))
@@ -73,12 +67,6 @@ class _SingleWorld(World):
 
     def exclusive(self) -> AbstractContextManager[object]:
         return contextlib.nullcontext()
-
-    def now(self, rank: int) -> float:
-        return time.perf_counter()
-
-    def charge(self, operation: Operation, ranks: Sequence[int]) -> tuple[float, float]:
-        return float(next(self._stamps)), 0.0
 
     def wake(self, ranks: Sequence[int]) -> None:
         return

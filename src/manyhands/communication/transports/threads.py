@@ -14,14 +14,13 @@ Every wait has a deadline and ends at once when the world is aborted.
 
 from __future__ import annotations
 
-import itertools
 import threading
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager
 
 from manyhands.communication.transport import Start, Transport
-from manyhands.communication.transports.events import Event, Group, Operation
+from manyhands.communication.transports.events import Event, Group
 from manyhands.communication.transports.inprocess import InProcessCommunicator
 from manyhands.communication.transports.world import World
 from manyhands.errors import DeadlineExceeded
@@ -44,7 +43,7 @@ class Threads(Transport):
             )
 
     @classmethod
-    def world(cls, size: int, *, timeout_s: float) -> World:
+    def world(cls, size: int, *, timeout_s: float) -> ThreadsWorld:
         return ThreadsWorld(size, timeout_s=timeout_s)
 
 
@@ -54,7 +53,7 @@ class ThreadsCommunicator(InProcessCommunicator):
     transport = Threads.name
 
 
-class ThreadsWorld(World):
+class ThreadsWorld(World[InProcessCommunicator]):
     """``size`` ranks on threads, which `run` starts; or the caller's own threads each take a `communicator`.
 
     In the second case, call `abort` from a thread that fails, so that its peers need not wait for their deadline.
@@ -64,7 +63,6 @@ class ThreadsWorld(World):
         super().__init__(size, timeout_s=timeout_s)
         self._lock = threading.Lock()
         self._conditions = [threading.Condition(self._lock) for _ in range(size)]
-        self._stamps = itertools.count()
 
     def join(self, group: Group, index: int) -> ThreadsCommunicator:
         return ThreadsCommunicator(self, group, index)
@@ -72,14 +70,6 @@ class ThreadsWorld(World):
     def exclusive(self) -> AbstractContextManager[object]:
         """Hold the world's lock."""
         return self._lock
-
-    def now(self, rank: int) -> float:
-        """Wall time."""
-        return time.perf_counter()
-
-    def charge(self, operation: Operation, ranks: Sequence[int]) -> tuple[float, float]:
-        """Number the operations, so that messages arrive in order; real time passes by itself."""
-        return float(next(self._stamps)), 0.0
 
     def wake(self, ranks: Sequence[int]) -> None:
         """Let ``ranks`` check again what they wait for."""

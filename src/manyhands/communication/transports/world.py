@@ -7,6 +7,7 @@ simulated  one rank runs at a time, the one whose virtual clock is earliest
 
 from __future__ import annotations
 
+import itertools
 import math
 import queue
 import threading
@@ -15,7 +16,7 @@ import traceback
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
-from typing import TYPE_CHECKING, Any
+from typing import Any, Generic, Protocol, TypeVar
 
 import torch
 from torch import Tensor
@@ -23,11 +24,18 @@ from torch import Tensor
 from manyhands.communication.transports.events import Event, Group, Operation
 from manyhands.errors import CommunicationError, PeerLost, WorkerFailed
 
-if TYPE_CHECKING:
-    from manyhands.communication.transports.inprocess import InProcessCommunicator
+
+class _Rank(Protocol):
+    """What a world reads of a communicator, for error messages."""
+
+    world_rank: int
+    step: int | None
 
 
-class World(ABC):
+Comm = TypeVar("Comm", bound=_Rank)
+
+
+class World(ABC, Generic[Comm]):
     """All ranks of one run, and how they wait for each other."""
 
     #: Seconds from the release of a lock until the next rank continues; 0 where clocks are real and include it.
@@ -41,9 +49,10 @@ class World(ABC):
         # Common memory by the address of its storage. It is kept until `run` ends, because an address is unique only as
         # long as its memory is not freed.
         self.common: dict[int, tuple[Tensor, frozenset[int]]] = {}
+        self._stamps = itertools.count()
 
     @abstractmethod
-    def join(self, group: Group, index: int) -> InProcessCommunicator:
+    def join(self, group: Group, index: int) -> Comm:
         """The communicator of rank ``index`` of ``group``."""
 
     def zeros(self, numel: int, dtype: torch.dtype) -> Tensor:
@@ -54,27 +63,28 @@ class World(ABC):
     def exclusive(self) -> AbstractContextManager[object]:
         """A context in which no other rank changes meetings and mailboxes."""
 
-    @abstractmethod
     def now(self, rank: int) -> float:
-        """Seconds on the clock that measures the time of ``rank``."""
+        """Seconds on the clock that measures the time of ``rank``; wall time by default."""
+        return time.perf_counter()
 
-    def settle(self, comm: InProcessCommunicator) -> None:
+    def settle(self, comm: Comm) -> None:
         """Called before ``comm``'s rank does something that others may see."""
         return
 
-    @abstractmethod
     def charge(self, operation: Operation, ranks: Sequence[int]) -> tuple[float, float]:
         """``ranks`` begin ``operation`` now: return when it ends and what it costs. Called inside `exclusive`."""
+        # Real time passes by itself; operations are only numbered, so that messages arrive in order.
+        return float(next(self._stamps)), 0.0
 
     @abstractmethod
     def wake(self, ranks: Sequence[int]) -> None:
         """Something that ``ranks`` may be waiting for has happened. Called inside `exclusive`."""
 
     @abstractmethod
-    def wait(self, comm: InProcessCommunicator, event: Event) -> None:
+    def wait(self, comm: Comm, event: Event) -> None:
         """Return when ``event`` is due. Called outside `exclusive`."""
 
-    def communicator(self, rank: int) -> InProcessCommunicator:
+    def communicator(self, rank: int) -> Comm:
         """The communicator of ``rank``."""
         return self.join(self.everyone, rank)
 
@@ -85,7 +95,7 @@ class World(ABC):
                 self.failure = rank, reason
             self.wake(range(self.size))
 
-    def lost(self, comm: InProcessCommunicator, doing: str) -> CommunicationError:
+    def lost(self, comm: Comm, doing: str) -> CommunicationError:
         """The error that a rank raises when it finds the world aborted."""
         peer, reason = self.failure or (None, "")
         error = PeerLost(comm.world_rank, peer, comm.step, doing)

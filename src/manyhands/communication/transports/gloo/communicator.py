@@ -13,13 +13,13 @@ import torch
 from torch import Tensor
 
 from manyhands.communication.communicator import Communicator, Received
+from manyhands.communication.transports.external import Pending
 from manyhands.communication.transports.gloo import Gloo
 from manyhands.communication.transports.gloo.listener import Listener
 from manyhands.communication.transports.gloo.notices import Notices
 from manyhands.communication.transports.torch_distributed.communicator import (
     FIRST_OWN_TAG,
     LAST_OWN_TAG,
-    Pending,
     TorchCommunicator,
     dist,
 )
@@ -46,6 +46,7 @@ class GlooCommunicator(TorchCommunicator):
 
     transport: ClassVar[str] = Gloo.name
     _notices: Notices | None = None  # of the whole world
+    _listener: Listener | None = None
 
     @classmethod
     def join_file(cls, path: str | os.PathLike[str], rank: int, size: int, *, timeout_s: float = 60.0) -> Self:
@@ -57,8 +58,6 @@ class GlooCommunicator(TorchCommunicator):
     @classmethod
     def _place(cls, local_rank: int) -> torch.device:
         return torch.device("cpu")
-
-    _listener: Listener | None = None
 
     def _listen(self, like: Tensor, frm: Collection[int], tag: int) -> Received:
         listener = self._listener = self._listener or Listener()
@@ -143,7 +142,7 @@ class GlooCommunicator(TorchCommunicator):
         for backend in group._backends:
             backend._set_default_timeout(timedelta(seconds=self.timeout_s))
         group.timeout_s, group.context, group.servers = self.timeout_s, self.context, self.servers
-        self._made.append(group)
+        self._open_groups.append(group)
         return group
 
     def _wait_for_members(self, store: Any, members: Sequence[int]) -> None:

@@ -1,32 +1,16 @@
 """One worker's communicator on MPI.
 
-Every operation is a nonblocking one that is polled, because MPI's blocking calls have no deadline and spin. Polling
-yields the processor at first and then sleeps, never longer than a twentieth of the time waited so far. That is as fast
-as the blocking call while each rank has a core, and faster otherwise. Means of 100 all_reduce of 28,938 floats with
-MPICH 5.0.2 on 2 cores, in µs:
-
-    ranks          2      4       8
-    blocking      42    120    6561
-    polling       43    131     859
-
 The weights of a mean are gathered first. That costs one MPI latency (2 µs on one host) and makes the factor exactly 1
 for a rank that alone has weight. Tensors are moved as bytes; half precision is summed in float32.
 
-`window` has the memory that ranks access one-sidedly, and locks and boards made of it.
-
-MPI cannot tell a rank that another has failed. So a failing rank reports it on a communicator reserved for that
-(`fail`). If a rank is killed, the launcher ends the others if it cleans up (mpiexec does); otherwise they run into a
-deadline.
+`polling` has the waits, and `window` the memory that ranks access one-sidedly, with locks and boards made of it.
 """
 
 from __future__ import annotations
 
 import contextlib
-import functools
-import os
 import sys
-import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, ClassVar
 
@@ -36,19 +20,14 @@ from torch import Tensor
 
 from manyhands.communication.communicator import Board, Lock, Received, Window, Work, wrong_length
 from manyhands.communication.reduction import coefficients, slices
-from manyhands.communication.transports.external import ExternalCommunicator
+from manyhands.communication.transports.external import Pending
 from manyhands.communication.transports.mpi import Mpi
-from manyhands.communication.transports.mpi.window import MpiBoard, MpiWindow, locks_between
-from manyhands.errors import BadInput, CommunicationError, DeadlineExceeded
-
-#: How often the processor is yielded before the first sleep: about a millisecond, as measured above.
-YIELDS = 1000
-#: The shortest sleep is the kernel's minimum (its timer slack); the longest is too short for a user to notice.
-NAP_S = (50e-6, 1e-3)
-FAILED_TAG = 1
+from manyhands.communication.transports.mpi.polling import FAILED_TAG, PollingCommunicator
+from manyhands.communication.transports.mpi.window import WORD_B, MpiBoard, MpiLock, MpiWindow
+from manyhands.errors import BadInput, CommunicationError
 
 
-class MpiCommunicator(ExternalCommunicator):
+class MpiCommunicator(PollingCommunicator):
     """One MPI process's communicator. Operations progress only while some rank waits in a call."""
 
     transport: ClassVar[str] = Mpi.name
@@ -92,15 +71,16 @@ class MpiCommunicator(ExternalCommunicator):
     # -- memory ----------------------------------------------------------------------------------------------------
 
     def window(self, size_B: int) -> Window:
-        return MpiWindow(self, size_B)
+        return MpiWindow(self, self._open_window(size_B))
 
     def locks(self, count: int) -> list[Lock]:
         """Words of windows; lock i is on rank i mod P."""
-        return locks_between(self, count)
+        words = self._open_window(WORD_B * len(range(self.rank, count, self.size)))
+        return [MpiLock(self, words, i) for i in range(count)]
 
     def board(self) -> Board:
         """Words of a window on rank 0."""
-        return MpiBoard(self)
+        return MpiBoard(self, self._open_window(WORD_B * self.size if self.rank == 0 else 0))
 
     def _open_window(self, size_B: int) -> Any:
         """An MPI window with ``size_B`` zero bytes on this rank, open to all ranks until it is freed. Collective."""
@@ -117,10 +97,10 @@ class MpiCommunicator(ExternalCommunicator):
         self._barrier()
         return window
 
-    def _free_windows(self, kept: int = 0) -> None:
-        """Free all windows but the first ``kept``. Collective; MPI frees none by itself."""
-        freed = self._windows[kept:]
-        del self._windows[kept:]
+    def _free_windows(self, keep: int = 0) -> None:
+        """Free all windows but the first ``keep``. Collective; MPI frees none by itself."""
+        freed = self._windows[keep:]
+        del self._windows[keep:]
         if freed and not self._world._failed:
             self._barrier()
             with self._translating("release"):
@@ -142,7 +122,7 @@ class MpiCommunicator(ExternalCommunicator):
     def _all_reduce(self, x: Tensor, weight: float | None) -> Work:
         summand = self._summand(x, weight, "all_reduce")
         request = self._comm.Iallreduce(self._mpi.IN_PLACE, self._numbers(summand))
-        return _Pending(self, "all_reduce", request, lambda: _copy_unless_same(summand, x))
+        return Pending(self, "all_reduce", request, None if summand is x else lambda: x.copy_(summand))
 
     def _reduce_scatter(self, x: Tensor, weight: float | None) -> None:
         summand = self._summand(x, weight, "reduce_scatter")
@@ -159,21 +139,24 @@ class MpiCommunicator(ExternalCommunicator):
         wide = x if x.dtype in self._sums else x.to(torch.float32)
         if weight is None:
             return wide
-        weights = torch.full((self.size,), weight, dtype=torch.float64)
-        own_weight = weights[:1].clone()
-        self._await(self._comm.Iallgather(self._numbers(own_weight), self._numbers(weights)), doing)
-        factor = (coefficients(weights.tolist()) or [])[self.rank]
+        factor = (coefficients(self._gather_number(weight, torch.float64, doing)) or [])[self.rank]
         if factor == 0:
             wide.zero_()  # whatever it holds
         elif factor != 1:
             wide.mul_(factor)
         return wide
 
+    def _gather_number(self, value: float, dtype: torch.dtype, doing: str) -> list[float]:
+        values = torch.full((self.size,), value, dtype=dtype)
+        own = values[:1].clone()
+        self._await(self._comm.Iallgather(self._numbers(own), self._numbers(values)), doing)
+        return values.tolist()
+
     def _all_gather(self, x: Tensor, bounds: Sequence[tuple[int, int]]) -> Work:
         width = x.element_size()
         lengths, starts = [(hi - lo) * width for lo, hi in bounds], [lo * width for lo, _ in bounds]
         whole = [_bytes(x), lengths, starts, self._mpi.BYTE]
-        return _Pending(self, "all_gather", self._comm.Iallgatherv(self._mpi.IN_PLACE, whole))
+        return Pending(self, "all_gather", self._comm.Iallgatherv(self._mpi.IN_PLACE, whole))
 
     def _all_to_all(self, x: Tensor) -> Tensor:
         result = torch.empty_like(x)
@@ -181,7 +164,7 @@ class MpiCommunicator(ExternalCommunicator):
         return result
 
     def _broadcast(self, x: Tensor, root: int) -> Work:
-        return _Pending(self, "broadcast", self._comm.Ibcast(self._raw(x), root))
+        return Pending(self, "broadcast", self._comm.Ibcast(self._raw(x), root))
 
     def _barrier(self) -> None:
         self._await(self._comm.Ibarrier(), "barrier")
@@ -190,7 +173,7 @@ class MpiCommunicator(ExternalCommunicator):
 
     def _send(self, x: Tensor, to: int, tag: int) -> Work:
         self._check_tag(tag)
-        return _Pending(self, "send", self._comm.Isend(self._raw(x), to, tag), peer=to)
+        return Pending(self, "send", self._comm.Isend(self._raw(x), to, tag), peer=to)
 
     def _recv(self, like: Tensor, frm: int | None, tag: int) -> Received:
         self._check_tag(tag)
@@ -213,10 +196,8 @@ class MpiCommunicator(ExternalCommunicator):
     # -- groups and ends -------------------------------------------------------------------------------------------
 
     def _split(self, color: int) -> MpiCommunicator:
-        colors = torch.full((self.size,), color, dtype=torch.int64)
-        own_color = colors[:1].clone()
-        self._await(self._comm.Iallgather(self._numbers(own_color), self._numbers(colors)), "split")
-        members = [r for r, c in enumerate(colors.tolist()) if c == color]
+        colors = self._gather_number(color, torch.int64, "split")
+        members = [r for r, c in enumerate(colors) if c == color]
         # MPI needs a color of at least 0: the lowest member's rank serves.
         return self._group(lambda: self._comm.Split(members[0], self.rank), members)
 
@@ -266,46 +247,6 @@ class MpiCommunicator(ExternalCommunicator):
             if rank != self._control.rank:
                 self._control.Isend([b"", self._mpi.BYTE], rank, FAILED_TAG)
 
-    # -- waiting ---------------------------------------------------------------------------------------------------
-
-    def _await(self, request: Any, doing: str, peer: int | None = None, status: Any = None) -> None:
-        """Return when ``request`` is done, or raise an error that says why it is not."""
-        whom = None if peer is None else [peer]
-        with self._translating(doing, peer), self._spending(doing):
-            try:
-                self._poll(functools.partial(request.Test, status), doing, lambda s: self._late(doing, s, whom))
-            except CommunicationError:
-                if doing == "recv":  # a late message must not be written to the caller's tensor
-                    request.Cancel()
-                    request.Wait()
-                raise
-
-    @contextlib.contextmanager
-    def _translating(self, doing: str, peer: int | None = None) -> Iterator[None]:
-        """Turn MPI's exceptions into this package's."""
-        try:
-            yield
-        except self._mpi.Exception as e:
-            if "PROC_FAILED" in e.Get_error_string().upper():
-                raise self._lost(doing, peer) from e
-            raise CommunicationError(f"rank {self._names[self.rank]} failed in {doing}: {e.Get_error_string()}") from e
-
-    def _poll(self, done: Callable[[], bool], doing: str, late: Callable[[float], DeadlineExceeded]) -> None:
-        """Return when ``done``; raise `PeerLost` when a rank reports its failure, and ``late`` at the deadline."""
-        t0 = time.perf_counter()
-        for _ in range(YIELDS):
-            if done():
-                return
-            os.sched_yield()
-        while not done():
-            waited_s = time.perf_counter() - t0
-            news = self._mpi.Status()
-            if self._control.Iprobe(self._mpi.ANY_SOURCE, FAILED_TAG, news):
-                raise self._world._lost(doing, news.Get_source())
-            if waited_s > self.timeout_s:
-                raise late(waited_s)
-            time.sleep(min(max(waited_s / 20, NAP_S[0]), NAP_S[1]))
-
     # -- tensors as MPI sees them ----------------------------------------------------------------------------------
 
     def _numbers(self, x: Tensor) -> list[Any]:
@@ -315,46 +256,8 @@ class MpiCommunicator(ExternalCommunicator):
         return [_bytes(x), self._mpi.BYTE]
 
 
-class _Pending:
-    """An MPI operation in progress, and what remains to be done when it has ended."""
-
-    def __init__(
-        self,
-        comm: MpiCommunicator,
-        doing: str,
-        request: Any,
-        then: Callable[[], None] | None = None,
-        *,
-        peer: int | None = None,
-    ) -> None:
-        self._comm, self._doing, self._request, self._then, self._peer = comm, doing, request, then, peer
-
-    def wait(self) -> None:
-        request, then = self._request, self._then
-        self._request = self._then = None
-        if request is not None:
-            self._comm._await(request, self._doing, self._peer)
-        if then is not None:
-            then()
-
-
-def _copy_unless_same(result: Tensor, x: Tensor) -> None:
-    if result is not x:
-        x.copy_(result)
-
-
 def _bytes(x: Tensor) -> Any:
     return x.view(torch.uint8).numpy()
-
-
-def _mpi() -> Any:
-    try:
-        from mpi4py import MPI
-    except (ImportError, RuntimeError) as e:  # RuntimeError: mpi4py is installed without an MPI library
-        raise BadInput(
-            f'transport mpi: there is no usable MPI ({e}). Install one: pip install "manyhands[mpi]".'
-        ) from e
-    return MPI
 
 
 def _unlink_segments() -> None:
@@ -367,3 +270,13 @@ def _unlink_segments() -> None:
             path = Path(line.split(maxsplit=5)[-1])
             if path.parent == Path("/dev/shm") and path.name.startswith("mpich_shm_"):
                 path.unlink(missing_ok=True)
+
+
+def _mpi() -> Any:
+    try:
+        from mpi4py import MPI
+    except (ImportError, RuntimeError) as e:  # RuntimeError: mpi4py is installed without an MPI library
+        raise BadInput(
+            f'transport mpi: there is no usable MPI ({e}). Install one: pip install "manyhands[mpi]".'
+        ) from e
+    return MPI

@@ -25,26 +25,24 @@ its failure. An access has no deadline, because MPI has no flush that can be pol
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
 import torch
 from torch import Tensor
 
-from manyhands.communication.communicator import At, Lock
+from manyhands.communication.communicator import At
+from manyhands.communication.transports.mpi.polling import PollingCommunicator
 from manyhands.errors import CommunicationError
-
-if TYPE_CHECKING:
-    from manyhands.communication.transports.mpi.communicator import MpiCommunicator
 
 WORD_B = 8
 
 
 class _OneSided:
-    """The common part of windows, locks and boards. Collective to make."""
+    """The common part of windows, locks and boards; ``memory`` is an open MPI window."""
 
-    def __init__(self, comm: MpiCommunicator, size_B: int) -> None:
-        self._comm, self._memory, self._mpi = comm, comm._open_window(size_B), comm._mpi
+    def __init__(self, comm: PollingCommunicator, memory: Any) -> None:
+        self._comm, self._memory, self._mpi = comm, memory, comm._mpi
 
     @property
     def _window(self) -> Any:
@@ -90,22 +88,17 @@ class MpiWindow(_OneSided):
                 rows.Free()
 
 
-def locks_between(comm: MpiCommunicator, count: int) -> list[Lock]:
-    """``count`` locks; lock i is on rank i mod P. Collective."""
-    words = _OneSided(comm, WORD_B * len(range(comm.rank, count, comm.size)))
-    return [MpiLock(words, i) for i in range(count)]
+class MpiLock(_OneSided):
+    """See `communicator.Lock`; a word of ``memory``. The same rank must not take it twice."""
 
-
-class MpiLock:
-    """See `communicator.Lock`; a word of ``words``. The same rank must not take it twice."""
-
-    def __init__(self, words: _OneSided, index: int) -> None:
-        self._words, self._comm, self._doing = words, words._comm, f"lock {index}"
+    def __init__(self, comm: PollingCommunicator, memory: Any, index: int) -> None:
+        super().__init__(comm, memory)
+        self._doing = f"lock {index}"
         place, self._target = divmod(index, self._comm.size)
         self._offset_B = place * WORD_B
-        self._holder, self._result = words._words(0)  # rank + 1
-        _, self._own_number = words._words(self._comm.rank + 1)
-        _, self._no_holder = words._words(0)
+        self._holder, self._result = self._words(0)  # rank + 1
+        _, self._own_number = self._words(self._comm.rank + 1)
+        _, self._no_holder = self._words(0)
         #: Always empty: a rank that dies ends all others.
         self.lost: list[int] = []
 
@@ -115,13 +108,13 @@ class MpiLock:
             comm._poll(self._take, self._doing, lambda s: comm._late(self._doing, s, [int(self._holder[0]) - 1]))
 
     def _take(self) -> bool:
-        window = self._words._window
+        window = self._window
         window.Compare_and_swap(self._own_number, self._no_holder, self._result, self._target, self._offset_B)
         window.Flush(self._target)
         return not self._holder[0]
 
     def __exit__(self, *_: object) -> None:
-        window, me = self._words._window, self._comm.rank
+        window, me = self._window, self._comm.rank
         with self._comm._translating(self._doing):
             window.Compare_and_swap(self._no_holder, self._own_number, self._result, self._target, self._offset_B)
             window.Flush(self._target)
@@ -133,8 +126,8 @@ class MpiLock:
 class MpiBoard(_OneSided):
     """See `communicator.Board`; the counters are on rank 0."""
 
-    def __init__(self, comm: MpiCommunicator) -> None:
-        super().__init__(comm, WORD_B * comm.size if comm.rank == 0 else 0)
+    def __init__(self, comm: PollingCommunicator, memory: Any) -> None:
+        super().__init__(comm, memory)
         self._counters, self._result = self._words(*[0] * comm.size)
         _, self._unused = self._words(*[0] * comm.size)
         self._others = [p for p in range(comm.size) if p != comm.rank]

@@ -24,6 +24,8 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 
 from manyhands.communication import futex
+from manyhands.communication.topology import name_ranks
+from manyhands.communication.transports.shared import calls
 from manyhands.communication.transports.shared.segment import Region, Segment
 from manyhands.errors import CommunicationError, DeadlineExceeded, PeerLost
 
@@ -48,18 +50,9 @@ def words_needed(size: int) -> int:
 class SharedBarrier:
     """A barrier on the control words at the start of ``region``; ``names`` are the members' ranks in the world."""
 
-    def __init__(
-        self,
-        region: Region,
-        segment: Segment,
-        rank: int,
-        names: Sequence[int],
-        *,
-        timeout_s: float,
-        describe: Callable[[int], str] = str,
-    ) -> None:
+    def __init__(self, region: Region, segment: Segment, rank: int, names: Sequence[int], *, timeout_s: float) -> None:
         self.rank, self.size, self.timeout_s = rank, (size := len(names)), timeout_s
-        self._names, self._describe = names, describe
+        self._names = names
         self._segment = segment
         self._words = region.words()
         self._count = 0
@@ -87,8 +80,8 @@ class SharedBarrier:
         finally:
             self._peers, self._passes_without_the_gone = peers, False
 
-    def __call__(self, what: int, step: int | None, doing: str, meanwhile: Callable[[], bool] | None = None) -> None:
-        """Return when all ranks have called it as often as this one, with the same number ``what``.
+    def __call__(self, what: int, step: int | None, meanwhile: Callable[[], bool] | None = None) -> None:
+        """Return when all ranks have called it as often as this one, with the same word ``what`` (see `calls`).
 
         ``meanwhile`` is called while waiting; it returns whether it still has something to do.
         """
@@ -100,16 +93,12 @@ class SharedBarrier:
         words[self._cores + self._own_word] = self._arrived_fence()
         for p in self._peers:
             if words[p] < n:
+                t0 = time.perf_counter()
+                self._wait(n, t0, step, what, meanwhile)
+                self.wait_s += time.perf_counter() - t0
                 break
         else:
             self._wake_sleepers()
-            for p in self._peers:
-                if words[p + compare] != what:
-                    raise self._mismatch(p, what, words[p + compare])
-            return
-        t0 = time.perf_counter()
-        self._wait(n, t0, step, doing, meanwhile)
-        self.wait_s += time.perf_counter() - t0
         for p in self._peers:
             if words[p + compare] != what:
                 raise self._mismatch(p, what, words[p + compare])
@@ -117,7 +106,7 @@ class SharedBarrier:
     def _mismatch(self, p: int, own_call: int, peers_call: int) -> CommunicationError:
         me, peer = self._names[self.rank], self._names[p // LINE_WORDS]
         return CommunicationError(
-            f"rank {me} is in {self._describe(own_call)}, but rank {peer} in {self._describe(peers_call)}: all ranks "
+            f"rank {me} is in {calls.describe(own_call)}, but rank {peer} in {calls.describe(peers_call)}: all ranks "
             "of a group must call the same collectives in the same order, with equal shapes and dtypes"
         )
 
@@ -135,7 +124,7 @@ class SharedBarrier:
                 futex.wake(self._release_address)
                 return
 
-    def _wait(self, n: int, t0: float, step: int | None, doing: str, meanwhile: Callable[[], bool] | None) -> None:
+    def _wait(self, n: int, t0: float, step: int | None, what: int, meanwhile: Callable[[], bool] | None) -> None:
         words, missing = self._words, list(self._peers)
         clock = time.perf_counter
         if self.spins:
@@ -156,34 +145,32 @@ class SharedBarrier:
                     meanwhile = None
         own_flag = self._asleep[self.rank]
         nap = NAP_S
-        while True:
-            words[own_flag] = n
-            futex.fence()
-            seen = words[self._release]
-            missing = [p for p in missing if words[p] < n]
-            if not missing:
-                words[own_flag] = 0
-                return
-            if meanwhile is not None:
-                if meanwhile():
-                    nap = 0.001
-                else:
-                    meanwhile, nap = None, NAP_S
-            futex.wait(self._release_address, seen, nap)
-            failed, me = self._segment.failed, self._names[self.rank]
-            gone = [p for p in missing if self._segment.gone(self._names[p // LINE_WORDS])]
-            if gone and self._passes_without_the_gone:
-                self._peers = [p for p in self._peers if p not in gone]
-                missing = [p for p in missing if p not in gone]
-            elif gone:
-                words[own_flag] = 0
-                raise PeerLost(me, self._names[gone[0] // LINE_WORDS], step, doing)
-            if failed is not None and failed != me and any(words[p] < n for p in missing):
-                words[own_flag] = 0
-                raise PeerLost(me, failed, step, doing)
-            if clock() - t0 > self.timeout_s:
-                late = [self._names[p // LINE_WORDS] for p in missing if words[p] < n]
-                if late:
-                    words[own_flag] = 0
-                    late_ranks = f"rank{'s' if len(late) > 1 else ''} {', '.join(map(str, sorted(late)))}"
-                    raise DeadlineExceeded(me, late_ranks, step, clock() - t0, doing)
+        try:
+            while True:
+                words[own_flag] = n
+                futex.fence()
+                seen = words[self._release]
+                missing = [p for p in missing if words[p] < n]
+                if not missing:
+                    return
+                if meanwhile is not None:
+                    if meanwhile():
+                        nap = 0.001
+                    else:
+                        meanwhile, nap = None, NAP_S
+                futex.wait(self._release_address, seen, nap)
+                failed, me = self._segment.failed, self._names[self.rank]
+                gone = [p for p in missing if self._segment.gone(self._names[p // LINE_WORDS])]
+                if gone and self._passes_without_the_gone:
+                    self._peers = [p for p in self._peers if p not in gone]
+                    missing = [p for p in missing if p not in gone]
+                elif gone:
+                    raise PeerLost(me, self._names[gone[0] // LINE_WORDS], step, calls.operation(what))
+                if failed is not None and failed != me and any(words[p] < n for p in missing):
+                    raise PeerLost(me, failed, step, calls.operation(what))
+                if clock() - t0 > self.timeout_s:
+                    late = [self._names[p // LINE_WORDS] for p in missing if words[p] < n]
+                    if late:
+                        raise DeadlineExceeded(me, name_ranks(sorted(late)), step, clock() - t0, calls.operation(what))
+        finally:
+            words[own_flag] = 0

@@ -92,14 +92,11 @@ class SharedBoard:
                 if behind is None:
                     return
                 futex.wait(self._release_address, seen, NAP_S)
-                self._check(behind, missing, time.perf_counter() - t0, doing)
+                me, failed, waited_s = self._names[self._rank], self._segment.failed, time.perf_counter() - t0
+                if failed is not None and failed != me and missing() is not None:
+                    raise PeerLost(me, failed, self._context.step, doing)
+                if waited_s > self._timeout_s and missing() is not None:
+                    raise DeadlineExceeded(me, f"rank {self._names[behind]}", self._context.step, waited_s, doing)
         finally:
             words[own_flag] = 0
             self._context.counters.wait_s += time.perf_counter() - t0
-
-    def _check(self, behind: int, missing: Callable[[], int | None], waited_s: float, doing: str) -> None:
-        me, step, failed = self._names[self._rank], self._context.step, self._segment.failed
-        if failed is not None and failed != me and missing() is not None:
-            raise PeerLost(me, failed, step, doing)
-        if waited_s > self._timeout_s and missing() is not None:
-            raise DeadlineExceeded(me, f"rank {self._names[behind]}", step, waited_s, doing)

@@ -7,20 +7,10 @@ The bits: operation (0–3), dtype (4–10), a flag, weighted or common (11), th
 import torch
 from torch import Tensor
 
-OPERATIONS = (
-    "barrier",
-    "split",
-    "mark",
-    "release",
-    "allocate",
-    "all_reduce",
-    "reduce_scatter",
-    "all_gather",
-    "all_to_all",
-    "broadcast",
-)
-BARRIER, SPLIT, MARK, RELEASE = range(4)
-ALLOCATE, ALL_REDUCE, REDUCE_SCATTER, ALL_GATHER, ALL_TO_ALL, BROADCAST = range(4, 10)
+_PLAIN = ("barrier", "split", "mark", "release", "agree_on_lost", "without")
+BARRIER, SPLIT, MARK, RELEASE, AGREE_ON_LOST, WITHOUT = range(6)
+_WITH_TENSOR = ("allocate", "all_reduce", "reduce_scatter", "all_gather", "all_to_all", "broadcast")
+ALLOCATE, ALL_REDUCE, REDUCE_SCATTER, ALL_GATHER, ALL_TO_ALL, BROADCAST = range(6, 12)
 DTYPES = sorted({d for d in vars(torch).values() if isinstance(d, torch.dtype)}, key=str)
 DTYPE = {dtype: code << 4 for code, dtype in enumerate(DTYPES)}
 WEIGHTED = COMMON = 1 << 11
@@ -33,10 +23,20 @@ def payload(x: Tensor) -> int:
     return DTYPE[x.dtype] + x.numel() * NUMEL
 
 
+def allocation(numel: int, dtype: torch.dtype = torch.uint8, *, common: bool = False) -> int:
+    """The word of a call that allocates memory."""
+    return ALLOCATE + DTYPE[dtype] + (COMMON if common else 0) + numel * NUMEL
+
+
+def operation(what: int) -> str:
+    """The name of a word's operation."""
+    return (_PLAIN + _WITH_TENSOR)[what % 16]
+
+
 def describe(what: int) -> str:
     """The call that a word stands for, as text: ``all_reduce(3 float32, weighted)``."""
-    name, dtype = OPERATIONS[what % 16], DTYPES[what // 16 % 128]
-    if what % 16 < ALLOCATE:
+    name, dtype = operation(what), DTYPES[what // 16 % 128]
+    if name in _PLAIN:
         return name
     how = ", weighted" if name != "allocate" else ", common"
     root = f", from rank {what // ROOT % 2**12}" if name == "broadcast" else ""

@@ -29,13 +29,12 @@ from torch import Tensor
 
 from manyhands.communication.communicator import DONE, Board, Communicator, Lock, Received, Work
 from manyhands.communication.reduction import coefficients, reduce_into, slices
-from manyhands.communication.topology import Mesh
 from manyhands.communication.transports.shared import Shared, calls, mutex
 from manyhands.communication.transports.shared.barrier import LINE_WORDS, SharedBarrier, words_needed
 from manyhands.communication.transports.shared.board import SharedBoard, board_B
 from manyhands.communication.transports.shared.mailbox import Mailbox, Outgoing, bytes_needed
 from manyhands.communication.transports.shared.segment import FIRST_B, PAGE_B, Region, Segment
-from manyhands.communication.transports.shared.symmetric import SymmetricMemory
+from manyhands.communication.transports.shared.symmetric import Symmetric, SymmetricMemory
 from manyhands.errors import BadInput
 
 #: Bytes of one staging buffer of one rank; larger tensors are split into chunks.
@@ -104,11 +103,8 @@ class SharedCommunicator(Communicator):
         self._doubles = self._control.doubles()
         self._words = self._control.words()
         super().__init__(rank, size, timeout_s=timeout_s)
-        self._enter = SharedBarrier(
-            self._control, segment, rank, self._names, timeout_s=timeout_s, describe=calls.describe
-        )
+        self._enter = SharedBarrier(self._control, segment, rank, self._names, timeout_s=timeout_s)
         self._mailbox: Mailbox | None = None
-        self._mail_region = (control_offset + self._layout.mailbox, bytes_needed(size))
         self._turn = 0  # which of the two exchange words is next
         self._staging_turn = 0
         self._symmetric: SymmetricMemory = SymmetricMemory(
@@ -138,17 +134,17 @@ class SharedCommunicator(Communicator):
     def _publish_step(self, step: int | None) -> None:
         self._words[self._layout.steps // 8 + self.rank] = 0 if step is None else step + 1
 
-    def _meet(self, doing: str, call: int) -> None:
+    def _meet(self, call: int) -> None:
         mailbox = self._mailbox
-        self._enter(call, self.context.step, doing, mailbox.progress if mailbox is not None else None)
+        self._enter(call, self.context.step, mailbox.progress if mailbox is not None else None)
 
-    def _exchange(self, value: float | None, doing: str, call: int) -> list[float | None]:
+    def _exchange(self, value: float | None, call: int) -> list[float | None]:
         """The numbers of all ranks, by one barrier. None is sent as NaN, and NaN as infinity, which also is a veto."""
         self._turn ^= 1
         base = self._layout.exchange // 8 + self._turn * self.size * LINE_WORDS
         doubles = self._doubles
         doubles[base + self.rank * LINE_WORDS] = _NAN if value is None else value if value == value else _INFINITY
-        self._meet(doing, call)
+        self._meet(call)
         numbers = [doubles[base + p * LINE_WORDS] for p in range(self.size)]
         return [None if x != x else x for x in numbers]
 
@@ -158,26 +154,29 @@ class SharedCommunicator(Communicator):
         used_B = max(numel * dtype.itemsize, 1)
         stride_B = 0 if common else -(-used_B // PAGE_B) * PAGE_B + SLOT_SHIFT_B
         total_B = used_B + stride_B * (self.size - 1)
-        call = calls.ALLOCATE + calls.DTYPE[dtype] + (calls.COMMON if common else 0) + numel * calls.NUMEL
-        region = self._reserve(total_B, "allocate", call)
+        region = self._reserve(total_B, calls.allocation(numel, dtype, common=common))
         start = stride_B * self.rank
         self._symmetric.add(region, start, used_B, common=common, stride_B=stride_B)
         return region.tensor(start, numel, dtype)
 
-    def _reserve(self, size_B: int, doing: str, call: int) -> Region:
-        offset = float(self._segment.reserve(size_B)) if self.rank == 0 else None
-        agreed = self._exchange(offset, doing, call)[0]
-        assert agreed is not None
-        return self._segment.map(int(agreed), size_B)
+    def _reserve(self, size_B: int, call: int) -> Region:
+        return self._segment.map(self._agree_on_offset(size_B, call), size_B)
+
+    def _agree_on_offset(self, size_B: int, call: int, *, leader: int = 0) -> int:
+        """Rank ``leader`` reserves ``size_B`` bytes of the memory file and tells the others where."""
+        own = float(self._segment.reserve(size_B)) if self.rank == leader else None
+        offset = self._exchange(own, call)[leader]
+        assert offset is not None
+        return int(offset)
 
     def locks(self, count: int) -> list[Lock]:
         """Robust mutexes in a region of their own."""
         size_B = max(count, 1) * mutex.LINE_B
-        region = self._reserve(size_B, "allocate", calls.ALLOCATE + calls.DTYPE[torch.uint8] + size_B * calls.NUMEL)
+        region = self._reserve(size_B, calls.allocation(size_B))
         if self.rank == 0:
             for i in range(count):
                 mutex.initialise(region.address + i * mutex.LINE_B)
-        self._meet("allocate", calls.BARRIER)
+        self._meet(calls.allocation(size_B))
         return [
             mutex.RobustMutex(region, i, self._names[self.rank], self.context, timeout_s=self.timeout_s)
             for i in range(count)
@@ -186,14 +185,14 @@ class SharedCommunicator(Communicator):
     def board(self) -> Board:
         """A board in a region of its own."""
         size_B = board_B(self.size)
-        region = self._reserve(size_B, "allocate", calls.ALLOCATE + calls.DTYPE[torch.uint8] + size_B * calls.NUMEL)
+        region = self._reserve(size_B, calls.allocation(size_B))
         return SharedBoard(region, self._segment, self.rank, self._names, self.context, timeout_s=self.timeout_s)
 
     def mark(self) -> int:
         """The current end of the memory file."""
         if self._within is not None:
             raise BadInput("mark and release work only on the communicator of all ranks, not on a group.")
-        return int(self._exchange(float(self._segment.end), "mark", calls.MARK)[0] or 0)
+        return int(self._exchange(float(self._segment.end), calls.MARK)[0] or 0)
 
     def release(self, mark: int) -> None:
         """Free the memory reserved since ``mark`` that lies beyond the last region still in use by any process."""
@@ -208,20 +207,20 @@ class SharedCommunicator(Communicator):
         if end > mark:
             gc.collect()
             end = self._segment.mapped_until(mark)
-        end = max(int(e or 0) for e in self._exchange(float(end), "release", calls.RELEASE))
+        end = max(int(e or 0) for e in self._exchange(float(end), calls.RELEASE))
         self._symmetric.take_back(held)
         if self.rank == 0:
             self._segment.truncate(end)
-        self._meet("release", calls.RELEASE)
+        self._meet(calls.RELEASE)
 
     def is_common(self, x: Tensor) -> bool:
         symmetric = self._find(x)
         return symmetric is not None and symmetric.common
 
-    def _stage(self, dtype: torch.dtype, numel: int, doing: str, call: int) -> list[Tensor]:
+    def _stage(self, dtype: torch.dtype, numel: int, call: int) -> list[Tensor]:
         """Every rank's staging buffer of this turn, as ``numel`` elements."""
         if self._staging is None:
-            self._staging = self._reserve(2 * self.size * (STAGING_B + SLOT_SHIFT_B), doing, call)
+            self._staging = self._reserve(2 * self.size * (STAGING_B + SLOT_SHIFT_B), call)
         step_B = STAGING_B + SLOT_SHIFT_B
         self._staging_turn ^= 1
         base = self._staging_turn * self.size * step_B
@@ -229,23 +228,24 @@ class SharedCommunicator(Communicator):
 
     # -- collectives -------------------------------------------------------------------------------------------
 
+    def _locate(self, x: Tensor, operation: int, weight: float | None = None) -> tuple[Symmetric | None, int]:
+        """The counterparts of ``x`` if it is symmetric, and the word of this call."""
+        symmetric = self._find(x)
+        payload = calls.payload(x) if symmetric is None else symmetric.payload
+        return symmetric, operation + payload + (0 if weight is None else calls.WEIGHTED)
+
     def _all_reduce(self, x: Tensor, weight: float | None) -> Work:
         t0, waited = time.perf_counter(), self._enter.wait_s
-        symmetric = self._find(x)
-        call = (
-            calls.ALL_REDUCE
-            + (calls.payload(x) if symmetric is None else symmetric.payload)
-            + (0 if weight is None else calls.WEIGHTED)
-        )
+        symmetric, call = self._locate(x, calls.ALL_REDUCE, weight)
         if symmetric is not None and symmetric.common:
-            self._reduce_common(symmetric.slices[self.rank], weight, "all_reduce", call)
-            self._meet("all_reduce", call)
+            self._reduce_common(symmetric.slices[self.rank], weight, call)
+            self._meet(call)
         elif symmetric is not None and x.numel() * x.element_size() > ONE_SHOT_B:
-            factors = coefficients(self._exchange(weight, "all_reduce", call))
+            factors = coefficients(self._exchange(weight, call))
             self._reduce_everywhere(symmetric.slices[self.rank], factors)
-            self._meet("all_reduce", call)
+            self._meet(call)
         else:
-            self._staged_all_reduce(x, weight, "all_reduce", call)
+            self._staged_all_reduce(x, weight, call)
         self._account(t0, waited)
         return DONE
 
@@ -257,61 +257,55 @@ class SharedCommunicator(Communicator):
                 part.copy_(own_slice)
         self.counters.moved_B += (self.size - 1) * own_slice.nbytes
 
-    def _reduce_common(self, parts: list[Tensor], weight: float | None, doing: str, call: int) -> None:
+    def _reduce_common(self, parts: list[Tensor], weight: float | None, call: int) -> None:
         """Replace this rank's slice of common memory by the sum over ranks, all of which contribute that slice."""
-        factors = coefficients(self._exchange(weight, doing, call))
+        factors = coefficients(self._exchange(weight, call))
         scratch = torch.empty_like(parts[0])  # a running sum would read itself
         reduce_into(scratch, parts, factors)
         parts[0].copy_(scratch)
         self.counters.moved_B += scratch.nbytes
 
-    def _staged_all_reduce(self, x: Tensor, weight: float | None, doing: str, call: int) -> None:
+    def _staged_all_reduce(self, x: Tensor, weight: float | None, call: int) -> None:
         chunk = STAGING_B // x.element_size()
         for at in range(0, max(x.numel(), 1), chunk):
             part = x[at : at + chunk]
-            stage = self._stage(x.dtype, part.numel(), doing, call)
+            stage = self._stage(x.dtype, part.numel(), call)
             stage[self.rank].copy_(part)
             self.counters.moved_B += part.nbytes
-            factors = coefficients(self._exchange(weight, doing, call))
+            factors = coefficients(self._exchange(weight, call))
             if part.nbytes <= ONE_SHOT_B:
                 reduce_into(part, [s if p != self.rank else part for p, s in enumerate(stage)], factors)
             else:
                 lo, hi = slices(part.numel(), self.size)[self.rank]
                 self._reduce_everywhere([s[lo:hi] for s in stage], factors)
-                self._meet(doing, call)
+                self._meet(call)
                 part.copy_(stage[self.rank])
 
     def _reduce_scatter(self, x: Tensor, weight: float | None) -> None:
         t0, waited = time.perf_counter(), self._enter.wait_s
-        symmetric = self._find(x)
-        call = (
-            calls.REDUCE_SCATTER
-            + (calls.payload(x) if symmetric is None else symmetric.payload)
-            + (0 if weight is None else calls.WEIGHTED)
-        )
+        symmetric, call = self._locate(x, calls.REDUCE_SCATTER, weight)
         if symmetric is None:
-            self._staged_all_reduce(x, weight, "reduce_scatter", call)
+            self._staged_all_reduce(x, weight, call)
         elif symmetric.common:
-            self._reduce_common(symmetric.slices[self.rank], weight, "reduce_scatter", call)
+            self._reduce_common(symmetric.slices[self.rank], weight, call)
         else:
-            factors = coefficients(self._exchange(weight, "reduce_scatter", call))
+            factors = coefficients(self._exchange(weight, call))
             parts = symmetric.slices[self.rank]
             reduce_into(parts[self.rank], parts, factors)
         self._account(t0, waited)
 
     def _all_gather(self, x: Tensor, bounds: Sequence[tuple[int, int]]) -> Work:
         t0, waited = time.perf_counter(), self._enter.wait_s
-        symmetric = self._find(x)
-        call = calls.ALL_GATHER + (calls.payload(x) if symmetric is None else symmetric.payload)
+        symmetric, call = self._locate(x, calls.ALL_GATHER)
         if symmetric is not None and symmetric.common:
-            self._meet("all_gather", call)
+            self._meet(call)
         elif symmetric is not None:
-            self._meet("all_gather", call)
+            self._meet(call)
             for p, (lo, hi) in enumerate(bounds):
                 if p != self.rank and hi > lo:
                     x[lo:hi].copy_(symmetric.slots[p][lo:hi])
                     self.counters.moved_B += (hi - lo) * x.element_size()
-            self._meet("all_gather", call)
+            self._meet(call)
         else:
             self._staged_all_gather(x, bounds, call)
         self._account(t0, waited)
@@ -321,12 +315,12 @@ class SharedCommunicator(Communicator):
         chunk = STAGING_B // x.element_size()
         longest = max(hi - lo for lo, hi in bounds)
         for at in range(0, max(longest, 1), chunk):
-            stage = self._stage(x.dtype, min(chunk, longest - at), "all_gather", call)
+            stage = self._stage(x.dtype, min(chunk, longest - at), call)
             ranges = [(min(lo + at, hi), min(lo + at + chunk, hi)) for lo, hi in bounds]
             lo, hi = ranges[self.rank]
             stage[self.rank][: hi - lo].copy_(x[lo:hi])
             self.counters.moved_B += (hi - lo) * x.element_size()
-            self._meet("all_gather", call)
+            self._meet(call)
             for p, (lo, hi) in enumerate(ranges):
                 if p != self.rank:
                     x[lo:hi].copy_(stage[p][: hi - lo])
@@ -339,9 +333,9 @@ class SharedCommunicator(Communicator):
         chunk = max(STAGING_B // x.element_size() // self.size, 1)
         for at in range(0, max(outgoing.shape[1], 1), chunk):
             part = outgoing[:, at : at + chunk]
-            stage = [s.view(self.size, -1) for s in self._stage(x.dtype, part.numel(), "all_to_all", call)]
+            stage = [s.view(self.size, -1) for s in self._stage(x.dtype, part.numel(), call)]
             stage[self.rank].copy_(part)
-            self._meet("all_to_all", call)
+            self._meet(call)
             for p in range(self.size):
                 incoming[p, at : at + chunk].copy_(stage[p][self.rank])
             self.counters.moved_B += part.nbytes
@@ -352,17 +346,17 @@ class SharedCommunicator(Communicator):
         t0, waited = time.perf_counter(), self._enter.wait_s
         call = calls.BROADCAST + calls.payload(x) + calls.ROOT * root
         if self.is_common(x):
-            self._meet("broadcast", call)
+            self._meet(call)
             self._account(t0, waited)
             return DONE
         chunk = STAGING_B // x.element_size()
         for at in range(0, max(x.numel(), 1), chunk):
             part = x[at : at + chunk]
-            stage = self._stage(x.dtype, part.numel(), "broadcast", call)[root]
+            stage = self._stage(x.dtype, part.numel(), call)[root]
             if self.rank == root:
                 stage.copy_(part)
                 self.counters.moved_B += part.nbytes
-            self._meet("broadcast", call)
+            self._meet(call)
             if self.rank != root:
                 part.copy_(stage)
         self._account(t0, waited)
@@ -370,20 +364,20 @@ class SharedCommunicator(Communicator):
 
     def _barrier(self) -> None:
         t0, waited = time.perf_counter(), self._enter.wait_s
-        self._meet("barrier", calls.BARRIER)
+        self._meet(calls.BARRIER)
         self._account(t0, waited)
 
     def _account(self, t0: float, waited_before: float) -> None:
-        waited = self._enter.wait_s - waited_before
-        self.counters.wait_s += waited
-        self.counters.communicate_s += time.perf_counter() - t0 - waited
+        counters, waited = self.context.counters, self._enter.wait_s - waited_before
+        counters.wait_s += waited
+        counters.communicate_s += time.perf_counter() - t0 - waited
 
     # -- messages ----------------------------------------------------------------------------------------------
 
     @property
     def _mail(self) -> Mailbox:
         if self._mailbox is None:
-            region = self._segment.map(*self._mail_region)
+            region = self._segment.map(self._control.offset + self._layout.mailbox, bytes_needed(self.size))
             self._mailbox = Mailbox(region, self._segment, self.rank, self._names, timeout_s=self.timeout_s)
         return self._mailbox
 
@@ -425,7 +419,7 @@ class SharedCommunicator(Communicator):
         if self.size == 1:
             return []
         with self._enter.passing_without_the_gone():
-            self._meet("agree_on_lost", calls.BARRIER)
+            self._meet(calls.AGREE_ON_LOST)
             gone = self.lost()
             return [p for first in range(0, self.size, _BITS) for p in self._said_to_be(gone, first)]
 
@@ -436,31 +430,24 @@ class SharedCommunicator(Communicator):
         exchange, which is not negative, or an older one of this kind, which names no living rank.
         """
         mask_of_gone = sum(1 << p - first for p in gone if first <= p < first + _BITS)
-        numbers = self._exchange(float(-1 - mask_of_gone), "agree_on_lost", calls.BARRIER)
+        numbers = self._exchange(float(-1 - mask_of_gone), calls.AGREE_ON_LOST)
         masks = [int(-1 - x) for x in numbers if x is not None and -math.inf < x < 0]
         return [first + bit for bit in range(_BITS) if any(mask >> bit & 1 for mask in masks)]
 
     def without(self, lost: Sequence[int]) -> Communicator:
         """A group as `split` makes it, of the remaining ranks."""
         members = [p for p in range(self.size) if p not in lost]
-        offset = float(self._segment.reserve(self.control_B(len(members)))) if members[0] == self.rank else None
         with self._enter.passing_without_the_gone():
-            place = self._exchange(offset, "without", calls.BARRIER)[members[0]]
-        assert place is not None
-        group = self._group(int(place), members)
-        group.context, group.mesh = self.context, Mesh(data=len(members))
+            offset = self._agree_on_offset(self.control_B(len(members)), calls.WITHOUT, leader=members[0])
+        group = self._group(offset, members)
+        group.context = self.context
         return group
 
     def _split(self, color: int) -> Communicator:
-        colors = [int(c or 0) for c in self._exchange(float(color), "split", calls.SPLIT)]
+        colors = [int(c or 0) for c in self._exchange(float(color), calls.SPLIT)]
         members = [p for p in range(self.size) if colors[p] == color]
-        offset = None
-        if members[0] == self.rank:
-            offset = float(self._segment.reserve(self.control_B(len(members))))
-        offsets = self._exchange(offset, "split", calls.SPLIT)
-        place = offsets[members[0]]
-        assert place is not None
-        return self._group(int(place), members)
+        offset = self._agree_on_offset(self.control_B(len(members)), calls.SPLIT, leader=members[0])
+        return self._group(offset, members)
 
     def _alone(self) -> Communicator:
         return self._group(self._segment.reserve(self.control_B(1)), [self.rank])

@@ -17,9 +17,8 @@ from __future__ import annotations
 
 import time
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from typing import Any
 
 import torch
 from torch import Tensor
@@ -235,7 +234,7 @@ class Mailbox:
             self._words[rank * LINE_WORDS] = (self._words[rank * LINE_WORDS] + 1) & 0xFFFFFFFF
             futex.wake(self._region.address + rank * LINE_WORDS * 8)
 
-    def _wait(self, ready: Any, who: str, doing: str, step: int | None, ranks: Sequence[int]) -> None:
+    def _wait(self, ready: Callable[[], bool], who: str, doing: str, step: int | None, ranks: Sequence[int]) -> None:
         """Wait until ``ready``, which any living rank in ``ranks`` can bring about."""
         clock = time.perf_counter
         t0 = clock()

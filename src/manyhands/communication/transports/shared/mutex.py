@@ -17,6 +17,7 @@ import sys
 import time
 
 from manyhands.communication.counting import Context
+from manyhands.communication.futex import timespec
 from manyhands.communication.transports.shared.segment import Region
 from manyhands.errors import CommunicationError, DeadlineExceeded
 
@@ -37,19 +38,12 @@ if sys.platform == "linux":
     _timedlock.argtypes = (ctypes.c_void_p, ctypes.c_void_p)
 
 
-class _Timespec(ctypes.Structure):
-    _fields_ = (("tv_sec", ctypes.c_long), ("tv_nsec", ctypes.c_long))
-
-
 def initialise(address: int) -> None:
     """Make the 48 bytes at ``address`` an unlocked robust mutex; called by one process, before any other uses it."""
     attributes = ctypes.create_string_buffer(16)
-    for call, *arguments in (
-        (_libc.pthread_mutexattr_init,),
-        (_libc.pthread_mutexattr_setpshared, _SHARED),
-        (_libc.pthread_mutexattr_setrobust, _ROBUST),
-    ):
-        _check(call(attributes, *arguments))
+    _check(_libc.pthread_mutexattr_init(attributes))
+    _check(_libc.pthread_mutexattr_setpshared(attributes, _SHARED))
+    _check(_libc.pthread_mutexattr_setrobust(attributes, _ROBUST))
     _check(_libc.pthread_mutex_init(ctypes.c_void_p(address), attributes))
     _check(_libc.pthread_mutexattr_destroy(attributes))
 
@@ -91,9 +85,8 @@ class RobustMutex:
         t0 = time.perf_counter()
         try:
             while True:
-                until = time.clock_gettime(time.CLOCK_REALTIME) + _NAP_S
-                spec = _Timespec(int(until), int((until % 1) * 1e9))
-                code: int = _timedlock(self._address, ctypes.byref(spec))
+                until = timespec(time.clock_gettime(time.CLOCK_REALTIME) + _NAP_S)
+                code: int = _timedlock(self._address, ctypes.byref(until))
                 if code != errno.ETIMEDOUT:
                     return code
                 waited = time.perf_counter() - t0

@@ -48,7 +48,7 @@ class SymmetricMemory:
     def __init__(self, size: int, within: tuple[SymmetricMemory, Sequence[int]] | None) -> None:
         self._size, self._within = size, within
         self._allocations: list[_Allocation] = []  # by address
-        self._found: dict[tuple[int, int, torch.dtype], Symmetric] = {}
+        self._cache: dict[tuple[int, int, torch.dtype], Symmetric] = {}
 
     def add(self, region: Region, start_B: int, used_B: int, *, common: bool, stride_B: int) -> None:
         """Register this rank's part of ``region``, from ``start_B`` on; the ranks' parts are ``stride_B`` apart."""
@@ -59,7 +59,7 @@ class SymmetricMemory:
         """``x`` with its counterparts; None if it is not in symmetric memory."""
         key = (x.data_ptr(), x.numel(), x.dtype)
         try:
-            return self._found[key]
+            return self._cache[key]
         except KeyError:
             pass
         # Only the last allocation that does not begin after it can contain it.
@@ -72,15 +72,15 @@ class SymmetricMemory:
             common, slots = wider.common, [wider.slots[r] for r in self._within[1]]
         else:
             return None
-        if len(self._found) >= CACHED:
-            self._found.clear()
+        if len(self._cache) >= CACHED:
+            self._cache.clear()
         parts = [[s[lo:hi] for s in slots] for lo, hi in slices(key[1], self._size)]
-        symmetric = self._found[key] = Symmetric(common, calls.payload(x), slots, parts)
+        symmetric = self._cache[key] = Symmetric(common, calls.payload(x), slots, parts)
         return symmetric
 
     def let_go(self, mark: int) -> list[_Held]:
         """Keep only weak references to what is beyond ``mark`` in the memory file, and return them for `take_back`."""
-        self._found.clear()
+        self._cache.clear()
         held = [
             (weakref.ref(a.region.memory), a.region.offset, a.region.size_B, a[:3], a.stride_B)
             for a in self._allocations

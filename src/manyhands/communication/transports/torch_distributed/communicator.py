@@ -42,9 +42,9 @@ from torch import Tensor
 
 from manyhands.communication.communicator import Received, Work, wrong_length
 from manyhands.communication.reduction import coefficients, reduce_into, slices
-from manyhands.communication.transports.external import ExternalCommunicator
-from manyhands.communication.transports.framing import frame, unframe
+from manyhands.communication.transports.external import ExternalCommunicator, Pending
 from manyhands.communication.transports.torch_distributed import TorchTransport
+from manyhands.communication.transports.torch_distributed.framing import frame, unframe
 from manyhands.errors import BadInput, CommunicationError, DeadlineExceeded, Deadlock
 
 #: Tags from here on are reserved, one for each successive exchange; the user's are lower.
@@ -144,7 +144,7 @@ class TorchCommunicator(ExternalCommunicator):
         except RuntimeError as e:
             missing = [r for r in range(self.size) if not self._store.check([f"here/{r}"])]
             seconds = time.perf_counter() - t0
-            raise (self._late("join", seconds, missing) if missing else self._translated(e, "join", seconds)) from e
+            raise (self._late("join", seconds, missing) if missing else self._error_for(e, "join", seconds)) from e
 
     @property
     def _backend(self) -> Any:
@@ -311,7 +311,7 @@ class TorchCommunicator(ExternalCommunicator):
 
     def fail(self) -> None:
         """Close the connections, which the peers notice at once."""
-        for group in self._made:
+        for group in self._open_groups:
             group.fail()
         self._errors.append("fail")
         self.close()
@@ -340,9 +340,9 @@ class TorchCommunicator(ExternalCommunicator):
         except RuntimeError as e:
             self._errors.append(doing)
             self.usable = False
-            raise self._translated(e, doing, time.perf_counter() - t0, peer) from e
+            raise self._error_for(e, doing, time.perf_counter() - t0, peer) from e
 
-    def _translated(self, e: RuntimeError, doing: str, seconds: float, peer: int | None = None) -> CommunicationError:
+    def _error_for(self, e: RuntimeError, doing: str, seconds: float, peer: int | None = None) -> CommunicationError:
         """This package's error for a backend's message (texts: gloo/transport/tcp, c10d/ProcessGroup*.cpp)."""
         text = str(e).lower()
         me = f"rank {self._names[self.rank]}"
@@ -353,28 +353,6 @@ class TorchCommunicator(ExternalCommunicator):
         if any(phrase in text for phrase in ("peer", "broken pipe", "connection", "socket", "aborted")):
             return self._lost(doing, peer)
         return CommunicationError(f"{me} failed in {doing}: {str(e).splitlines()[0]}")
-
-
-class Pending:
-    """Operations of the backend in progress, and what remains to be done when they have ended."""
-
-    def __init__(
-        self,
-        comm: TorchCommunicator,
-        doing: str,
-        works: Sequence[Any],
-        then: Callable[[], None] | None = None,
-        *,
-        peer: int | None = None,
-    ) -> None:
-        self._comm, self._doing, self._works, self._then, self._peer = comm, doing, works, then, peer
-
-    def wait(self) -> None:
-        works, then = self._works, self._then
-        self._works, self._then = (), None
-        self._comm._await(works, self._doing, self._peer)
-        if then is not None:
-            then()
 
 
 def _hang_up(backends: list[Any], errors: list[str]) -> None:

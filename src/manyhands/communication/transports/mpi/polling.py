@@ -1,0 +1,75 @@
+"""How a rank waits for MPI: with a deadline, and listening for ranks that fail.
+
+Every operation is a nonblocking one that is polled, because MPI's blocking calls have no deadline and spin. Polling
+yields the processor at first and then sleeps, never longer than a twentieth of the time waited so far. That is as fast
+as the blocking call while each rank has a core, and faster otherwise. Means of 100 all_reduce of 28,938 floats with
+MPICH 5.0.2 on 2 cores, in µs:
+
+    ranks          2      4       8
+    blocking      42    120    6561
+    polling       43    131     859
+
+MPI cannot tell a rank that another has failed. So a failing rank reports it on a communicator reserved for that
+(`fail`). If a rank is killed, the launcher ends the others if it cleans up (mpiexec does); otherwise they run into a
+deadline.
+"""
+
+import contextlib
+import functools
+import os
+import time
+from collections.abc import Callable, Iterator
+from typing import Any
+
+from manyhands.communication.transports.external import ExternalCommunicator
+from manyhands.errors import CommunicationError, DeadlineExceeded
+
+#: How often the processor is yielded before the first sleep: about a millisecond, as measured above.
+YIELDS = 1000
+#: The shortest sleep is the kernel's minimum (its timer slack); the longest is too short for a user to notice.
+NAP_S = (50e-6, 1e-3)
+FAILED_TAG = 1
+
+
+class PollingCommunicator(ExternalCommunicator):
+    """The waits of `MpiCommunicator`, which its windows, locks and boards use too."""
+
+    _mpi: Any  # mpi4py's module
+    _control: Any  # the MPI communicator on which failures are reported
+
+    def _await(self, request: Any, doing: str, peer: int | None = None, status: Any = None) -> None:
+        whom = None if peer is None else [peer]
+        with self._translating(doing, peer), self._spending(doing):
+            try:
+                self._poll(functools.partial(request.Test, status), doing, lambda s: self._late(doing, s, whom))
+            except CommunicationError:
+                if doing == "recv":  # a late message must not be written to the caller's tensor
+                    request.Cancel()
+                    request.Wait()
+                raise
+
+    @contextlib.contextmanager
+    def _translating(self, doing: str, peer: int | None = None) -> Iterator[None]:
+        """Turn MPI's exceptions into this package's."""
+        try:
+            yield
+        except self._mpi.Exception as e:
+            if "PROC_FAILED" in e.Get_error_string().upper():
+                raise self._lost(doing, peer) from e
+            raise CommunicationError(f"rank {self._names[self.rank]} failed in {doing}: {e.Get_error_string()}") from e
+
+    def _poll(self, done: Callable[[], bool], doing: str, late: Callable[[float], DeadlineExceeded]) -> None:
+        """Return when ``done``; raise `PeerLost` when a rank reports its failure, and ``late`` at the deadline."""
+        t0 = time.perf_counter()
+        for _ in range(YIELDS):
+            if done():
+                return
+            os.sched_yield()
+        while not done():
+            waited_s = time.perf_counter() - t0
+            news = self._mpi.Status()
+            if self._control.Iprobe(self._mpi.ANY_SOURCE, FAILED_TAG, news):
+                raise self._world._lost(doing, news.Get_source())
+            if waited_s > self.timeout_s:
+                raise late(waited_s)
+            time.sleep(min(max(waited_s / 20, NAP_S[0]), NAP_S[1]))
