@@ -145,7 +145,7 @@ class SharedCommunicator(Communicator):
         doubles = self._doubles
         doubles[base + self.rank * LINE_WORDS] = _NAN if value is None else value if value == value else _INFINITY
         self._meet(call)
-        numbers = [doubles[base + p * LINE_WORDS] for p in range(self.size)]
+        numbers = doubles[base : base + self.size * LINE_WORDS : LINE_WORDS].tolist()
         return [None if x != x else x for x in numbers]
 
     # -- memory ------------------------------------------------------------------------------------------------
@@ -228,8 +228,8 @@ class SharedCommunicator(Communicator):
 
     # -- collectives -------------------------------------------------------------------------------------------
 
-    def _locate(self, x: Tensor, operation: int, weight: float | None = None) -> tuple[Symmetric | None, int]:
-        """The counterparts of ``x`` if it is symmetric, and the word of this call."""
+    def _locate(self, x: Tensor, operation: int, weight: float | None) -> tuple[Symmetric | None, int]:
+        """The counterparts of ``x`` if it is symmetric, and the word of this sum."""
         symmetric = self._find(x)
         payload = calls.payload(x) if symmetric is None else symmetric.payload
         return symmetric, operation + payload + (0 if weight is None else calls.WEIGHTED)
@@ -296,7 +296,8 @@ class SharedCommunicator(Communicator):
 
     def _all_gather(self, x: Tensor, bounds: Sequence[tuple[int, int]]) -> Work:
         t0, waited = time.perf_counter(), self._enter.wait_s
-        symmetric, call = self._locate(x, calls.ALL_GATHER)
+        symmetric = self._find(x)
+        call = calls.ALL_GATHER + (calls.payload(x) if symmetric is None else symmetric.payload)
         if symmetric is not None and symmetric.common:
             self._meet(call)
         elif symmetric is not None:
