@@ -57,7 +57,7 @@ def threads(what, price):
 
     def rank(comm):
         comm.shares_memory = what.shares_memory
-        replica = what.replica(comm, Pace(what.cost, what.delays.of(comm.rank)), comm)
+        replica = what.replica(comm, Pace(what.cost, what.delays.of(comm.rank), comm.elapse))
         with comm.counting("control"):
             worker = what.strategy.start(replica, comm)
             comm.barrier()

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from manyhands.cluster import load
 from manyhands.communication.transports.events import Operation
-from manyhands.simulation.curves import CURVE, EXTRAPOLATED, FORMULA, UNKNOWN, UNSURE
+from manyhands.simulation.curve_prices import CURVE, EXTRAPOLATED, FORMULA, UNKNOWN, UNSURE
 from manyhands.simulation.exchange_prices import Prices
 from tests.cluster.measured_tables import calibrated, curve
 

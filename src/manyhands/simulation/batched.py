@@ -31,7 +31,7 @@ FEWEST = 8
 TOLERANCE = {torch.float32: 1e-5, torch.float64: 1e-12}
 
 
-class Together:
+class BatchedGradients:
     """The gradients of all workers in a step, computed when the first worker asks and returned one by one."""
 
     def __init__(
@@ -40,10 +40,10 @@ class Together:
         self._workers, self._rows = workers, rows
         self._step: int | None = None
         self._gradients: tuple[Tensor, dict[str, Tensor]] | None = None
-        self._first_rank = -1
         self._checked = False
-        self.works = _is_plain(model)
-        self.why_not = "" if self.works else "the model has buffers, or parameters that are neither float32 nor float64"
+        plain = not list(model.buffers()) and {p.dtype for p in model.parameters()} <= TOLERANCE.keys()
+        #: Why workers compute one after the other; empty while batching works.
+        self.why_not = "" if plain else "the model has buffers, or parameters that are neither float32 nor float64"
 
         def mean_loss(parameters: dict[str, Tensor], inputs: Any, target: Any) -> tuple[Tensor, Tensor]:
             value = loss(torch.func.functional_call(model, parameters, (inputs,)), target)
@@ -56,7 +56,7 @@ class Together:
     def take(self, replica: DataReplica, batch: Batch) -> tuple[Tensor, float] | None:
         """Copy this worker's gradients into its pieces, and return its loss and count; None if it must compute them."""
         step, rank = replica._comm.step, replica._comm.rank
-        if not self.works or replica.watching or step is None or batch.total != batch.count * self._workers:
+        if self.why_not or replica.watching or step is None or batch.total != batch.count * self._workers:
             return None
         if replica._weight(batch.inputs, batch.target, batch.count) != batch.count:  # some labels are ignored
             return None
@@ -105,9 +105,5 @@ class Together:
         return True
 
     def _give_up(self, why: str) -> None:
-        self.works, self.why_not, self._gradients = False, why, None
+        self.why_not, self._gradients = why, None
         log.info("workers compute their gradients one after the other, which takes longer: %s", why)
-
-
-def _is_plain(model: nn.Module) -> bool:
-    return not list(model.buffers()) and {p.dtype for p in model.parameters()} <= TOLERANCE.keys()

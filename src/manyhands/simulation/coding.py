@@ -66,23 +66,18 @@ def measured(compressor: Compressor) -> tuple[float, float]:
         if not isinstance(compressor, OneShot):
             half_s = exchange_s(compressor, layout, 2) / layout.numel / 2
             return half_s, half_s
-        if takes_sums(compressor, layout):
-            return _measured_sum(compressor, layout)
         x = sample(compressor, layout.numel)
         state = Compressor.start(compressor, layout, 0, 2)
         payload = compressor.encode(x.clone(), state)
-        out = torch.zeros(layout.numel)
-        encode_s = _median_s(lambda x: compressor.encode(x, state), x)
-        return encode_s / layout.numel, _median_s(lambda _: compressor.add_(out, payload, state), x) / layout.numel
-
-
-def _measured_sum(compressor: OneShot, layout: Layout) -> tuple[float, float]:
-    """`measured` for 16-bit floats, which the transport adds up: encoding includes taking over the sum."""
-    state = Compressor.start(compressor, layout, 0, 2)
-    x, comm = sample(compressor, layout.numel), FoldedCommunicator(2, lambda _: 0.0, alike=True)
-    payload = compressor.encode(x.clone(), state)
-    sum_s = _median_s(lambda x: compressor.exchange(x, x, comm, state), x)
-    return sum_s / layout.numel, _median_s(lambda _: compressor.decode(payload, state), x) / layout.numel
+        if takes_sums(compressor, layout):  # the transport adds up payloads; encoding includes taking over the sum
+            comm = FoldedCommunicator(2, lambda _: 0.0, alike=True)
+            encode_s = _median_s(lambda x: compressor.exchange(x, x, comm, state), x)
+            decode_s = _median_s(lambda _: compressor.decode(payload, state), x)
+        else:
+            out = torch.zeros(layout.numel)
+            encode_s = _median_s(lambda x: compressor.encode(x, state), x)
+            decode_s = _median_s(lambda _: compressor.add_(out, payload, state), x)
+    return encode_s / layout.numel, decode_s / layout.numel
 
 
 def exchange_s(compressor: Compressor, layout: Layout, size: int, budget_s: float = BUDGET_S) -> float:

@@ -5,13 +5,10 @@ from manyhands.catalogue import Catalogue
 stragglers = Catalogue(
     "stragglers",
     {
-        name: f"manyhands.simulation.stragglers:{cls}"
-        for name, cls in (
-            ("lognormal", "Lognormal"),
-            ("exponential", "Exponential"),
-            ("pareto", "Pareto"),
-            ("slow", "Slow"),
-        )
+        "lognormal": "manyhands.simulation.stragglers:Lognormal",
+        "exponential": "manyhands.simulation.stragglers:Exponential",
+        "pareto": "manyhands.simulation.stragglers:Pareto",
+        "slow": "manyhands.simulation.stragglers:Slow",
     },
 )
 

@@ -19,7 +19,7 @@ message after the other, so it is a queue.
 Approximation: links are priced as if they had no other traffic, except for devices of a node that share a port.
 
 On a machine that `manyhands calibrate` has measured, operations within a node are priced by the transport's curves
-(`curves`) if there are any. The formulas then only convert a curve to another number of ranks.
+(`curve_prices`) if there are any. The formulas then only convert a curve to another number of ranks.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from manyhands.cluster import Cluster, Link
 from manyhands.cluster.measured import COMMON_GATHER, REREAD, WOKEN, Curve
 from manyhands.communication.counting import LOOKING
 from manyhands.communication.transports.events import Operation
-from manyhands.simulation.curves import CURVE, EXTRAPOLATED, FORMULA, UNKNOWN, Curves, Priced, curves_of
+from manyhands.simulation.curve_prices import CURVE, EXTRAPOLATED, FORMULA, UNKNOWN, Curves, Priced, curves_of
 
 #: Operations between a worker and a server's memory.
 SERVED = ("pull", "push")
@@ -78,7 +78,7 @@ class Prices:
             memory, efficiency = cluster.device.memory_bandwidth.si, cluster.device.memory_efficiency
             self._gamma = 3 / (memory * (1.0 if efficiency is None else efficiency.si))  # two numbers read, one written
         self._collective = functools.lru_cache(maxsize=256)(self._price)
-        self._messages: dict[tuple[str, str, int], Priced] = {}  # by name, level and size
+        self._message = functools.cache(self._price_message)
         self._to_servers = "between" if "between" in self._links else "within"
 
     def begin(self) -> None:
@@ -90,11 +90,11 @@ class Prices:
         if not self._links or not self._begun or operation.purpose in LOOKING:
             return 0.0
         if operation.name in SERVED:
-            priced = self._message(operation, self._to_servers)
+            priced = self._message(operation.name, operation.payload_B, self._to_servers)
         elif operation.name == "send":
             a, b = operation.ranks
             level = "within" if a // self._per_node == b // self._per_node else "between"
-            priced = self._message(operation, level)
+            priced = self._message(operation.name, operation.payload_B, level)
         else:
             priced = self._collective(operation)
         seconds, spread_s, source = priced
@@ -108,13 +108,9 @@ class Prices:
         """What the operation occupies: the server's port, or None."""
         return operation.destination if operation.name in SERVED else None
 
-    def _message(self, operation: Operation, level: str) -> Priced:
-        name, n = operation.name, operation.payload_B
-        try:
-            return self._messages[name, level, n]
-        except KeyError:
-            priced = None if self._curves is None else self._curves.price(name, n, 2)
-            return self._messages.setdefault((name, level, n), priced or _by_formula(self._links[level].seconds(n)))
+    def _price_message(self, name: str, size_B: int, level: str) -> Priced:
+        priced = None if self._curves is None else self._curves.price(name, size_B, 2)
+        return priced or _by_formula(self._links[level].seconds(size_B))
 
     def _price(self, operation: Operation) -> Priced:
         priced = None

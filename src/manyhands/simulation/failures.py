@@ -23,10 +23,11 @@ from typing import ClassVar
 
 import numpy as np
 
-from manyhands.calling import call
+from manyhands.calling import described
 from manyhands.errors import BadInput
 from manyhands.grammar import format_description, parse_call
 from manyhands.number_checks import is_positive
+from manyhands.simulation import disturbances
 
 #: The smallest accepted probability e^{−(τ+δ)/M} that an interval and its checkpoint succeed: below it a job would not
 #: end.
@@ -78,17 +79,9 @@ class Failures:
 
 def failures_from(value: str | Failures) -> Failures:
     """Parses a description of failures."""
-    if isinstance(value, Failures):
-        return value
-    parsed = parse_call(value, kind="failures")
-    if parsed.name != Failures.name:
+    if isinstance(value, str) and parse_call(value, kind="failures").name != Failures.name:
         raise BadInput(f"failures {value!r}: the form is failures(mtbf_s=…, checkpoint_s=…, restart_s=…, every_s=…).")
-    try:
-        failures = call("failures", parsed.name, Failures, parsed.args, parsed.kwargs)
-    except ValueError as e:
-        raise BadInput(f"failures {value}: {e}.") from None
-    assert isinstance(failures, Failures)
-    return failures
+    return described("failures", value, disturbances.failures, Failures, "failures(mtbf_s=2.6e6)")
 
 
 @dataclass(frozen=True)

@@ -73,7 +73,6 @@ class FoldedCommunicator(Communicator):
             self.observe(doing, began, np.zeros_like(began), self.clocks)
 
     def is_common(self, x: Tensor) -> bool:
-        """Whether ``x`` lies in memory of which all ranks share one copy."""
         return any(x.untyped_storage()._cdata == memory.untyped_storage()._cdata for memory in self._common)
 
     def _allocate(self, numel: int, dtype: torch.dtype, common: bool) -> Tensor:
@@ -146,15 +145,12 @@ class FoldedCommunicator(Communicator):
         raise NotAlike(operation)
 
     def locks(self, count: int) -> list[Lock]:
-        """Raises `NotAlike`."""
         raise NotAlike("locks")
 
     def board(self) -> Board:
-        """Raises `NotAlike`."""
         raise NotAlike("board")
 
     def window(self, size_B: int) -> Window:
-        """Raises `NotAlike`."""
         raise NotAlike("window")
 
 

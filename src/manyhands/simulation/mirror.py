@@ -16,6 +16,7 @@ rank's computing.
 from __future__ import annotations
 
 import contextlib
+import itertools
 import time
 from collections import Counter, deque
 from collections.abc import Callable, Iterator, Sequence
@@ -173,7 +174,6 @@ class MirrorCommunicator(Communicator):
         return _EqualBoard(self.size)
 
     def window(self, size_B: int) -> object:  # type: ignore[override]
-        """Raises `NotAlike`."""
         raise NotAlike("window")
 
     def _alone(self) -> Communicator:
@@ -182,13 +182,14 @@ class MirrorCommunicator(Communicator):
     def _make_groups(self) -> dict[frozenset[str], Communicator]:
         """As on a real rank, but the groups' members are computed from the mesh."""
         mesh = self.mesh
-        split_axes = frozenset(a for a in mesh if mesh[a] > 1)
-        groups: dict[frozenset[str], Communicator] = {split_axes: self}
-        for axes in _subsets(split_axes):
-            own_color = mesh.color(self.rank, axes)
-            ranks = [p for p in range(self.size) if mesh.color(p, axes) == own_color]
-            group = groups[axes] = self._mirror_of(ranks)
-            group.mesh = Mesh((a, mesh[a]) for a in mesh if a in axes)
+        split_axes = [a for a in mesh if mesh[a] > 1]
+        groups: dict[frozenset[str], Communicator] = {frozenset(split_axes): self}
+        for count in range(1, len(split_axes)):
+            for axes in map(frozenset, itertools.combinations(split_axes, count)):
+                own_color = mesh.color(self.rank, axes)
+                ranks = [p for p in range(self.size) if mesh.color(p, axes) == own_color]
+                group = groups[axes] = self._mirror_of(ranks)
+                group.mesh = Mesh((a, mesh[a]) for a in mesh if a in axes)
         return groups
 
     def _split(self, color: int) -> Communicator:
@@ -245,10 +246,3 @@ class _EqualBoard:
 
     def wait_for_one(self, least: int, doing: str) -> None:
         return
-
-
-def _subsets(axes: frozenset[str]) -> list[frozenset[str]]:
-    """All subsets of ``axes`` except the empty and the whole one, smallest first."""
-    ordered = sorted(axes)
-    subsets = [frozenset(a for i, a in enumerate(ordered) if bits >> i & 1) for bits in range(1, 2 ** len(ordered) - 1)]
-    return sorted(subsets, key=len)

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
 from manyhands.communication.compression.meter import Meter
+from manyhands.communication.transports.simulated import SimulatedCommunicator
+from manyhands.contract import Replica, Worker
 
 
 @dataclass
@@ -17,14 +18,22 @@ class Clocks:
     #: When rank 0 had finished each step.
     ends: list[float] = field(default_factory=list)
     #: Every rank's clock at the end.
-    last: Sequence[float] = ()
-    wait_s: Sequence[float] = ()  # by rank, in total
+    last: list[float] = field(default_factory=list)
+    wait_s: list[float] = field(default_factory=list)  # by rank, in total
     compute_s: float = 0.0  # of rank 0, in total; likewise the next two
     communicate_s: float = 0.0
     update_s: float = 0.0
     staleness: Counter[int] = field(default_factory=Counter)
     sent_B: int = 0  # by rank 0
     compression: Meter = field(default_factory=Meter)  # of rank 0; its time is real, not virtual
+
+    def store(self, comm: SimulatedCommunicator, replica: Replica, worker: Worker) -> None:
+        """Store the times of a rank that has done its last step."""
+        self.last[comm.rank], self.wait_s[comm.rank] = comm.now, comm.counters.wait_s
+        self.staleness.update(worker.staleness)
+        if comm.rank == 0:
+            self.compute_s, self.update_s = replica.compute_s, replica.update_s
+            self.communicate_s, self.sent_B = comm.counters.communicate_s, comm.counters.sent_B()
 
     @property
     def step_s(self) -> list[float]:

@@ -48,7 +48,7 @@ class StepCost:
         """Seconds of forward and backward, for a number of samples or a vector of them; 0 for none."""
         if len(self.points) < 2:
             return self.compute_s * samples / self.samples
-        return _interpolated(self.points, samples)
+        return _interpolate(self.points, samples)
 
     def update(self, elements: int) -> float:
         """Seconds of the optimizer for this number of parameters."""
@@ -61,27 +61,39 @@ class StepCost:
         return replace(self, points=points, **seconds)
 
 
+@dataclass(frozen=True)
 class Pace:
-    """The speed of one worker, whose ``factors`` are numbers, or of all workers at once, whose factors are vectors."""
+    """Advances a virtual clock by the cost of work; each method returns the seconds of that work.
 
-    def __init__(self, cost: StepCost, factors: Iterator[Any]) -> None:
-        self._cost, self._factors = cost, factors
-        self.rest_s = cost.rest_s  #: Seconds of each step besides computing and updating.
+    It stands for one worker, whose ``factors`` are numbers, or for all at once, whose factors are vectors.
+    """
 
-    def compute_s(self, samples: Any) -> Any:
-        """Seconds that the next step computes; for all workers at once a vector, as ``samples`` may be, too."""
-        return self._cost.compute(samples) * next(self._factors)
+    cost: StepCost
+    factors: Iterator[Any]
+    elapse: Callable[[Any, str], None]  # of a simulated communicator
 
-    def update_s(self, elements: int) -> float:
-        """Seconds to update one slice."""
-        return self._cost.update(elements)
+    def compute(self, samples: Any) -> Any:
+        """The next forward and backward; the rest of the step passes, too. ``samples`` may be a vector."""
+        seconds = self.cost.compute(samples) * next(self.factors)
+        self.elapse(seconds + self.cost.rest_s, "compute")
+        return seconds
 
-    def coding_s(self, compressor: Compressor, numel: int, encoded: float, decoded: float) -> float:
-        """Seconds to encode and decode this many payloads."""
-        return self._cost.coding.seconds(compressor, numel, encoded, decoded)
+    def update(self, lo: int, hi: int) -> float:
+        """The update of one slice."""
+        seconds = self.cost.update(max(hi - lo, 0))
+        if seconds:
+            self.elapse(seconds, "update")
+        return seconds
+
+    def code(self, compressor: Compressor, numel: int, encoded: float, decoded: float) -> float:
+        """Encoding and decoding this many payloads."""
+        seconds = self.cost.coding.seconds(compressor, numel, encoded, decoded)
+        if seconds:
+            self.elapse(seconds, "compute")
+        return seconds
 
 
-def _interpolated(points: Sequence[tuple[float, float]], samples: Any) -> Any:
+def _interpolate(points: Sequence[tuple[float, float]], samples: Any) -> Any:
     """Linear interpolation between points, extended beyond the outermost ones; never below 0, and 0 for no samples."""
     known, seconds = (np.array(column, dtype=np.float64) for column in zip(*points, strict=True))
     slopes = np.diff(seconds) / np.diff(known)
@@ -90,14 +102,14 @@ def _interpolated(points: Sequence[tuple[float, float]], samples: Any) -> Any:
     return interpolated if np.ndim(samples) else float(interpolated)
 
 
-def measured(replica: DataReplica, batches: Callable[[int], Batch], elements: int) -> StepCost:
+def measure_step(replica: DataReplica, batches: Iterator[Batch]) -> StepCost:
     """Measures real steps on one worker's shares, with changing weights: medians over `MEASURE_S` after a warm-up."""
     compute: list[float] = []
     update: list[float] = []
     step, deadline = 0, float("inf")
-    count = batches(0).count
+    count = next(batches).count
     while step <= WARM_UP or time.perf_counter() < deadline:
-        batch = batches(step)
+        batch = next(batches)
         began = time.perf_counter()
         replica.gradients(batch)
         computed = time.perf_counter()
@@ -113,4 +125,5 @@ def measured(replica: DataReplica, batches: Callable[[int], Batch], elements: in
         compute.append(computed - began)
         update.append(updated - computed)
         step += 1
+    elements = sum(piece.flat.numel() for piece in replica.pieces)
     return StepCost(float(np.median(compute)), float(np.median(update)), count, elements)

@@ -97,7 +97,6 @@ class SizedCommunicator(SimulatedCommunicator):
         return self.world.queue is not None and not self.world.woken_s
 
     def elapse(self, seconds: float, doing: str = "compute") -> None:
-        """Let virtual time pass on this rank."""
         world, me = self.world, self.world_rank
         began = world.clocks[me]
         ended = world.clocks[me] = began + seconds
@@ -143,7 +142,6 @@ class SizedBoard(InProcessBoard):
     """A board that returns at once if its counters are already high enough, which is the usual case."""
 
     def wait(self, least: int, doing: str, *, rank: int | None = None) -> int:
-        """See `Board.wait`."""
         counters = self._counters
         self._comm.world.settle(self._comm)
         if counters.least >= least:
@@ -167,11 +165,9 @@ class SizedWorld(GreenletWorld):
                 gc.enable()
 
     def join(self, group: Group, index: int) -> SizedCommunicator:
-        """The communicator of rank ``index`` in ``group``."""
         return SizedCommunicator(self, group, index)
 
     def zeros(self, numel: int, dtype: torch.dtype) -> Tensor:
-        """See `sized.zeros`."""
         return size_only.zeros(numel, dtype)
 
     def do(self, comm: InProcessCommunicator, operation: Operation) -> float:

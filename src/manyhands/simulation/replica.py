@@ -14,7 +14,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, Protocol
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -25,57 +25,38 @@ from manyhands.communication.compression.layout import Layout
 from manyhands.contract import Batch, Block, Buffer, Piece, Ready, StateSlice
 from manyhands.errors import BadInput
 from manyhands.partition.replica import DataReplica
-from manyhands.simulation.batched import Together
+from manyhands.simulation.batched import BatchedGradients
 from manyhands.simulation.folded import Vector
 from manyhands.simulation.pace import Pace
-
-
-class Clock(Protocol):
-    """A communicator of a simulated world, seen as a clock."""
-
-    def elapse(self, seconds: Any, doing: str = "compute") -> None:
-        """Advance the virtual clock."""
 
 
 class TimedReplica(DataReplica):
     """A real replica in virtual time."""
 
     pace: Pace
-    clock: Clock
     #: Computes the gradients of all workers at once, where the result is the same; see `batched`.
-    together: Together | None = None
+    batched: BatchedGradients | None = None
 
     def gradients(self, batch: Batch, ready: Ready | None = None) -> tuple[Tensor, float]:
-        """See `contract.Replica.gradients`; the clock advances afterwards."""
         spent_before = self.compute_s
-        batched_result = None if self.together is None else self.together.take(self, batch)
-        loss, count = super().gradients(batch, ready) if batched_result is None else self._take(*batched_result)
-        seconds = float(self.pace.compute_s(batch.count))
-        self.compute_s = spent_before + seconds
-        self.clock.elapse(seconds + self.pace.rest_s)
-        return loss, count
-
-    def _take(self, loss: Tensor, count: float) -> tuple[Tensor, float]:
-        self._decayed = False
-        for piece in self.pieces:
-            piece.entries = None
-        self.count = count
-        return loss, count
+        result = None if self.batched is None else self.batched.take(self, batch)
+        if result is None:
+            result = super().gradients(batch, ready)
+        else:
+            _, self.count = result
+            self._decayed = False
+            for piece in self.pieces:
+                piece.entries = None
+        self.compute_s = spent_before + self.pace.compute(batch.count)
+        return result
 
     def apply(self, piece: Piece, lo: int, hi: int) -> None:
-        """See `contract.Replica.apply`; the clock advances afterwards."""
         spent_before = self.update_s
         super().apply(piece, lo, hi)
-        seconds = self.pace.update_s(max(hi - lo, 0))
-        self.update_s = spent_before + seconds
-        if seconds:
-            self.clock.elapse(seconds, "update")
+        self.update_s = spent_before + self.pace.update(lo, hi)
 
     def coded(self, compressor: Compressor, layout: Layout, encoded: float, decoded: float) -> None:
-        """See `contract.Replica.coded`."""
-        seconds = self.pace.coding_s(compressor, layout.numel, encoded, decoded)
-        if seconds:
-            self.clock.elapse(seconds)
+        self.pace.code(compressor, layout.numel, encoded, decoded)
 
 
 @dataclass(frozen=True)
@@ -119,7 +100,7 @@ _NOTHING = torch.zeros(())
 
 
 class PricedReplica:
-    """A replica without values, in virtual time."""
+    """A replica without values: its work only advances the virtual clock, and it has no norms and no state."""
 
     def __init__(
         self,
@@ -128,7 +109,6 @@ class PricedReplica:
         comm: Communicator,
         *,
         pace: Pace,
-        clock: Clock,
         common: bool,
         clip: float | None = None,
         shares: int = 1,
@@ -140,8 +120,7 @@ class PricedReplica:
         self.watching = False
         self.runs = 1  # time passes at once
         self.compute_s = self.update_s = self.count = 0.0
-        self._pace, self._clock, self._shares = pace, clock, shares
-        self._comm = comm
+        self._pace, self._comm, self._shares = pace, comm, shares
         #: Returns every rank's share of a number of samples; set if this replica stands for all ranks at once.
         self.samples_of_all: Callable[[int], Vector] | None = None
         self.pieces = [
@@ -158,30 +137,18 @@ class PricedReplica:
         ]
 
     def gradients(self, batch: Batch, ready: Ready | None = None) -> tuple[Tensor, float]:
-        """See `contract.Replica.gradients`: only the clock advances."""
         count = batch.count if self.samples_of_all is None else self.samples_of_all(batch.total or 0)
-        seconds = self._pace.compute_s(count)
-        self.compute_s = self.compute_s + seconds
-        self._clock.elapse(seconds + self._pace.rest_s)
+        self.compute_s = self.compute_s + self._pace.compute(count)
         self.count = float(batch.count)
         return _NOTHING, self.count
 
     def apply(self, piece: Piece, lo: int, hi: int) -> None:
-        """See `contract.Replica.apply`: only the clock advances."""
-        seconds = self._pace.update_s(max(hi - lo, 0))
-        self.update_s += seconds
-        if seconds:
-            self._clock.elapse(seconds, "update")
+        self.update_s += self._pace.update(lo, hi)
 
     def coded(self, compressor: Compressor, layout: Layout, encoded: float, decoded: float) -> None:
-        """See `contract.Replica.coded`: only the clock advances."""
-        seconds = self._pace.coding_s(compressor, layout.numel, encoded, decoded)
-        if seconds:
-            self._comm.counters.compression.coding_s += seconds
-            self._clock.elapse(seconds)
+        self._comm.counters.compression.coding_s += self._pace.code(compressor, layout.numel, encoded, decoded)
 
     def share(self, batch: Batch) -> float:
-        """See `contract.Replica.share`."""
         return 1 / self._shares if not batch.total else batch.count / batch.total
 
     def reached(self) -> dict[int, Tensor]:
@@ -201,11 +168,9 @@ class PricedReplica:
         """Do nothing: there are no values."""
 
     def norm(self, bounds: Sequence[tuple[int, int]]) -> Tensor:
-        """Zero: there are no values."""
         return _NOTHING
 
     def own_norm(self) -> Tensor:
-        """Zero: there are no values."""
         return _NOTHING
 
     def any_of_us(self, flag: bool) -> bool:
@@ -213,21 +178,19 @@ class PricedReplica:
         return flag
 
     def optimizer_state(self) -> list[StateSlice]:
-        """Nothing: there are no values."""
         return []
 
     def load_optimizer_state(self, state: Sequence[StateSlice]) -> None:
         """Do nothing."""
 
     def format_state(self) -> dict[str, Any]:
-        """Nothing: there are no values."""
         return {}
 
     def watch_every_step(self) -> None:
-        """See `contract.Replica.watch_every_step`."""
+        """Do nothing."""
 
     def rest(self) -> None:
-        """See `contract.Replica.rest`."""
+        """Do nothing."""
 
     def load_format_state(self, state: Mapping[str, Any]) -> None:
         """Do nothing."""

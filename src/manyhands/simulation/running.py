@@ -25,7 +25,7 @@ from manyhands.simulation.outcome import Outcome
 from manyhands.simulation.pace import StepCost
 from manyhands.simulation.replica import sizes_of
 from manyhands.simulation.spans import Spans
-from manyhands.simulation.stragglers import Delays, Stragglers
+from manyhands.simulation.stragglers import Delays, Stragglers, stragglers_from
 from manyhands.simulation.timing import threads
 from manyhands.task import Task, described
 from manyhands.training import memory
@@ -188,12 +188,13 @@ def _cost(task: Task, plan: Decided, splits: Splits, options: Options, elements:
 
 
 def summed_up(
-    task: Task, plan: Decided, splits: Splits, outcome: Outcome, parameters: int, broken: Wall | None
+    task: Task, plan: Decided, splits: Splits, outcome: Outcome, parameters: int, failures: Wall | None
 ) -> Measurement:
     """The record of a simulated run, with the fields of a real one."""
     clocks, steps = outcome.clocks, max(outcome.steps, 1)
     trained_s = max(clocks.last)
-    staleness = clocks.staleness
+    staleness, updates = clocks.staleness, clocks.staleness.total()
+    last_record = outcome.history[-1] if outcome.history else {}
     return Measurement(
         strategy=str(plan.strategy),
         model=described(task.model),
@@ -206,8 +207,8 @@ def summed_up(
         steps=outcome.steps,
         epochs=outcome.epochs,
         seed=task.seed,
-        train_loss=outcome.history[-1]["train_loss"] if outcome.history else None,
-        test_accuracy=outcome.history[-1]["test_accuracy"] if outcome.history else None,
+        train_loss=last_record.get("train_loss"),
+        test_accuracy=last_record.get("test_accuracy"),
         samples_per_s=outcome.samples / trained_s if trained_s else 0.0,
         step_s=Spread.of(clocks.step_s),
         step_parts_s=StepParts(
@@ -219,24 +220,20 @@ def summed_up(
         sent_B_per_step=clocks.sent_B / steps,
         moved_B_per_step=None,
         peak_memory_B=memory.peak_B(),
-        wall_s=trained_s if broken is None else broken.wall_s[-1],
+        wall_s=trained_s if failures is None else failures.wall_s[-1],
         versions=versions(),
         wait_s_by_worker=[wait_s / steps for wait_s in clocks.wait_s],
-        staleness_mean=sum(steps_late * n for steps_late, n in staleness.items()) / staleness.total()
-        if staleness.total()
-        else None,
-        staleness_max=max(staleness) if staleness.total() else None,
+        staleness_mean=sum(steps_late * n for steps_late, n in staleness.items()) / updates if updates else None,
+        staleness_max=max(staleness) if updates else None,
         compression_ratio=clocks.compression.ratio,
         compression_error=clocks.compression.error,
         compression_kept=clocks.compression.kept,
-        metrics=outcome.history[-1].get("metrics", {}) if outcome.history else {},
+        metrics=last_record.get("metrics", {}),
     )
 
 
 def kinds(given: Sequence[Stragglers | str] | Stragglers | str | None) -> tuple[Stragglers, ...]:
     """Parses what makes workers late, from one description or several."""
-    from manyhands.simulation.stragglers import stragglers_from
-
     if given is None:
         return ()
     descriptions = [given] if isinstance(given, str | Stragglers) else given

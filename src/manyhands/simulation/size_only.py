@@ -134,10 +134,6 @@ class Sized:
         dtype = next((w for w in what if isinstance(w, torch.dtype)), self.dtype)
         return self if dtype is self.dtype else Sized(self.shape, dtype)
 
-    def detach(self) -> Sized:
-        """The tensor itself."""
-        return self
-
     def unbind(self) -> list[Sized]:
         """The rows."""
         return [Sized(self.shape[1:], self.dtype, self.untyped_storage())] * self.shape[0]
@@ -147,18 +143,6 @@ class Sized:
         return [Sized((n, *self.shape[1:]), self.dtype, self.untyped_storage()) for n in sizes]
 
     # -- arithmetic ----------------------------------------------------------------------------------------------------
-
-    def copy_(self, other: Any) -> Sized:
-        """The tensor itself."""
-        return self
-
-    def add_(self, other: Any, *, alpha: float = 1) -> Sized:
-        """The tensor itself."""
-        return self
-
-    def mul_(self, other: Any) -> Sized:
-        """The tensor itself."""
-        return self
 
     def new_empty(self, numel: int, *, dtype: torch.dtype | None = None) -> Sized:
         """A new tensor with one dim."""
@@ -171,11 +155,12 @@ class Sized:
     def _like(self, *_: Any) -> Sized:
         return Sized(self.shape, self.dtype)
 
-    def _itself(self, *_: Any) -> Sized:
+    def _itself(self, *_: Any, **__: Any) -> Sized:
         return self
 
     __add__ = __radd__ = __sub__ = __rsub__ = __mul__ = __rmul__ = __truediv__ = __neg__ = __pow__ = _like
     __iadd__ = __isub__ = __imul__ = __itruediv__ = _itself
+    detach = copy_ = add_ = mul_ = _itself  # frequent, and faster than through `__getattr__`
 
     def __getattr__(self, name: str) -> Callable[..., Sized]:
         if name.startswith("__"):
@@ -184,9 +169,7 @@ class Sized:
             return lambda *_, **__: Sized((), self.dtype)
         if name in ("item", "tolist", "numpy", "cpu", "any", "all", "nonzero", "isfinite"):
             raise NoNumbers(name)
-        if name.endswith("_"):
-            return lambda *_, **__: self
-        return self._like
+        return self._itself if name.endswith("_") else self._like
 
     def __float__(self) -> float:
         raise NoNumbers("float")
@@ -219,15 +202,10 @@ class Sized:
         raise NoNumbers(name)
 
 
-def empty(numel: int, dtype: torch.dtype) -> Tensor:
-    """A one-dimensional tensor with a size only."""
-    return cast(Tensor, Sized((numel,), dtype))
-
-
 def zeros(numel: int, dtype: torch.dtype) -> Tensor:
     """A tensor for communication: floating-point payload has only a size, but counters and float64 have values.
 
     Workers use float64 for numbers that they agree on.
     """
     payload = dtype.is_floating_point and dtype is not torch.float64
-    return empty(numel, dtype) if payload else torch.zeros(numel, dtype=dtype)
+    return cast(Tensor, Sized((numel,), dtype)) if payload else torch.zeros(numel, dtype=dtype)

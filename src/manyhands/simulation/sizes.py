@@ -11,6 +11,7 @@ If a batch is larger than the data set, the set is assumed to have as many sampl
 
 from __future__ import annotations
 
+import contextlib
 import functools
 from collections import Counter
 from collections.abc import Callable, Iterator
@@ -26,11 +27,11 @@ from manyhands.contract import Batch, Strategy
 from manyhands.errors import BadInput
 from manyhands.models import optimizers
 from manyhands.simulation.exchange_prices import Prices
-from manyhands.simulation.folded import FoldedCommunicator, FoldedObserver, NotAlike, Vector
+from manyhands.simulation.folded import FoldedCommunicator, NotAlike, Vector
 from manyhands.simulation.outcome import Clocks, Outcome
 from manyhands.simulation.pace import Pace, StepCost
 from manyhands.simulation.ranks import SizedWorld
-from manyhands.simulation.replica import Clock, PricedReplica, Sizes
+from manyhands.simulation.replica import PricedReplica, Sizes
 from manyhands.simulation.size_only import NoNumbers
 from manyhands.simulation.spans import Spans
 from manyhands.simulation.stragglers import Delays, Recorded
@@ -75,12 +76,12 @@ class Sized:
         """The steps of the run."""
         return turns(self.samples, self.batch_size, **self.length)
 
-    def replica(self, comm: Communicator, pace: Pace, clock: Clock) -> PricedReplica:
+    def replica(self, comm: Communicator, pace: Pace) -> PricedReplica:
         """The replica of one rank."""
         common = self.strategy.parameters == "common"
         share_count = 1 if self.strategy.whole_batch else self.workers
         return PricedReplica(
-            self.pieces, self.optimizer, comm, pace=pace, clock=clock, common=common, clip=self.clip, shares=share_count
+            self.pieces, self.optimizer, comm, pace=pace, common=common, clip=self.clip, shares=share_count
         )
 
 
@@ -92,23 +93,26 @@ def few_steps(strategy: Strategy, workers: int, piece: Sizes, steps: int, cost: 
     return Sized(strategy, workers, [piece], optimizer, workers * steps, workers, length, cost, delays, True)
 
 
-def run(what: Sized, prices: Callable[[], Prices], spans: Spans | None = None) -> Outcome:
+def run(sized: Sized, prices: Callable[[], Prices], spans: Spans | None = None) -> Outcome:
     """Simulates a run: with one rank for all if possible, otherwise rank by rank."""
     try:
-        return _folded(what, prices(), not what.delays.kinds, spans)
-    except NoNumbers as e:
-        raise BadInput(_needs_numbers(what.strategy, e)) from e
-    except NotAlike:
+        with contextlib.suppress(NotAlike):
+            return _folded(sized, prices(), spans)
         if spans is not None:
             spans.clear()
-        return _by_rank(what, prices(), spans)
+        return _by_rank(sized, prices(), spans)
+    except NoNumbers as e:
+        raise BadInput(
+            f"a simulation of {sized.strategy} with sizes only: what it does next depends on numbers in parameters or "
+            f"gradients ({e}), which do not exist there. Simulate it with values."
+        ) from e
 
 
-def _folded(sized: Sized, price: Prices, alike: bool, spans: Spans | None) -> Outcome:
-    observe: FoldedObserver | None = None if spans is None else spans.folded(sized.workers)
+def _folded(sized: Sized, price: Prices, spans: Spans | None) -> Outcome:
+    alike = not sized.delays.kinds
+    observe = None if spans is None else spans.folded(sized.workers)
     comm = FoldedCommunicator(sized.workers, price, alike=alike, shares_memory=sized.shares_memory, observe=observe)
-    pace = Pace(sized.cost, sized.delays.rows())
-    replica = sized.replica(comm, pace, comm)
+    replica = sized.replica(comm, Pace(sized.cost, sized.delays.rows(), comm.elapse))
     if not alike and not sized.strategy.whole_batch:
         replica.samples_of_all = functools.lru_cache(maxsize=4)(functools.partial(_samples_of_all, sized.workers))
     with comm.counting("control"):
@@ -146,15 +150,14 @@ def _samples_of_all(workers: int, total: int) -> Vector:
 def _by_rank(sized: Sized, price: Prices, spans: Spans | None) -> Outcome:
     world = SizedWorld(sized.workers, price, queue=price.queue, observe=None if spans is None else spans.observe)
     world.woken_s = price.woken_s
-    clocks = Clocks()
-    last, waits = [0.0] * sized.workers, [0.0] * sized.workers
+    clocks = Clocks(last=[0.0] * sized.workers, wait_s=[0.0] * sized.workers)
     steps = list(sized.turns())
     shares_of = {turn.total: [hi - lo for lo, hi in shares(turn.total, sized.workers)] for turn in steps}
 
     def rank(comm: Any) -> None:
         comm.shares_memory = sized.shares_memory
         me = comm.rank
-        replica = sized.replica(comm, Pace(sized.cost, sized.delays.of(me)), comm)
+        replica = sized.replica(comm, Pace(sized.cost, sized.delays.of(me), comm.elapse))
         with comm.counting("control"):
             worker = sized.strategy.start(replica, comm)
             comm.barrier()
@@ -166,24 +169,9 @@ def _by_rank(sized: Sized, price: Prices, spans: Spans | None) -> Outcome:
             worker.step(Batch(None, None, count, turn.total))
             if me == 0:
                 clocks.ends.append(comm.now)
-        last[me], waits[me] = comm.now, comm.counters.wait_s
-        clocks.staleness.update(worker.staleness)
-        if me == 0:
-            clocks.compute_s, clocks.update_s = replica.compute_s, replica.update_s
-            clocks.communicate_s, clocks.sent_B = comm.counters.communicate_s, comm.counters.sent_B()
+        clocks.store(comm, replica, worker)
         worker.meet()
 
-    try:
-        world.run(rank)
-    except NoNumbers as e:
-        raise BadInput(_needs_numbers(sized.strategy, e)) from e
-    clocks.last, clocks.wait_s = last, waits
+    world.run(rank)
     samples = sum(turn.total for turn in steps)
     return Outcome(clocks, len(steps), samples, samples / sized.samples, "ranks")
-
-
-def _needs_numbers(strategy: Strategy, e: NoNumbers) -> str:
-    return (
-        f"a simulation of {strategy} with sizes only: what it does next depends on numbers in parameters or gradients "
-        f"({e}), which do not exist there. Simulate it with values."
-    )

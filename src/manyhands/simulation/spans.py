@@ -19,7 +19,6 @@ class Spans:
         self.spans: list[Span] = []
         self.left_out = 0
         self.step: int | None = None  # for `folded`
-        self.begun = False  # setting up is not part of the run
 
     def clear(self) -> None:
         """Discard all spans."""

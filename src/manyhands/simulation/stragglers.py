@@ -11,6 +11,7 @@ has its own random stream, seeded by (seed, place in the list, rank), so the ord
 
 from __future__ import annotations
 
+import itertools
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Iterator, Sequence
@@ -54,7 +55,6 @@ class Lognormal(Stragglers):
             raise ValueError(f"sigma={self.sigma!r}: the spread of the logarithm is a number above 0 and up to 5")
 
     def draw(self, generator: np.random.Generator, n: int, *, rank: int, workers: int) -> NDArray[np.float64]:
-        """See `Stragglers.draw`."""
         return np.exp(self.sigma * generator.standard_normal(n) - self.sigma**2 / 2)
 
 
@@ -65,7 +65,6 @@ class Exponential(Stragglers):
     name: ClassVar[str] = "exponential"
 
     def draw(self, generator: np.random.Generator, n: int, *, rank: int, workers: int) -> NDArray[np.float64]:
-        """See `Stragglers.draw`."""
         return generator.standard_exponential(n)
 
 
@@ -83,7 +82,6 @@ class Pareto(Stragglers):
             )
 
     def draw(self, generator: np.random.Generator, n: int, *, rank: int, workers: int) -> NDArray[np.float64]:
-        """See `Stragglers.draw`."""
         return (generator.pareto(self.alpha, n) + 1) * ((self.alpha - 1) / self.alpha)
 
 
@@ -102,7 +100,6 @@ class Slow(Stragglers):
             raise ValueError(f"factor={self.factor!r}: how many times as long a slow worker takes is a positive number")
 
     def draw(self, generator: np.random.Generator, n: int, *, rank: int, workers: int) -> NDArray[np.float64]:
-        """See `Stragglers.draw`."""
         return np.full(n, self.factor if rank >= workers - self.workers else 1.0)
 
 
@@ -127,17 +124,14 @@ class Recorded:
         """The endless factors of one worker."""
         width = self._factors.shape[1]
         column = np.roll(self._factors[:, rank % width], self._shift(rank // width))
-        while True:
-            yield from column.tolist()
+        return itertools.cycle(column.tolist())
 
     def rows(self) -> Iterator[NDArray[np.float64]]:
         """The factors of all workers, step by step without end; the same numbers as from `of`."""
         width = self._factors.shape[1]
         blocks = -(-self.workers // width)
         shifted = [np.roll(self._factors, self._shift(n), axis=0) for n in range(blocks)]
-        table = np.concatenate(shifted, axis=1)[:, : self.workers]
-        while True:
-            yield from table
+        return itertools.cycle(np.concatenate(shifted, axis=1)[:, : self.workers])
 
     def _shift(self, block: int) -> int:
         """The first step of a block of workers; the golden ratio spreads these evenly."""
@@ -153,20 +147,15 @@ class Delays:
     def of(self, rank: int) -> Iterator[float]:
         """The endless factors of one worker."""
         if not self.kinds:
-            while True:
-                yield 1.0
-        draws = self._blocks(rank)
-        while True:
-            yield from next(draws).tolist()
+            return itertools.repeat(1.0)
+        return (factor for block in self._blocks(rank) for factor in block.tolist())
 
     def rows(self) -> Iterator[NDArray[np.float64]]:
         """The factors of all workers, step by step without end; the same numbers as from `of`."""
         if not self.kinds:
-            while True:
-                yield np.ones(1)
+            return itertools.repeat(np.ones(1))
         draws = [self._blocks(rank) for rank in range(self.workers)]
-        while True:
-            yield from np.stack([next(worker_draws) for worker_draws in draws], axis=1)
+        return (row for blocks in zip(*draws, strict=True) for row in np.stack(blocks, axis=1))
 
     def _blocks(self, rank: int) -> Iterator[NDArray[np.float64]]:
         generators = [np.random.default_rng([self._seed, place, rank]) for place in range(len(self.kinds))]

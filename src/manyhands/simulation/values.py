@@ -15,7 +15,7 @@ training on shared memory, bit for bit (with `batched` gradients, from `batched.
 from __future__ import annotations
 
 import functools
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Any
 
 import torch
@@ -30,10 +30,10 @@ from manyhands.data import Splits
 from manyhands.models import losses, metrics, optimizers, schedules
 from manyhands.partition.replica import DataReplica
 from manyhands.plan import Decided
-from manyhands.simulation.batched import FEWEST, Together
+from manyhands.simulation.batched import FEWEST, BatchedGradients
 from manyhands.simulation.exchange_prices import Prices
 from manyhands.simulation.outcome import Clocks, Outcome
-from manyhands.simulation.pace import Pace, StepCost, measured
+from manyhands.simulation.pace import Pace, StepCost, measure_step
 from manyhands.simulation.ranks import GreenletWorld
 from manyhands.simulation.replica import TimedReplica
 from manyhands.simulation.spans import Spans
@@ -71,62 +71,39 @@ class Valued:
     shares_memory: bool
     evaluate: str | int
 
-    @property
-    def workers(self) -> int:
-        """The number of virtual workers."""
-        return self.plan.workers
-
-    @property
-    def strategy(self) -> Strategy:
-        """The plan's strategy."""
-        return self.plan.strategy
-
-    def sampler(self, rank: int) -> Sampler:
-        """The sampler of one rank."""
-        return sampler_of(self.task, self.splits, self.strategy, self.workers, rank)
-
 
 def sampler_of(task: Task, splits: Splits, strategy: Strategy, workers: int, rank: int) -> Sampler:
     """The sampler that divides batches among workers, or gives each the whole batch if the strategy needs that."""
-    undivided = strategy.whole_batch
-    n, split = len(splits.train), (1, 0) if undivided else (workers, rank)
-    return SharedSampler(n, batch_size=task.batch_size, workers=split[0], rank=split[1], seed=task.seed)
+    if strategy.whole_batch:
+        workers, rank = 1, 0
+    return SharedSampler(len(splits.train), batch_size=task.batch_size, workers=workers, rank=rank, seed=task.seed)
 
 
 @dataclass
 class _Shared:
     """What ranks write for each other; only one runs at a time."""
 
-    last: list[float]
-    wait_s: list[float]
+    outcome: Outcome
     sums: list[tuple[float, float]]  # loss and count since the last record, by rank
-    clocks: Clocks = field(default_factory=Clocks)
-    history: list[dict[str, Any]] = field(default_factory=list)
-    state: dict[str, Any] = field(default_factory=dict)
     ends: bool = False
-    steps: int = 0
-    seen: int = 0
-    together: Together | None = None
-    notes: list[str] = field(default_factory=list)
+    batched: BatchedGradients | None = None
 
 
-def run(what: Valued, prices: Prices, spans: Spans | None = None) -> Outcome:
+def run(settings: Valued, prices: Prices, spans: Spans | None = None) -> Outcome:
     """Simulates a run."""
-    world = GreenletWorld(what.workers, prices, queue=prices.queue, observe=None if spans is None else spans.observe)
+    workers = settings.plan.workers
+    world = GreenletWorld(workers, prices, queue=prices.queue, observe=None if spans is None else spans.observe)
     world.woken_s = prices.woken_s
-    n = what.workers
-    shared = _Shared([0.0] * n, [0.0] * n, [(0.0, 0.0)] * n)
+    outcome = Outcome(Clocks(last=[0.0] * workers, wait_s=[0.0] * workers), 0, 0, 0.0, "values")
+    shared = _Shared(outcome, [(0.0, 0.0)] * workers)
     with torch.random.fork_rng(devices=[]):
-        world.run(lambda comm: _Rank(what, prices, shared, comm).run())
-    if shared.together is not None and not shared.together.works:
-        shared.notes.append(
-            f"workers compute their gradients one after the other, which takes longer: {shared.together.why_not}"
+        world.run(lambda comm: _Rank(settings, prices, shared, comm).run())
+    if shared.batched is not None and shared.batched.why_not:
+        outcome.notes.append(
+            f"workers compute their gradients one after the other, which takes longer: {shared.batched.why_not}"
         )
-    shared.clocks.last, shared.clocks.wait_s = shared.last, shared.wait_s
-    epochs = shared.seen / len(what.splits.train)
-    return Outcome(
-        shared.clocks, shared.steps, shared.seen, epochs, "values", shared.history, shared.state, shared.notes
-    )
+    outcome.epochs = outcome.samples / len(settings.splits.train)
+    return outcome
 
 
 class _Rank:
@@ -135,11 +112,11 @@ class _Rank:
     def __init__(self, settings: Valued, prices: Prices, shared: _Shared, comm: SimulatedCommunicator) -> None:
         self._settings, self._prices, self._shared, self.comm = settings, prices, shared, comm
         comm.shares_memory = settings.shares_memory  # type: ignore[misc]
-        task, strategy = settings.task, settings.strategy
+        task, strategy = settings.task, settings.plan.strategy
         self._model = build_model(task, settings.splits, comm, alike=strategy.whole_batch, cut=comm.rank > 0)
         self._loss = losses.build(task.loss)
         optimizer = optimizers.build(task.optimizer, self._model)
-        self._sampler = settings.sampler(comm.rank)
+        self._sampler = sampler_of(task, settings.splits, strategy, comm.size, comm.rank)
         self._schedule = schedules.build(task.schedule, optimizer, steps=total_steps(task, self._sampler))
         self.replica = TimedReplica(
             self._model,
@@ -154,27 +131,26 @@ class _Rank:
             sparse=strategy.sparse,
             **engine_of(settings.plan),
         )
-        self.replica.pace = Pace(settings.cost, settings.delays.of(comm.rank))
-        self.replica.clock = comm
+        self.replica.pace = Pace(settings.cost, settings.delays.of(comm.rank), comm.elapse)
         with comm.counting("control"):
             self._worker = strategy.start(self.replica, comm)
         self._since = Since(sums=losses.reduction(self._loss) == "sum")
         policy = settings.plan.buffers if strategy.identical else "local"
         self._state = running_state(lambda: self.replica.places, comm, policy)
         if self._can_batch():
-            if shared.together is None:
+            if shared.batched is None:
                 rows = functools.lru_cache(maxsize=1)(self._rows)
                 assert self._loss is not None
-                shared.together = Together(self._model, self._loss, settings.workers, rows)
+                shared.batched = BatchedGradients(self._model, self._loss, settings.plan.workers, rows)
                 undivided = sampler_of(task, settings.splits, strategy, 1, 0)
                 self._whole_batches = undivided.batches(epochs=task.length["epochs"], steps=task.length["steps"])
-            self.replica.together = shared.together
+            self.replica.batched = shared.batched
 
     def _can_batch(self) -> bool:
-        plan, strategy = self._settings.plan, self._settings.strategy
+        plan, strategy = self._settings.plan, self._settings.plan.strategy
         plain = self._loss is not None and plan.micro_batches == 1 and plan.precision == "float32"
         plain = plain and not engine_of(plan)
-        return plain and strategy.identical and not strategy.whole_batch and self._settings.workers >= FEWEST
+        return plain and strategy.identical and not strategy.whole_batch and self._settings.plan.workers >= FEWEST
 
     def _rows(self, step: int) -> tuple[Any, Any, int]:
         """The samples of all workers in a step, in the order of ranks."""
@@ -203,7 +179,9 @@ class _Rank:
                 self._agree(self.comm.now >= task.seconds)
             if self._shared.ends:
                 break
-        self._store_times()
+        self._shared.outcome.clocks.store(comm, self.replica, worker)
+        if comm.rank == 0:
+            self._shared.outcome.clocks.compression = comm.counters.compression
         if recorded != cursor.step:
             worker.meet()
             self._record(share.before.epoch, cursor)
@@ -222,9 +200,9 @@ class _Rank:
             advance(self._schedule)
         self._since.add(float(loss), count if self._since.sums else self.replica.count)
         if comm.rank == 0:
-            shared.clocks.ends.append(comm.now)
-            shared.steps += 1
-            shared.seen += share.global_count
+            shared.outcome.clocks.ends.append(comm.now)
+            shared.outcome.steps += 1
+            shared.outcome.samples += share.global_count
 
     def _is_due(self, share: Share) -> bool:
         every = self._settings.evaluate
@@ -257,11 +235,11 @@ class _Rank:
                     accuracy, test_loss = evaluate(
                         self._model, self._loss, settings.splits.test, SingleCommunicator(), figures=figures
                     )
-            shared.history.append(
+            shared.outcome.history.append(
                 {
                     "epoch": epoch,
                     "step": cursor.step,
-                    "samples": shared.seen,
+                    "samples": shared.outcome.samples,
                     "train_s": now,
                     "train_loss": total / count if count else None,
                     "test_accuracy": accuracy,
@@ -269,19 +247,9 @@ class _Rank:
                     **({"metrics": figures.found} if figures.found else {}),
                 }
             )
-        reached = target is not None and comm.rank == 0 and (shared.history[-1]["test_accuracy"] or 0) >= target
+        reached = target is not None and comm.rank == 0 and (shared.outcome.history[-1]["test_accuracy"] or 0) >= target
         out_of_time = settings.task.seconds is not None and now >= settings.task.seconds
         self._agree(reached or out_of_time)
-
-    def _store_times(self) -> None:
-        """Store the times that training took."""
-        comm, clocks, replica = self.comm, self._shared.clocks, self.replica
-        self._shared.last[comm.rank], self._shared.wait_s[comm.rank] = comm.now, comm.counters.wait_s
-        clocks.staleness.update(self._worker.staleness)
-        if comm.rank == 0:
-            clocks.compute_s, clocks.update_s = replica.compute_s, replica.update_s
-            clocks.communicate_s, clocks.sent_B = comm.counters.communicate_s, comm.counters.sent_B()
-            clocks.compression = comm.counters.compression
 
     def _finish(self) -> None:
         comm, replica = self.comm, self.replica
@@ -289,7 +257,7 @@ class _Rank:
         agreed = buffer_policy.agree(replica.places, comm, self._settings.plan.buffers)  # type: ignore[arg-type]
         if comm.rank == 0:
             replica.adopt(agreed)
-            self._shared.state = {name: x.detach().clone() for name, x in self._model.state_dict().items()}
+            self._shared.outcome.state = {name: x.detach().clone() for name, x in self._model.state_dict().items()}
 
 
 def cost_here(task: Task, plan: Decided, splits: Splits) -> StepCost:
@@ -310,9 +278,5 @@ def cost_here(task: Task, plan: Decided, splits: Splits) -> StepCost:
         )
         sampler = sampler_of(task, splits, plan.strategy, plan.workers, 0)
         shares = sampler.batches(epochs=10**9)
-
-        def batch(step: int) -> Batch:
-            share = next(shares)
-            return Batch(*splits.train.rows(share.indices), len(share.indices), share.global_count)
-
-        return measured(replica, batch, sum(p.flat.numel() for p in replica.pieces))
+        batches = (Batch(*splits.train.rows(s.indices), len(s.indices), s.global_count) for s in shares)
+        return measure_step(replica, batches)

@@ -55,15 +55,15 @@ class Curves:
     def price(self, name: str, payload_B: float, ranks: int, *, common: bool = False) -> Priced | None:
         """The price of an operation; None if nothing similar was measured."""
         if common and name in _BARRIERS:
-            meeting = self._looked_up(_BARRIERS[name], payload_B, ranks) or self._looked_up("barrier", 0.0, ranks)
-            reread = self._looked_up(REREAD, payload_B, ranks) if name == "all_gather" else None
-            return meeting if meeting is None or reread is None else _added(meeting, reread)
-        priced = self._looked_up(name, payload_B, self._workers if name in _TWO_RANKS else ranks)
+            meeting = self._look_up(_BARRIERS[name], payload_B, ranks) or self._look_up("barrier", 0.0, ranks)
+            reread = self._look_up(REREAD, payload_B, ranks) if name == "all_gather" else None
+            return meeting if meeting is None or reread is None else _add(meeting, reread)
+        priced = self._look_up(name, payload_B, self._workers if name in _TWO_RANKS else ranks)
         if priced is None and name in ("pull", "push"):  # servers reached by messages
             return self.price("send", payload_B, ranks)
         return priced
 
-    def _looked_up(self, name: str, n: float, ranks: int) -> Priced | None:
+    def _look_up(self, name: str, n: float, ranks: int) -> Priced | None:
         all_curves = self._by_ranks.get(name)
         if not all_curves:
             return None
@@ -71,10 +71,8 @@ class Curves:
         if ranks in same_load:
             return self._on_curve(same_load[ranks], n)
         formula_s = self._form(name, n, ranks)
-        nearest = sorted(
-            {max((p for p in same_load if p < ranks), default=0), min((p for p in same_load if p > ranks), default=0)}
-        )
-        nearest = [p for p in nearest if p]
+        below, above = sorted(p for p in same_load if p < ranks), sorted(p for p in same_load if p > ranks)
+        nearest = below[-1:] + above[:1]
         quotients = []
         for p in nearest:
             nearest_formula_s = self._form(name, n, p)
@@ -82,7 +80,7 @@ class Curves:
         quotient = quotients[0]
         if len(nearest) == 2:
             position = math.log(ranks / nearest[0]) / math.log(nearest[1] / nearest[0])
-            quotient = _interpolated(quotients[0], quotients[1], position)
+            quotient = _interpolate(quotients[0], quotients[1], position)
         seconds = formula_s * quotient
         spread = max(same_load[p].spread_at(n) for p in nearest)
         return Priced(seconds, seconds * math.hypot(spread, UNSURE), EXTRAPOLATED)
@@ -100,12 +98,12 @@ def curves_of(measured: Measured | None, transport: str | None) -> list[Curve]:
     return [] if measured is None else [c for c in measured.curves if c.transport == wanted]
 
 
-def _interpolated(low: float, high: float, part: float) -> float:
+def _interpolate(low: float, high: float, part: float) -> float:
     if low <= 0 or high <= 0:
         return low + part * (high - low)
     return low * math.exp(part * math.log(high / low))
 
 
-def _added(a: Priced, b: Priced) -> Priced:
+def _add(a: Priced, b: Priced) -> Priced:
     source = a.source if a.source == b.source else EXTRAPOLATED
     return Priced(a.seconds + b.seconds, a.spread_s + b.spread_s, source)
