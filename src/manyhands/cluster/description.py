@@ -11,7 +11,6 @@ one, the full figure is used.
 
 from __future__ import annotations
 
-import dataclasses
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Annotated, Any, get_origin, get_type_hints
@@ -145,9 +144,3 @@ def plausible(kind: type[Any]) -> dict[str, Plausible]:
     """The plausible range of each figure of a class in this file, by field name."""
     hints = get_type_hints(kind, include_extras=True)
     return {name: hint.__metadata__[0] for name, hint in hints.items() if get_origin(hint) is Annotated}
-
-
-def required(kind: type[Any]) -> list[str]:
-    """The fields of a class in this file that a cluster file must have."""
-    missing = dataclasses.MISSING
-    return [f.name for f in dataclasses.fields(kind) if f.default is missing and f.default_factory is missing]

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass
+from typing import Any
 
 #: Unit → (what it measures, factor to SI). Network links are sold in bits, so both bits and bytes are here, and neither
 #: is guessed.
@@ -83,10 +84,10 @@ class Plausible:
         """Both ends of the range in readable units, for an error message."""
         return f"{_readable(self.least, self.measures)} and {_readable(self.most, self.measures)}"
 
-    def complaint(self, value: float, unit: str) -> str | None:
+    def complaint(self, value: float, unit: Any) -> str | None:
         """What is wrong with this value and unit; None if it is plausible."""
         if unit not in self.units:
-            known = unit in UNITS
+            known = isinstance(unit, str) and unit in UNITS
             reason = f"{unit!r} measures a {UNITS[unit][0]}" if known else f"{unit!r} is not a unit"
             return f"{reason}; {self.about} is given in {', '.join(self.units)}."
         if not math.isfinite(value):

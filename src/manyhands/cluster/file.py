@@ -24,21 +24,23 @@ import contextlib
 import dataclasses
 import functools
 import os
-import re
 import tomllib
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Any, NoReturn
+from typing import Any
 
 import tomli_w
 
 from manyhands import text_files
-from manyhands.cluster import clusters
-from manyhands.cluster.description import LEVELS, Cluster, Device, Link, Node, plausible, required
+from manyhands.catalogue import Catalogue
+from manyhands.cluster.description import LEVELS, Cluster, Device, Link, Node, plausible
 from manyhands.cluster.figure import Figure, Plausible
-from manyhands.cluster.measured import Measured
+from manyhands.cluster.location import Location
 from manyhands.cluster.tables import measured_from, measured_text
 from manyhands.errors import BadInput, UnknownName
+
+_READY = sorted((Path(__file__).parent / "ready").glob("*.toml"))
+clusters = Catalogue("cluster", {file.stem: f"manyhands.cluster.ready:{file.stem}" for file in _READY})
 
 KINDS = ("cpu", "cuda")
 _FIGURE = ("value", "unit", "source", "spread")
@@ -64,22 +66,17 @@ def read(path: str | os.PathLike[str]) -> Cluster:
         raise BadInput(
             f"cluster file {os.fspath(path)}: it cannot be read: {reason}. Ready clusters: {', '.join(clusters)}."
         ) from None
-    return _parse_cached(text, os.fspath(path))
+    return parse(text, name=os.fspath(path))
 
 
-@functools.lru_cache(maxsize=4)
-def _parse_cached(text: str, name: str) -> Cluster:
-    # Cached, because a calibration with its operators takes half a second to parse, and every prediction needs it.
-    return parse(text, name=name)
-
-
+@functools.lru_cache(maxsize=4)  # a calibration takes half a second to parse, and every prediction needs it
 def parse(text: str, *, name: str = "(text)") -> Cluster:
     """The cluster that ``text`` describes; ``name`` is its name in error messages."""
     try:
         table = tomllib.loads(text)
     except tomllib.TOMLDecodeError as e:
         raise BadInput(f"cluster file {name}: it is not valid TOML: {e}.") from None
-    return _Reader(text, name).cluster(table)
+    return _cluster(table, Location(name, text))
 
 
 def write(cluster: Cluster, path: str | os.PathLike[str]) -> None:
@@ -97,181 +94,91 @@ def write(cluster: Cluster, path: str | os.PathLike[str]) -> None:
 
 def dumps(cluster: Cluster) -> str:
     """The text of a cluster file."""
-    table = _table(cluster)
+    table = dataclasses.asdict(dataclasses.replace(cluster, measured=None), dict_factory=_without_empty)
     table["link"] = table.pop("links")
     return tomli_w.dumps(table) + ("" if cluster.measured is None else "\n" + measured_text(cluster.measured))
 
 
-def _table(described: Any) -> dict[str, Any]:
-    entries = {}
-    for f in dataclasses.fields(described):
-        value = getattr(described, f.name)
-        if isinstance(value, Measured):
-            continue
-        if dataclasses.is_dataclass(value):
-            value = _table(value)
-        elif isinstance(value, Mapping):
-            value = {k: _table(v) if dataclasses.is_dataclass(v) else v for k, v in value.items()}
-        if value is not None and value != {}:
-            entries[f.name] = value
-    return entries
+def _without_empty(entries: list[tuple[str, Any]]) -> dict[str, Any]:
+    return {name: value for name, value in entries if value is not None and value != {}}
 
 
-class _Reader:
-    """Reads one file, and knows the line of each entry for error messages."""
+def _cluster(table: Mapping[str, Any], at: Location) -> Cluster:
+    at.table(table, ("name", "about", "nodes", "device", "node", "link", "versions", "measured"))
+    links = (at / "link").table(table.get("link", {}), LEVELS)
+    versions = (at / "versions").table(table.get("versions", {}))
+    if wrong := next((k for k, v in versions.items() if not isinstance(v, str)), None):
+        (at / "versions" / wrong).refuse(f'a version must be text, e.g. {wrong} = "1.0".')
+    for what in ("device", "node"):
+        if what not in table:
+            at.refuse(f"there is no [{what}]; a cluster file has [device], [node] and [link.within].")
+    return Cluster(
+        name=_text(table, "name", at),
+        about=_text(table, "about", at),
+        nodes=_figure(table["nodes"], plausible(Cluster)["nodes"], at / "nodes") if "nodes" in table else None,
+        device=_part(Device, table["device"], at / "device"),
+        node=_part(Node, table["node"], at / "node"),
+        links={level: _part(Link, links[level], at / "link" / level) for level in LEVELS if level in links},
+        versions=versions,
+        measured=measured_from(table["measured"], at / "measured") if "measured" in table else None,
+    )
 
-    def __init__(self, text: str, name: str) -> None:
-        self._name = name
-        self._lines = _lines(text)
 
-    def cluster(self, table: Mapping[str, Any]) -> Cluster:
-        self._check_names(table, ("name", "about", "nodes", "device", "node", "link", "versions", "measured"), ())
-        links = self._section(table, ("link",))
-        self._check_names(links, LEVELS, ("link",))
-        versions = self._section(table, ("versions",))
-        if wrong := next((k for k, v in versions.items() if not isinstance(v, str)), None):
-            self._refuse(("versions", wrong), f'a version must be text, e.g. {wrong} = "1.0".')
-        for what in ("device", "node"):
-            if what not in table:
-                self._refuse((), f"there is no [{what}]; a cluster file has [device], [node] and [link.within].")
-        return Cluster(
-            name=self._text(table, "name", ()),
-            about=self._text(table, "about", ()),
-            nodes=self._optional(Cluster, table, "nodes", ()),
-            device=self._read_part(Device, self._section(table, ("device",)), ("device",)),
-            node=self._read_part(Node, self._section(table, ("node",)), ("node",)),
-            links={
-                level: self._read_part(Link, self._section(links, (level,), ("link",)), ("link", level))
-                for level in LEVELS
-                if level in links
-            },
-            versions=dict(versions),
-            measured=self._measured(table),
-        )
+def _part(kind: type[Any], entry: Any, at: Location) -> Any:
+    """Read a `Device`, a `Node` or a `Link`."""
+    defaults = {f.name: f.default for f in dataclasses.fields(kind)}
+    table, rules = at.table(entry, defaults), plausible(kind)
+    values: dict[str, Any] = {}
+    for name, default in defaults.items():
+        if name not in table:
+            if default is dataclasses.MISSING:
+                at.refuse(_missing(name, rules.get(name)))
+        elif name == "peak":
+            peaks = (at / name).table(table[name])
+            if not peaks:
+                (at / name).refuse(_missing("float32", rules[name]))
+            values[name] = {dtype: _figure(peak, rules[name], at / name / dtype) for dtype, peak in peaks.items()}
+        elif name in rules:
+            values[name] = _figure(table[name], rules[name], at / name)
+        else:
+            values[name] = _text(table, name, at)
+    if kind is Device and values["kind"] not in KINDS:
+        (at / "kind").refuse(f"{values['kind']!r} is not a kind of device; use {' or '.join(KINDS)}.")
+    return kind(**values)
 
-    def _measured(self, table: Mapping[str, Any]) -> Measured | None:
-        if "measured" not in table:
-            return None
-        return measured_from(self._section(table, ("measured",)), self._check_names, self._refuse)
 
-    def _read_part(self, kind: type[Any], table: Mapping[str, Any], at: tuple[str, ...]) -> Any:
-        names = [f.name for f in dataclasses.fields(kind)]
-        self._check_names(table, names, at)
-        rules = plausible(kind)
-        values: dict[str, Any] = {}
-        for name in names:
-            if name not in table:
-                if name in required(kind):
-                    self._missing(at, name, rules.get(name))
-            elif name == "peak":
-                peaks = self._section(table, (name,), at)
-                if not peaks:
-                    self._missing((*at, name), "float32", rules[name])
-                values[name] = {d: self._figure(peaks[d], (*at, name, d), rules[name]) for d in peaks}
-            elif name in rules:
-                values[name] = self._figure(table[name], (*at, name), rules[name])
-            else:
-                values[name] = self._text(table, name, at)
-        if "kind" in values and kind is Device and values["kind"] not in KINDS:
-            self._refuse((*at, "kind"), f"{values['kind']!r} is not a kind of device; use {' or '.join(KINDS)}.")
-        return kind(**values)
+def _figure(entry: Any, rule: Plausible, at: Location) -> Figure:
+    example = _example(at.keys[-1], rule)
+    at.table(entry, _FIGURE, rule=f"a figure has value, unit and source; e.g. {example}.")
+    for part in ("value", "unit", "source"):
+        if part not in entry:
+            at.refuse(f"its {part} is missing; e.g. {example}.")
+    value, unit, source = entry["value"], entry["unit"], entry["source"]
+    if type(value) not in (int, float):
+        (at / "value").refuse(f"{value!r} is not a number; write {rule.about} as e.g. {rule.example}.")
+    if not isinstance(source, str) or not source.strip():
+        (at / "source").refuse("the source is empty: say where the figure is from, or that it is assumed.")
+    (at / "spread").check_spread(entry.get("spread", 0))
+    if complaint := rule.complaint(value, unit):
+        (at if isinstance(unit, str) else at / "unit").refuse(complaint)
+    if rule.measures == "number" and value != int(value):
+        at.refuse(f"{value:g} is not a whole number.")
+    return Figure(**entry)
 
-    def _optional(self, kind: type[Any], table: Mapping[str, Any], name: str, at: tuple[str, ...]) -> Figure | None:
-        return self._figure(table[name], (*at, name), plausible(kind)[name]) if name in table else None
 
-    def _figure(self, entry: Any, at: tuple[str, ...], rule: Plausible) -> Figure:
-        if not isinstance(entry, dict):
-            self._refuse(at, f"a figure has value, unit and source; e.g. {_example(at[-1], rule)}.")
-        self._check_names(entry, _FIGURE, at)
-        for part in ("value", "unit", "source"):
-            if part not in entry:
-                self._refuse(at, f"its {part} is missing; e.g. {_example(at[-1], rule)}.")
-        value, unit, source, spread = entry["value"], entry["unit"], entry["source"], entry.get("spread")
-        if isinstance(value, bool) or not isinstance(value, int | float):
-            self._refuse((*at, "value"), f"{value!r} is not a number; write {rule.about} as e.g. {rule.example}.")
-        if not isinstance(source, str) or not source.strip():
-            self._refuse((*at, "source"), "the source is empty: say where the figure is from, or that it is assumed.")
-        if isinstance(spread, bool) or not (spread is None or (isinstance(spread, int | float) and 0 <= spread < 10)):
-            self._refuse(
-                (*at, "spread"), f"{spread!r} is not a spread; write it as a share of the value, 0.02 for ±2 %."
-            )
-        if not isinstance(unit, str):
-            self._refuse((*at, "unit"), f"{unit!r} is not a unit; {rule.about} is given in {', '.join(rule.units)}.")
-        if complaint := rule.complaint(value, unit):
-            self._refuse(at, complaint)
-        if rule.measures == "number" and value != int(value):
-            self._refuse(at, f"{value:g} is not a whole number.")
-        return Figure(value, unit, source, spread)
+def _text(table: Mapping[str, Any], name: str, at: Location) -> str:
+    value = table.get(name)
+    if not isinstance(value, str) or not value.strip():
+        (at / name).refuse(f'it is missing or empty; write text, e.g. {name} = "…".')
+    return value
 
-    def _text(self, table: Mapping[str, Any], name: str, at: tuple[str, ...]) -> str:
-        value = table.get(name)
-        if not isinstance(value, str) or not value.strip():
-            self._refuse((*at, name), f'it is missing or empty; write text, e.g. {name} = "…".')
-        return value
 
-    def _section(self, table: Mapping[str, Any], name: tuple[str], at: tuple[str, ...] = ()) -> Mapping[str, Any]:
-        value = table.get(name[0], {})
-        if not isinstance(value, dict):
-            self._refuse((*at, *name), f"it must be a table, with its entries below [{'.'.join((*at, *name))}].")
-        return value
-
-    def _check_names(self, table: Mapping[str, Any], names: Any, at: tuple[str, ...]) -> None:
-        for key in table:
-            if key not in names:
-                where = f"cluster file {self._name}, line {self._line((*at, key))}"
-                raise UnknownName(f"entry of {'.'.join(at) or 'a cluster file'} ({where})", key, names)
-
-    def _missing(self, at: tuple[str, ...], name: str, rule: Plausible | None) -> NoReturn:
-        example = f'{name} = "…"' if rule is None else _example(name, rule)
-        between = "" if rule is None else f" {rule.about[0].upper()}{rule.about[1:]} lies between {rule.range()}."
-        self._refuse(at, f"{name} is missing; e.g. {example}.{between}")
-
-    def _refuse(self, at: tuple[str, ...], why: str) -> NoReturn:
-        what = f": {'.'.join(at)}" if at else ""
-        raise BadInput(f"cluster file {self._name}, line {self._line(at)}{what}: {why}")
-
-    def _line(self, at: tuple[str, ...]) -> int:
-        """The line of an entry, or of the innermost existing table around it."""
-        while at and at not in self._lines:
-            at = at[:-1]
-        return self._lines.get(at, 1)
+def _missing(name: str, rule: Plausible | None) -> str:
+    example = f'{name} = "…"' if rule is None else _example(name, rule)
+    between = "" if rule is None else f" {rule.about[0].upper()}{rule.about[1:]} lies between {rule.range()}."
+    return f"{name} is missing; e.g. {example}.{between}"
 
 
 def _example(name: str, rule: Plausible) -> str:
     value, unit = rule.example.split(" ")
     return f'{name} = {{ value = {value}, unit = "{unit}", source = "…" }}'
-
-
-_HEADER = re.compile(r"^\s*\[\s*([^\[\]]+?)\s*\]")
-_ENTRY = re.compile(r"^\s*([A-Za-z0-9_.\-\"' ]+?)\s*=")
-
-
-def _lines(text: str) -> dict[tuple[str, ...], int]:
-    """The line of each entry, which tomllib does not report: looks for headers and keys at the start of a line.
-
-    Rows of an array of arrays that begin on their own line are numbered from 0.
-    """
-    lines: dict[tuple[str, ...], int] = {}
-    table: tuple[str, ...] = ()
-    rows: tuple[str, ...] | None = None  # the array whose rows follow
-    count = 0
-    for number, line in enumerate(text.splitlines(), 1):
-        if rows is not None and line.lstrip().startswith("["):
-            lines[*rows, str(count)] = number
-            count += 1
-        elif header := _HEADER.match(line):
-            table, rows = _path(header.group(1)), None
-            lines.setdefault(table, number)
-        elif entry := _ENTRY.match(line):
-            keys = _path(entry.group(1))
-            for i in range(len(keys)):
-                lines.setdefault((*table, *keys[: i + 1]), number)
-            entry_keys = (*table, *keys)
-            rows, count = (entry_keys, 0) if line.rstrip().endswith("= [") else (None, 0)
-        elif line.strip() == "]":
-            rows = None
-    return lines
-
-
-def _path(dotted: str) -> tuple[str, ...]:
-    return tuple(part.strip().strip("\"'") for part in dotted.split("."))

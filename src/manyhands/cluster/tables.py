@@ -23,21 +23,17 @@ import dataclasses
 import datetime
 import itertools
 import math
-from collections.abc import Callable, Mapping, Sequence
-from typing import Any, NoReturn
+from collections.abc import Iterator, Sequence
+from typing import Any
 
 import tomli_w
 
 from manyhands.cluster.figure import UNITS, Plausible
+from manyhands.cluster.location import Location
 from manyhands.cluster.measured import COMMON_GATHER, OPERATIONS, REREAD, Curve, Measured, OperatorTime
 from manyhands.communication import transports
+from manyhands.number_checks import is_whole
 
-#: Refuses an entry; takes its place and the reason.
-Refuse = Callable[[tuple[str, ...], str], NoReturn]
-#: Refuses entries of a table that are not among the given names; takes the table, the names and the table's place.
-Only = Callable[[Mapping[str, Any], Any, tuple[str, ...]], None]
-
-_ROOT = ("measured",)
 _TIME = Plausible("the time of an operation", "time", 1e-9, 1e4, "12 us")
 _SIZE = Plausible("the size of a tensor", "size", 0, 1e13, "4096 B")
 #: Ten times the bandwidth of the fastest accelerator memory.
@@ -48,6 +44,7 @@ SHORTEST_S = 1e-8
 #: Operations whose time does not follow from the bytes: they may move nothing, or cost nothing extra.
 _WITHOUT_RATE = ("barrier", COMMON_GATHER, REREAD)
 _CURVE = ("unit", "sizes_B", "times", "spread", "oversubscribed", "probe")
+_CURVES_RULE = "it must be a table by transport, operation and ranks, e.g. shared.all_reduce.2 = { … }."
 _COLUMNS = tuple(f.name for f in dataclasses.fields(OperatorTime))
 
 
@@ -85,36 +82,28 @@ def _value(value: Any) -> str:
     return tomli_w.dumps({"v": value}).removeprefix("v = ").rstrip("\n")
 
 
-def measured_from(table: Mapping[str, Any], only: Only, refuse: Refuse) -> Measured:
+def measured_from(entry: Any, at: Location) -> Measured:
     """The measurements in the table [measured]."""
-    only(table, ("when", "notes", "host", "curves", "operators"), _ROOT)
+    table = at.table(entry, ("when", "notes", "host", "curves", "operators"))
     when = table.get("when")
     try:
         datetime.datetime.fromisoformat(when)  # type: ignore[arg-type]
     except (TypeError, ValueError):
-        refuse((*_ROOT, "when"), 'it is missing or is not a time; write e.g. when = "2026-11-21T19:00:00Z".')
+        (at / "when").refuse('it is missing or is not a time; write e.g. when = "2026-11-21T19:00:00Z".')
     notes = table.get("notes", [])
     if not isinstance(notes, list) or not all(isinstance(n, str) for n in notes):
-        refuse((*_ROOT, "notes"), "it must be a list of texts.")
-    host = _table(table, "host", refuse)
+        (at / "notes").refuse("it must be a list of texts.")
+    host = (at / "host").table(table.get("host", {}))
     for name, value in host.items():
         if not _plain(value):
-            refuse((*_ROOT, "host", name), "it must be a number, a text, or a list or table of these.")
-    reader = _Tables(only, refuse)
+            (at / "host" / name).refuse("it must be a number, a text, or a list or table of these.")
     return Measured(
         when=str(when),
-        curves=tuple(reader.curves(_table(table, "curves", refuse))),
-        operators=tuple(reader.operators(_table(table, "operators", refuse))),
+        curves=tuple(_curves(table.get("curves", {}), at / "curves")),
+        operators=tuple(_operators(table.get("operators", {}), at / "operators")),
         host=dict(host),
         notes=tuple(notes),
     )
-
-
-def _table(table: Mapping[str, Any], name: str, refuse: Refuse) -> Mapping[str, Any]:
-    section = table.get(name, {})
-    if not isinstance(section, dict):
-        refuse((*_ROOT, name), "it must be a table.")
-    return section
 
 
 def _plain(value: Any) -> bool:
@@ -125,133 +114,98 @@ def _plain(value: Any) -> bool:
     return isinstance(value, str | bool | int) or (isinstance(value, float) and math.isfinite(value))
 
 
-class _Tables:
-    """Reads the tables of curves and of operators."""
+def _curves(table: Any, at: Location) -> Iterator[Curve]:
+    for transport, operations in at.table(table, transports).items():
+        for operation, curves in (at / transport).table(operations, OPERATIONS, rule=_CURVES_RULE).items():
+            for ranks, entry in (at / transport / operation).table(curves, rule=_CURVES_RULE).items():
+                yield _curve(transport, operation, ranks, entry, at / transport / operation / ranks)
 
-    def __init__(self, only: Only, refuse: Refuse) -> None:
-        self._check_names, self._refuse = only, refuse
 
-    def curves(self, table: Mapping[str, Any]) -> list[Curve]:
-        at, curves = (*_ROOT, "curves"), []
-        self._check_names(table, transports, at)
-        for transport, operations in table.items():
-            self._check_table((*at, transport), operations)
-            self._check_names(operations, OPERATIONS, (*at, transport))
-            for operation, sizes in operations.items():
-                self._check_table((*at, transport, operation), sizes)
-                for ranks, entry in sizes.items():
-                    curve_at = (*at, transport, operation, ranks)
-                    if not (ranks.isascii() and ranks.isdigit() and 2 <= int(ranks) <= 1_000_000):
-                        self._refuse(
-                            curve_at,
-                            f"{ranks!r} is not a number of ranks from 2, e.g. {transport}.{operation}.2.",
-                        )
-                    curves.append(self._curve(transport, operation, int(ranks), entry, curve_at))
-        return curves
+def _curve(transport: str, operation: str, ranks: str, entry: Any, at: Location) -> Curve:
+    if not (ranks.isascii() and ranks.isdigit() and 2 <= int(ranks) <= 1_000_000):
+        at.refuse(f"{ranks!r} is not a number of ranks from 2, e.g. {transport}.{operation}.2.")
+    at.table(entry, _CURVE, rule=_CURVES_RULE)
+    for name in _CURVE[:4]:
+        if name not in entry:
+            at.refuse(f'{name} is missing; a curve is {{ unit = "s", sizes_B = …, times = …, spread = … }}.')
+    unit, sizes, spread = entry["unit"], entry["sizes_B"], _numbers(entry["spread"], "spread", at)
+    times = [_seconds(t, unit, at) for t in _numbers(entry["times"], "times", at)]
+    for size in _numbers(sizes, "sizes_B", at):
+        if complaint := _SIZE.complaint(size, "B"):
+            at.refuse(complaint)
+        if not isinstance(size, int):
+            at.refuse(f"a size of {size} B: a size must be a whole number of bytes.")
+    if not len(sizes) == len(times) == len(spread) > 0:
+        at.refuse(f"{len(sizes)} sizes, {len(times)} times, {len(spread)} spreads; each size needs one of each.")
+    if any(b <= a for a, b in itertools.pairwise(sizes)):
+        at.refuse("the sizes must increase from left to right.")
+    for value in spread:
+        at.check_spread(value)
+    oversubscribed, probe = entry.get("oversubscribed", False), entry.get("probe", [])
+    if not isinstance(oversubscribed, bool):
+        at.refuse("oversubscribed must be true or false.")
+    for size, time, written in zip(sizes, times, entry["times"], strict=True):
+        if operation not in _WITHOUT_RATE and size > FASTEST_BPS * max(time, SHORTEST_S):
+            at.refuse(f"{size} B in {written:g} {unit} cannot be right: no memory is that fast. Is the unit right?")
+    probes = tuple(_seconds(t, unit, at) for t in _numbers(probe, "probe", at))
+    return Curve(
+        transport=transport,
+        operation=operation,
+        ranks=int(ranks),
+        sizes_B=tuple(sizes),
+        seconds=tuple(times),
+        spread=tuple(map(float, spread)),
+        oversubscribed=oversubscribed,
+        probe_s=probes,
+    )
 
-    def _curve(self, transport: str, operation: str, ranks: int, entry: Any, at: tuple[str, ...]) -> Curve:
-        self._check_table(at, entry)
-        self._check_names(entry, _CURVE, at)
-        for name in _CURVE[:4]:
-            if name not in entry:
-                self._refuse(at, f'{name} is missing; a curve is {{ unit = "s", sizes_B = …, times = …, spread = … }}.')
-        sizes, spread = entry["sizes_B"], self._numbers(entry["spread"], "spread", at)
-        times = [self._seconds(t, entry["unit"], at) for t in self._numbers(entry["times"], "times", at)]
-        for size in self._numbers(sizes, "sizes_B", at):
-            if complaint := _SIZE.complaint(size, "B"):
-                self._refuse(at, complaint)
-            if not isinstance(size, int):
-                self._refuse(at, f"a size of {size} B: a size must be a whole number of bytes.")
-        if not len(sizes) == len(times) == len(spread) > 0:
-            self._refuse(
-                at,
-                f"{len(sizes)} sizes, {len(times)} times, {len(spread)} spreads; each size needs one of each.",
-            )
-        if any(b <= a for a, b in itertools.pairwise(sizes)):
-            self._refuse(at, "the sizes must increase from left to right.")
-        if wrong := next((s for s in spread if not 0 <= s < 10), None):
-            self._refuse(at, f"{wrong} is not a spread; write it as a share of the value, 0.02 for ±2 %.")
-        oversubscribed, probe = entry.get("oversubscribed", False), entry.get("probe", [])
-        if not isinstance(oversubscribed, bool):
-            self._refuse(at, "oversubscribed must be true or false.")
-        if operation not in _WITHOUT_RATE:
-            self._check_rate(sizes, times, entry["unit"], at)
-        probes = tuple(self._seconds(t, entry["unit"], at) for t in self._numbers(probe, "probe", at))
-        return Curve(
-            transport=transport,
-            operation=operation,
-            ranks=ranks,
-            sizes_B=tuple(sizes),
-            seconds=tuple(times),
-            spread=tuple(map(float, spread)),
-            oversubscribed=oversubscribed,
-            probe_s=probes,
-        )
 
-    def _check_rate(self, sizes: Sequence[int], times: Sequence[float], unit: str, at: tuple[str, ...]) -> None:
-        for size, time in zip(sizes, times, strict=True):
-            if size > FASTEST_BPS * max(time, SHORTEST_S):
-                written = time / UNITS[unit][1]
-                self._refuse(
-                    at,
-                    f"{size} B in {written:g} {unit} cannot be right: no memory is that fast. Is the unit right?",
-                )
+def _operators(table: Any, at: Location) -> list[OperatorTime]:
+    if not at.table(table, ("unit", "columns", "rows")):
+        return []
+    columns, rows, unit = table.get("columns"), table.get("rows"), table.get("unit")
+    if not isinstance(columns, list) or sorted(map(str, columns)) != sorted(_COLUMNS):
+        (at / "columns").refuse(f"the columns must be {', '.join(_COLUMNS)}.")
+    if not isinstance(rows, list):
+        (at / "rows").refuse("it must be a list with one row for each operator.")
+    return [_operator(columns, row, unit, at / "rows" / str(i)) for i, row in enumerate(rows)]
 
-    def operators(self, table: Mapping[str, Any]) -> list[OperatorTime]:
-        if not table:
-            return []
-        at = (*_ROOT, "operators")
-        self._check_names(table, ("unit", "columns", "rows"), at)
-        columns, rows, unit = table.get("columns"), table.get("rows"), table.get("unit")
-        if not isinstance(columns, list) or sorted(map(str, columns)) != sorted(_COLUMNS):
-            self._refuse((*at, "columns"), f"the columns must be {', '.join(_COLUMNS)}.")
-        if not isinstance(rows, list):
-            self._refuse((*at, "rows"), "it must be a list with one row for each operator.")
-        return [self._operator(columns, row, unit, (*at, "rows", str(i))) for i, row in enumerate(rows)]
 
-    def _operator(self, columns: Sequence[str], row: Any, unit: Any, at: tuple[str, ...]) -> OperatorTime:
-        if not isinstance(row, list) or len(row) != len(columns):
-            self._refuse(at, f"a row must have {len(columns)} values, one for each column.")
-        values = dict(zip(columns, row, strict=True))
-        for name in ("name", "phase", "options", "dtype", "layout"):
-            if not isinstance(values[name], str):
-                self._refuse(at, f"{name} must be text, not {values[name]!r}.")
-        for name in ("operands", "results"):
-            if not _are_shapes(values[name]):
-                self._refuse(at, f"{name} must be shapes, e.g. [[64, 784], [784, 50]], not {values[name]!r}.")
-        for name, least in (("threads", 1), ("co_runners", 1), ("flops", 0), ("moved_B", 0)):
-            if isinstance(values[name], bool) or not isinstance(values[name], int) or values[name] < least:
-                self._refuse(at, f"{name} must be a whole number from {least}, not {values[name]!r}.")
-        time, spread = (self._numbers([values[name]], name, at)[0] for name in ("seconds", "spread"))
-        if not 0 <= spread < 10:
-            self._refuse(at, f"{spread} is not a spread; write it as a share of the value, 0.02 for ±2 %.")
-        shapes = {name: tuple(tuple(shape) for shape in values[name]) for name in ("operands", "results")}
-        return OperatorTime(**{**values, **shapes, "seconds": self._seconds(time, unit, at), "spread": float(spread)})
+def _operator(columns: Sequence[str], row: Any, unit: Any, at: Location) -> OperatorTime:
+    if not isinstance(row, list) or len(row) != len(columns):
+        at.refuse(f"a row must have {len(columns)} values, one for each column.")
+    values = dict(zip(columns, row, strict=True))
+    for name in ("name", "phase", "options", "dtype", "layout"):
+        if not isinstance(values[name], str):
+            at.refuse(f"{name} must be text, not {values[name]!r}.")
+    for name in ("operands", "results"):
+        if not _are_shapes(values[name]):
+            at.refuse(f"{name} must be shapes, e.g. [[64, 784], [784, 50]], not {values[name]!r}.")
+    for name, least in (("threads", 1), ("co_runners", 1), ("flops", 0), ("moved_B", 0)):
+        if not is_whole(values[name], least):
+            at.refuse(f"{name} must be a whole number from {least}, not {values[name]!r}.")
+    time, spread = (_numbers([values[name]], name, at)[0] for name in ("seconds", "spread"))
+    at.check_spread(spread)
+    shapes = {name: tuple(tuple(shape) for shape in values[name]) for name in ("operands", "results")}
+    return OperatorTime(**{**values, **shapes, "seconds": _seconds(time, unit, at), "spread": float(spread)})
 
-    def _seconds(self, value: float, unit: Any, at: tuple[str, ...]) -> float:
-        if not isinstance(unit, str):
-            self._refuse(at, f"{unit!r} is not a unit; {_TIME.about} is given in {', '.join(_TIME.units)}.")
-        if value == 0 and unit in _TIME.units:  # too short to be measured
-            return 0.0
-        if complaint := _TIME.complaint(value, unit):
-            self._refuse(at, complaint)
-        return value * UNITS[unit][1]
 
-    def _numbers(self, values: Any, name: str, at: tuple[str, ...]) -> list[float]:
-        if not isinstance(values, list):
-            self._refuse(at, f"{name} must be a list of numbers.")
-        for value in values:
-            if isinstance(value, bool) or not isinstance(value, int | float) or not math.isfinite(value):
-                self._refuse(at, f"{name}: {value!r} is not a finite number.")
-        return values
+def _seconds(value: float, unit: Any, at: Location) -> float:
+    if value == 0 and unit in _TIME.units:  # too short to be measured
+        return 0.0
+    if complaint := _TIME.complaint(value, unit):
+        at.refuse(complaint)
+    return value * UNITS[unit][1]
 
-    def _check_table(self, at: tuple[str, ...], value: Any) -> None:
-        if not isinstance(value, dict):
-            self._refuse(at, "it must be a table by transport, operation and ranks, e.g. shared.all_reduce.2 = { … }.")
+
+def _numbers(values: Any, name: str, at: Location) -> list[float]:
+    if not isinstance(values, list):
+        at.refuse(f"{name} must be a list of numbers.")
+    for value in values:
+        if isinstance(value, bool) or not isinstance(value, int | float) or not math.isfinite(value):
+            at.refuse(f"{name}: {value!r} is not a finite number.")
+    return values
 
 
 def _are_shapes(value: Any) -> bool:
-    def whole(n: Any) -> bool:
-        return isinstance(n, int) and not isinstance(n, bool) and n >= 0
-
-    return isinstance(value, list) and all(isinstance(s, list) and all(map(whole, s)) for s in value)
+    return isinstance(value, list) and all(isinstance(s, list) and all(is_whole(n, 0) for n in s) for s in value)

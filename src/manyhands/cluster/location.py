@@ -1,0 +1,85 @@
+"""Where an entry stands in a cluster file, so that an error can name its line."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass
+from typing import Any, NoReturn
+
+from manyhands.errors import BadInput, UnknownName
+
+
+@dataclass(frozen=True)
+class Location:
+    """The entry under ``keys`` in the file ``name``, which has ``text``; ``location / key`` is an entry inside it."""
+
+    name: str
+    text: str
+    keys: tuple[str, ...] = ()
+
+    def __truediv__(self, key: str) -> Location:
+        return Location(self.name, self.text, (*self.keys, key))
+
+    def refuse(self, why: str) -> NoReturn:
+        """Raise `BadInput` for this entry."""
+        what = f": {'.'.join(self.keys)}" if self.keys else ""
+        raise BadInput(f"{self._file_and_line()}{what}: {why}")
+
+    def table(self, value: Any, names: Collection[str] | None = None, *, rule: str = "") -> Mapping[str, Any]:
+        """This entry's ``value``, which must be a table (else the error says ``rule``) with keys among ``names``."""
+        dotted = ".".join(self.keys)
+        if not isinstance(value, dict):
+            self.refuse(rule or f"it must be a table, with its entries below [{dotted}].")
+        for key in value:
+            if names is not None and key not in names:
+                where = (self / key)._file_and_line()
+                raise UnknownName(f"entry of {dotted or 'a cluster file'} ({where})", key, names)
+        return value
+
+    def check_spread(self, spread: Any) -> None:
+        """Refuse what cannot be the relative spread of a measured value."""
+        if type(spread) not in (int, float) or not 0 <= spread < 10:
+            self.refuse(f"{spread!r} is not a spread; write it as a share of the value, 0.02 for ±2 %.")
+
+    def _file_and_line(self) -> str:
+        """A missing entry has the line of the innermost table around it."""
+        lines, keys = _lines(self.text), self.keys
+        while keys and keys not in lines:
+            keys = keys[:-1]
+        return f"cluster file {self.name}, line {lines.get(keys, 1)}"
+
+
+_HEADER = re.compile(r"^\s*\[\s*([^\[\]]+?)\s*\]")
+_ENTRY = re.compile(r"^\s*([A-Za-z0-9_.\-\"' ]+?)\s*=")
+
+
+def _lines(text: str) -> dict[tuple[str, ...], int]:
+    """The line of each entry, which tomllib does not report: looks for headers and keys at the start of a line.
+
+    Rows of an array of arrays that begin on their own line are numbered from 0.
+    """
+    lines: dict[tuple[str, ...], int] = {}
+    table: tuple[str, ...] = ()
+    rows: tuple[str, ...] | None = None  # the array whose rows follow
+    count = 0
+    for number, line in enumerate(text.splitlines(), 1):
+        if rows is not None and line.lstrip().startswith("["):
+            lines[*rows, str(count)] = number
+            count += 1
+        elif header := _HEADER.match(line):
+            table, rows = _path(header.group(1)), None
+            lines.setdefault(table, number)
+        elif entry := _ENTRY.match(line):
+            keys = _path(entry.group(1))
+            for i in range(len(keys)):
+                lines.setdefault((*table, *keys[: i + 1]), number)
+            entry_keys = (*table, *keys)
+            rows, count = (entry_keys, 0) if line.rstrip().endswith("= [") else (None, 0)
+        elif line.strip() == "]":
+            rows = None
+    return lines
+
+
+def _path(dotted: str) -> tuple[str, ...]:
+    return tuple(part.strip().strip("\"'") for part in dotted.split("."))
