@@ -7,17 +7,17 @@ from hypothesis import strategies as st
 
 from manyhands.data import load
 from manyhands.data.dataset import tensors
-from manyhands.data.sparsity import Sparsity, delta, measure, omega, rho
+from manyhands.data.sparsity import delta, omega, rho
 from manyhands.errors import BadInput
 
 
-def counted(indices: torch.Tensor) -> Sparsity:
+def counted(indices: torch.Tensor) -> tuple[int, float, float]:
     """By the definitions, with sets."""
     supports = [set(row) for row in indices.tolist()]
     n = len(supports)
     touching = [sum(v in s for s in supports) for v in set.union(*supports)]
     meeting = [sum(bool(s & other) for other in supports) for s in supports]
-    return Sparsity(max(map(len, supports)), max(touching) / n, max(meeting) / n)
+    return max(map(len, supports)), max(touching) / n, max(meeting) / n
 
 
 @given(st.data())
@@ -25,9 +25,8 @@ def test_omega_delta_and_rho_are_their_definitions(data: st.DataObject):
     n, width, features = data.draw(st.integers(1, 12)), data.draw(st.integers(1, 4)), data.draw(st.integers(1, 20))
     numbers = data.draw(st.lists(st.integers(0, features - 1), min_size=n * width, max_size=n * width))
     indices = torch.tensor(numbers).view(n, width)  # an index may come twice in a row: padding
-    found = measure(indices)
-    assert found == counted(indices)
-    assert found.delta <= found.rho <= found.omega * found.delta + 1e-12
+    assert (omega(indices), delta(indices), rho(indices)) == counted(indices)
+    assert delta(indices) <= rho(indices) <= omega(indices) * delta(indices) + 1e-12
 
 
 @pytest.mark.parametrize(
@@ -44,7 +43,7 @@ def test_omega_delta_and_rho_are_their_definitions(data: st.DataObject):
 def test_measures_of_the_data_sets_are_those_counted_with_sets(spec: str):
     inputs = load(spec).train.inputs
     indices = inputs if isinstance(inputs, torch.Tensor) else inputs[0]
-    assert measure(indices) == counted(indices)
+    assert (omega(indices), delta(indices), rho(indices)) == counted(indices)
 
 
 @given(st.integers(1, 200), st.integers(1, 40), st.integers(1, 6))
@@ -74,9 +73,8 @@ def test_samples_of_a_single_deal_never_meet():
 def test_the_defaults_are_sparse_enough_for_hogwild():
     """Whose guarantee is for small Δ and ρ; the issue asks for Δ ≤ 0.05."""
     (indices, _) = load("sparse_logistic").train.inputs
-    found = measure(indices)
-    assert (found.omega, found.delta) == (10, 0.005)
-    assert found.rho <= 0.05
+    assert (omega(indices), delta(indices)) == (10, 0.005)
+    assert rho(indices) <= 0.05
     assert delta(load("ratings").train.inputs) <= 0.05
 
 

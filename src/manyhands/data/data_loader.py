@@ -30,12 +30,9 @@ class Loaded(Collated):
         return type(self), (self.loader,)
 
     def rows(self, indices: Any) -> tuple[Any, Any]:
-        """See `Collated.rows`."""
-        return (
-            super().rows(indices)
-            if self.arrays is None
-            else self.arrays.rows(torch.as_tensor(indices, dtype=torch.int64))
-        )
+        if self.arrays is None:
+            return super().rows(indices)
+        return self.arrays.rows(torch.as_tensor(indices, dtype=torch.int64))
 
     @property
     def processes(self) -> int:
@@ -77,7 +74,7 @@ def _zero_seed(epoch: int) -> int:
     return 0
 
 
-def tested(loader: DataLoader[Any]) -> Collated:
+def one_pass(loader: DataLoader[Any]) -> Collated:
     """The samples that a loader of test data yields in one pass, with numbers."""
     chosen = [number for batch in Order(loader, _zero_seed).epoch(0) for number in batch]
     if all(isinstance(number, int) for number in chosen):

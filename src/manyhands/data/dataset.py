@@ -15,7 +15,7 @@ import torch
 from torch import Tensor
 from torch.utils.data import default_collate
 
-from manyhands.data.opened import Turns, fresh
+from manyhands.data.opened import fresh, lock_of
 from manyhands.errors import BadInput
 
 
@@ -29,7 +29,6 @@ class Dataset(Protocol):
 
     def rows(self, indices: Tensor) -> tuple[Any, Any]:
         """Samples ``indices`` (int64, one dim) as one batch, which may be empty."""
-        ...
 
 
 def has_rows(data: Any) -> bool:
@@ -46,7 +45,7 @@ def has_rows(data: Any) -> bool:
     return True
 
 
-def map_tensors(function: Callable[[Tensor], Tensor], tree: Any) -> Any:
+def map_tensors(function: Callable[[Tensor], object], tree: Any) -> Any:
     """Apply ``function`` to each tensor of a pytree; anything else in it raises `BadInput`."""
     if isinstance(tree, Tensor):
         return function(tree)
@@ -65,12 +64,7 @@ def map_tensors(function: Callable[[Tensor], Tensor], tree: Any) -> Any:
 def tensors(tree: Any) -> list[Tensor]:
     """The tensors of a pytree, in order."""
     leaves: list[Tensor] = []
-
-    def note(tensor: Tensor) -> Tensor:
-        leaves.append(tensor)
-        return tensor
-
-    map_tensors(note, tree)
+    map_tensors(leaves.append, tree)
     return leaves
 
 
@@ -141,7 +135,7 @@ class Collated:
 
     def __init__(self, items: Any, collate: Callable[[Any], Any] = default_collate) -> None:
         self.items, self.collate = items, collate
-        self._turns = Turns(items)
+        self._lock = lock_of(items)
         self._before = fresh(items)
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -159,7 +153,7 @@ class Collated:
 
     def item(self, index: int) -> Any:
         """A sample as the data set returns it."""
-        with self._turns.take():
+        with self._lock:
             return self.items[index]
 
     def rows(self, indices: Any) -> tuple[Any, Any]:
@@ -169,7 +163,7 @@ class Collated:
             inputs, target = self.rows([0])
             return rows_between(inputs, 0, 0), rows_between(target, 0, 0)
         fetch_batch = getattr(self.items, "__getitems__", None)
-        with self._turns.take():
+        with self._lock:
             items = fetch_batch(numbers) if fetch_batch else [self.items[i] for i in numbers]
         return pair_of(self.collate(items))
 
@@ -189,3 +183,12 @@ class Splits:
     classes: int | None
     name: str
     source: str  # one line about the origin of the data
+
+
+def count_under_limit(name: str, limit: int | None, available: int) -> int:
+    """The number of training samples under the option ``limit=`` of data sets, which keeps the first ones."""
+    if limit is None:
+        return available
+    if type(limit) is not int or not 1 <= limit <= available:
+        raise BadInput(f"data {name}: limit={limit!r}; it must be a whole number from 1 to {available:,}.")
+    return limit

@@ -13,8 +13,7 @@ import numpy as np
 import torch
 
 from manyhands.catalogue import Reference
-from manyhands.data.dataset import Arrays, Splits
-from manyhands.data.limits import limited
+from manyhands.data.dataset import Arrays, Splits, count_under_limit
 from manyhands.grammar import PARSING
 
 TRAIN = 1437  # the first four fifths, in the file's order
@@ -30,7 +29,7 @@ def digits(*, limit: int | None = None) -> Splits:
         images, labels = stored["images"], stored["labels"]
     x = torch.from_numpy(images).unsqueeze(1).to(torch.float32).div_(16)
     y = torch.from_numpy(labels).to(torch.int64)
-    train = limited("digits", limit, TRAIN)
+    train = count_under_limit("digits", limit, TRAIN)
     return Splits(
         Arrays(x[:train].clone(), y[:train].clone()),
         Arrays(x[TRAIN:].clone(), y[TRAIN:].clone()),

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import http.client
-import os
 import tempfile
 import time
 import urllib.request
@@ -57,11 +56,7 @@ def fetch(
     content = b"".join(parts)
     check(content)
     to.parent.mkdir(parents=True, exist_ok=True)
-    handle, temporary = tempfile.mkstemp(dir=to.parent, prefix=f".{to.name}.")
-    try:
-        with os.fdopen(handle, "wb") as f:
-            f.write(content)
-        Path(temporary).replace(to)
-    except BaseException:
-        Path(temporary).unlink(missing_ok=True)
-        raise
+    with tempfile.TemporaryDirectory(dir=to.parent, prefix=f".{to.name}.") as folder:
+        temporary = Path(folder) / to.name
+        temporary.write_bytes(content)
+        temporary.replace(to)

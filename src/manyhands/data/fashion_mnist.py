@@ -15,8 +15,8 @@ import numpy as np
 from manyhands.catalogue import Reference
 from manyhands.data import pixels
 from manyhands.data.dataset import Splits
-from manyhands.data.idx import IdxFile, found_in
-from manyhands.data.places import holding, searched
+from manyhands.data.idx import IdxFile, find_files
+from manyhands.data.places import find_folder, search_path
 from manyhands.errors import BadInput, DamagedFile
 
 FILES = (
@@ -35,17 +35,14 @@ def fashion_mnist(*, folder: Path | None = None, limit: int | None = None, norma
 
     ``limit`` keeps only that many training samples, the first ones.
     """
-    place = holding("fashion_mnist", folder, is_in)
+    place = find_folder("fashion_mnist", folder, is_in)
     if place is None:
-        looked = ", ".join(map(str, searched("fashion_mnist", folder)))
+        looked = ", ".join(map(str, search_path("fashion_mnist", folder)))
         raise BadInput(
             f"Fashion-MNIST was not found. Searched: {looked}. Put its four files {', '.join(f.name for f in FILES)} "
             "plain or as .gz, into a folder and name it with --data-dir FOLDER or MANYHANDS_DATA=FOLDER."
         )
-    elements = [file.elements(path) for file, path in zip(FILES, found_in(place, FILES) or (), strict=True)]
-    return pixels.of_files(
-        "fashion_mnist", place, elements, limit=limit, scale=(MEAN, DEVIATION) if normalize else None
-    )
+    return pixels.read("fashion_mnist", place, FILES, limit, (MEAN, DEVIATION) if normalize else None)
 
 
 vars(fashion_mnist)["paper"] = Reference(
@@ -58,7 +55,7 @@ vars(fashion_mnist)["paper"] = Reference(
 
 def is_in(place: Path) -> bool:
     """Whether a folder has the four files, with the labels of Fashion-MNIST."""
-    paths = found_in(place, FILES)
+    paths = find_files(place, FILES)
     if paths is None:
         return False
     try:

@@ -53,7 +53,7 @@ def fetched(data: Collated, requests: Iterable[Request], processes: int, *, pinn
         batch_size=None,  # an item of `_Batches` is a batch
         sampler=requests,
         num_workers=processes,
-        collate_fn=_identity,
+        collate_fn=lambda batch: batch,
         pin_memory=pinned,
         worker_init_fn=Begin(separate.items, None if user_loader is None else user_loader.worker_init_fn),
         timeout=0 if user_loader is None else user_loader.timeout,
@@ -63,7 +63,3 @@ def fetched(data: Collated, requests: Iterable[Request], processes: int, *, pinn
     )
     with running(loader) as batches:
         yield from batches
-
-
-def _identity(batch: Any) -> Any:
-    return batch

@@ -19,7 +19,7 @@ from pathlib import Path
 import numpy as np
 from numpy.typing import NDArray
 
-from manyhands.data.places import contents, simplified
+from manyhands.data.places import contents, plain_name
 from manyhands.errors import DamagedFile
 
 _GZIP = b"\x1f\x8b"
@@ -65,23 +65,14 @@ class IdxFile:
                 content = unpack.decompress(raw, self.content_B + 1)
             except zlib.error as e:
                 content, trouble = b"", f"it cannot be unpacked ({e})"
-        if not self.sha256:
-            trouble = trouble or self._difference(content)
-            if trouble:
-                raise DamagedFile(
-                    f"{where} is not a valid {self.name}: {trouble}. Get the file again, plain or as .gz."
-                )
-            return self._array(content)
-        digest = hashlib.sha256(content).hexdigest()
-        if digest != self.sha256:
-            trouble = trouble or self._difference(content) or _WRONG_CONTENT
+        trouble = trouble or self._difference(content)
+        if self.sha256 and (digest := hashlib.sha256(content).hexdigest()) != self.sha256:
             raise DamagedFile(
-                f"{where} is damaged: {trouble}. SHA-256 of its content: found {digest}, expected {self.sha256}. "
-                f"Delete the file and get {self.name} again: a fresh copy, plain or as .gz, works."
+                f"{where} is damaged: {trouble or _WRONG_CONTENT}. SHA-256 of its content: found {digest}, expected "
+                f"{self.sha256}. Delete the file and get {self.name} again: a fresh copy, plain or as .gz, works."
             )
-        return self._array(content)
-
-    def _array(self, content: bytes) -> NDArray[np.uint8]:
+        if trouble:
+            raise DamagedFile(f"{where} is not a valid {self.name}: {trouble}. Get the file again, plain or as .gz.")
         return np.frombuffer(content, np.uint8, offset=len(self.header)).reshape(self.shape)
 
     def _difference(self, content: bytes) -> str:
@@ -99,7 +90,7 @@ class IdxFile:
         )
 
 
-def found_in(place: Path, files: Sequence[IdxFile]) -> list[Path] | None:
+def find_files(place: Path, files: Sequence[IdxFile]) -> list[Path] | None:
     """The path of each of ``files`` in a folder, or None if one is missing. Names may differ in case and punctuation,
     and plain files come before gzipped ones.
 
@@ -110,6 +101,6 @@ def found_in(place: Path, files: Sequence[IdxFile]) -> list[Path] | None:
     for path in sorted(contents(place), key=lambda p: p.name not in exact):
         inner = path / path.name if path.is_dir() else path
         if inner.is_file():
-            available.setdefault(simplified(path.name), inner)
-    paths = [available.get(simplified(f.name)) or available.get(simplified(f"{f.name}.gz")) for f in files]
+            available.setdefault(plain_name(path.name), inner)
+    paths = [available.get(plain_name(f.name)) or available.get(plain_name(f"{f.name}.gz")) for f in files]
     return [path for path in paths if path is not None] if all(paths) else None

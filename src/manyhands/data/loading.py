@@ -18,15 +18,15 @@ import torch
 from torch import Tensor
 from torch.utils.data import DataLoader, IterableDataset, TensorDataset
 
-from manyhands.calling import call as called
+from manyhands.calling import call
 from manyhands.data import data_loader, datasets, mnist
 from manyhands.data.data_loader import Loaded
 from manyhands.data.dataset import Arrays, Collated, Dataset, Splits, has_rows
 from manyhands.data.digits import TRAIN, digits
 from manyhands.data.opened import fresh
-from manyhands.data.stream import UNKNOWN, Begun, Stream
+from manyhands.data.stream import UNKNOWN, Restarting, Stream
 from manyhands.errors import BadInput, UnknownName
-from manyhands.grammar import Call, parse_call
+from manyhands.grammar import parse_call
 from manyhands.number_checks import IGNORED_LABEL
 
 log = logging.getLogger(__name__)
@@ -51,7 +51,7 @@ def load(spec: DataSpec, *, folder: Path | None = None) -> Splits:
     """
     samples, name = _resolve(spec, folder)
     if hasattr(samples, "__next__"):  # a generator: each call of its function begins again
-        samples = Begun(lambda: _resolve(spec, folder)[0]) if isinstance(spec, str) or callable(spec) else samples
+        samples = Restarting(lambda: _resolve(spec, folder)[0]) if isinstance(spec, str) or callable(spec) else samples
     splits = _as_splits(samples, name)
     log.info("data: %s", splits.source)
     return splits
@@ -60,27 +60,29 @@ def load(spec: DataSpec, *, folder: Path | None = None) -> Splits:
 def _resolve(spec: DataSpec, folder: Path | None) -> tuple[Any, str]:
     """The result of the factory, or ``spec`` itself if it is data; and its name."""
     if isinstance(spec, str):
-        call = parse_call(spec, kind="data")
-        factory = _factory(call.name)
-        is_factory = callable(factory) and not _is_dataset(factory)
-        return _call(call.name, factory, call, folder) if is_factory else factory, call.name
+        parsed = parse_call(spec, kind="data")
+        factory, options = _factory(parsed.name), dict(parsed.kwargs)
+        if not callable(factory) or _is_dataset(factory):
+            return factory, parsed.name
+        if isinstance(options.get("folder"), str):  # a path in text: mnist(folder='data')
+            options["folder"] = Path(options["folder"])
+        return call("data", parsed.name, factory, parsed.args, options, offered={"folder": folder}), parsed.name
     if callable(spec) and not _is_dataset(spec):
         name = getattr(spec, "__qualname__", type(spec).__name__)
-        return _call(name, spec, Call(name), folder), name
+        return call("data", name, spec, offered={"folder": folder}), name
     return spec, "given"
 
 
 def opened_anew(spec: DataSpec) -> DataSpec:
     """``spec`` for another reader in this process: copies live data sets, so that each opens its own files."""
     if isinstance(spec, Splits):
-        test = None if spec.test is None else _reopened(spec.test)
-        return dataclasses.replace(spec, train=_reopened(spec.train), test=test)
+        return dataclasses.replace(spec, train=_reopen(spec.train), test=_reopen(spec.test))
     if isinstance(spec, tuple) and not _is_samples(spec):
-        return tuple(map(_reopened, spec))  # their number is checked later
-    return _reopened(spec) if _is_stream(spec) or _is_dataset(spec) else spec
+        return tuple(map(_reopen, spec))  # their number is checked later
+    return _reopen(spec) if _is_stream(spec) or _is_dataset(spec) else spec
 
 
-def _reopened(items: Any) -> Any:
+def _reopen(items: Any) -> Any:
     if isinstance(items, Loaded):
         return Loaded(fresh(items.loader))
     if isinstance(items, Collated):
@@ -109,13 +111,6 @@ def _factory(name: str) -> Any:
     return datasets.load(name)
 
 
-def _call(name: str, factory: Callable[..., Any], call: Call, folder: Path | None) -> Any:
-    options = dict(call.kwargs)
-    if isinstance(options.get("folder"), str):  # a path in text: mnist(folder='data')
-        options["folder"] = Path(options["folder"])
-    return called("data", name, factory, call.args, options, offered={"folder": folder})
-
-
 def _as_splits(given: Any, name: str) -> Splits:
     if isinstance(given, Splits):
         test = None if given.test is None else as_test(given.test, name)
@@ -135,10 +130,7 @@ def as_dataset(given: Any, name: str = "given") -> Dataset:
     if isinstance(given, TensorDataset) and len(given.tensors) == 2:
         given = given.tensors
     if _is_samples(given):
-        arrays = Arrays(_as_tensors(given[0]), _as_tensors(given[1]))
-        if len(arrays) == 0:
-            raise BadInput(f"data {name}: a data set is empty; there is nothing to learn from.")
-        return arrays
+        given = Arrays(_as_tensors(given[0]), _as_tensors(given[1]))
     if _is_stream(given):
         return _from_stream(given, name)
     if isinstance(given, DataLoader):
@@ -171,7 +163,7 @@ def as_test(given: Any, name: str = "given") -> Dataset:
     train = as_dataset(given, name)
     if isinstance(train, Stream):
         return train.tested()
-    return data_loader.tested(train.loader) if isinstance(train, Loaded) else train
+    return data_loader.one_pass(train.loader) if isinstance(train, Loaded) else train
 
 
 def _is_stream(given: Any) -> bool:

@@ -12,15 +12,12 @@ from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
 
-import numpy as np
-from numpy.typing import NDArray
-
 from manyhands.catalogue import Reference
 from manyhands.data import fashion_mnist, pixels
 from manyhands.data.dataset import Splits
 from manyhands.data.download import fetch
-from manyhands.data.idx import IdxFile, found_in
-from manyhands.data.places import cache, holding, searched
+from manyhands.data.idx import IdxFile, find_files
+from manyhands.data.places import cache, find_folder, search_path
 from manyhands.errors import BadInput, DamagedFile
 
 log = logging.getLogger(__name__)
@@ -53,9 +50,15 @@ def mnist(*, folder: Path | None = None, limit: int | None = None, normalize: bo
     ``normalize=True`` gives (x − 0.1307) / 0.3081. ``limit`` keeps only that many training samples, the first ones.
     """
     place = at_hand(folder) or _download(folder)
-    return pixels.of_files(
-        "mnist", place, _elements(place), limit=limit, scale=(MEAN, DEVIATION) if normalize else None
-    )
+    try:
+        return pixels.read("mnist", place, FILES, limit, (MEAN, DEVIATION) if normalize else None)
+    except DamagedFile:
+        if fashion_mnist.is_in(place):
+            raise BadInput(
+                f"{place} holds Fashion-MNIST, whose files have the same names as MNIST's. To train on it use "
+                "--data fashion_mnist; for MNIST name another folder (--data-dir FOLDER)."
+            ) from None
+        raise
 
 
 vars(mnist)["paper"] = Reference(
@@ -66,26 +69,14 @@ vars(mnist)["paper"] = Reference(
 )
 
 
-def _elements(place: Path) -> list[NDArray[np.uint8]]:
-    try:
-        return [file.elements(path) for file, path in zip(FILES, found_in(place, FILES) or (), strict=True)]
-    except DamagedFile:
-        if fashion_mnist.is_in(place):
-            raise BadInput(
-                f"{place} holds Fashion-MNIST, whose files have the same names as MNIST's. To train on it use "
-                "--data fashion_mnist; for MNIST name another folder (--data-dir FOLDER)."
-            ) from None
-        raise
-
-
 def places(folder: Path | None = None) -> Iterator[Path]:
     """Folders that may have the files, in the order of search."""
-    return searched("mnist", folder)
+    return search_path("mnist", folder)
 
 
 def at_hand(folder: Path | None = None) -> Path | None:
     """The first folder that has all four files, or None. Their content is not checked."""
-    return holding("mnist", folder, lambda place: found_in(place, FILES) is not None)
+    return find_folder("mnist", folder, lambda place: find_files(place, FILES) is not None)
 
 
 def _download(folder: Path | None) -> Path:

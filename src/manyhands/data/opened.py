@@ -3,7 +3,7 @@ file would get each other's records.
 
 Workers that are threads of one process share the data sets that they are given. So each gets a copy (`fresh`), which
 opens its own file if the data set opens it at its first item or when it is copied. If it was open before, all copies
-share it, and then one thread at a time fetches items (`Turns`). The samples themselves are never copied.
+share it, and then one thread at a time fetches items (`lock_of`). The samples themselves are never copied.
 """
 
 from __future__ import annotations
@@ -82,25 +82,13 @@ def _is_open(value: Any) -> bool:
     return False
 
 
-class _Turn:
-    """The lock of one open thing; it exists as long as a reader of that does."""
-
-    def __init__(self, thing: Any) -> None:
-        self.thing, self.lock = thing, threading.RLock()
+#: The lock of each open thing by its `id`; it exists as long as a reader of that thing does.
+_LOCKS: weakref.WeakValueDictionary[int, threading.RLock] = weakref.WeakValueDictionary()
+_LOCKS_GUARD = threading.Lock()
 
 
-_TURNS: weakref.WeakValueDictionary[int, _Turn] = weakref.WeakValueDictionary()
-_TURNS_LOCK = threading.Lock()
-
-
-class Turns:
+def lock_of(items: Any) -> AbstractContextManager[Any]:
     """Allows one thread at a time to read a data set that has something open, and any number otherwise."""
-
-    def __init__(self, items: Any) -> None:
-        thing = open_thing(items)
-        with _TURNS_LOCK:
-            self._turn = None if thing is None else _TURNS.setdefault(id(thing), _Turn(thing))
-
-    def take(self) -> AbstractContextManager[Any]:
-        """Inside ``with``, no other thread reads from the open thing."""
-        return contextlib.nullcontext() if self._turn is None else self._turn.lock
+    thing = open_thing(items)
+    with _LOCKS_GUARD:
+        return contextlib.nullcontext() if thing is None else _LOCKS.setdefault(id(thing), threading.RLock())

@@ -15,14 +15,17 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from manyhands.data.dataset import Arrays, Splits
-from manyhands.data.limits import limited
+from manyhands.data.dataset import Arrays, Splits, count_under_limit
+from manyhands.data.idx import IdxFile, find_files
+
+#: The mean and the deviation to normalize by, if any.
+Scale = tuple[float, float] | None
 
 
 class Pixels(Arrays):
     """Image samples: bytes / 255 as float32, normalized if ``scale`` has a mean and a deviation."""
 
-    def __init__(self, pixels: Tensor, target: Tensor, scale: tuple[float, float] | None = None) -> None:
+    def __init__(self, pixels: Tensor, target: Tensor, scale: Scale = None) -> None:
         super().__init__(pixels, target)
         self._pixels: Tensor = vars(self).pop("inputs")  # in `Arrays` this name is for the converted images
         self._scale = scale
@@ -39,7 +42,6 @@ class Pixels(Arrays):
         return self._numbers(self._pixels[index]), self.target[index]
 
     def rows(self, indices: Tensor) -> tuple[Tensor, Tensor]:
-        """Samples ``indices`` as one batch."""
         return self._numbers(self._pixels.index_select(0, indices)), self.target.index_select(0, indices)
 
     def _numbers(self, pixels: Tensor) -> Tensor:
@@ -50,21 +52,11 @@ class Pixels(Arrays):
         return numbers
 
 
-def of_files(
-    name: str,
-    place: Path,
-    elements: Sequence[NDArray[np.uint8]],
-    *,
-    limit: int | None,
-    scale: tuple[float, float] | None,
-) -> Splits:
-    """Grey images in ten classes from files in ``place``; ``elements`` has training images and labels, then those for
-    tests.
-
-    ``scale`` is the mean and the deviation to normalize by.
-    """
-    images, labels, test_images, test_labels = elements
-    train = limited(name, limit, len(images))
+def read(name: str, place: Path, files: Sequence[IdxFile], limit: int | None, scale: Scale) -> Splits:
+    """Grey images in ten classes from ``files`` in ``place``: training images and labels, then those for tests."""
+    paths = find_files(place, files) or ()
+    images, labels, test_images, test_labels = (file.elements(path) for file, path in zip(files, paths, strict=True))
+    train = count_under_limit(name, limit, len(images))
     return Splits(
         _pixels(images[:train], labels[:train], scale),
         _pixels(test_images, test_labels, scale),
@@ -75,6 +67,6 @@ def of_files(
     )
 
 
-def _pixels(pixels: NDArray[np.uint8], labels: NDArray[np.uint8], scale: tuple[float, float] | None) -> Pixels:
+def _pixels(pixels: NDArray[np.uint8], labels: NDArray[np.uint8], scale: Scale) -> Pixels:
     x = torch.from_numpy(pixels.copy()).unsqueeze(1)  # a copy, because torch warns about read-only memory
     return Pixels(x, torch.from_numpy(labels.astype(np.int64)), scale)

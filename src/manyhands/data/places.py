@@ -19,7 +19,7 @@ def cache(name: str) -> Path:
     return Path.home() / ".cache" / "manyhands" / name
 
 
-def searched(name: str, folder: Path | None = None) -> Iterator[Path]:
+def search_path(name: str, folder: Path | None = None) -> Iterator[Path]:
     """Folders that may have the files, in the order of search."""
     stated = os.environ.get("MANYHANDS_DATA")
     for root in (folder, Path(stated) if stated else None, cache(name).parent):
@@ -30,10 +30,10 @@ def searched(name: str, folder: Path | None = None) -> Iterator[Path]:
                 yield from _folders_called(place, "raw")
 
 
-def simplified(name: str) -> str:
+def plain_name(name: str) -> str:
     """A name in lower case and without punctuation, since copies of a file differ in these.
 
-    >>> simplified("FashionMNIST"), simplified("train-images.idx3-ubyte")
+    >>> plain_name("FashionMNIST"), plain_name("train-images.idx3-ubyte")
     ('fashionmnist', 'trainimagesidx3ubyte')
     """
     return "".join(c for c in name.lower() if c.isalnum())
@@ -49,11 +49,11 @@ def contents(place: Path) -> list[Path]:
 
 def _folders_called(place: Path, name: str) -> list[Path]:
     """Folders in ``place`` called ``name``, in any letter case and punctuation."""
-    return [p for p in contents(place) if simplified(p.name) == simplified(name) and p.is_dir()]
+    return [p for p in contents(place) if plain_name(p.name) == plain_name(name) and p.is_dir()]
 
 
-def holding(name: str, folder: Path | None, complete: Callable[[Path], bool]) -> Path | None:
-    """The first folder of `searched` that is ``complete``, or None."""
+def find_folder(name: str, folder: Path | None, complete: Callable[[Path], bool]) -> Path | None:
+    """The first folder of `search_path` that is ``complete``, or None."""
     if folder is not None and not folder.is_dir():
         raise BadInput(f"the data folder {folder} does not exist; name one that does (--data-dir FOLDER).")
-    return next((place for place in searched(name, folder) if complete(place)), None)
+    return next((place for place in search_path(name, folder) if complete(place)), None)

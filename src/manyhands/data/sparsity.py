@@ -12,24 +12,8 @@ If Ω, Δ and ρ are small, updates without locks rarely conflict. Always Δ ≤
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-
 import torch
 from torch import Tensor
-
-
-@dataclass(frozen=True)
-class Sparsity:
-    """Ω, Δ and ρ of a set of samples."""
-
-    omega: int
-    delta: float
-    rho: float
-
-
-def measure(indices: Tensor) -> Sparsity:
-    """Compute all three figures."""
-    return Sparsity(omega(indices), delta(indices), rho(indices))
 
 
 def omega(indices: Tensor) -> int:

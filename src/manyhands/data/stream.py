@@ -12,6 +12,7 @@ from __future__ import annotations
 import copy
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+from functools import partial
 from itertools import islice
 from typing import Any
 
@@ -139,10 +140,11 @@ class Stream:
         The first ``passed`` samples are skipped. ``seed`` is for draws from the shared generators, and equal on all
         workers.
         """
-        items = self.items
-        if self._loader is None:
-            passed, items = 0, _IterableItems(items, passed)
-        loader = self._reader(items, size, part_of, seed, processes)
+        template = self._loader
+        if template is None:
+            items, passed = Restarting(partial(islice, self.items, passed, None)), 0
+            template = DataLoader(items, size, num_workers=min(processes, 1))  # each would read the whole stream
+        loader = self._reader(template, part_of, seed)
         if place is not None:
             self.items.load_state_dict(place)
         apart = Apart(seed)
@@ -154,34 +156,21 @@ class Stream:
             parts = iter(loader)
         yield from _skip_samples(passed, _fetch_within(apart, parts))
 
-    def _reader(self, items: Any, size: int, part_of: PartOf, seed: int, processes: int) -> DataLoader[Any]:
-        """A loader over the same items that joins only one worker's part."""
-        user_loader = self._loader
-        generator = torch.Generator().manual_seed(seed)
-        if user_loader is None:
-            processes = min(processes, 1)  # each would read the whole stream
-            return DataLoader(
-                items,
-                batch_size=size,
-                collate_fn=_JoinPart(default_collate, part_of),
-                num_workers=processes,
-                worker_init_fn=Begin(self.items),
-                multiprocessing_context=METHOD if processes else None,
-                generator=generator,
-            )
-        joined_already = user_loader.batch_size is None
+    def _reader(self, template: DataLoader[Any], part_of: PartOf, seed: int) -> DataLoader[Any]:
+        """A loader like ``template`` that joins only one worker's part."""
+        take_part = _cut_part if template.batch_size is None else _join_part
         return DataLoader(
-            items,
-            batch_size=user_loader.batch_size,
-            sampler=_sampler(user_loader),
-            drop_last=user_loader.drop_last,
-            collate_fn=(_CutPart if joined_already else _JoinPart)(user_loader.collate_fn, part_of),
-            num_workers=user_loader.num_workers,
-            worker_init_fn=Begin(user_loader.dataset, user_loader.worker_init_fn),
-            timeout=user_loader.timeout,
-            prefetch_factor=user_loader.prefetch_factor,
-            multiprocessing_context=METHOD if user_loader.num_workers else None,
-            generator=generator,
+            template.dataset,
+            batch_size=template.batch_size,
+            sampler=_sampler(template),
+            drop_last=template.drop_last,
+            collate_fn=partial(take_part, template.collate_fn, part_of),
+            num_workers=template.num_workers,
+            worker_init_fn=Begin(self.items, template.worker_init_fn),
+            timeout=template.timeout,
+            prefetch_factor=template.prefetch_factor,
+            multiprocessing_context=METHOD if template.num_workers else None,
+            generator=torch.Generator().manual_seed(seed),
         )
 
 
@@ -213,17 +202,7 @@ def _skip_samples(passed: int, parts: Iterator[Part]) -> Iterator[Part]:
         passed -= part.of
 
 
-class _IterableItems(IterableDataset[Any]):
-    """Makes any iterable an `IterableDataset`, without its first ``passed`` samples."""
-
-    def __init__(self, items: Any, passed: int) -> None:
-        self._items, self._passed = items, passed
-
-    def __iter__(self) -> Iterator[Any]:
-        return islice(iter(self._items), self._passed, None)
-
-
-class Begun(IterableDataset[Any]):
+class Restarting(IterableDataset[Any]):
     """The samples of a generator function, which is called each time the stream begins."""
 
     def __init__(self, make: Callable[[], Iterator[Any]]) -> None:
@@ -233,28 +212,18 @@ class Begun(IterableDataset[Any]):
         return self._make()
 
 
-class _JoinPart:
-    """Joins one worker's part of a batch's items."""
-
-    def __init__(self, collate: Callable[[Any], Any], part_of: PartOf) -> None:
-        self._collate, self._part_of = collate, part_of
-
-    def __call__(self, items: list[Any]) -> Part:
-        first, last = self._part_of(len(items))
-        inputs, target = pair_of(self._collate(items[first:last] or items[:1]))
-        if first == last:
-            inputs, target = rows_between(inputs, 0, 0), rows_between(target, 0, 0)
-        return Part(inputs, target, last - first, len(items))
+def _join_part(collate: Callable[[Any], Any], part_of: PartOf, items: list[Any]) -> Part:
+    """Join one worker's part of a batch's items."""
+    first, last = part_of(len(items))
+    inputs, target = pair_of(collate(items[first:last] or items[:1]))
+    if first == last:
+        inputs, target = rows_between(inputs, 0, 0), rows_between(target, 0, 0)
+    return Part(inputs, target, last - first, len(items))
 
 
-class _CutPart:
-    """Takes one worker's part of a batch that the data set has joined itself."""
-
-    def __init__(self, collate: Callable[[Any], Any], part_of: PartOf) -> None:
-        self._collate, self._part_of = collate, part_of
-
-    def __call__(self, batch: Any) -> Part:
-        inputs, target = pair_of(self._collate(batch))
-        of = rows_in(inputs)
-        first, last = self._part_of(of)
-        return Part(rows_between(inputs, first, last), rows_between(target, first, last), last - first, of)
+def _cut_part(collate: Callable[[Any], Any], part_of: PartOf, batch: Any) -> Part:
+    """Take one worker's part of a batch that the data set has joined itself."""
+    inputs, target = pair_of(collate(batch))
+    total = rows_in(inputs)
+    first, last = part_of(total)
+    return Part(rows_between(inputs, first, last), rows_between(target, first, last), last - first, total)

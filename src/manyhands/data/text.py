@@ -11,8 +11,7 @@ from __future__ import annotations
 
 from torch import Tensor
 
-from manyhands.data.dataset import Arrays
-from manyhands.data.limits import limited
+from manyhands.data.dataset import Arrays, count_under_limit
 from manyhands.errors import BadInput
 from manyhands.number_checks import whole
 
@@ -34,5 +33,5 @@ def split(name: str, text: Tensor, *, length: int, limit: int | None = None) -> 
             f"data {name}: length={length:,}; the text to test on has {len(test):,} characters, and a window and the "
             f"character after it must fit into it. E.g. length={max(1, min(64, len(test) - 1))}."
         )
-    n_train = limited(name, limit, (len(train) - 1) // length)
+    n_train = count_under_limit(name, limit, (len(train) - 1) // length)
     return windows(train[: n_train * length + 1], length), windows(test, length)

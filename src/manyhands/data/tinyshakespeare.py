@@ -18,7 +18,7 @@ import torch
 from manyhands.catalogue import Reference
 from manyhands.data.dataset import Splits
 from manyhands.data.download import fetch
-from manyhands.data.places import cache, holding, searched
+from manyhands.data.places import cache, find_folder, search_path
 from manyhands.data.text import split
 from manyhands.errors import BadInput, DamagedFile
 
@@ -42,9 +42,9 @@ def tinyshakespeare(*, length: int = 64, limit: int | None = None, folder: Path 
     the target is one character further on. Windows do not overlap. ``limit`` keeps only that many of the training
     windows.
     """
-    path = (holding(NAME, folder, lambda place: (place / FILE).is_file()) or _download(folder)) / FILE
+    path = (find_folder(NAME, folder, lambda place: (place / FILE).is_file()) or _download(folder)) / FILE
     with path.open("rb") as f:
-        text = _checked(f.read(LENGTH_B + 1), where=str(path))
+        text = _check(f.read(LENGTH_B + 1), where=str(path))
     vocabulary, numbers = np.unique(np.frombuffer(text, np.uint8), return_inverse=True)
     train, test = split(NAME, torch.from_numpy(numbers.astype(np.int64)), length=length, limit=limit)
     return Splits(
@@ -62,7 +62,7 @@ vars(tinyshakespeare)["paper"] = Reference(
 )
 
 
-def _checked(text: bytes, *, where: str) -> bytes:
+def _check(text: bytes, *, where: str) -> bytes:
     digest = hashlib.sha256(text).hexdigest()
     if digest != SHA256:
         length = f"more than {LENGTH_B:,}" if len(text) > LENGTH_B else f"{len(text):,}"
@@ -78,12 +78,12 @@ def _download(folder: Path | None) -> Path:
     for url in MIRRORS:
         try:
             log.info("fetching %s", url)
-            fetch(url, place / FILE, cap_B=LENGTH_B, check=partial(_checked, where=url))
+            fetch(url, place / FILE, cap_B=LENGTH_B, check=partial(_check, where=url))
             return place
         except (OSError, BadInput) as e:
             reason = reason or str(e)
     raise BadInput(
         f"Tiny Shakespeare was not found and could not be downloaded ({reason}). Searched: "
-        f"{', '.join(map(str, searched(NAME, folder)))}. Put {FILE} into a folder and name it with "
+        f"{', '.join(map(str, search_path(NAME, folder)))}. Put {FILE} into a folder and name it with "
         "--data-dir FOLDER or MANYHANDS_DATA=FOLDER; or use --data markov, which needs no file."
     )
