@@ -123,3 +123,8 @@ def test_all_workers_decide_alike(workers):
     data = Arrays(torch.cat([SAID, probable]), torch.cat([ASKED, ASKED]))
     found = SimulatedWorld(workers).run(lambda comm: evaluate(nn.Identity(), own_distance, data, comm)[0])
     assert found == [6 / 10] * workers
+
+
+def test_the_targets_alone_decide_if_the_loss_shows_nothing():
+    assert accuracy(TABLE, LABELS, lambda o, t: o.sum()) == 3 / 4
+    assert accuracy(TABLE, F.one_hot(LABELS).float(), lambda o, t: o.sum()) == 3 / 4

@@ -11,7 +11,7 @@ from torch import nn
 from torch.nn import functional as F
 
 from manyhands.errors import BadInput
-from manyhands.models.losses import CrossEntropy, SquaredError, accuracy, build, l2, reduction
+from manyhands.models.losses import CrossEntropy, SquaredError, build, l2, reduction
 
 HERE = "tests.models.test_losses"
 
@@ -150,12 +150,3 @@ def test_a_loss_of_ones_own_is_joined_by_the_labels_that_torchs_mean_has_kept(ca
     assert not caplog.text, "nothing is left out"
     build(within)(outputs, target)
     assert "within leaves labels out" in caplog.text
-
-
-def test_accuracy_counts_right_predictions():
-    outputs = torch.tensor([[0.0, 1.0], [1.0, 0.0], [3.0, 2.0]])
-    target = torch.tensor([1, 1, 0])
-    assert accuracy(outputs, target) == 2
-    assert accuracy(outputs, F.one_hot(target).float()) == 2
-    with pytest.raises(BadInput, match="needs classes"):
-        accuracy(outputs, torch.rand(3))

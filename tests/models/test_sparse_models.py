@@ -11,7 +11,7 @@ import manyhands as mh
 from manyhands.data import Splits, load
 from manyhands.errors import BadInput
 from manyhands.models import build, models
-from manyhands.models.losses import SquaredError, accuracy
+from manyhands.models.losses import SquaredError
 
 SPARSE = [name for name in models if getattr(models.load(name), "data", None) in ("sparse_logistic", "ratings")]
 
@@ -79,7 +79,7 @@ def test_serial_sgd_learns_the_hyperplane():
     model = build("sparse_logistic", inputs=splits.inputs, classes=splits.classes)
     sgd(model, splits, F.cross_entropy, lr=10.0, epochs=3)
     inputs, target = splits.test.rows(torch.arange(len(splits.test)))
-    assert float(accuracy(model(inputs), target)) / len(target) > 0.9
+    assert (model(inputs).argmax(dim=1) == target).float().mean() > 0.9
 
 
 @pytest.mark.slow

@@ -16,7 +16,7 @@ from torch import nn
 
 from manyhands.catalogue import Reference
 from manyhands.errors import BadInput
-from manyhands.models.sizes import sample_shape
+from manyhands.models.input_shape import sample_shape
 from manyhands.number_checks import is_positive, whole
 
 _CHANNELS = (64, 192, 384, 256, 256)

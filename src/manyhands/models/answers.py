@@ -116,27 +116,27 @@ class Answers:
         low, high = (int(bound) for bound in target.aminmax()) if target.numel() else (0, 0)
         if low >= 0 and high < classes and not ignored:
             return {Way.LABELS: Read(outputs, guess, target, whole=True)}
-        kept = (target >= 0) & (target < classes)  # other labels can only be ones that the loss leaves out
+        labelled = (target >= 0) & (target < classes)  # other labels can only be ones that the loss leaves out
         for label in ignored:
-            kept &= target != label
-        return {Way.LABELS: Read(outputs, guess, target.where(kept, -1))}
+            labelled &= target != label
+        return {Way.LABELS: Read(outputs, guess, target.where(labelled, -1))}
 
     def _elements(self, outputs: Tensor, target: Tensor) -> dict[Way, Read]:
         """Read targets of the outputs' shape, with columns in dim 1."""
         if self._evidence[1] and not self._uses.taken_for[_CLASSES]:
             return {}  # it is a regression
         target = target if target.is_floating_point() else target.float()
-        kept = target != IGNORED_LABEL
-        fractions = int((kept & (target != 0) & (target != 1)).sum())
+        labelled = target != IGNORED_LABEL
+        fractions = int((labelled & (target != 0) & (target != 1)).sum())
         self._evidence[1] += fractions
         ways = {}
         if outputs.shape[1] > 1 and (self._uses.taken_for[_CLASSES] or not fractions):
-            known = kept.any(dim=1)
-            one_hot = kept.all(dim=1) & ((target == 1).sum(dim=1) == 1)
+            known = labelled.any(dim=1)
+            one_hot = labelled.all(dim=1) & ((target == 1).sum(dim=1) == 1)
             self._evidence[2] += int((known & ~one_hot).sum())
             ways[Way.ONE_HOT] = Read(outputs, outputs.argmax(dim=1), target.argmax(dim=1).where(known, -1))
         if not fractions:
-            truth = target.to(torch.int8).where(kept, -1)
+            truth = target.to(torch.int8).where(labelled, -1)
             self._evidence[3] += int(((outputs < 0) | (outputs > 1)).sum())
             ways[Way.LOGITS] = Read(outputs, outputs > 0, truth, classes=False)
             ways[Way.PROBABILITIES] = Read(outputs, outputs > 0.5, truth, classes=False)

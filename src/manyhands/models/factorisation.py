@@ -13,7 +13,7 @@ from torch import Tensor, nn
 
 from manyhands.catalogue import Reference
 from manyhands.errors import BadInput
-from manyhands.models.sizes import sample_shape
+from manyhands.models.input_shape import sample_shape
 from manyhands.number_checks import whole
 
 

@@ -19,7 +19,7 @@ from manyhands.calling import call, label
 from manyhands.errors import BadInput
 from manyhands.grammar import parse_call
 from manyhands.models import models
-from manyhands.models.several_inputs import hand_over_apart
+from manyhands.models.several_inputs import unpack_inputs
 
 ModelFactory = Callable[..., nn.Module]
 
@@ -62,7 +62,7 @@ def build(
 def fitted(model: nn.Module, splits: Any, *, loss: object, name: str) -> None:
     """Prepare ``model`` for the samples of ``splits``; see `several_inputs` and `settle`."""
     if splits.inputs is None:
-        hand_over_apart(model, *splits.train.rows(torch.tensor([0])), loss=loss)
+        unpack_inputs(model, *splits.train.rows(torch.tensor([0])), loss=loss)
     settle(model, lambda: splits.train.rows(torch.tensor([0])), name=name)
 
 

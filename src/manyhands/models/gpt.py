@@ -18,7 +18,7 @@ from torch.nn import functional as F
 
 from manyhands.catalogue import Reference
 from manyhands.errors import BadInput
-from manyhands.models.sizes import sample_shape
+from manyhands.models.input_shape import sample_shape
 from manyhands.number_checks import whole
 
 _DEVIATION = 0.02  # standard deviation of the initial weights, as in GPT-2's published code

@@ -12,7 +12,7 @@ from math import prod
 from torch import nn
 
 from manyhands.catalogue import Reference
-from manyhands.models.sizes import sample_shape
+from manyhands.models.input_shape import sample_shape
 from manyhands.number_checks import whole
 
 

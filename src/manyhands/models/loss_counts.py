@@ -35,9 +35,9 @@ def counter(loss: Any, model: nn.Module) -> Counter | None:
     if loss is None:
         return lambda target: _count_labels(target, shifted=type(model).__name__.endswith(_NEXT_LABEL))
     if loss is F.cross_entropy or loss is F.nll_loss:
-        return lambda target: kept(target, IGNORED_LABEL, None)
+        return lambda target: target_weight(target, IGNORED_LABEL, None)
     if isinstance(loss, nn.CrossEntropyLoss | nn.NLLLoss) and not is_users(loss) and loss.reduction == "mean":
-        return lambda target: kept(target, loss.ignore_index, loss.weight)
+        return lambda target: target_weight(target, loss.ignore_index, loss.weight)
     return None
 
 
@@ -63,15 +63,15 @@ def weight_of(counts: Counter | None, inputs: Any, target: Any, samples: int) ->
     return float(samples) if count < 0 else count
 
 
-def kept(target: Any, ignored: int, weights: Tensor | None) -> float:
+def target_weight(target: Any, ignored: int, weights: Tensor | None) -> float:
     """The number of labels that are not ``ignored``, or the sum of their ``weights``; for probabilities, of samples."""
     if not isinstance(target, Tensor):
         return 0.0
-    return float(len(target)) if target.is_floating_point() else float(kept_labels(target, ignored, weights))
+    return float(len(target)) if target.is_floating_point() else float(label_weight(target, ignored, weights))
 
 
-def kept_labels(target: Tensor, ignored: int, weights: Tensor | None) -> Tensor:
-    """As `kept`, for integer labels, as a tensor."""
+def label_weight(target: Tensor, ignored: int, weights: Tensor | None) -> Tensor:
+    """As `target_weight`, for integer labels, as a tensor."""
     stays = target != ignored
     return stays.sum() if weights is None else (weights[torch.where(stays, target, 0)] * stays).sum()
 
@@ -82,7 +82,7 @@ def _count_labels(target: Any, *, shifted: bool) -> float:
         return -1.0
     if labels.is_floating_point() or labels.dim() == 0:
         return float(len(labels)) if labels.dim() else 1.0
-    return kept(labels[..., 1:] if shifted and labels.dim() > 1 else labels, IGNORED_LABEL, None)
+    return target_weight(labels[..., 1:] if shifted and labels.dim() > 1 else labels, IGNORED_LABEL, None)
 
 
 class LabelMeans(TorchFunctionMode):
@@ -94,23 +94,9 @@ class LabelMeans(TorchFunctionMode):
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         result = func(*args, **(kwargs or {}))
-        if func in (F.cross_entropy, F.nll_loss):
-            labels, ignored, weights = _arguments(*args, **(kwargs or {}))
-            if result.dim() == 0 and labels is not None:
-                self.taken.append((result, labels, ignored, weights))
+        if func in (F.cross_entropy, F.nll_loss):  # torch hands on all their options by keyword
+            labels = args[1]
+            is_mean = kwargs["reduction"] == "mean" and kwargs["size_average"] is None and kwargs["reduce"] is None
+            if is_mean and result.dim() == 0 and not labels.is_floating_point():
+                self.taken.append((result, labels, kwargs["ignore_index"], kwargs["weight"]))
         return result
-
-
-def _arguments(
-    input: Tensor,
-    target: Tensor,
-    weight: Tensor | None = None,
-    size_average: bool | None = None,
-    ignore_index: int = IGNORED_LABEL,
-    reduce: bool | None = None,
-    reduction: str = "mean",
-    label_smoothing: float = 0.0,
-) -> tuple[Tensor | None, int, Tensor | None]:
-    """Labels, ignored label and weights in a call of `F.cross_entropy`; labels are None if it computes no mean."""
-    means = reduction == "mean" and size_average is None and reduce is None and not target.is_floating_point()
-    return target if means else None, ignore_index, weight

@@ -20,7 +20,7 @@ from torch import Tensor, nn
 from torch.utils._pytree import tree_leaves
 
 from manyhands.errors import BadInput
-from manyhands.models.loss_counts import Counter, LabelMeans, counter, kept_labels, loss_among
+from manyhands.models.loss_counts import Counter, LabelMeans, counter, label_weight, loss_among
 
 log = logging.getLogger(__name__)
 
@@ -118,7 +118,7 @@ class UsersLoss:
             if mean is result:
                 if labels.numel() > sum(t.numel() for t in tree_leaves(target) if isinstance(t, Tensor)):
                     return result  # it uses all workers' samples, or several views of each
-                count = kept_labels(labels, ignored, weights)
+                count = label_weight(labels, ignored, weights)
                 return torch.where(count == 0, 0.0, result * count), count  # the mean over nothing is NaN
             if not self._warned and type(labels) is Tensor and (weights is not None or bool((labels == ignored).any())):
                 self._warned = True

@@ -17,7 +17,6 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, ClassVar, Literal
 
-import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
@@ -26,8 +25,7 @@ from manyhands.catalogue import Reference
 from manyhands.errors import BadInput
 from manyhands.grammar import parse_call
 from manyhands.models import loss_functions
-from manyhands.models.answers import Answers, Uses, way_of
-from manyhands.models.loss_counts import is_users, kept
+from manyhands.models.loss_counts import is_users, target_weight
 from manyhands.models.loss_terms import UsersLoss
 from manyhands.number_checks import IGNORED_LABEL
 
@@ -78,7 +76,7 @@ class CrossEntropy:
 
     def counted(self, target: Tensor) -> float:
         """The weight of this target's mean."""
-        return kept(target, IGNORED_LABEL, None)
+        return target_weight(target, IGNORED_LABEL, None)
 
 
 @dataclass(frozen=True)
@@ -191,15 +189,3 @@ def reduction(loss: Loss | None) -> Reduction:
 def l2(loss: Loss | None) -> float:
     """The λ of a loss; 0 if it has none."""
     return float(getattr(loss, "l2", 0.0))
-
-
-@torch.no_grad()
-def accuracy(outputs: Tensor, target: Tensor) -> Tensor:
-    """The number of right predictions in a batch, 0-dim, decided by the targets alone (see `answers`)."""
-    answers = Answers(Uses())
-    answers.add(outputs, target)
-    sums = answers.sums.tolist()
-    way = way_of(sums)
-    if way is None:
-        raise BadInput(f"accuracy needs classes; a target of shape {tuple(target.shape)} has none for these outputs.")
-    return torch.tensor(int(sums[2 * way]))

@@ -89,13 +89,13 @@ def f1(read: Read) -> Any:
 
     For a single output it is the F1 of yes.
     """
-    kept = read.truth >= 0
+    labelled = read.truth >= 0
     if read.classes:
         count = functools.partial(torch.bincount, minlength=read.outputs.shape[1])
-        guess, truth = read.guess[kept], read.truth[kept]
+        guess, truth = read.guess[labelled], read.truth[labelled]
         return count(guess[guess == truth]), count(guess), count(truth)
     other_dims = [dim for dim in range(read.truth.dim()) if dim != 1]
-    yes, true = read.guess.bool() & kept, read.truth == 1
+    yes, true = read.guess.bool() & labelled, read.truth == 1
     return (yes & true).sum(other_dims), yes.sum(other_dims), true.sum(other_dims)
 
 

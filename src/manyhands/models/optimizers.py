@@ -10,10 +10,12 @@ Three properties decide which plans an optimizer fits:
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import functools
 import inspect
-from collections.abc import Callable, Iterable
+import sys
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
 import torch
@@ -24,7 +26,6 @@ from manyhands.calling import call, label
 from manyhands.errors import BadInput, Problem
 from manyhands.grammar import parse_call
 from manyhands.models import optimizer_classes
-from manyhands.models.without_compiler import without_compiler
 
 OptimizerSpec = str | Callable[..., Optimizer]
 
@@ -85,7 +86,7 @@ def build(spec: OptimizerSpec, params: Iterable[Any] | nn.Module, *, lr: float |
             options = {**options, "named_parameters": named_params}
         if names != ["named_parameters"]:
             arguments = (params, *arguments)
-        with without_compiler():
+        with _without_compiler():
             optimizer = call("optimizer", name, factory, arguments, options)
     except (TypeError, ValueError) as e:  # torch's errors for bad values: "Invalid learning rate: -1"
         raise BadInput(f"optimizer {spec if isinstance(spec, str) else label(spec)}: {e}.") from e
@@ -97,6 +98,26 @@ def build(spec: OptimizerSpec, params: Iterable[Any] | nn.Module, *, lr: float |
     if _declares_elementwise(factory):
         vars(optimizer)["elementwise"] = True
     return optimizer
+
+
+@contextlib.contextmanager
+def _without_compiler() -> Iterator[None]:
+    """Inside ``with``, adding parameter groups to a new optimizer does not load the compiler; later calls do.
+
+    Loading it takes two seconds in every process. `torch.optim.Optimizer` does so only to exclude its own methods from
+    compilation. While it is not loaded, nothing is compiled, and nothing needs to be excluded.
+    """
+    excluded = "__dynamo_disable"  # the attribute in which torch stores the excluded form of a method
+    method = getattr(Optimizer.add_param_group, "__wrapped__", None)
+    if method is None or hasattr(method, excluded) or "torch._dynamo" in sys.modules:
+        yield
+        return
+    setattr(method, excluded, method)
+    try:
+        yield
+    finally:
+        if getattr(method, excluded, None) is method:
+            delattr(method, excluded)
 
 
 def with_lr(spec: OptimizerSpec, lr: float | None) -> OptimizerSpec:
@@ -150,14 +171,6 @@ def _declares_elementwise(factory: Any) -> bool:
     return isinstance(factory, functools.partial) and _declares_elementwise(factory.func)
 
 
-class _TinyLayer(nn.Module):
-    """A layer with one 2×2 matrix, created without random numbers."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.weight = nn.Parameter(torch.zeros(2, 2))
-
-
 def trial(spec: OptimizerSpec, model: Callable[[], nn.Module] | None = None) -> Optimizer:
     """An optimizer built from ``spec`` only to read its properties, before there is a model.
 
@@ -165,7 +178,7 @@ def trial(spec: OptimizerSpec, model: Callable[[], nn.Module] | None = None) -> 
     counts its parameters or looks for names, it gets those of ``model``.
     """
     try:
-        return build(spec, _TinyLayer())
+        return build(spec, nn.ParameterDict({"weight": torch.zeros(2, 2)}))
     except Exception:
         if model is None or (isinstance(spec, str) and ":" not in spec):
             raise

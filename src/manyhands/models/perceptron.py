@@ -14,7 +14,7 @@ from torch import nn
 
 from manyhands.catalogue import Reference
 from manyhands.errors import UnknownName
-from manyhands.models.sizes import sample_shape
+from manyhands.models.input_shape import sample_shape
 from manyhands.number_checks import whole
 
 ACTIVATIONS: dict[str, type[nn.Module]] = {"relu": nn.ReLU, "tanh": nn.Tanh, "sigmoid": nn.Sigmoid, "gelu": nn.GELU}

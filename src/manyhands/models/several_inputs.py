@@ -20,23 +20,19 @@ _BY_KEYWORD = (inspect.Parameter.POSITIONAL_OR_KEYWORD, inspect.Parameter.KEYWOR
 _TARGET = "labels"
 
 
-class _SeparateArguments:
+def _unpack(model: nn.Module, args: tuple[Any, ...], named: dict[str, Any]) -> tuple[Any, Any]:
     """The forward hook that passes a batch's inputs as separate arguments."""
-
-    def __call__(self, model: nn.Module, args: tuple[Any, ...], named: dict[str, Any]) -> tuple[Any, Any]:
-        if named or not args:
-            return args, named
-        inputs, *target = args
-        if isinstance(inputs, Mapping):
-            return (), {**inputs, **dict(zip((_TARGET,), target, strict=False))}
-        return ((*inputs, *target), named) if isinstance(inputs, list | tuple) else (args, named)
+    if named or not args:
+        return args, named
+    inputs, *target = args
+    if isinstance(inputs, Mapping):
+        return (), {**inputs, **dict(zip((_TARGET,), target, strict=False))}
+    return ((*inputs, *target), named) if isinstance(inputs, list | tuple) else (args, named)
 
 
-def hand_over_apart(model: nn.Module, inputs: Any, target: Any, *, loss: object) -> None:
+def unpack_inputs(model: nn.Module, inputs: Any, target: Any, *, loss: object) -> None:
     """Make ``model`` take each of ``inputs`` as an argument if it can, and the target if the task has no ``loss``."""
-    if isinstance(inputs, Tensor) or any(
-        isinstance(hook, _SeparateArguments) for hook in model._forward_pre_hooks.values()
-    ):
+    if isinstance(inputs, Tensor) or _unpack in model._forward_pre_hooks.values():
         return
     extra = 0 if loss is not None or target is None else 1
     if isinstance(inputs, Mapping):
@@ -45,13 +41,13 @@ def hand_over_apart(model: nn.Module, inputs: Any, target: Any, *, loss: object)
         plain = isinstance(inputs, list | tuple) and not hasattr(inputs, "_fields")
         separately = plain and _accepts_by_position(model, inputs, [target] * extra)
     if separately:
-        model.register_forward_pre_hook(_SeparateArguments(), with_kwargs=True)
+        model.register_forward_pre_hook(_unpack, with_kwargs=True)
 
 
 def as_it_was(model: nn.Module) -> None:
     """Remove the hook, so that the model is again as the user gave it."""
     for number, hook in list(model._forward_pre_hooks.items()):
-        if isinstance(hook, _SeparateArguments):
+        if hook is _unpack:
             del model._forward_pre_hooks[number]
             model._forward_pre_hooks_with_kwargs.pop(number, None)
 

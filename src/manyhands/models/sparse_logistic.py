@@ -13,7 +13,7 @@ from torch.nn import functional as F
 
 from manyhands.catalogue import Reference
 from manyhands.errors import BadInput
-from manyhands.models.sizes import sample_shape
+from manyhands.models.input_shape import sample_shape
 
 
 class SparseLogistic(nn.Module):

@@ -38,7 +38,7 @@ from torch.optim.optimizer import _global_optimizer_post_hooks, _global_optimize
 Apply = Callable[[Tensor, Tensor, Sequence[Tensor], int, Mapping[str, Any]], None]
 
 
-def _decayed(theta: Tensor, g: Tensor, group: Mapping[str, Any]) -> Tensor:
+def _apply_decay(theta: Tensor, g: Tensor, group: Mapping[str, Any]) -> Tensor:
     """The gradient plus weight decay; if decay is decoupled, θ is scaled down instead."""
     if group["weight_decay"] == 0:
         return g
@@ -50,7 +50,7 @@ def _decayed(theta: Tensor, g: Tensor, group: Mapping[str, Any]) -> Tensor:
 
 def sgd_(theta: Tensor, g: Tensor, state: Sequence[Tensor], t: int, group: Mapping[str, Any]) -> None:
     """SGD: plain, with momentum, or Nesterov's. State: the momentum, if there is one."""
-    g = _decayed(theta, g, group)
+    g = _apply_decay(theta, g, group)
     momentum = group["momentum"]
     if momentum != 0:
         (v,) = state
@@ -64,7 +64,7 @@ def sgd_(theta: Tensor, g: Tensor, state: Sequence[Tensor], t: int, group: Mappi
 
 def adagrad_(theta: Tensor, g: Tensor, state: Sequence[Tensor], t: int, group: Mapping[str, Any]) -> None:
     """Adagrad. State: the sum of squares."""
-    g = _decayed(theta, g, group)
+    g = _apply_decay(theta, g, group)
     (squares,) = state
     if t == 1 and group["initial_accumulator_value"]:
         squares.fill_(group["initial_accumulator_value"])
@@ -83,7 +83,7 @@ def _moments(g: Tensor, first: Tensor, second: Tensor, group: Mapping[str, Any])
 def adam_(theta: Tensor, g: Tensor, state: Sequence[Tensor], t: int, group: Mapping[str, Any]) -> None:
     """Adam, or AdamW if the group has decoupled decay. State: two means; with AMSGrad also the largest."""
     (beta1, beta2), lr = group["betas"], group["lr"]
-    g = _decayed(theta, g, group)
+    g = _apply_decay(theta, g, group)
     first, second, *largest = state
     _moments(g, first, second, group)
     for most in largest:
@@ -94,7 +94,7 @@ def adam_(theta: Tensor, g: Tensor, state: Sequence[Tensor], t: int, group: Mapp
 
 def rmsprop_(theta: Tensor, g: Tensor, state: Sequence[Tensor], t: int, group: Mapping[str, Any]) -> None:
     """RMSprop. State: the mean square; with momentum its buffer; if centered the mean."""
-    g = _decayed(theta, g, group)
+    g = _apply_decay(theta, g, group)
     squares, *further = state
     squares.mul_(group["alpha"]).addcmul_(g, g, value=1 - group["alpha"])
     if group["centered"]:
@@ -110,7 +110,7 @@ def rmsprop_(theta: Tensor, g: Tensor, state: Sequence[Tensor], t: int, group: M
 
 def adadelta_(theta: Tensor, g: Tensor, state: Sequence[Tensor], t: int, group: Mapping[str, Any]) -> None:
     """Adadelta. State: the mean squares of gradients and of changes."""
-    g, rho, eps = _decayed(theta, g, group), group["rho"], group["eps"]
+    g, rho, eps = _apply_decay(theta, g, group), group["rho"], group["eps"]
     squares, changes = state
     squares.mul_(rho).addcmul_(g, g, value=1 - rho)
     change = changes.add(eps).sqrt_().div_(squares.add(eps).sqrt_()).mul_(g)
@@ -120,7 +120,7 @@ def adadelta_(theta: Tensor, g: Tensor, state: Sequence[Tensor], t: int, group: 
 
 def adamax_(theta: Tensor, g: Tensor, state: Sequence[Tensor], t: int, group: Mapping[str, Any]) -> None:
     """Adamax. State: the mean and the largest gradient."""
-    (beta1, beta2), g = group["betas"], _decayed(theta, g, group)
+    (beta1, beta2), g = group["betas"], _apply_decay(theta, g, group)
     first, largest = state
     first.lerp_(g, 1 - beta1)
     torch.maximum(largest.mul_(beta2), g.abs().add_(group["eps"]), out=largest)
@@ -130,7 +130,7 @@ def adamax_(theta: Tensor, g: Tensor, state: Sequence[Tensor], t: int, group: Ma
 def nadam_(theta: Tensor, g: Tensor, state: Sequence[Tensor], t: int, group: Mapping[str, Any]) -> None:
     """NAdam. State: Adam's two vectors, and the product of all μ so far."""
     (beta1, beta2), lr, decay = group["betas"], group["lr"], group["momentum_decay"]
-    g = _decayed(theta, g, group)
+    g = _apply_decay(theta, g, group)
     first, second, product = state
     if t == 1:
         product.fill_(1)
@@ -146,7 +146,7 @@ def nadam_(theta: Tensor, g: Tensor, state: Sequence[Tensor], t: int, group: Map
 def radam_(theta: Tensor, g: Tensor, state: Sequence[Tensor], t: int, group: Mapping[str, Any]) -> None:
     """RAdam. State: Adam's two vectors. While the mean square covers at most 5 gradients (ρ), it is not used."""
     (beta1, beta2), step = group["betas"], float(t)
-    g = _decayed(theta, g, group)
+    g = _apply_decay(theta, g, group)
     first, second = state
     _moments(g, first, second, group)
     correction2 = 1 - beta2**step
@@ -179,7 +179,7 @@ def asgd_(theta: Tensor, g: Tensor, state: Sequence[Tensor], t: int, group: Mapp
     if t == 1:
         rate.fill_(lr)
         weight.fill_(1)
-    g, current_rate = _decayed(theta, g, group), rate.item()
+    g, current_rate = _apply_decay(theta, g, group), rate.item()
     theta.mul_(1 - shrinking * current_rate).add_(g, alpha=-current_rate)
     if weight.item() == 1:
         mean.copy_(theta)

@@ -1,4 +1,4 @@
-"""Checks the sizes that a model is built for."""
+"""Checks the shape of the samples that a model is built for."""
 
 from __future__ import annotations
 
