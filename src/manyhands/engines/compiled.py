@@ -51,14 +51,8 @@ def compiler_problem() -> str:
     with tempfile.TemporaryDirectory() as folder:
         source = Path(folder) / "tried.cpp"
         source.write_text(PROGRAM, encoding="utf-8")
-        command = [
-            compiler,
-            f"-I{sysconfig.get_path('include')}",
-            "-c",
-            str(source),
-            "-o",
-            str(source.with_suffix(".o")),
-        ]
+        headers = sysconfig.get_path("include")
+        command = [compiler, f"-I{headers}", "-c", str(source), "-o", str(source.with_suffix(".o"))]
         try:
             result = subprocess.run(command, capture_output=True, text=True, timeout=30, check=False)
         except (OSError, subprocess.TimeoutExpired) as e:

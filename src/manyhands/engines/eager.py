@@ -15,9 +15,7 @@ class Eager(Engine):
     name: ClassVar[str] = "eager"
 
     def refusal(self, model: nn.Module, loss: Any, inputs: Any = None) -> str:
-        """Always empty: it can compute every model."""
         return ""
 
     def start(self, model: nn.Module, loss: Any) -> Program:
-        """The model itself."""
         return Program(model)

@@ -22,14 +22,12 @@ class WholeStep(Protocol):
 
     def prepare(self, inputs: Any) -> str:
         """Prepare for batches like this one; returns why that is impossible, or an empty string."""
-        ...
 
     def __call__(self, inputs: Any, target: Any, *, part: float, add: bool) -> Tensor | None:
         """Compute a batch; returns the loss, 0-dim and detached, or None if it cannot compute this batch.
 
         The gradient of ``part`` times the loss is written to the parameters' ``grad``, or added to it (``add``).
         """
-        ...
 
 
 @dataclass(frozen=True)

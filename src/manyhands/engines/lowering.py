@@ -10,6 +10,7 @@ an attribute, which must happen in every step. So the code is inspected, too.
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import dis
 import inspect
@@ -21,6 +22,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode, resolve_name
+from torch.utils._pytree import tree_leaves
 
 from manyhands.engines.torch_functions import HANDLERS, Unfit
 from manyhands.operators.chain import Layer
@@ -55,21 +57,14 @@ def lower(model: nn.Module, inputs: Any, *, part: bool = False) -> Lowered:
     while isinstance(model, nn.Sequential) and len(model) > 1 and getattr(model[0], "changes_layout_alone", False):
         model = model[1:]  # this module only helps torch's kernels
     _check_modules(model)
-    buffers = [(b, b.clone()) for b in model.buffers()]
-    generator = torch.get_rng_state()
     record = _Record(inputs)
-    try:
-        with torch.no_grad(), record:
-            outputs = model(inputs)
-    finally:
-        torch.set_rng_state(generator)
-        for buffer, before in buffers:
-            buffer.data.copy_(before)
+    with restoring(model), torch.no_grad(), record:
+        outputs = model(inputs)
     if outputs is not record.newest:
         raise Unfit("it returns something other than its last layer's output")
     if outputs.dim() != 2 and not (part and outputs.dim() == 4):
         raise Unfit(f"its outputs have {outputs.dim()} dims instead of two (samples, numbers)")
-    layers = [_counting(layer, model) for layer in _joined(record.layers)]
+    layers = [_with_batch_count(layer, model) for layer in _fuse(record.layers)]
     logarithms = bool(layers) and layers[-1].kind == "log_softmax"
     if logarithms:
         layers = layers[:-1]
@@ -89,6 +84,18 @@ def lower(model: nn.Module, inputs: Any, *, part: bool = False) -> Lowered:
     return Lowered(layers, shape, tuple(outputs.shape[1:]), logarithms)
 
 
+@contextlib.contextmanager
+def restoring(model: nn.Module) -> Iterator[None]:
+    """After ``with``, torch's generator and the model's buffers are as before."""
+    generator, buffers = torch.get_rng_state(), [(b, b.clone()) for b in model.buffers()]
+    try:
+        yield
+    finally:
+        torch.set_rng_state(generator)
+        for buffer, before in buffers:
+            buffer.data.copy_(before)
+
+
 class _Record(TorchFunctionMode):
     """Follows the activations from one function call to the next."""
 
@@ -105,7 +112,7 @@ class _Record(TorchFunctionMode):
         if func is torch._C._set_grad_enabled:
             raise Unfit("a part of its forward pass runs without gradients")
         result = func(*args, **kwargs)
-        activations = [x for x in _tensors((args, kwargs)) if x is self.newest or any(x is o for o in self._older)]
+        activations = [x for x in tree_leaves((args, kwargs)) if x is self.newest or any(x is o for o in self._older)]
         if not activations or func in _QUESTIONS:
             return result
         name = (
@@ -133,16 +140,6 @@ class _Record(TorchFunctionMode):
         return result
 
 
-def _tensors(value: Any) -> Iterator[Tensor]:
-    if isinstance(value, Tensor):
-        yield value
-    elif isinstance(value, tuple | list):
-        for x in value:
-            yield from _tensors(x)
-    elif isinstance(value, dict):
-        yield from _tensors(tuple(value.values()))
-
-
 #: Functions that read a tensor's properties, not its numbers.
 _QUESTIONS = {
     Tensor.size,
@@ -159,31 +156,21 @@ _QUESTIONS = {
 # -- layers joined -----------------------------------------------------------------------------------------------------
 
 
-def _joined(layers: list[Layer]) -> list[Layer]:
+def _fuse(layers: list[Layer]) -> list[Layer]:
     """Merge ReLU, and pooling in windows of 2×2, into the layer before; either order gives the same numbers."""
-    joined: list[Layer] = []
-    for layer in layers:
-        last = joined[-1] if joined else None
-        if (
-            last is not None
-            and layer.kind == "relu"
-            and last.kind in ("linear", "convolution")
-            and not last.options[-1]
-        ):
+    joined = layers[:1]
+    for layer in layers[1:]:
+        last = joined[-1]
+        if layer.kind == "relu" and last.kind in ("linear", "convolution") and not last.options[-1]:
             joined[-1] = Layer(last.kind, (*last.options[:-1], 1), last.weight, last.bias)
-        elif (
-            last is not None
-            and last.kind == "convolution"
-            and layer.options == (2, 2, 2, 2, 0, 0, 0)
-            and last.options[7] == 1
-        ):
+        elif last.kind == "convolution" and layer.options == (2, 2, 2, 2, 0, 0, 0) and last.options[7] == 1:
             joined[-1] = Layer(last.kind, (*last.options[:7], 2, last.options[8]), last.weight, last.bias)
         else:
             joined.append(layer)
     return joined
 
 
-def _counting(layer: Layer, model: nn.Module) -> Layer:
+def _with_batch_count(layer: Layer, model: nn.Module) -> Layer:
     """Add its module's count of batches to a batch normalisation; no torch function receives that count."""
     for module in model.modules() if layer.running else ():
         if isinstance(module, nn.modules.batchnorm._BatchNorm) and module.running_mean is layer.running[0]:

@@ -24,7 +24,7 @@ from manyhands.engines.engine import Engine, Program
 from manyhands.engines.lowering import lower
 from manyhands.engines.native_loss import NativeLoss, native_loss
 from manyhands.engines.native_outputs import NativeOutputs
-from manyhands.engines.parts import Parts
+from manyhands.engines.partly_native import Parts
 from manyhands.engines.torch_functions import Unfit
 from manyhands.operators import library
 from manyhands.operators.chain import Chain, Layer, addresses, draw_dropout
@@ -95,7 +95,6 @@ class NativeStep:
         return ""
 
     def __call__(self, inputs: Any, target: Any, *, part: float, add: bool) -> Tensor | None:
-        """See `engine.WholeStep`."""
         if type(inputs) is not Tensor or type(target) is not Tensor or not self._model.training:
             return None
         form = inputs.shape, target.shape, inputs.dtype, target.dtype

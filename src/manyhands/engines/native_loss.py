@@ -18,19 +18,19 @@ from manyhands.operators.chain import CROSS_ENTROPY, SQUARED_ERROR
 class NativeLoss:
     """A loss that is ``factor`` times the sum of the samples' losses, or their mean.
 
-    - ``each``: the mean is over outputs as well as over samples.
+    - ``per_output``: the mean is over outputs as well as over samples.
     - ``classes``: targets may be class numbers.
     """
 
     kind: int
     classes: bool
     mean: bool = True
-    each: bool = False
+    per_output: bool = False
     factor: float = 1.0
 
     def weight(self, samples: int, outputs: int) -> float:
         """The factor by which the library's sum is multiplied."""
-        return self.factor / (samples * (outputs if self.each else 1)) if self.mean else self.factor
+        return self.factor / (samples * (outputs if self.per_output else 1)) if self.mean else self.factor
 
     def takes(self, target: Tensor, samples: int, outputs: int) -> bool:
         """Whether the library reads this target in the same way as torch."""
@@ -54,7 +54,7 @@ def native_loss(loss: Any, *, logarithms: bool) -> NativeLoss:
     if kind is SquaredError and not logarithms:
         return NativeLoss(SQUARED_ERROR, classes=True, mean=False, factor=0.5)
     if (torch_loss is F.mse_loss or type(torch_loss) is nn.MSELoss) and not logarithms:
-        return NativeLoss(SQUARED_ERROR, classes=False, mean=not is_sum, each=True)
+        return NativeLoss(SQUARED_ERROR, classes=False, mean=not is_sum, per_output=True)
     raise Unfit(f"the loss {getattr(loss, '__name__', kind.__name__)} has no native version")
 
 

@@ -41,7 +41,6 @@ class NativeOutputs(nn.Module):
             self._chain = Chain(layers, lowered.shape, gradients={})
 
     def forward(self, inputs: Any) -> Any:
-        """The model's outputs."""
         chain = None if self.training or torch.is_grad_enabled() else self._chain
         if chain is None or not self._takes(inputs):
             return self.model(inputs)

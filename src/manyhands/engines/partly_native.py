@@ -6,13 +6,14 @@ hooks on parameters, micro-batches and exchanges during backward work as usual.
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 
-from manyhands.engines.lowering import Lowered, has_hooks, lower
+from manyhands.engines.lowering import Lowered, has_hooks, lower, restoring
 from manyhands.engines.torch_functions import Unfit
 from manyhands.operators.chain import Chain, addresses, draw_dropout
 
@@ -44,31 +45,20 @@ class Parts:
             return 0
         parts: list[Callable[[Any], Any]] = []
         covered = 0
-        generator, buffers = torch.get_rng_state(), [(b, b.clone()) for b in self._model.buffers()]
-        try:
-            x, candidates = inputs[:2].clone() if len(inputs) > 1 else torch.cat((inputs, inputs)), list[nn.Module]()
-            run_inputs = x
-            for module in (*_modules(self._model), None):
-                if module is not None and _is_native(module, x):
-                    candidates.append(module)
+        x = inputs[:2].clone() if len(inputs) > 1 else torch.cat((inputs, inputs))
+        with restoring(self._model):
+            calls = []  # whether each module is native, the module, and its inputs
+            for module in _modules(self._model):
+                calls.append((_is_native(module, x), module, x))
+                with torch.no_grad():
+                    x = module(x)
+            for native, group in itertools.groupby(calls, lambda call: call[0]):
+                _, modules, their_inputs = zip(*group, strict=True)
+                if native and (run := _run(modules, their_inputs[0])):
+                    parts.append(run)
+                    covered += len(modules)
                 else:
-                    if native_run := _run(candidates, run_inputs):
-                        parts.append(native_run)
-                        covered += len(candidates)
-                    else:
-                        parts += candidates
-                    candidates = []
-                    if module is not None:
-                        parts.append(module)
-                if module is not None:
-                    with torch.no_grad():
-                        x = module(x)
-                    if not candidates:
-                        run_inputs = x
-        finally:
-            torch.set_rng_state(generator)
-            for buffer, before in buffers:
-                buffer.data.copy_(before)
+                    parts += modules
         if covered:
             self._parts = parts
         return covered
