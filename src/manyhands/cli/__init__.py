@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import argparse
 import contextlib
-import functools
 import logging
 import os
 import shlex
@@ -19,8 +18,10 @@ from dataclasses import dataclass
 from typing import Any
 
 from manyhands.cli import options
+from manyhands.cli.request import RUN, requested
 from manyhands.errors import BadInput, FactoryFailed, InvalidPlan, ManyhandsError, UnknownName, WorkerFailed
 from manyhands.importing import importing
+from manyhands.training import environment
 from manyhands.training.workers.interruption import terminating
 
 
@@ -42,7 +43,6 @@ def train(args: argparse.Namespace) -> Answer:
     with importing():
         from manyhands import verbs
     from manyhands.cli import summary
-    from manyhands.cli.request import RUN, requested
 
     task, plan, run = requested(args)
     run |= _given(args, "out", "resume", "data_dir", *RUN, "trace")
@@ -54,13 +54,12 @@ def train(args: argparse.Namespace) -> Answer:
         result, status = e.result, e.exit_code
     if result.summary is None:  # a rank beside rank 0, under a launcher
         return Answer(None, status=status)
-    return Answer(result.summary.as_dict(), functools.partial(summary.trained, task, result), status)
+    return Answer(result.summary.as_dict(), lambda: summary.trained(task, result), status)
 
 
 def _start_early(args: argparse.Namespace) -> None:
     """Import torch in the fork server while this process goes on, if worker processes will be forked."""
     from manyhands.communication import futex, transport_named, transports
-    from manyhands.training import environment
     from manyhands.training.workers import fork_server
 
     given = vars(args)
@@ -76,13 +75,12 @@ def simulate(args: argparse.Namespace) -> Answer:
     with importing():
         from manyhands import verbs
     from manyhands.cli import summary
-    from manyhands.cli.request import requested
 
     task, split, run = requested(args)
     run = {"evaluate": run["evaluate"]} if "evaluate" in run else {}
     names = ("compute_s", "update_s", "stragglers", "failures", "sizes", "trace", "evaluate", "data_dir", "cluster")
     simulation = verbs.simulate(task, split, **run | _given(args, *names))
-    return Answer(simulation.as_dict(), functools.partial(summary.simulated, task, simulation))
+    return Answer(simulation.as_dict(), lambda: summary.simulated(task, simulation))
 
 
 def predict(args: argparse.Namespace) -> Answer:
@@ -90,11 +88,10 @@ def predict(args: argparse.Namespace) -> Answer:
     with importing():
         from manyhands import verbs
     from manyhands.cli import summary
-    from manyhands.cli.request import requested
 
     task, split, _ = requested(args)
     prediction = verbs.predict(task, split, **_given(args, "cluster", "compute", "fresh", "data_dir"))
-    return Answer(prediction.as_dict(), functools.partial(summary.predicted, task, prediction))
+    return Answer(prediction.as_dict(), lambda: summary.predicted(task, prediction))
 
 
 def search(args: argparse.Namespace) -> Answer:
@@ -102,7 +99,6 @@ def search(args: argparse.Namespace) -> Answer:
     with importing():
         from manyhands import verbs
     from manyhands.cli import searching
-    from manyhands.cli.request import requested
 
     if "batch_per_worker" in args:
         raise BadInput(
@@ -123,7 +119,7 @@ def search(args: argparse.Namespace) -> Answer:
         **space,
         **_given(args, "cluster", "compute", "fresh", "measure", "limit", "price_per_worker_hour", "data_dir"),
     )
-    return Answer(ranking.as_dict(), functools.partial(searching.lines, task, ranking, reached))
+    return Answer(ranking.as_dict(), lambda: searching.lines(task, ranking, reached))
 
 
 def calibrate(args: argparse.Namespace) -> Answer:
@@ -133,22 +129,21 @@ def calibrate(args: argparse.Namespace) -> Answer:
     from manyhands.cli import calibration
 
     calibrated = verbs.calibrate(progress="no_progress" not in args, **_given(args, "out", "quick", "transports"))
-    return Answer(calibrated.as_dict(), functools.partial(calibration.lines, calibrated))
+    return Answer(calibrated.as_dict(), lambda: calibration.lines(calibrated))
 
 
 def plan(args: argparse.Namespace) -> Answer:
     """Show what each worker would hold and send; nothing is started."""
     with importing():
         from manyhands import verbs
-    from manyhands.cli import outline
-    from manyhands.cli.request import requested
+    from manyhands.cli import plan_table
 
     task, split, _ = requested(args)
-    outlined = verbs.outlined(task, split, **_given(args, "data_dir"))
+    outline = verbs.outlined(task, split, **_given(args, "data_dir"))
     if "draw" in args:
-        outline.draw(outlined, args.draw)
-        _say(f"manyhands: the drawing is in {args.draw}")
-    return Answer(outlined.as_dict(), functools.partial(outline.lines, task, outlined))
+        plan_table.draw(outline, args.draw)
+        _to_stderr(f"manyhands: the drawing is in {args.draw}")
+    return Answer(outline.as_dict(), lambda: plan_table.lines(task, outline))
 
 
 def study(args: argparse.Namespace) -> Answer:
@@ -200,11 +195,9 @@ def list_(args: argparse.Namespace) -> Answer:
 
     if args.kind is None:
         names = listing.names()
-        return Answer(names, functools.partial(listing.name_lines, names))
+        return Answer(names, lambda: listing.name_lines(names))
     entries = listing.details(args.kind)
-    return Answer(
-        {args.kind: [e.as_dict() for e in entries]}, functools.partial(listing.detail_lines, args.kind, entries)
-    )
+    return Answer({args.kind: [e.as_dict() for e in entries]}, lambda: listing.detail_lines(args.kind, entries))
 
 
 def verify(args: argparse.Namespace) -> Answer:
@@ -260,8 +253,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
         _complain(error)
         return error.exit_code
     except KeyboardInterrupt:
-        _say("manyhands: interrupted")
-        _say_how_to_continue(args)
+        _to_stderr("manyhands: interrupted")
+        _print_how_to_continue(args)
         return 130
     except BrokenPipeError:  # the reader closed the pipe; the flush at exit must not fail
         os.dup2(os.open(os.devnull, os.O_WRONLY), 1)
@@ -286,7 +279,7 @@ def _print(answer: Answer, *, as_json: bool) -> None:
     sys.stdout.flush()
 
 
-def _say_how_to_continue(args: argparse.Namespace | None) -> None:
+def _print_how_to_continue(args: argparse.Namespace | None) -> None:
     """After an interrupted training: print its last checkpoint and the command that resumes it."""
     out = getattr(args, "out", None)
     if args is None or args.command != "train" or out is None:
@@ -294,10 +287,10 @@ def _say_how_to_continue(args: argparse.Namespace | None) -> None:
     checkpoints = sorted(out.glob("checkpoints/step-*"))
     if checkpoints:
         command = shlex.join(["manyhands", "train", "--resume", "--out", str(out)])
-        _say(f"manyhands: the last checkpoint is {checkpoints[-1]}. To continue: {command}")
+        _to_stderr(f"manyhands: the last checkpoint is {checkpoints[-1]}. To continue: {command}")
 
 
-def _say(text: str) -> None:
+def _to_stderr(text: str) -> None:
     with contextlib.suppress(OSError):
         sys.stderr.write(text + "\n")
         sys.stderr.flush()
@@ -305,25 +298,21 @@ def _say(text: str) -> None:
 
 def _complain(error: ManyhandsError) -> None:
     """Print the error. Every rank of a launched run finds the same bad input, so that only rank 0 reports it."""
-    from manyhands.training import environment
-
     launched = environment.launched()
     if launched is not None and launched.rank > 0:
         if isinstance(error, InvalidPlan | UnknownName):
             return
-        _say(f"manyhands (rank {launched.rank}): {error}")
+        _to_stderr(f"manyhands (rank {launched.rank}): {error}")
     else:
-        _say(f"manyhands: {error}")
+        _to_stderr(f"manyhands: {error}")
     if isinstance(error, WorkerFailed) and error.traceback:
         title = "Where it failed" if isinstance(error, FactoryFailed) else f"Where worker {error.rank} failed"
-        _say(f"\n{title}:\n{error.traceback.rstrip()}")
+        _to_stderr(f"\n{title}:\n{error.traceback.rstrip()}")
 
 
 @contextlib.contextmanager
 def _logging(*, verbose: bool) -> Iterator[None]:
     """Send the library's log to standard error, without repeats; in a launched run only rank 0's warnings."""
-    from manyhands.training import environment
-
     launched = environment.launched()
     handler = logging.StreamHandler(sys.stderr)
     handler.setFormatter(logging.Formatter("manyhands: %(message)s"))

@@ -3,22 +3,20 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import TYPE_CHECKING
 
+from manyhands.cli.summary import align
 from manyhands.cluster.measured import Curve
+from manyhands.costs.calibration import Calibration
 from manyhands.studies.words import in_bytes as size
 from manyhands.studies.words import seconds
-
-if TYPE_CHECKING:
-    from manyhands.costs.calibration import Calibration
 
 #: Operations shown for each transport, where measured.
 _SHOWN = ("all_reduce", "send", "barrier")
 
 
-def lines(found: Calibration) -> list[str]:
+def lines(calibration: Calibration) -> list[str]:
     """The machine's figures, the times of some operations, the notes, and where the file is."""
-    cluster = found.cluster
+    cluster = calibration.cluster
     measured, device, node = cluster.measured, cluster.device, cluster.node
     assert measured is not None
     rows = [
@@ -28,20 +26,19 @@ def lines(found: Calibration) -> list[str]:
     ]
     if probe := measured.host.get("probe_us"):
         rows.append(("a cache line", f"{probe['median']} us between cores, {probe['least']} to {probe['most']}"))
-    rows += [(f"{name}, {ranks}", text) for name, ranks, text in _transports(measured.curves)]
+    rows += _transports(measured.curves)
     rows.append(("tables", f"{len(measured.curves)} curves, {len(measured.operators):,} operators"))
-    width = max(len(name) for name, _ in rows)
-    head = f"{cluster.about}, in {seconds(found.took_s)}"
+    head = f"{cluster.about}, in {seconds(calibration.took_s)}"
     notes = [f"  note: {note}" for note in measured.notes]
-    return [head, *(f"  {name:<{width}}  {text}" for name, text in rows), *notes, f"written to {found.path}"]
+    return [head, *align(rows, indent="  "), *notes, f"written to {calibration.path}"]
 
 
-def _transports(curves: tuple[Curve, ...]) -> Iterator[tuple[str, str, str]]:
+def _transports(curves: tuple[Curve, ...]) -> Iterator[tuple[str, str]]:
     for transport, ranks in dict.fromkeys((c.transport, c.ranks) for c in curves):
         by_operation = {c.operation: c for c in curves if (c.transport, c.ranks) == (transport, ranks)}
         texts = [_in_words(name, by_operation[name]) for name in _SHOWN if name in by_operation]
         remark = " (more workers than cores)" if any(c.oversubscribed for c in by_operation.values()) else ""
-        yield transport, f"{ranks} workers", ", ".join(texts) + remark
+        yield f"{transport}, {ranks} workers", ", ".join(texts) + remark
 
 
 def _in_words(name: str, curve: Curve) -> str:

@@ -84,14 +84,11 @@ def parse(arguments: Sequence[str]) -> argparse.Namespace:
         raise BadInput("no command was given. The commands are " + ", ".join(commands) + ".")
     unknown = next((a.partition("=")[0] for a in extra if a.startswith("-")), None)
     if unknown is not None:
-        raise UnknownName(f"option of manyhands {command}", unknown, _names(commands[command]))
+        names = [name for name in commands[command]._option_string_actions if name.startswith("--")]
+        raise UnknownName(f"option of manyhands {command}", unknown, names)
     if extra:
         raise BadInput(f"{command} does not take the argument {extra[0]!r}. All options: manyhands {command} --help")
     return args
-
-
-def _names(parser: argparse.ArgumentParser) -> list[str]:
-    return [name for name in parser._option_string_actions if name.startswith("--")]
 
 
 def declare() -> tuple[Parser, dict[str, Parser]]:
@@ -218,28 +215,17 @@ def _predict(parser: Parser) -> None:
 
 
 def _search(parser: Parser) -> None:
-    task = parser.add_argument_group("what to learn")
-    _task_options(task, default=_default_text)
-    _rate_option(task)
+    _task(parser)
     lists = parser.add_argument_group("which plans to compare; each option is a list")
-    workers = "e.g. 1,2,4 (default: powers of two up to the cores, or 8 nodes of a cluster)"
-    _option(lists, "--workers", "N,…", workers, _integers, dest="some_workers")
-    _option(
-        lists,
-        "--threads",
-        "N,…",
-        "threads per worker (default: 1, and cores / workers)",
-        _integers,
-        dest="some_threads",
-    )
-    _option(lists, "--micro-batches", "N,…", "in a step (default: 1,2,4)", _integers, dest="some_micro_batches")
+    for name, key, help_text in (
+        ("--workers", "workers", "e.g. 1,2,4 (default: powers of two up to the cores, or 8 nodes of a cluster)"),
+        ("--threads", "threads", "threads per worker (default: 1, and cores / workers)"),
+        ("--micro-batches", "micro_batches", "in a step (default: 1,2,4)"),
+    ):
+        _option(lists, name, "N,…", help_text, _integers, dest=f"some_{key}")
     for name, key, help_text in (
         ("--strategy", "strategies", "may be repeated (default: synchronous, local, ssp, gossip)"),
-        (
-            "--mesh",
-            "meshes",
-            "data, or e.g. tensor=2, with replicas; may be repeated (default: data, and some cuts)",
-        ),
+        ("--mesh", "meshes", "data, or e.g. tensor=2, with replicas; may be repeated (default: data, and some cuts)"),
         ("--compress", "compressors", "may be repeated (default: none, bfloat16, top_k, powersgd)"),
     ):
         _option(lists, name, name[2:].upper(), help_text, dest=f"some_{key}", action="append")
@@ -274,10 +260,14 @@ def _file_options(group: argparse._ArgumentGroup) -> None:
     _option(group, "--data-dir", "DIR", "folder of the data (default: $MANYHANDS_DATA)", Path)
 
 
-def _task_and_plan(parser: Parser) -> None:
+def _task(parser: Parser) -> None:
     task = parser.add_argument_group("what to learn")
-    _task_options(task, default=_default_text)
-    _rate_option(task)
+    _task_options(task, default=lambda value: f" (default: {value})")
+    _option(task, "--lr", "RATE", "learning rate, instead of the optimizer's", _number)
+
+
+def _task_and_plan(parser: Parser) -> None:
+    _task(parser)
     plan = parser.add_argument_group("how the work is split")
     _option(plan, "--strategy", "STRATEGY", "how the workers agree on an update (default: synchronous)")
     _option(plan, "--workers", "N", "number of workers (default: what the launcher started, or cores)", _integer)
@@ -352,14 +342,6 @@ def _verify(parser: Parser) -> None:
 def _doctor(parser: Parser) -> None:
     _switch(parser, "--quick", "do not start workers to try the transports")
     _option(parser, "--data-dir", "DIR", "folder of the data", Path)
-
-
-def _default_text(default: str) -> str:
-    return f" (default: {default})"
-
-
-def _rate_option(task: argparse._ArgumentGroup) -> None:
-    _option(task, "--lr", "RATE", "learning rate, instead of the optimizer's", _number)
 
 
 def _cost_options(cost: argparse._ArgumentGroup) -> None:

@@ -34,7 +34,7 @@ LAUNCHERS = ("workers", "mesh", "transport", "threads")
 #: Fields that say how the model was split on the saved mesh.
 CUTS = ("tensor", "pipeline", "recompute")
 #: An option on the left replaces the file's on the right: both set the length of a run, or the number of workers.
-OUSTS = (("steps", "epochs"), ("epochs", "steps"), ("workers", "mesh"))
+REPLACES = (("steps", "epochs"), ("epochs", "steps"), ("workers", "mesh"))
 
 
 def requested(args: argparse.Namespace) -> tuple[Task, Plan, dict[str, Any]]:
@@ -47,7 +47,7 @@ def requested(args: argparse.Namespace) -> tuple[Task, Plan, dict[str, Any]]:
     file, task, plan, run = _base(given)
     for table, kind in ((task, Task), (plan, Plan)):
         table |= {f.name: given[f.name] for f in dataclasses.fields(kind) if f.name in given}
-    for option, replaced in OUSTS:
+    for option, replaced in REPLACES:
         if option in given and replaced not in given:
             task.pop(replaced, None)
             plan.pop(replaced, None)
@@ -77,9 +77,9 @@ def _base(given: dict[str, Any]) -> tuple[Path, dict[str, Any], dict[str, Any], 
     if file is None and saved is not None and os.path.isfile(saved):  # False also without permission to read
         task, plan, asked, run = _read(saved)
         changed = any(given.get(name, plan.get(name)) != plan.get(name) for name in ("workers", "mesh"))
-        kept_fields = {key: plan[key] for key in (*LAUNCHERS, *CUTS) if key in plan}
+        decided = {key: plan[key] for key in (*LAUNCHERS, *CUTS) if key in plan}
         asked = {key: value for key, value in asked.items() if key not in (*LAUNCHERS, *CUTS)}
-        return saved, task, asked if changed or environment.launched() is not None else asked | kept_fields, run
+        return saved, task, asked if changed or environment.launched() is not None else asked | decided, run
     if file is None:
         return Path("the command line"), {}, {}, {}
     task, plan, _, run = _read(file)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING
 
 from manyhands.communication.topology import Mesh
@@ -70,30 +70,30 @@ def trained(task: Task, result: Result) -> list[str]:
     return _lines(f"{_head(run, f' as {mesh}' if cut else '')}, {run.transport}", rows)
 
 
-def predicted(task: Task, found: Prediction) -> list[str]:
+def predicted(task: Task, result: Prediction) -> list[str]:
     """What a plan is predicted to cost."""
-    run = found.summary
+    run = result.summary
     across = {"within": "within a node", "between": "between nodes"}
-    levels = "".join(f", {across.get(level, level)}" for level in found.link_B)
+    levels = "".join(f", {across.get(level, level)}" for level in result.link_B)
     rows = [
-        ("step", f"{seconds(run.step_s.median)} ± {found.error:.0%}"),
+        ("step", f"{seconds(run.step_s.median)} ± {result.error:.0%}"),
         ("parts", in_parts(run.step_parts_s)),
         ("samples per second", f"{run.samples_per_s:,.0f}"),
         ("the run", f"{_length(run)}, in {seconds(run.wall_s)}"),
         ("sent", f"{size(run.sent_B_per_step)} a step by worker 0{levels}"),
         *_staleness(run),
     ]
-    if found.memory is not None:
-        rows.append(("memory", f"{size(run.peak_memory_B)}, the largest worker: {_memory(found.memory.largest)}"))
-    ordered = sorted(found.sources.items(), key=lambda x: -x[1])
+    if result.memory is not None:
+        rows.append(("memory", f"{size(run.peak_memory_B)}, the largest worker: {_memory(result.memory.largest)}"))
+    ordered = sorted(result.sources.items(), key=lambda x: -x[1])
     sources = "; ".join(f"{share:.0%} {_SOURCES.get(name, name)}" for name, share in ordered if share >= 0.005)
-    rows += [("based on", sources), ("predicted", f"in {seconds(found.took_s)}")]
-    return _lines(f"{_head(run)}, {run.transport}, on {found.cluster}", rows, found.notes)
+    rows += [("based on", sources), ("predicted", f"in {seconds(result.took_s)}")]
+    return _lines(f"{_head(run)}, {run.transport}, on {result.cluster}", rows, result.notes)
 
 
-def simulated(task: Task, found: Simulation) -> list[str]:
+def simulated(task: Task, result: Simulation) -> list[str]:
     """The main figures of a simulated run; all times but the last are virtual."""
-    run, rows = found.summary, Rows()
+    run, rows = result.summary, Rows()
     if run.test_accuracy is not None:
         rows.append(("test accuracy", f"{run.test_accuracy:.2%}"))
     rows += [row for row in _metrics(run) if row[1] != "not measured"]
@@ -107,18 +107,18 @@ def simulated(task: Task, found: Simulation) -> list[str]:
         ("sent", f"{size(run.sent_B_per_step)} a step by worker 0"),
         *_staleness(run),
     ]
-    if found.failures is not None:
-        lost = found.failures
+    if result.failures is not None:
+        lost = result.failures
         text = f"{lost.failures}: {lost.useful:.1%} of the time useful; lost {seconds(lost.lost_s)} of work, "
         text += f"{seconds(lost.restarts_s)} in restarts, {seconds(lost.checkpoints_s)} in checkpoints"
         rows.append(("failures", text))
-    for record in found.history[-SHOWN:]:
+    for record in result.history[-SHOWN:]:
         accuracy = "" if record["test_accuracy"] is None else f", accuracy {record['test_accuracy']:.2%}"
         loss = "" if record["train_loss"] is None else f"loss {record['train_loss']:.4g}"
         at = seconds(record.get("wall_s", record["train_s"]))
         rows.append((f"at {at}", f"step {record['step']:,}: {loss}{accuracy}"))
-    rows.append(("simulated", f"{_SIMULATED[found.how]}, in {seconds(found.took_s)}"))
-    return _lines(f"{_head(run)} on {found.cluster}", rows, found.notes)
+    rows.append(("simulated", f"{_SIMULATED[result.how]}, in {seconds(result.took_s)}"))
+    return _lines(f"{_head(run)} on {result.cluster}", rows, result.notes)
 
 
 def in_parts(parts: StepParts) -> str:
@@ -128,6 +128,12 @@ def in_parts(parts: StepParts) -> str:
         del terms["fetch"]
     text = " + ".join(f"{name} {seconds(s)}" for name, s in terms.items())
     return f"{text} = {seconds(sum(terms.values()))} (means of worker 0)"
+
+
+def align(rows: Sequence[Sequence[str]], indent: str = "") -> list[str]:
+    """The lines of a table whose columns are aligned on the left."""
+    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
+    return [indent + "  ".join(map(str.ljust, row, widths)).rstrip() for row in rows]
 
 
 def _lines(head: str, rows: Iterable[tuple[str, str]], notes: Iterable[str] = ()) -> list[str]:
@@ -184,8 +190,8 @@ def _best(result: Result) -> Rows:
     if result.best is None:
         return []
     place = None if result.out is None else result.out / "best"
-    kept = f", kept as {place}" if place is not None and place.exists() else ""
-    return [("best", f"{result.best.name} {result.best.value:.4g} at step {result.best.step:,}{kept}")]
+    where = f", kept as {place}" if place is not None and place.exists() else ""
+    return [("best", f"{result.best.name} {result.best.value:.4g} at step {result.best.step:,}{where}")]
 
 
 def _engine(result: Result) -> Rows:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from pathlib import Path
 
+from manyhands.cli.summary import align
 from manyhands.errors import BadInput
 from manyhands.studies.words import in_bytes as size
 from manyhands.task import Task, described
@@ -20,9 +21,7 @@ def lines(task: Task, outline: Outline) -> list[str]:
     plan = outline.plan
     text = [f"{described(task.model)} by {plan.strategy} on {plan.mesh}, {plan.workers} workers, {plan.transport}"]
     text += [f"  {note}" for note in outline.notes]
-    rows = [_HEAD, *(_row(part) for part in outline.parts[:SHOWN])]
-    widths = [max(len(row[i]) for row in rows) for i in range(len(rows[0]))]
-    text += ["  " + "  ".join(f"{cell:<{w}}" for cell, w in zip(row, widths, strict=True)).rstrip() for row in rows]
+    text += align([_HEAD, *map(_row, outline.parts[:SHOWN])], indent="  ")
     if len(outline.parts) > SHOWN:
         text.append(f"  … and {len(outline.parts) - SHOWN} more")
     text.append("  bytes sent are the payload of a step; where memory is shared, several workers may use one copy")
@@ -35,25 +34,17 @@ def lines(task: Task, outline: Outline) -> list[str]:
 
 def _row(part: Part) -> Sequence[str]:
     where = " ".join(f"{axis}={at}" for axis, at in part.where.items())
-    return (
-        str(part.rank),
-        where or "-",
-        f"{part.parameters:,}",
-        size(part.parameters_B),
-        size(part.gradients_B),
-        size(part.optimizer_B),
-        size(part.sent_B),
-        size(part.cut_B),
-    )
+    sizes_B = part.parameters_B, part.gradients_B, part.optimizer_B, part.sent_B, part.cut_B
+    return str(part.rank), where or "-", f"{part.parameters:,}", *map(size, sizes_B)
 
 
 def draw(outline: Outline, file: Path) -> None:
     """Write the picture as SVG; refuses any other format."""
-    from manyhands.studies.cut_picture import draw as drawn
+    from manyhands.studies import cut_picture
 
     if file.suffix != ".svg":
         raise BadInput(f"--draw {file}: a drawing is an SVG file. Give a name that ends in .svg.")
     try:
-        file.write_text(drawn(outline), encoding="utf-8")
+        file.write_text(cut_picture.draw(outline), encoding="utf-8")
     except OSError as e:
         raise BadInput(f"--draw {file} cannot be written: {e.strerror or e}.") from None
