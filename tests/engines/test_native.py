@@ -12,6 +12,7 @@ from torch.nn.utils import parametrizations
 import manyhands as mh
 from manyhands.communication.transports.single import SingleCommunicator
 from manyhands.contract import Batch
+from manyhands.engines.native import Native, NativeStep
 from manyhands.models import factory, losses
 from manyhands.models.losses import CrossEntropy, SquaredError
 from manyhands.operators import library
@@ -353,8 +354,6 @@ def test_hooks_of_a_whole_sequence_are_called(register):
 
 
 def test_a_program_that_disagrees_with_torch_is_given_up(caplog, monkeypatch):
-    from manyhands.engines.native import NativeStep
-
     right = NativeStep.__call__
 
     def wrong(self, inputs, target, **options):
@@ -362,3 +361,8 @@ def test_a_program_that_disagrees_with_torch_is_given_up(caplog, monkeypatch):
 
     monkeypatch.setattr(NativeStep, "__call__", wrong)
     assert_torchs(mlp, "its gradients differ from torch's", caplog)
+
+
+def test_a_native_part_may_begin_with_a_module_that_overwrites_its_inputs():
+    model = nn.Sequential(nn.Linear(4, 4), nn.LayerNorm(4), nn.ReLU(inplace=True), nn.Linear(4, 2))
+    assert Native().refusal(model, nn.CrossEntropyLoss(), torch.eye(4)) == ""

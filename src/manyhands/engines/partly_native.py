@@ -123,7 +123,7 @@ class Run:
             torch.set_rng_state(generator)
             inputs = x.clone().requires_grad_()
             with torch.enable_grad():
-                y = compute(inputs)
+                y = compute(inputs.clone())  # the first module may overwrite its inputs, which a leaf forbids
                 leaves = [inputs, *(p for p in self.parameters if p.requires_grad)]
                 results.append([y.detach(), *torch.autograd.grad(y.square().sum(), leaves)])
         return all(float((a - b).norm()) <= ALIKE * float(a.norm()) + 1e-6 for a, b in zip(*results, strict=True))
