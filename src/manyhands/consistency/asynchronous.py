@@ -43,7 +43,6 @@ class Asynchronous(OnShards):
     staleness_aware: bool = False
 
     def start(self, replica: Replica, comm: Communicator) -> Worker:
-        """Create this rank's worker."""
         store = opened(
             replica, comm, self.shards, optimizer=replica.optimizer, scaled=self.staleness_aware, compressor=self.pushes
         )
@@ -54,7 +53,6 @@ class AsynchronousWorker(ServedWorker):
     """Pushes and pulls together, so that each shard is locked once in a step."""
 
     def step(self, batch: Batch) -> Tensor:
-        """One step; see the file's head."""
         loss, usable = self.gradients(batch)
         if usable:
             self.store.push([piece.grad for piece in self.replica.pieces], pull=True)

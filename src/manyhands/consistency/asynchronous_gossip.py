@@ -90,7 +90,6 @@ class AsynchronousGossip(OverGraph):
         return [*problems, unshared]
 
     def start(self, replica: Replica, comm: Communicator) -> Worker:
-        """Create this rank's worker."""
         return AsynchronousGossipWorker(replica, comm, self)
 
 
@@ -119,7 +118,6 @@ class AsynchronousGossipWorker(IndependentWorker):
         self._published = False  # whether the rows hold the workers' parameters
 
     def step(self, batch: Batch) -> Tensor:
-        """One step; see the file's head."""
         if self._alone:
             return self.own_step(batch)
         if not self._published:
@@ -199,6 +197,5 @@ class AsynchronousGossipWorker(IndependentWorker):
         return super().state_dict()
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Restore the `state_dict` of the same rank."""
         super().load_state_dict(state)
         self._published = False

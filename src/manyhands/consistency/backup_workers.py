@@ -101,7 +101,6 @@ class BackupWorkers(OnServers):
         return problems
 
     def start(self, replica: Replica, comm: Communicator) -> Worker:
-        """Create this rank's worker."""
         return BackupWorkersWorker(replica, comm, self)
 
 
@@ -118,7 +117,6 @@ class BackupWorkersWorker(ServedWorker):
         self.in_time = self.late = 0
 
     def step(self, batch: Batch) -> Tensor:
-        """One step; see the file's head."""
         loss, usable, wrong = self.own_gradient(batch)
         replica = self.replica
         gradients = [piece.grad for piece in replica.pieces]
@@ -168,6 +166,5 @@ class BackupWorkersWorker(ServedWorker):
         return super().state_dict() | {"in_time": self.in_time, "late": self.late}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Restore the `state_dict` of the same rank. Collective."""
         super().load_state_dict(state)
         self.in_time, self.late = state["in_time"], state["late"]

@@ -271,7 +271,6 @@ class CompressedWorker(Worker):
         self._mean = CompressedMean(replica, comm, compressor, [piece.replicated_over for piece in replica.pieces])
 
     def step(self, batch: Batch) -> Tensor:
-        """One step; see the file's head."""
         replica, comm = self.replica, self.comm
         loss, count = replica.gradients(batch)
         if replica.watching:

@@ -92,7 +92,6 @@ class DiLoCo(Compressing):
         return Traffic(*self.mean_B(shapes, size, itemsize), every=self.inner)
 
     def start(self, replica: Replica, comm: Communicator) -> Worker:
-        """Create this rank's worker."""
         return DiLoCoWorker(replica, comm, self)
 
 
@@ -107,7 +106,6 @@ class DiLoCoWorker(IndependentWorker):
         self._mean = self.compressed_mean(strategy.compressor) if strategy.compresses and comm.size > 1 else None
 
     def step(self, batch: Batch) -> Tensor:
-        """One step; see the file's head."""
         pieces = self.replica.pieces
         if not self._centre:
             self._centre = [piece.flat.clone() for piece in pieces]
@@ -142,7 +140,6 @@ class DiLoCoWorker(IndependentWorker):
         return {**super().state_dict(), "centre": self._centre, "velocity": self._velocity, **residuals}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Restore the `state_dict` of the same rank."""
         super().load_state_dict(state)
         devices = [piece.flat.device for piece in self.replica.pieces]
         self._centre = [x.to(d, copy=True) for x, d in zip(state["centre"], devices, strict=False)]

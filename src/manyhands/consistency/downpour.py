@@ -81,11 +81,9 @@ class Downpour(OnShards):
         return pulls + self.pushed(shapes, size, itemsize, every=self.push)
 
     def exact(self, setting: Setting) -> bool:
-        """True only with one worker."""
         return setting.workers == 1 and self.plain_alone
 
     def start(self, replica: Replica, comm: Communicator) -> Worker:
-        """Create this rank's worker."""
         optimizer = _trial(self.server) if self.server else replica.optimizer
         store = opened(replica, comm, self.shards, optimizer=optimizer, compressor=self.pushes)
         return DownpourWorker(replica, comm, store, self)
@@ -116,7 +114,6 @@ class DownpourWorker(ServedWorker):
         self.pending = False  # whether there are gradients that have not been pushed
 
     def step(self, batch: Batch) -> Tensor:
-        """One step; see the file's head."""
         loss, usable = self.gradients(batch)
         fetches = due(self.steps, self._fetch)
         if usable and self._sums:
@@ -148,7 +145,6 @@ class DownpourWorker(ServedWorker):
         return super().state_dict() | {"accrued": accrued, "pending": self.pending, "optimizer": optimizer_state}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Restore the `state_dict` of the same rank. Collective."""
         super().load_state_dict(state)
         for accrued, saved in zip(self.accrued, state["accrued"], strict=True):
             accrued.copy_(saved)

@@ -173,7 +173,6 @@ class Elastic(Compressing):
         return problems
 
     def start(self, replica: Replica, comm: Communicator) -> Worker:
-        """Create this rank's worker."""
         kind = RoundRobinWorker if self.mode == "round_robin" else ElasticWorker
         return kind(replica, comm, self)
 
@@ -197,7 +196,6 @@ class ElasticWorker(IndependentWorker):
         self._velocity = [flat.new_zeros(flat.shape) for flat in flats if strategy.momentum]
 
     def step(self, batch: Batch) -> Tensor:
-        """One step; see the file's head."""
         strategy, flats = self._strategy, [piece.flat for piece in self.replica.pieces]
         if not self._centre:
             self._centre = [flat.clone() for flat in flats]
@@ -251,7 +249,6 @@ class ElasticWorker(IndependentWorker):
         return {**super().state_dict(), "centre": self._centre, "velocity": self._velocity, **residuals}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Restore the `state_dict` of the same rank."""
         super().load_state_dict(state)
         flats = [piece.flat for piece in self.replica.pieces]
         self._centre = [c.to(flat.device, copy=True) for c, flat in zip(state["centre"], flats, strict=False)]
@@ -299,7 +296,6 @@ class RoundRobinWorker(ElasticWorker):
         self._centre_away, self._returning = False, []
 
     def meet(self) -> None:
-        """See `contract.Worker.meet`."""
         self._await_centre()
         super().meet()
 

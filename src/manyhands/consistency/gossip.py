@@ -160,7 +160,6 @@ class Gossip(Compressing, OverGraph):
         return problems
 
     def start(self, replica: Replica, comm: Communicator) -> Worker:
-        """Create this rank's worker."""
         return (ChocoWorker if self.compresses and comm.size > 1 else GossipWorker)(replica, comm, self)
 
 
@@ -187,7 +186,6 @@ class GossipWorker(NeighbourWorker):
     """Averages its parameters with those of its neighbours, weighted by its row of W."""
 
     def mix(self, i: int, mixing: Mixing) -> None:
-        """One exchange; see the file's head."""
         own, rank = self.replica.pieces[i].flat, self.groups[i].rank
         others = {p: theta for p, (theta, _) in self.swap(i, mixing, own).items()}
         shares = mixing.taken(rank)
@@ -210,7 +208,6 @@ class ChocoWorker(NeighbourWorker):
         self._mean: list[Tensor] = []  # m_p
 
     def step(self, batch: Batch) -> Tensor:
-        """See `NeighbourWorker.step`."""
         if not self._known:
             pieces, dtypes = self.replica.pieces, [x.dtype for x in self._layouts]
             self._known = [p.flat.detach().to(dtype).clone() for p, dtype in zip(pieces, dtypes, strict=True)]
@@ -218,7 +215,6 @@ class ChocoWorker(NeighbourWorker):
         return super().step(batch)
 
     def mix(self, i: int, mixing: Mixing) -> None:
-        """One exchange; see the file's head."""
         own, known, mean, rank = self.replica.pieces[i].flat, self._known[i], self._mean[i], self.groups[i].rank
         change = own.to(known.dtype) - known
         payload = self._parcels.pack_(i, change, copies=len(mixing.receivers(rank)))
@@ -238,7 +234,6 @@ class ChocoWorker(NeighbourWorker):
         return {**super().state_dict(), **choco}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Restore the `state_dict` of the same rank."""
         super().load_state_dict(state)
         self._known, self._mean = ([x.clone() for x in state[name]] for name in ("known", "mean"))
         self._parcels.load_state_dict(state["compression"])

@@ -86,7 +86,6 @@ class Hogwild(Strategy):
         return Traffic()
 
     def exact(self, setting: Setting) -> bool:
-        """True only with one worker."""
         return setting.workers == 1
 
     def problems(self, setting: Setting) -> list[Problem]:
@@ -102,7 +101,6 @@ class Hogwild(Strategy):
         ]
 
     def start(self, replica: Replica, comm: Communicator) -> Worker:
-        """Create this rank's worker."""
         if self.lock == "coordinate":
             return CoordinateLockedWorker(replica, comm)
         return HogwildWorker(replica, comm, self.lock)
@@ -118,7 +116,6 @@ class HogwildWorker(IndependentWorker):
         self._turn = 0
 
     def step(self, batch: Batch) -> Tensor:
-        """One step; see the file's head."""
         if self._lock is not None:
             with self._lock:
                 return self.own_step(batch)
@@ -159,7 +156,6 @@ class CoordinateLockedWorker(HogwildWorker):
                 self._dense += comm.locks(max(len(piece.spans), 1))
 
     def step(self, batch: Batch) -> Tensor:
-        """One step; see the file's head."""
         self._tables_held.clear()
         with self._held:
             for lock in self._dense:

@@ -95,7 +95,6 @@ class IndependentWorker(Worker):
 
     @property
     def stands_still(self) -> bool:
-        """See `contract.Worker.stands_still`."""
         return self._diverged is not None
 
     @property
@@ -109,7 +108,6 @@ class IndependentWorker(Worker):
         return self.seen if self._diverged is None else math.inf
 
     def meet(self) -> None:
-        """See `contract.Worker.meet`."""
         self.leave_out_the_lost()
         self.raise_what_diverged()
 
@@ -173,7 +171,6 @@ class IndependentWorker(Worker):
         return tuple(mean)
 
     def regroup(self, comm: Communicator) -> None:
-        """See `contract.Worker.regroup`."""
         super().regroup(comm)
         self.groups = replicas_of(comm, self.replica)
 
@@ -185,7 +182,6 @@ class IndependentWorker(Worker):
         return {**period, "parameters": parameters, "optimizer": optimizer_state}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Restore the `state_dict` of the same rank."""
         self.steps, self.samples, self.alike = state["steps"], state["samples"], state["alike"]
         for piece, saved in zip(self.replica.pieces, state["parameters"], strict=True):
             piece.flat.copy_(saved)

@@ -138,7 +138,6 @@ class Local(Compressing):
         ]
 
     def start(self, replica: Replica, comm: Communicator) -> Worker:
-        """Create this rank's worker."""
         return LocalWorker(replica, comm, self)
 
 
@@ -153,7 +152,6 @@ class LocalWorker(IndependentWorker):
         self._agreed: list[Tensor] = []  # set in the first step, because a resume changes the parameters before it
 
     def step(self, batch: Batch) -> Tensor:
-        """One step; see the file's head."""
         strategy = self._strategy
         if self.comm.size == 1:
             return self.own_step(batch)
@@ -198,7 +196,6 @@ class LocalWorker(IndependentWorker):
         return {**super().state_dict(), "agreed": self._agreed, "compression": self._mean.state_dict()}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Restore the `state_dict` of the same rank."""
         super().load_state_dict(state)
         if self._mean is not None:
             self._agreed = [x.clone() for x in state["agreed"]]

@@ -93,7 +93,6 @@ class OverGraph(Strategy):
         return Traffic(d * numel * itemsize, d, every=self.every)
 
     def exact(self, setting: Setting) -> bool:
-        """True only with one worker."""
         return setting.workers == 1
 
     def problems(self, setting: Setting) -> list[Problem]:

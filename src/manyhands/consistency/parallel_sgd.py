@@ -45,11 +45,9 @@ class ParallelSGD(Strategy):
         return Traffic()
 
     def exact(self, setting: Setting) -> bool:
-        """True only with one worker."""
         return setting.workers == 1
 
     def start(self, replica: Replica, comm: Communicator) -> Worker:
-        """Create this rank's worker."""
         return ParallelSGDWorker(replica, comm)
 
 
@@ -57,5 +55,4 @@ class ParallelSGDWorker(IndependentWorker):
     """Trains alone; the consensus is the mean of all workers with equal weights."""
 
     def step(self, batch: Batch) -> Tensor:
-        """One step; see the file's head."""
         return self.own_step(batch)

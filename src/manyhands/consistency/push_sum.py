@@ -84,7 +84,6 @@ class PushSum(OverGraph):
     graph: Choice = "one_peer"
 
     def start(self, replica: Replica, comm: Communicator) -> Worker:
-        """Create this rank's worker."""
         return PushSumWorker(replica, comm, self)
 
 
@@ -104,7 +103,6 @@ class PushSumWorker(NeighbourWorker):
             z.sub_(before).div_(w).add_(before)
 
     def mix(self, i: int, mixing: Mixing) -> None:
-        """One exchange; see the file's head."""
         z, rank = self.replica.pieces[i].flat, self.groups[i].rank
         share = mixing.shares[rank][rank]  # all are equal
         pushed = share * self.weights[i]
@@ -131,6 +129,5 @@ class PushSumWorker(NeighbourWorker):
         return {**super().state_dict(), "weights": list(self.weights)}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Restore the `state_dict` of the same rank."""
         super().load_state_dict({key: value for key, value in state.items() if key != "weights"})
         self.weights = list(state["weights"])

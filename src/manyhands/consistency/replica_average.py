@@ -56,7 +56,6 @@ class ReplicaAverage(Strategy):
         return self.what == "gradients" or (setting.stateless and not setting.clip) or setting.workers == 1
 
     def start(self, replica: Replica, comm: Communicator) -> Worker:
-        """Create this rank's worker."""
         return ReplicaAverageWorker(replica, comm, self.what)
 
 
@@ -75,7 +74,6 @@ class ReplicaAverageWorker(Worker):
         ]
 
     def step(self, batch: Batch) -> Tensor:
-        """One step; see the file's head."""
         replica = self.replica
         loss, count = replica.gradients(batch)
         if replica.watching:

@@ -124,7 +124,6 @@ class Sandblaster(Strategy):
         return problems
 
     def start(self, replica: Replica, comm: Communicator) -> Worker:
-        """Create this rank's worker."""
         return SandblasterWorker(replica, comm, self)
 
 
@@ -156,7 +155,6 @@ class SandblasterWorker(Worker):
         self.done = self.dropped = 0
 
     def step(self, batch: Batch) -> Tensor:
-        """One step; see the file's head."""
         replica, comm, units = self.replica, self.comm, min(self._units.most, batch.count)
         finite = self._work(batch, units)
         if replica.watching:
@@ -234,7 +232,6 @@ class SandblasterWorker(Worker):
         return {"rows": history.rows, "products": history.products, "kept": history.kept}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Restore the `state_dict` of the same rank."""
         for own, saved in zip(
             (*self._history.rows, self._history.products), (*state["rows"], state["products"]), strict=True
         ):

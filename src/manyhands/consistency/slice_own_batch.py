@@ -27,9 +27,7 @@ class SliceOwnBatch(Slicing):
     name: ClassVar[str] = "slice_own_batch"
 
     def exact(self, setting: Setting) -> bool:
-        """True only with one worker."""
         return setting.workers == 1
 
     def start(self, replica: Replica, comm: Communicator) -> Worker:
-        """Create this rank's worker."""
         return SlicingWorker(replica, comm, own_batch=True)

@@ -32,5 +32,4 @@ class SliceUpdate(Slicing):
         return True
 
     def start(self, replica: Replica, comm: Communicator) -> Worker:
-        """Create this rank's worker."""
         return SlicingWorker(replica, comm, own_batch=False)

@@ -62,7 +62,6 @@ class SlicingWorker(Worker):
         ]
 
     def step(self, batch: Batch) -> Tensor:
-        """One step; see the strategy's file."""
         replica, own = self.replica, self._own_batch
         loss, count = replica.gradients(batch)
         if replica.watching:

@@ -92,7 +92,6 @@ class StaleSynchronous(OnShards):
         return setting.workers == 1 or (sums and self.compressor.lossless)
 
     def start(self, replica: Replica, comm: Communicator) -> Worker:
-        """Create this rank's worker."""
         return StaleSynchronousWorker(replica, comm, self)
 
 
@@ -111,7 +110,6 @@ class StaleSynchronousWorker(IndependentWorker):
         self._staleness: Counter[int] = Counter()
 
     def step(self, batch: Batch) -> Tensor:
-        """One step; see the file's head."""
         comm, pieces = self.comm, self.replica.pieces
         clock = self.steps - self._offset
         if comm.size > 1:

@@ -205,7 +205,6 @@ class Synchronous(Compressing, Strategy):
         return replace(self, update="sharded" if shared else "replicated")
 
     def start(self, replica: Replica, comm: Communicator) -> Worker:
-        """Create this rank's worker."""
         if self.aggregate != "mean":
             return RobustWorker(replica, comm, self.rule)
         if self.compresses:
@@ -221,7 +220,6 @@ class ShardedWorker(Worker):
         self._pieces = [(piece, comm.over(piece.replicated_over)) for piece in replica.pieces]
 
     def step(self, batch: Batch) -> Tensor:
-        """One step; see the file's head."""
         replica = self.replica
         loss, count = replica.gradients(batch)
         if replica.watching:
@@ -249,7 +247,6 @@ class ReplicatedWorker(Worker):
         self._overlap = replica.runs > 1 and all(group.overlaps and group.size > 1 for group in self._groups)
 
     def step(self, batch: Batch) -> Tensor:
-        """One step; see the file's head."""
         replica, works = self.replica, list[Work]()
 
         def exchange(i: int, lo: int, hi: int, loss: Tensor, count: float) -> None:

@@ -39,7 +39,6 @@ class CommonRounds(Rounds):
         return Round(store.replica.pieces, needed, store.comm.size, rule, allocate=allocate)
 
     def bring(self, vectors: Sequence[Tensor], weight: float, *, votes: bool) -> tuple[int, Outcome]:
-        """See `Rounds.bring`."""
         store = self._store
         if weight:
             for x in vectors:
@@ -62,7 +61,6 @@ class CommonRounds(Rounds):
             return late, self.round.outcome(number)
 
     def aside(self, by: int) -> None:
-        """See `Rounds.aside`."""
         with self._holding(To.UPDATE):
             self._arrived.post(NEVER if by > 0 else 0)
             self.round.aside(by)

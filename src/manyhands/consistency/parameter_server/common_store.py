@@ -65,7 +65,6 @@ class CommonStore(Store):
         self.comm.barrier()
 
     def pull(self) -> None:
-        """See `Store.pull`."""
         for s in self._order:
             shard = self.shards[s]
             if self.replica.pieces[shard.piece].width:
@@ -77,7 +76,6 @@ class CommonStore(Store):
                 self.read[s] = int(self._versions[s])
 
     def push(self, vectors: Sequence[Tensor], *, pull: bool = False) -> None:
-        """See `Store.push`."""
         self.share_what_is_in_use()
         payloads, vectors = self._pack(vectors)
         for s in self._order:
@@ -143,7 +141,6 @@ class CommonStore(Store):
             slot[rows] = values
 
     def rounds(self, needed: int, rule: Aggregation) -> CommonRounds:
-        """See `Store.rounds`."""
         return CommonRounds(self, needed, rule)
 
     @property
@@ -164,7 +161,6 @@ class CommonStore(Store):
         return True
 
     def add(self, vectors: Sequence[Tensor]) -> None:
-        """See `Store.add`."""
         payloads, sent = self._pack(vectors)
         for s in self._order:
             shard = self.shards[s]
@@ -231,7 +227,6 @@ class CommonStore(Store):
         return runs
 
     def snapshot(self) -> Parameters:
-        """See `Store.snapshot`."""
         with self.comm.counting("consensus"):
             self.comm.barrier()
             agreed = tuple(flat.clone() for flat in self.flats)
@@ -239,16 +234,13 @@ class CommonStore(Store):
         return agreed
 
     def board(self) -> Board:
-        """See `Store.board`."""
         return self.comm.board()
 
     def stop(self, step: int) -> None:
-        """See `Store.stop`."""
         self._stop[0] = step + 1
 
     @property
     def stopped(self) -> bool:
-        """See `Store.stopped`."""
         return bool(self._stop[0])
 
     def state_dict(self) -> dict[str, Any]:

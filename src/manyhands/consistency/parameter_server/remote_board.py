@@ -34,19 +34,15 @@ class RemoteBoard:
         self._comm, self._world, self._number = comm, comm.servers, number
 
     def post(self, value: int) -> None:
-        """Set this rank's counter."""
         self._ask(header(Ask.POST, self._number, read=value))
 
     def read(self) -> list[int]:
-        """All counters, in rank order."""
         return self._wait(0, OTHERS, "reading a board")
 
     def wait(self, least: int, doing: str, *, rank: int | None = None) -> int:
-        """The least of all counters, once those of the other ranks (or that of ``rank``) are at least ``least``."""
         return min(self._wait(least, OTHERS if rank is None else rank, doing))
 
     def wait_for_one(self, least: int, doing: str) -> None:
-        """Return when any counter is at least ``least``."""
         self._wait(least, ANY, doing)
 
     def _ask(self, request: Tensor) -> None:

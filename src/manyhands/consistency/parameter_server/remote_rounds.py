@@ -40,7 +40,6 @@ class RemoteRounds(Rounds):
         store.comm.barrier()
 
     def bring(self, vectors: Sequence[Tensor], weight: float, *, votes: bool) -> tuple[int, Outcome]:
-        """See `Rounds.bring`."""
         store = self._store
         assert store.optimizer is not None
         in_use = store.share_what_is_in_use()
@@ -73,7 +72,6 @@ class RemoteRounds(Rounds):
         return late
 
     def aside(self, by: int) -> None:
-        """See `Rounds.aside`."""
         store = self._store
         with store.comm.counting("service"):
             works = store.ask(self._server, header(Ask.ASIDE, read=by))

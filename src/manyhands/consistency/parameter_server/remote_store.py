@@ -113,7 +113,6 @@ class RemoteStore(Store):
         return int(version), int(late), received
 
     def _packed(self, payload: Tensor) -> int:
-        """See `requests.header`."""
         return 0 if self._parcels is None else 1 + payload.numel()
 
     def slice(self, s: int, vectors: Sequence[Tensor]) -> Tensor:
@@ -134,13 +133,11 @@ class RemoteStore(Store):
         self.comm.barrier()
 
     def pull(self) -> None:
-        """See `Store.pull`."""
         # The rows of tables come when they are looked up.
         dense = [s for s in self._places if not self.replica.pieces[self.shards[s].piece].width]
         self._fetch([piece.flat for piece in self.replica.pieces], dense, keep_versions=True)
 
     def push(self, vectors: Sequence[Tensor], *, pull: bool = False) -> None:
-        """See `Store.push`."""
         assert self.optimizer is not None
         in_use = self.share_what_is_in_use()
         packed, _ = self._pack(vectors)
@@ -214,7 +211,6 @@ class RemoteStore(Store):
             finish(works)
 
     def add(self, vectors: Sequence[Tensor]) -> None:
-        """See `Store.add`."""
         packed, _ = self._pack(vectors)
         for s in self._places:
             self.comm.access("push", packed[s])
@@ -276,11 +272,9 @@ class RemoteStore(Store):
         return not self.replica.watching
 
     def rounds(self, needed: int, rule: Aggregation) -> RemoteRounds:
-        """See `Store.rounds`."""
         return RemoteRounds(self, needed, rule)
 
     def snapshot(self) -> Parameters:
-        """See `Store.snapshot`."""
         agreed = tuple(torch.empty_like(piece.flat) for piece in self.replica.pieces)
         with self.comm.counting("consensus"):
             self.comm.barrier()
@@ -289,7 +283,6 @@ class RemoteStore(Store):
         return agreed
 
     def stop(self, step: int) -> None:
-        """See `Store.stop`."""
         with self.comm.counting("service"):
             works = [work for rank in self.held for work in self.ask(rank, header(Ask.STOP, read=step))]
             for rank in self.held:
@@ -297,7 +290,6 @@ class RemoteStore(Store):
             finish(works)
 
     def board(self) -> Board:
-        """See `Store.board`."""
         self._boards += 1
         return RemoteBoard(self.comm, self._boards)
 

@@ -41,7 +41,6 @@ class OnServers(Strategy):
         return one_way + one_way
 
     def exact(self, setting: Setting) -> bool:
-        """True only with one worker."""
         return setting.workers == 1
 
     def problems(self, setting: Setting) -> list[Problem]:

@@ -88,7 +88,6 @@ class WindowRound(Round):
                 self._window.put(0, *self._parts_of(row))
 
     def end(self, number: int) -> list[Tensor] | None:
-        """See `Round.end`."""
         self._get_rows(self.rows - self._valid_rows)
         return super().end(number)
 

@@ -126,7 +126,6 @@ class WindowStore(CommonStore):
                 self._window.put(0, self._in_use)
 
     def rounds(self, needed: int, rule: Aggregation) -> WindowRounds:
-        """See `Store.rounds`."""
         return WindowRounds(self, needed, rule)
 
     def look_at_version(self) -> None:
@@ -135,7 +134,6 @@ class WindowStore(CommonStore):
             self._window.get(self._places[0].owner, self._places[0].version)
 
     def rebase(self) -> None:
-        """See `Store.rebase`."""
         if self.comm.rank == 0:
             with self.comm.counting("service"):
                 for shard, place in zip(self.shards, self._places, strict=True):
@@ -164,12 +162,10 @@ class WindowStore(CommonStore):
 
     @property
     def stopped(self) -> bool:
-        """See `Store.stopped`."""
         self._window.get(self.comm.rank, self._stop_word)
         return super().stopped
 
     def state_dict(self) -> dict[str, Any]:
-        """See `Store.state_dict`."""
         if self.comm.rank == 0:
             with self.comm.counting("service"):
                 for place in self._places:
@@ -179,7 +175,6 @@ class WindowStore(CommonStore):
         return super().state_dict()
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """See `Store.load_state_dict`."""
         super().load_state_dict(state)
         if self.comm.rank == 0:
             self._in_use[1].copy_(torch.from_numpy(self._used))

@@ -58,7 +58,6 @@ class ServedWorker(Worker):
         self.meet()
 
     def meet(self) -> None:
-        """See `contract.Worker.meet`."""
         self.leave_out_the_lost()
         raise_earliest_divergence(self.comm, self._diverged)
 

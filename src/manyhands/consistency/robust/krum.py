@@ -75,7 +75,6 @@ class Krum(ToleratesF):
         return 2 * self.f + 3
 
     def combine(self, parts: Sequence[Tensor]) -> list[Tensor]:
-        """See `Aggregation.combine`."""
         (best,) = chosen(parts, self.f, 1)
         return [rows[best] for rows in parts]
 
@@ -104,6 +103,5 @@ class MultiKrum(Krum):
         return max(super().fewest, (self.m or 0) + self.f)
 
     def combine(self, parts: Sequence[Tensor]) -> list[Tensor]:
-        """See `Aggregation.combine`."""
         best = chosen(parts, self.f, self.m or parts[0].shape[0] - self.f)
         return [rows[best].mean(dim=0) for rows in parts]

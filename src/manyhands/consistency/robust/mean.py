@@ -38,5 +38,4 @@ class Mean(Aggregation):
         return 0
 
     def combine(self, parts: Sequence[Tensor]) -> list[Tensor]:
-        """See `Aggregation.combine`."""
         return [rows.mean(dim=0) for rows in parts]

@@ -46,5 +46,4 @@ class Median(Aggregation):
         return max(0, vectors - 1) // 2
 
     def combine(self, parts: Sequence[Tensor]) -> list[Tensor]:
-        """See `Aggregation.combine`."""
         return [median(rows) for rows in parts]

@@ -42,5 +42,4 @@ class TrimmedMean(ToleratesF):
         return 2 * self.f + 1
 
     def combine(self, parts: Sequence[Tensor]) -> list[Tensor]:
-        """See `Aggregation.combine`."""
         return [trimmed_mean(rows, self.f) for rows in parts]

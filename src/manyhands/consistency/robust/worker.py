@@ -59,7 +59,6 @@ class RobustWorker(Worker):
         self._warned: set[int | str] = set()
 
     def step(self, batch: Batch) -> Tensor:
-        """One step; see the file's head."""
         replica, rank = self.replica, self.comm.rank
         loss, count = replica.gradients(batch)
         if replica.watching:
