@@ -7,8 +7,8 @@ from torch.nn import functional as F
 
 import manyhands as mh
 from manyhands.communication.communicator import Communicator
+from manyhands.consistency.asynchronous import Asynchronous
 from manyhands.consistency.parameter_server.common_store import CommonStore
-from manyhands.consistency.parameter_server.opening import opened
 from manyhands.consistency.parameter_server.window_store import WindowStore
 from manyhands.contract import Batch
 from manyhands.partition.replica import DataReplica
@@ -239,7 +239,7 @@ def test_what_a_step_costs_does_not_depend_on_the_tables_size(rows):
 def kinds(comm: Communicator) -> str:
     model, optimizer = jobs.build(problem())
     replica = DataReplica(model, optimizer, jobs.LOSSES["mean"], comm, common=False)
-    return type(opened(replica, comm, 2)).__name__
+    return type(Asynchronous(servers=2).open_store(replica, comm)).__name__
 
 
 def test_servers_are_memory_where_workers_reach_any():

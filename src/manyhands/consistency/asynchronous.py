@@ -23,7 +23,6 @@ from typing import ClassVar
 from torch import Tensor
 
 from manyhands.communication.communicator import Communicator
-from manyhands.consistency.parameter_server.opening import opened
 from manyhands.consistency.parameter_server.strategy import OnShards
 from manyhands.consistency.parameter_server.worker import ServedWorker
 from manyhands.contract import Batch, Reference, Replica, Worker
@@ -43,9 +42,7 @@ class Asynchronous(OnShards):
     staleness_aware: bool = False
 
     def start(self, replica: Replica, comm: Communicator) -> Worker:
-        store = opened(
-            replica, comm, self.shards, optimizer=replica.optimizer, scaled=self.staleness_aware, compressor=self.pushes
-        )
+        store = self.open_store(replica, comm, replica.optimizer, scaled=self.staleness_aware)
         return AsynchronousWorker(replica, comm, store)
 
 

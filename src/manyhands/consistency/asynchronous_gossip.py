@@ -34,7 +34,7 @@ from torch import Tensor
 from manyhands.communication.communicator import Communicator
 from manyhands.consistency.independent import IndependentWorker
 from manyhands.consistency.neighbours import OverGraph
-from manyhands.consistency.rows import rows_between
+from manyhands.consistency.peer_memory import Rows
 from manyhands.contract import Batch, Parameters, Reference, Replica, Setting, Traffic, Worker
 from manyhands.errors import Problem
 
@@ -109,7 +109,7 @@ class AsynchronousGossipWorker(IndependentWorker):
             []
             if self._alone
             else [
-                rows_between(group, piece.flat.numel(), piece.flat.dtype)
+                Rows(group, piece.flat.numel(), piece.flat.dtype)
                 for piece, group in zip(pieces, self.groups, strict=True)
             ]
         )

@@ -34,7 +34,6 @@ import torch
 from torch import Tensor
 
 from manyhands.communication.communicator import Communicator
-from manyhands.consistency.parameter_server.opening import opened
 from manyhands.consistency.parameter_server.rounds import Outcome
 from manyhands.consistency.parameter_server.strategy import OnServers
 from manyhands.consistency.parameter_server.worker import ServedWorker
@@ -108,7 +107,7 @@ class BackupWorkersWorker(ServedWorker):
     """Sends its gradient to the current round, and waits for the end of the round if it was in time."""
 
     def __init__(self, replica: Replica, comm: Communicator, strategy: BackupWorkers) -> None:
-        super().__init__(replica, comm, opened(replica, comm, strategy.shards, optimizer=replica.optimizer))
+        super().__init__(replica, comm, strategy.open_store(replica, comm, replica.optimizer))
         self.rule = strategy.rule
         self.rounds = self.store.rounds(strategy.waited_for(comm.size), self.rule)
         self._robust = strategy.aggregate != "mean"

@@ -96,6 +96,11 @@ class Compressing(Strategy):
         return cost.sent_B, cost.messages
 
 
+def compressor_of(strategy: Strategy) -> Compressor | None:
+    """The compressor of any strategy; None if it sends dense vectors."""
+    return None if strategy.compressed_by == "none" else compressor_from(strategy.compressed_by)
+
+
 def layout_for(shapes: Sequence[Shape], itemsize: int) -> Layout:
     """The layout of tensors whose elements have ``itemsize`` bytes."""
     return Layout(shapes, torch.float64 if itemsize == 8 else torch.float32)

@@ -30,7 +30,6 @@ from torch import Tensor
 from manyhands.communication.communicator import Communicator
 from manyhands.communication.compression.layout import Shape
 from manyhands.consistency.parameter_server import shards
-from manyhands.consistency.parameter_server.opening import opened
 from manyhands.consistency.parameter_server.store import Store
 from manyhands.consistency.parameter_server.strategy import OnShards
 from manyhands.consistency.parameter_server.worker import ServedWorker
@@ -78,14 +77,14 @@ class Downpour(OnShards):
     def traffic_of(self, shapes: Sequence[Shape], size: int, itemsize: int = 4) -> Traffic:
         """A pull every ``fetch`` steps, and a (compressed) push every ``push`` steps."""
         pulls = shards.traffic(shapes, size, itemsize, self.shards, every=self.fetch)
-        return pulls + self.pushed(shapes, size, itemsize, every=self.push)
+        return pulls + self.push_traffic(shapes, size, itemsize, every=self.push)
 
     def exact(self, setting: Setting) -> bool:
         return setting.workers == 1 and self.plain_alone
 
     def start(self, replica: Replica, comm: Communicator) -> Worker:
         optimizer = _trial(self.server) if self.server else replica.optimizer
-        store = opened(replica, comm, self.shards, optimizer=optimizer, compressor=self.pushes)
+        store = self.open_store(replica, comm, optimizer)
         return DownpourWorker(replica, comm, store, self)
 
 

@@ -36,7 +36,6 @@ from torch import Tensor
 
 from manyhands.communication.communicator import Communicator
 from manyhands.consistency.independent import IndependentWorker
-from manyhands.consistency.parameter_server.opening import opened
 from manyhands.consistency.parameter_server.strategy import OnShards
 from manyhands.contract import Batch, Parameters, Reference, Replica, Setting, Worker
 from manyhands.number_checks import is_whole
@@ -101,7 +100,7 @@ class StaleSynchronousWorker(IndependentWorker):
     def __init__(self, replica: Replica, comm: Communicator, strategy: StaleSynchronous) -> None:
         super().__init__(replica, comm)
         self._bound, self._cached = strategy.staleness, strategy.cached
-        self.store = opened(replica, comm, strategy.shards, compressor=strategy.pushes)
+        self.store = strategy.open_store(replica, comm)
         self._clocks = self.store.board()
         self._reads = self.store.board() if strategy.staleness == 0 else None  # who has read for which step
         self._offset = 0  # the step of the last resume, from which clocks count
@@ -162,11 +161,11 @@ class StaleSynchronousWorker(IndependentWorker):
     def state_dict(self) -> dict[str, Any]:
         """The parameters are the cache with this worker's changes; also the age of the cache."""
         age = {"behind": self.steps - self._offset - self._seen}
-        return super().state_dict() | age | self.store.left_over()
+        return super().state_dict() | age | self.store.residuals()
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Restore a `state_dict` of the same rank. Clocks begin again at 0, and the cache is as old as it was."""
         super().load_state_dict(state)
         self._offset = self.steps
         self._seen = -state["behind"]
-        self.store.take_left_over(state)
+        self.store.load_residuals(state)

@@ -1,6 +1,5 @@
 """Parameter servers: they keep the parameters, and workers pull and push them shard by shard (survey §VI-A).
 
-opening        chooses the kind of server for a strategy
 store          a worker's interface to the servers
 shards         how parameters are divided among servers
 common_store   servers in memory that all workers share, under locks
@@ -8,7 +7,6 @@ window_store   servers in the workers' own memory, which the others access one-s
 remote_store   servers on ranks of their own, seen from a worker; remote_board has their clocks
 server         such a rank; requests has the messages between it and the workers
 rounds         updates from the gradients of several workers, for backup workers
-common_rounds, window_rounds, remote_rounds    rounds of the stores above
-strategy       common parts of the descriptions of all strategies on servers
+strategy       common parts of the descriptions of all strategies on servers; chooses the kind of store
 worker         common parts of the workers of all strategies on servers
 """

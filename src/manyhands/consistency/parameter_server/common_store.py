@@ -2,6 +2,7 @@
 
     pull   lock;  copy θ and version;  unlock
     push   lock;  θ ← u(θ, g);  version ← version + 1;  unlock
+    bring  lock;  add g to the round;  if complete: apply it, begin the next, wake the others;  unlock;  wait;  pull
 
 The pushing worker does the server's work under the shard's lock; in virtual time it holds the lock for as long as that
 takes. If a worker dies meanwhile, the next one takes its lock over. Guarantee: pushes to one shard happen one after the
@@ -10,6 +11,7 @@ other, and none is lost. Payload is counted as ``push`` and ``pull``.
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any
@@ -18,13 +20,13 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from manyhands.communication.communicator import Board, Communicator
-from manyhands.consistency.parameter_server.common_rounds import CommonRounds
-from manyhands.consistency.parameter_server.rounds import Round
-from manyhands.consistency.parameter_server.shards import Shard, To, within
+from manyhands.communication.communicator import NEVER, Board
+from manyhands.consistency.parameter_server.rounds import END_OF_A_ROUND, Outcome, Round, Rounds, late_for_a_round
+from manyhands.consistency.parameter_server.shards import Shard, To
 from manyhands.consistency.parameter_server.store import Store
 from manyhands.consistency.robust.aggregation import Aggregation
 from manyhands.contract import Parameters
+from manyhands.errors import DeadlineExceeded
 from manyhands.models.update_rules import Rule
 
 
@@ -34,13 +36,15 @@ class CommonStore(Store):
     def _lay_out(self) -> None:
         comm, pieces = self.comm, self.replica.pieces
         self.flats = [comm.allocate(p.flat.numel(), p.flat.dtype, common=True) for p in pieces]
-        self._server_values = [self.flats[s.piece][s.lo : s.hi] for s in self.shards]
+        self._server_values = [s.of(self.flats) for s in self.shards]
         self._slots = [
             [comm.allocate(p.flat.numel(), p.flat.dtype, common=True) for _ in range(rule.slots if rule else 0)]
             for p, rule in zip(pieces, self.rules, strict=True)
         ]
+        # In numpy, because torch accesses single elements ten times slower.
         self._versions, self._updates, self._used, self._stop = (
-            counters(comm, n) for n in (len(self.shards), len(self.units), self.parameters, 1)
+            comm.allocate(n, torch.int64, common=True).numpy()
+            for n in (len(self.shards), len(self.units), self.parameters, 1)
         )
         # If accesses to a server are queued anyway, and each operation is a single access, no lock is needed.
         in_line = comm.serves_in_line and self.optimizer is None
@@ -58,7 +62,6 @@ class CommonStore(Store):
         return self._locks[s]
 
     def rebase(self) -> None:
-        """Copy rank 0's parameters to the shards. Collective."""
         if self.comm.rank == 0:
             for flat, piece in zip(self.flats, self.replica.pieces, strict=True):
                 flat.copy_(piece.flat)
@@ -67,21 +70,24 @@ class CommonStore(Store):
     def pull(self) -> None:
         for s in self._order:
             shard = self.shards[s]
-            if self.replica.pieces[shard.piece].width:
+            if shard.width:
                 continue  # its rows are pulled when they are looked up
             own = self._own_values(shard)
             with self._holding(s, To.READ):
-                self.comm.access("pull", own, at=shard.server)
-                own.copy_(self._server_values[s])
-                self.read[s] = int(self._versions[s])
+                self._read_shard(s, own)
+
+    def _read_shard(self, s: int, own: Tensor) -> None:
+        self.comm.access("pull", own, at=self.shards[s].server)
+        own.copy_(self._server_values[s])
+        self.read[s] = int(self._versions[s])
 
     def push(self, vectors: Sequence[Tensor], *, pull: bool = False) -> None:
         self.share_what_is_in_use()
         payloads, vectors = self._pack(vectors)
         for s in self._order:
             shard = self.shards[s]
-            if self.replica.pieces[shard.piece].width:
-                self._push_rows(s, vectors[shard.piece])
+            if shard.width:
+                self._push_rows(s, vectors)
                 continue
             own = self._own_values(shard)
             with self._holding(s, To.UPDATE):
@@ -90,9 +96,7 @@ class CommonStore(Store):
                 self._update(shard, vectors[shard.piece], late)
                 self._versions[s] += 1
                 if pull:
-                    self.comm.access("pull", own, at=shard.server)
-                    own.copy_(self._server_values[s])
-                    self.read[s] = int(self._versions[s])
+                    self._read_shard(s, own)
             self.staleness[late] += 1
 
     def _look_up(self, i: int, rows: Tensor) -> None:
@@ -100,7 +104,7 @@ class CommonStore(Store):
         for s, shard in enumerate(self.shards):
             if shard.piece != i:
                 continue
-            own_rows = within(rows, shard, piece.width)
+            own_rows = rows[shard.among(rows)]
             if len(own_rows):
                 own_table, server_table = (flat.view(-1, piece.width) for flat in (piece.flat, self.flats[i]))
                 with self._holding(s, To.READ, own_rows):
@@ -109,16 +113,12 @@ class CommonStore(Store):
                     own_table[own_rows] = server_table[own_rows]
                     self.read[s] = int(self._versions[s])
 
-    def _push_rows(self, s: int, values: Tensor) -> None:
+    def _push_rows(self, s: int, vectors: Sequence[Tensor]) -> None:
         """Push the rows of a sparse piece that lie in shard ``s``."""
         shard = self.shards[s]
-        piece = self.replica.pieces[shard.piece]
-        assert piece.rows is not None
-        own_rows = within(piece.rows, shard, piece.width)
+        own_rows, gradient = self._touched_rows(shard, vectors)
         if not len(own_rows):
             return
-        first = int(torch.searchsorted(piece.rows, own_rows[0]))
-        gradient = values.view(-1, piece.width)[first : first + len(own_rows)]
         with self._holding(s, To.UPDATE, own_rows):
             self.comm.access("push", own_rows, at=shard.server)
             self.comm.access("push", gradient, at=shard.server)
@@ -132,7 +132,7 @@ class CommonStore(Store):
         rule, group = self._rule_and_group(shard, late)
         updates = self._updates[shard.units]
         updates += 1
-        shape = -1, self.replica.pieces[shard.piece].width
+        shape = -1, shard.width
         table, slots = self.flats[shard.piece].view(shape), [s.view(shape) for s in self._slots[shard.piece]]
         theta, state = table[rows], [slot[rows] for slot in slots]
         rule.apply(theta, gradient, state, int(updates[0]), group)
@@ -141,7 +141,8 @@ class CommonStore(Store):
             slot[rows] = values
 
     def rounds(self, needed: int, rule: Aggregation) -> CommonRounds:
-        return CommonRounds(self, needed, rule)
+        allocate = functools.partial(self.comm.allocate, common=True)
+        return CommonRounds(self, Round(self.replica.pieces, needed, self.comm.size, rule, allocate=allocate))
 
     @property
     def version(self) -> int:
@@ -164,33 +165,21 @@ class CommonStore(Store):
         payloads, sent = self._pack(vectors)
         for s in self._order:
             shard = self.shards[s]
-            change = payloads[s] if sent is vectors else sent[shard.piece][shard.lo : shard.hi]
+            change = payloads[s] if sent is vectors else shard.of(sent)
             with self._holding(s, To.ADD):
                 self.comm.access("push", payloads[s], at=shard.server)
                 self._server_values[s].add_(change)
                 self._versions[s] += 1
 
-    def _own_values(self, shard: Shard) -> Tensor:
-        """This worker's copy of ``shard``."""
-        return self.replica.pieces[shard.piece].flat[shard.lo : shard.hi]
-
     def share_what_is_in_use(self) -> None:
-        """Mark the parameters that any worker's backward has reached as in use on all workers."""
-        if not self.replica.watching:
-            if not self._used.all():
-                self._used[:] = 1
-            return
-        reached, first = self.replica.reached(), 0
-        settled = {}
-        for i, piece in enumerate(self.replica.pieces):
-            used = self._used[first : first + max(len(piece.spans), 1)]
-            if i in reached:
-                used |= reached[i].numpy().astype(np.int64)
-                settled[i] = torch.from_numpy(used.astype(np.float32))
-            else:
-                used[:] = 1
-            first += len(used)
-        self.replica.settle(settled)
+        if self.replica.watching:
+            super().share_what_is_in_use()
+        elif not self._used.all():
+            self._used[:] = 1
+
+    def _join_use(self, used: Tensor) -> Tensor:
+        self._used[used.numpy() != 0] = 1  # without a lock, so it must not write zeros
+        return torch.from_numpy(self._used)
 
     def _update(self, shard: Shard, vector: Tensor, late: int) -> None:
         """Apply the servers' optimizer to the parameters that are in use."""
@@ -200,10 +189,8 @@ class CommonStore(Store):
             rule.apply(flat[lo:hi], vector[lo:hi], [slot[lo:hi] for slot in slots], t, group)
 
     def _rule_and_group(self, shard: Shard, late: int) -> tuple[Rule, Mapping[str, Any]]:
-        rule, optimizer = self.rules[shard.piece], self.optimizer
+        rule, group = self.rules[shard.piece], self._settings(shard.piece)
         assert rule is not None
-        assert optimizer is not None
-        group: Mapping[str, Any] = optimizer.param_groups[self.group_of(shard.piece)]
         if self.scaled and late:
             group = {**group, "lr": group["lr"] / (1 + late)}
         return rule, group
@@ -243,31 +230,63 @@ class CommonStore(Store):
     def stopped(self) -> bool:
         return bool(self._stop[0])
 
-    def state_dict(self) -> dict[str, Any]:
-        """The versions that this worker has pulled; on rank 0 also the servers' state, without the parameters."""
-        state: dict[str, Any] = {"read": list(self.read), **self.left_over()}
-        if self.comm.rank == 0:
-            state["slots"] = [[slot.clone() for slot in slots] for slots in self._slots]
-            state |= {name: values.tolist() for name, values in self._counts().items()}
-        return state
+    def _servers_state(self) -> dict[str, Any]:
+        counts = {name: values.tolist() for name, values in self._counts().items()}
+        return {"slots": [[slot.clone() for slot in slots] for slots in self._slots], **counts}
 
-    def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Restore the `state_dict` of the same rank. Collective."""
-        self.read = list(state["read"])
-        self.take_left_over(state)
-        if self.comm.rank == 0:
-            for slots, saved in zip(self._slots, state["slots"], strict=True):
-                for slot, values in zip(slots, saved, strict=True):
-                    slot.copy_(values)
-            for name, counts in self._counts().items():
-                counts[:] = state[name]
-        self.comm.barrier()
+    def _load_servers_state(self, state: Mapping[str, Any]) -> None:
+        for slots, saved in zip(self._slots, state["slots"], strict=True):
+            for slot, values in zip(slots, saved, strict=True):
+                slot.copy_(values)
+        for name, counts in self._counts().items():
+            counts[:] = state[name]
 
     def _counts(self) -> dict[str, np.ndarray[Any, np.dtype[np.int64]]]:
         return {"versions": self._versions, "updates": self._updates, "used": self._used}
 
 
-def counters(comm: Communicator, n: int) -> np.ndarray[Any, np.dtype[np.int64]]:
-    """``n`` integers that all workers share, in numpy, because torch accesses single elements ten times slower."""
-    result: np.ndarray[Any, np.dtype[np.int64]] = comm.allocate(n, torch.int64, common=True).numpy()
-    return result
+class CommonRounds(Rounds):
+    """Rounds in memory that all workers share: the last worker to come applies the joined gradients."""
+
+    def __init__(self, store: CommonStore, round: Round) -> None:
+        comm = store.comm
+        self._store, self.round = store, round
+        (self._lock,) = comm.locks(1)
+        self._ended = comm.board()  # for each worker: the last round that it has ended, plus 1
+        self._arrived = comm.board()  # the same for rounds that it has come to; for error messages
+
+    def bring(self, vectors: Sequence[Tensor], weight: float, *, votes: bool) -> tuple[int, Outcome]:
+        store = self._store
+        if weight:
+            for x in vectors:
+                store.comm.access("push", x)
+        number = store.read[0]
+        with self._holding(To.UPDATE):
+            store.share_what_is_in_use()
+            late = store.version - number
+            if not late:
+                self.round.take(vectors, weight, votes=votes)
+                self._arrived.post(number + 1)
+                self._finish()
+        if not late:
+            try:
+                self._ended.wait_for_one(number + 1, END_OF_A_ROUND)
+            except DeadlineExceeded as e:
+                raise late_for_a_round(e, number, self._arrived.read()) from e
+        with self._holding(To.READ):
+            store.pull()
+            return late, self.round.outcome(number)
+
+    def aside(self, by: int) -> None:
+        with self._holding(To.UPDATE):
+            self._arrived.post(NEVER if by > 0 else 0)
+            self.round.aside(by)
+            self._finish()
+
+    def _holding(self, to: To) -> AbstractContextManager[object]:
+        """Exclusive access to READ or UPDATE the current round; no other worker changes the shards meanwhile."""
+        return self._lock
+
+    def _finish(self) -> None:
+        if self._store.finish(self.round):
+            self._ended.post(self._store.version)

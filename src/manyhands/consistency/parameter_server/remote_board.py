@@ -12,6 +12,7 @@ from torch import Tensor
 
 from manyhands.communication.communicator import NEVER, Communicator
 from manyhands.consistency.parameter_server.requests import ANSWER, REQUEST, Ask, header
+from manyhands.consistency.parameter_server.rounds import naming_late_ranks
 from manyhands.errors import DeadlineExceeded, PeerLost
 
 #: Whom a WAIT waits for, if not for a single rank.
@@ -22,7 +23,11 @@ def far_enough(counters: Sequence[int], least: int, of: int, me: int) -> bool:
     """Whether the counters of all ``OTHERS`` than ``me``, of ``ANY`` rank, or of rank ``of`` are at least ``least``."""
     if of == ANY:
         return any(least <= c < NEVER for c in counters)
-    return all(c >= least for p, c in enumerate(counters) if (p == of if of >= 0 else p != me))
+    return not _late_ranks(counters, least, of, me)
+
+
+def _late_ranks(counters: Sequence[int], least: int, of: int, me: int) -> list[int]:
+    return [p for p, c in enumerate(counters) if c < least and (p == of if of >= 0 else p != me)]
 
 
 class RemoteBoard:
@@ -58,11 +63,7 @@ class RemoteBoard:
         try:
             return self._receive()
         except DeadlineExceeded as e:
-            late_ranks = [
-                p for p, c in enumerate(counters) if c < least and (p == whom if whom >= 0 else p != comm.rank)
-            ]
-            names = f"rank{'s' if len(late_ranks) > 1 else ''} {', '.join(map(str, late_ranks))}"
-            raise DeadlineExceeded(e.rank, names, e.step, e.seconds, doing) from e
+            raise naming_late_ranks(e, _late_ranks(counters, least, whom, comm.rank), doing) from e
 
     def _receive(self) -> list[int]:
         counters = torch.zeros(self._comm.size, dtype=torch.int64)

@@ -7,7 +7,7 @@
     LOOK_UP    rows of a table → their values;  PUSH_ROWS pushes their gradients
     ADD        a change, to be added
     USE        which parameters this worker's backward has reached → which any worker's has
-    KEEP       → the part of `CommonStore.state_dict` for a shard;  RESTORE sends it back
+    KEEP       → the part of `Store.state_dict` for a shard;  RESTORE sends it back
     POST       the worker's counter on a board;  WAIT → all counters, and again once the awaited ones are high enough
     ROUNDS     start rounds, and how they join gradients;  ASIDE: rounds do not wait for this worker, or do again
     BRING      a gradient for the current round → the last round of each worker, and the shards once the round has ended
@@ -21,14 +21,13 @@ to USE, KEEP and WAIT. In the answer to BRING the second number is the lateness,
 
 from __future__ import annotations
 
+import json
 from collections.abc import Mapping, Sequence
 from enum import IntEnum
 from typing import Any
 
 import torch
 from torch import Tensor
-
-from manyhands.communication.communicator import Work
 
 REQUEST, PAYLOAD, ANSWER = 1, 2, 3  # tags
 #: The entries of a parameter group that the update rules read, except betas. A schedule may change any of them, so they
@@ -83,6 +82,12 @@ def header(
     )
 
 
+def json_request(what: Ask, content: Mapping[str, Any]) -> tuple[Tensor, Tensor]:
+    """Header and payload of OPEN and ROUNDS."""
+    payload = torch.frombuffer(bytearray(json.dumps(content).encode()), dtype=torch.uint8)
+    return header(what, count=len(payload)), payload
+
+
 def frame(numel: int, dtype: torch.dtype) -> tuple[Tensor, Tensor, Tensor]:
     """Memory for an answer with ``numel`` values: all of it as bytes, the first three numbers, and the values."""
     message = torch.zeros(ANSWERED_B + numel * dtype.itemsize, dtype=torch.uint8)
@@ -92,9 +97,3 @@ def frame(numel: int, dtype: torch.dtype) -> tuple[Tensor, Tensor, Tensor]:
 def group_of(numbers: Sequence[float]) -> dict[str, Any]:
     """The hyper-parameters in a header, as a parameter group."""
     return dict(zip(HYPERPARAMETERS, numbers, strict=False)) | {"betas": tuple(numbers[len(HYPERPARAMETERS) :])}
-
-
-def finish(works: Sequence[Work]) -> None:
-    """Wait until all requests have been sent."""
-    for work in works:
-        work.wait()

@@ -8,8 +8,7 @@ not finite, and too few vectors, as in `robust.worker`. A round is decided as a 
 by Krum's rule, which of them counts, is the same for all shards. So they lie on one server.
 
 `Round` has the state and the arithmetic. It lies in memory that the caller provides: common memory under a lock
-(`common_rounds`), a window (`window_rounds`), or a server rank's own memory (`server`; `remote_rounds` is the workers'
-side).
+(`common_store`), a window (`window_store`), or a server rank's own memory (`server`).
 """
 
 from __future__ import annotations
@@ -145,11 +144,12 @@ class Round:
         return Outcome.APPLIED
 
 
-def late_for_a_round(e: DeadlineExceeded, number: int, came: Sequence[int]) -> DeadlineExceeded:
-    """The timeout ``e`` of waiting for the end of round ``number``, with the names of the missing workers. ``came`` has
-    each worker's last round plus 1, `NEVER` for those aside.
-    """
-    missing = [str(p) for p, so_far in enumerate(came) if so_far <= number]
-    return DeadlineExceeded(
-        e.rank, f"rank{'s' if len(missing) > 1 else ''} {', '.join(missing)}", e.step, e.seconds, END_OF_A_ROUND
-    )
+def naming_late_ranks(e: DeadlineExceeded, ranks: Sequence[int], doing: str) -> DeadlineExceeded:
+    """The timeout ``e`` of waiting for a server, with the ``ranks`` for which that server was waiting."""
+    names = f"rank{'s' if len(ranks) > 1 else ''} {', '.join(map(str, ranks))}"
+    return DeadlineExceeded(e.rank, names, e.step, e.seconds, doing)
+
+
+def late_for_a_round(e: DeadlineExceeded, number: int, last_rounds: Sequence[int]) -> DeadlineExceeded:
+    """The timeout ``e`` of round ``number``; ``last_rounds``: each worker's last round plus 1, `NEVER` if aside."""
+    return naming_late_ranks(e, [p for p, last in enumerate(last_rounds) if last <= number], END_OF_A_ROUND)

@@ -9,7 +9,6 @@ request of the lost worker is dropped.
 from __future__ import annotations
 
 import contextlib
-import functools
 import json
 from collections.abc import Iterator, Mapping, Sequence
 from types import SimpleNamespace
@@ -86,40 +85,29 @@ def _serve(world: Communicator, workers: int) -> None:
         while present:
             try:
                 worker = world.listen(request, present, REQUEST).source
-                kind, shard, read, count, in_use, packed = map(int, request[:FIXED].tolist())
+                kind, board, counter, count = map(int, request[:4].tolist())
                 if kind == Ask.LEAVE:
                     present.discard(worker)
                 elif kind == Ask.OPEN:
-                    text = world.recv(torch.empty(count, dtype=torch.uint8), worker, PAYLOAD).tensor
-                    store, boards = _ServerStore(world, json.loads(bytes(text.tolist()))), Boards(world, workers)
+                    store, boards = _ServerStore(world, _receive_json(world, worker, count)), Boards(world, workers)
                     store.answer(worker)
                 elif kind == Ask.POST:
-                    boards.post(worker, shard, read)
+                    boards.post(worker, board, counter)
                 elif kind == Ask.WAIT:
-                    boards.wait(worker, shard, read, count)
+                    boards.wait(worker, board, counter, count)
                 elif store is None:
                     raise CommunicationError(f"server {world.rank} got {Ask(kind).name} from rank {worker} before OPEN")
-                elif kind in (Ask.PUSH, Ask.PUSH_ROWS):
-                    rows = count if kind == Ask.PUSH_ROWS else 0
-                    group = group_of(request[FIXED:].tolist())
-                    late = store.push_from(worker, shard, read, group, rows=rows, in_use=bool(in_use), packed=packed)
-                    store.answer(worker, shard, late, values=bool(count and not rows))
-                elif kind == Ask.ROUNDS:
-                    text = world.recv(torch.empty(count, dtype=torch.uint8), worker, PAYLOAD).tensor
-                    store.hold_rounds(worker, json.loads(bytes(text.tolist())))
-                elif kind == Ask.BRING:
-                    store.bring_from(worker, read, votes=bool(count), in_use=bool(in_use))
-                elif kind == Ask.ASIDE:
-                    store.aside_from(worker, read)
-                elif kind in (Ask.USE, Ask.KEEP, Ask.LOOK_UP):
-                    store.tell(worker, Ask(kind), shard, count)
                 else:
-                    store.change(worker, Ask(kind), shard, read, packed)
+                    store.handle(worker, request.tolist())
             except PeerLost as e:
                 if e.peer is None or not world.goes_on_without(e.peer):
                     raise
                 present.discard(e.peer)
                 boards.lose(e.peer)
+
+
+def _receive_json(world: Communicator, worker: int, size_B: int) -> Any:
+    return json.loads(bytes(world.recv(torch.empty(size_B, dtype=torch.uint8), worker, PAYLOAD).tensor.tolist()))
 
 
 class _ServerStore(CommonStore):
@@ -152,46 +140,91 @@ class _ServerStore(CommonStore):
     def rebase(self) -> None:
         """Do nothing: SET sends the values."""
 
-    def push_from(
-        self, worker: int, s: int, read: int, group: Mapping[str, Any], *, rows: int, in_use: bool, packed: int
-    ) -> int:
-        """Receive a gradient, of ``rows`` rows or the whole shard, and update shard ``s``; returns how late it is."""
-        assert self.optimizer is not None
-        which = self._receive_rows(worker, rows)
-        gradient = (
-            self._receive_like(self._table(s)[:rows], worker) if rows else self._receive_vector(s, worker, packed)
-        )
+    def handle(self, worker: int, request: Sequence[float]) -> None:
+        """Receive the payload that the header ``request`` announces, do what it asks, and answer; see `requests`."""
+        kind, s, read, count, in_use, packed = map(int, request[:FIXED])
+        shard, units = self.shards[s], self.shards[s].units
+        match kind:
+            case Ask.PUSH:
+                gradient = self._receive_vector(s, worker, packed)
+                late = self._begin_update(s, read, request[FIXED:], in_use=bool(in_use))
+                self._update(shard, gradient, late)
+                self.answer(worker, s, late, values=bool(count))
+            case Ask.PUSH_ROWS:
+                rows = self._receive(worker, count, torch.int64)
+                gradient = self._receive_like(self._table(s)[:count], worker)
+                late = self._begin_update(s, read, request[FIXED:], in_use=bool(in_use))
+                self._update_rows(shard, rows, gradient, late)
+                self.answer(worker, s, late)
+            case Ask.PULL:
+                self.answer(worker, s, values=True)
+            case Ask.LOOK_UP:
+                message, beginning, body = frame(count * shard.width, self.flats[s].dtype)
+                body.copy_(self._table(s)[self._receive(worker, count, torch.int64)].view(-1))
+                self._write_header(beginning, s)
+                self._send(worker, message)
+            case Ask.SET:
+                self._world.recv(self.flats[s], worker, PAYLOAD)
+                self.answer(worker, s)
+            case Ask.ADD:
+                self.flats[s].add_(self._receive_vector(s, worker, packed))
+                self._versions[s] += 1
+                self.answer(worker, s)
+            case Ask.USE:
+                self._send(worker, self._join_use(self._receive(worker, count, torch.int64)))
+            case Ask.KEEP:
+                counts = torch.tensor([self._versions[s], *self._updates[units], *self._used[units]], dtype=torch.int64)
+                self._send(worker, counts, *self._slots[s])
+            case Ask.RESTORE:
+                counts = self._receive(worker, 1 + 2 * len(self.units[units]), torch.int64)
+                for slot in self._slots[s]:
+                    self._world.recv(slot, worker, PAYLOAD)
+                self._versions[s] = int(counts[0])
+                self._updates[units], self._used[units] = counts[1:].view(2, -1).numpy()
+                self.answer(worker, s)
+            case Ask.STOP:
+                self.stop(read)
+                self.answer(worker)
+            case Ask.ROUNDS:
+                self._start_rounds(worker, _receive_json(self._world, worker, count))
+            case Ask.BRING:
+                self._bring_from(worker, read, votes=bool(count), in_use=bool(in_use))
+            case Ask.ASIDE:
+                self._round.aside(read)
+                self._last_rounds[worker] = NEVER if read > 0 else 0  # nobody waits for it
+                self._end_round()
+                self.answer(worker)
+            case _:
+                raise CommunicationError(f"server {self._world.rank} got the unknown request {kind} from rank {worker}")
+
+    def _begin_update(self, s: int, read: int, hyperparameters: Sequence[float], *, in_use: bool) -> int:
+        """Adopt the settings of a push to shard ``s``, and count a new version; returns how late the push is."""
         used = self._used[self.shards[s].units]  # a parameter here is a unit
         if in_use:
             used[:] = 1
         self.replica.watching = not used.all()
-        self.optimizer.param_groups[s] = dict(group)
+        self.replica.optimizer.param_groups[s] = group_of(hyperparameters)
         late = int(self._versions[s]) - read
-        if rows:
-            self._update_rows(self.shards[s], which, gradient, late)
-        else:
-            self._update(self.shards[s], gradient, late)
         self._versions[s] += 1
         return late
 
-    def hold_rounds(self, worker: int, settings: Mapping[str, Any]) -> None:
+    def _start_rounds(self, worker: int, settings: Mapping[str, Any]) -> None:
         """Start rounds as ROUNDS describes: how many workers they wait for, of how many, and the rule."""
-        rule = aggregation_from(settings["rule"])
-        workers, allocate = settings["workers"], functools.partial(self.comm.allocate, common=True)
-        self._round = Round(self.replica.pieces, settings["needed"], workers, rule, allocate=allocate)
+        rule, workers = aggregation_from(settings["rule"]), settings["workers"]
+        self._round = Round(self.replica.pieces, settings["needed"], workers, rule, allocate=self.comm.allocate)
         self._last_rounds = torch.zeros(workers, dtype=torch.int64)  # see `late_for_a_round`
         self._waiting: list[int] = []
         self.answer(worker)
 
-    def bring_from(self, worker: int, read: int, *, votes: bool, in_use: bool) -> None:
+    def _bring_from(self, worker: int, read: int, *, votes: bool, in_use: bool) -> None:
         """Receive a gradient and add it to the current round if it is in time; answer who has come, and lateness."""
-        about = self._world.recv(torch.empty(1 + len(self.flats) * HEADER, dtype=torch.float64), worker, PAYLOAD).tensor
+        about = self._receive(worker, 1 + len(self.flats) * HEADER, torch.float64)
         weight, headers = float(about[0]), about[1:].view(-1, HEADER)
         gradients = [self._receive_like(flat, worker) for flat in self.flats] if weight else []
         late = self.version - read
         if not late:
             self._last_rounds[worker] = read + 1
-        self._world.send(self._last_rounds, worker, ANSWER).wait()
+        self._send(worker, self._last_rounds)
         if late:
             self._answer_round(worker, late)
             return
@@ -202,13 +235,6 @@ class _ServerStore(CommonStore):
         self._round.take(gradients, weight, votes=votes)
         self._waiting.append(worker)
         self._end_round()
-
-    def aside_from(self, worker: int, by: int) -> None:
-        """Change by ``by`` the number of workers that rounds do not wait for."""
-        self._round.aside(by)
-        self._last_rounds[worker] = NEVER if by > 0 else 0  # nobody waits for it
-        self._end_round()
-        self.answer(worker)
 
     def _end_round(self) -> None:
         """If the round has ended, answer the workers that wait for its end."""
@@ -223,46 +249,11 @@ class _ServerStore(CommonStore):
         for s in range(len(self.flats)):
             self.answer(worker, s, late, values=True)
 
-    def change(self, worker: int, what: Ask, s: int, read: int, packed: int) -> None:
-        """Do the requests with an ordinary answer: SET, PULL, ADD, RESTORE, STOP."""
-        if what == Ask.SET:
-            self._world.recv(self.flats[s], worker, PAYLOAD)
-        elif what == Ask.ADD:
-            self.flats[s].add_(self._receive_vector(s, worker, packed))
-            self._versions[s] += 1
-        elif what == Ask.RESTORE:
-            counts, *slots = self._state(s)
-            for part in (counts, *slots):
-                self._world.recv(part, worker, PAYLOAD)
-            units = self.shards[s].units
-            self._versions[s] = int(counts[0])
-            self._updates[units], self._used[units] = counts[1:].view(2, -1).numpy()
-        elif what == Ask.STOP:
-            self.stop(read)
-        self.answer(worker, s, values=what == Ask.PULL)
-
-    def tell(self, worker: int, what: Ask, s: int, count: int) -> None:
-        """Do the requests with a special answer: USE, KEEP, LOOK_UP."""
-        if what == Ask.USE:
-            reached = self._world.recv(torch.zeros(count, dtype=torch.int64), worker, PAYLOAD).tensor
-            self._used |= reached.numpy()
-            reply = [torch.from_numpy(self._used)]
-        elif what == Ask.KEEP:
-            reply = self._state(s)
-        else:
-            values = self._table(s)[self._receive_rows(worker, count)].view(-1)
-            message, beginning, body = frame(values.numel(), values.dtype)
-            self._write_header(beginning, s)
-            body.copy_(values)
-            reply = [message]
-        for part in reply:
-            self._world.send(part, worker, ANSWER).wait()
-
     def answer(self, worker: int, s: int = 0, late: int = 0, *, values: bool = False) -> None:
         """Send version and lateness, and with ``values`` also the shard's values."""
         message, beginning, _ = self._frames[s]
         self._write_header(beginning, s, late)
-        self._world.send(message if values else message[:ANSWERED_B], worker, ANSWER).wait()
+        self._send(worker, message if values else message[:ANSWERED_B])
 
     def _write_header(self, beginning: Tensor, s: int, late: int = 0) -> None:
         beginning.copy_(torch.tensor([self._versions[s], late, self.stopped], dtype=torch.float64))
@@ -278,10 +269,7 @@ class _ServerStore(CommonStore):
         length, most_B = packed - 1, compressor.payload_B(layout)
         if not 0 <= length <= most_B:
             raise DamagedPayload(f"rank {worker} sent a payload of {length} bytes; it must have at most {most_B}")
-        payload = torch.empty(length, dtype=torch.uint8)
-        if length:
-            payload = self._world.recv(payload, worker, PAYLOAD).tensor
-        return unpacked(payload, compressor, layout)
+        return unpacked(self._receive(worker, length, torch.uint8), compressor, layout)
 
     def _reader(self, s: int) -> tuple[OneShot, Layout]:
         """The compressor and layout that decode payloads of shard ``s``."""
@@ -294,12 +282,11 @@ class _ServerStore(CommonStore):
     def _receive_like(self, other: Tensor, worker: int) -> Tensor:
         return self._world.recv(torch.empty_like(other), worker, PAYLOAD).tensor
 
-    def _receive_rows(self, worker: int, count: int) -> Tensor:
-        rows = torch.empty(count, dtype=torch.int64)
-        return self._world.recv(rows, worker, PAYLOAD).tensor if count else rows
+    def _receive(self, worker: int, numel: int, dtype: torch.dtype) -> Tensor:
+        """Receive a vector; an empty one is not sent."""
+        vector = torch.empty(numel, dtype=dtype)
+        return self._world.recv(vector, worker, PAYLOAD).tensor if numel else vector
 
-    def _state(self, s: int) -> list[Tensor]:
-        """A shard's version, its units' update counts and use, and its slots."""
-        units = self.shards[s].units
-        counts = torch.tensor([self._versions[s], *self._updates[units], *self._used[units]], dtype=torch.int64)
-        return [counts, *self._slots[s]]
+    def _send(self, worker: int, *parts: Tensor) -> None:
+        for part in parts:
+            self._world.send(part, worker, ANSWER).wait()

@@ -28,7 +28,21 @@ class Shard(NamedTuple):
     lo: int
     hi: int
     units: slice  # its range in the store's list of all units
-    server: int = 0  # the number of its server
+    server: int  # the number of its server
+    width: int  # of the rows of a table; 0: dense
+
+    def of(self, vectors: Sequence[Tensor]) -> Tensor:
+        """This shard's part of ``vectors``, of which there is one for each piece."""
+        return vectors[self.piece][self.lo : self.hi]
+
+    @property
+    def first_row(self) -> int:
+        """The row of its table with which the shard begins."""
+        return self.lo // self.width
+
+    def among(self, rows: Tensor) -> slice:
+        """The range of ``rows``, which are in order, that lies in this shard."""
+        return slice(*torch.searchsorted(rows, torch.tensor([self.first_row, self.hi // self.width])).tolist())
 
 
 class Unit(NamedTuple):
@@ -51,12 +65,6 @@ def bounds(numel: int, servers: int, width: int = 0) -> list[tuple[int, int]]:
         cuts = [numel // width * s // servers * width for s in range(servers + 1)]
         return [(lo, hi) for lo, hi in itertools.pairwise(cuts) if hi > lo]
     return [(lo, hi) for lo, hi in slices(numel, servers) if hi > lo]
-
-
-def within(rows: Tensor, shard: Shard, width: int) -> Tensor:
-    """Those of ``rows``, which are in order, that lie in ``shard``."""
-    first, last = torch.searchsorted(rows, torch.tensor([shard.lo // width, shard.hi // width])).tolist()
-    return rows[first:last]
 
 
 def traffic(

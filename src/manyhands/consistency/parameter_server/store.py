@@ -18,6 +18,7 @@ import functools
 from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Mapping, Sequence
+from dataclasses import KW_ONLY, dataclass
 from typing import Any
 
 import torch
@@ -33,6 +34,7 @@ from manyhands.contract import Parameters, Replica
 from manyhands.models.update_rules import Rule, rule_of
 
 
+@dataclass(eq=False, repr=False)
 class Store(ABC):
     """One worker's interface to the servers, which divide each piece into ``servers`` shards. Created by all workers
     together.
@@ -42,41 +44,39 @@ class Store(ABC):
     payload for each shard is pushed or added, and the residuals are kept here. Rows of tables are not compressed.
     """
 
-    def __init__(
-        self,
-        replica: Replica,
-        comm: Communicator,
-        servers: int,
-        *,
-        optimizer: torch.optim.Optimizer | None = None,
-        scaled: bool = False,
-        compressor: Compressor | None = None,
-    ) -> None:
-        self.replica, self.comm = replica, comm
-        self.optimizer, self.scaled = optimizer, scaled
-        self.compressor = compressor if comm.size > 1 else None
+    replica: Replica
+    comm: Communicator
+    servers: int
+    _: KW_ONLY
+    optimizer: torch.optim.Optimizer | None = None
+    scaled: bool = False
+    compressor: Compressor | None = None
+
+    def __post_init__(self) -> None:
+        replica, comm = self.replica, self.comm
         #: How many pushes had each staleness.
         self.staleness: Counter[int] = Counter()
         self.shards: list[Shard] = []
         self.units: list[Unit] = []
-        parameters = 0
+        self.parameters = 0
+        self._parameters_of: list[slice] = []  # for each piece, the numbers of its parameters
         for i, piece in enumerate(replica.pieces):
             spans = list(piece.spans) or [(0, piece.flat.numel())]
-            for server, (lo, hi) in enumerate(bounds(piece.flat.numel(), servers, piece.width)):
+            for server, (lo, hi) in enumerate(bounds(piece.flat.numel(), self.servers, piece.width)):
                 first = len(self.units)
                 for p, (start, stop) in enumerate(spans):
                     if max(lo, start) < min(hi, stop):
-                        self.units.append(Unit(max(lo, start), min(hi, stop), parameters + p))
-                self.shards.append(Shard(i, lo, hi, slice(first, len(self.units)), server))
-            parameters += len(spans)
-        self.parameters = parameters
+                        self.units.append(Unit(max(lo, start), min(hi, stop), self.parameters + p))
+                self.shards.append(Shard(i, lo, hi, slice(first, len(self.units)), server, piece.width))
+            self._parameters_of.append(slice(self.parameters, self.parameters + len(spans)))
+            self.parameters += len(spans)
         self.read = [0] * len(self.shards)  # the version of each shard that this worker has pulled
         self._parcels: Parcels | None = None
-        if self.compressor is not None:
+        if self.compressor is not None and comm.size > 1:
             wholes = [layout_of(piece) for piece in replica.pieces]
             parts = [wholes[s.piece].part(s.lo, s.hi) for s in self.shards]
             self._parcels = Parcels(replica, comm, self.compressor, parts)
-        self.rules = [None if optimizer is None else self._rule(i) for i in range(len(replica.pieces))]
+        self.rules = [None if self.optimizer is None else self._rule(i) for i in range(len(replica.pieces))]
         self._lay_out()
         for i, piece in enumerate(replica.pieces):
             if piece.width:
@@ -93,28 +93,55 @@ class Store(ABC):
 
     def _rule(self, i: int) -> Rule:
         assert self.optimizer is not None
-        rule = rule_of(self.optimizer, self.group_of(i))
+        rule = rule_of(self.optimizer, self._group_of(i))
         assert rule is not None, "the plan has been checked"
         return rule
 
     def _first_value(self, i: int) -> float:
         """The initial value of the optimizer's state for piece ``i``; Adagrad's squares may begin above 0."""
-        assert self.optimizer is not None
-        return float(self.optimizer.param_groups[self.group_of(i)].get("initial_accumulator_value", 0.0))
+        return float(self._settings(i).get("initial_accumulator_value", 0.0))
 
-    def group_of(self, i: int) -> int:
+    def _group_of(self, i: int) -> int:
         """The optimizer's parameter group of piece ``i``; a server's own optimizer has only one."""
         return self.replica.pieces[i].group if self.optimizer is self.replica.optimizer else 0
+
+    def _settings(self, i: int) -> Mapping[str, Any]:
+        """The optimizer's current settings for piece ``i``."""
+        assert self.optimizer is not None
+        return self.optimizer.param_groups[self._group_of(i)]
+
+    def _own_values(self, shard: Shard) -> Tensor:
+        """This worker's copy of ``shard``."""
+        return self.replica.pieces[shard.piece].flat[shard.lo : shard.hi]
+
+    def _touched_rows(self, shard: Shard, vectors: Sequence[Tensor]) -> tuple[Tensor, Tensor]:
+        """The rows of ``shard`` that the last backward has touched, and their gradients in ``vectors``."""
+        rows = self.replica.pieces[shard.piece].rows
+        assert rows is not None
+        here = shard.among(rows)
+        return rows[here], vectors[shard.piece].view(-1, shard.width)[here]
+
+    def share_what_is_in_use(self) -> None:
+        """Mark the parameters that any worker's backward has reached as in use on all workers."""
+        if not self.replica.watching:
+            return
+        reached = self.replica.reached()
+        used = torch.ones(self.parameters, dtype=torch.int64)
+        for i, flags in reached.items():
+            used[self._parameters_of[i]] = flags
+        used = self._join_use(used)
+        self.replica.settle({i: used[self._parameters_of[i]].float() for i in reached})
+
+    @abstractmethod
+    def _join_use(self, used: Tensor) -> Tensor:
+        """Tell the servers which parameters this worker uses (1 or 0 for each); returns which any worker does."""
 
     def _pack(self, vectors: Sequence[Tensor]) -> tuple[list[Tensor], Sequence[Tensor]]:
         """The messages to all shards for ``vectors`` (one for each piece), and the vectors that they decode to."""
         if self._parcels is None:
-            return [vectors[s.piece][s.lo : s.hi] for s in self.shards], vectors
+            return [s.of(vectors) for s in self.shards], vectors
         sent = [x if piece.width else x.clone() for x, piece in zip(vectors, self.replica.pieces, strict=True)]
-        payloads = []
-        for i, s in enumerate(self.shards):
-            part = sent[s.piece][s.lo : s.hi]
-            payloads.append(part if self.replica.pieces[s.piece].width else self._parcels.pack_(i, part))
+        payloads = [s.of(sent) if s.width else self._parcels.pack_(i, s.of(sent)) for i, s in enumerate(self.shards)]
         return payloads, sent
 
     @abstractmethod
@@ -161,19 +188,32 @@ class Store(ABC):
     def rebase(self) -> None:
         """Copy rank 0's parameters to the shards. Collective."""
 
-    @abstractmethod
     def state_dict(self) -> dict[str, Any]:
-        """The versions that this worker has pulled; on rank 0 also the servers' state, without the parameters."""
+        """The versions that this worker has pulled; on rank 0 also the servers' state."""
+        servers_state = self._servers_state() if self.comm.rank == 0 else {}
+        return {"read": list(self.read), **self.residuals(), **servers_state}
 
-    @abstractmethod
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Restore the `state_dict` of the same rank. Collective."""
+        self.read = list(state["read"])
+        self.load_residuals(state)
+        if self.comm.rank == 0:
+            self._load_servers_state(state)
+        self.comm.barrier()
 
-    def left_over(self) -> dict[str, Any]:
+    @abstractmethod
+    def _servers_state(self) -> dict[str, Any]:
+        """The optimizer's ``slots``, the shards' ``versions``, the units' ``updates``, and the parameters ``used``."""
+
+    @abstractmethod
+    def _load_servers_state(self, state: Mapping[str, Any]) -> None:
+        """Restore a `_servers_state`."""
+
+    def residuals(self) -> dict[str, Any]:
         """The residuals of this worker's compressed pushes."""
         return {} if self._parcels is None else {"compression": self._parcels.state_dict()}
 
-    def take_left_over(self, state: Mapping[str, Any]) -> None:
-        """Restore the result of `left_over`."""
+    def load_residuals(self, state: Mapping[str, Any]) -> None:
+        """Restore the result of `residuals`."""
         if self._parcels is not None:
             self._parcels.load_state_dict(state["compression"])

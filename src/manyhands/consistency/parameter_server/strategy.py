@@ -11,12 +11,18 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from typing import ClassVar, Self
 
+from torch.optim import Optimizer
+
 from manyhands.communication import transport_named
-from manyhands.communication.compression.compressor import Compressor
+from manyhands.communication.communicator import Communicator
 from manyhands.communication.compression.layout import Shape
-from manyhands.consistency.compressed import Compressing
+from manyhands.consistency.compressed import Compressing, compressor_of
 from manyhands.consistency.parameter_server import shards
-from manyhands.contract import Exchange, Partners, Setting, Strategy, Traffic
+from manyhands.consistency.parameter_server.common_store import CommonStore
+from manyhands.consistency.parameter_server.remote_store import RemoteStore
+from manyhands.consistency.parameter_server.store import Store
+from manyhands.consistency.parameter_server.window_store import WindowStore
+from manyhands.contract import Exchange, Partners, Replica, Setting, Strategy, Traffic
 from manyhands.errors import Problem
 from manyhands.number_checks import is_whole
 
@@ -68,6 +74,13 @@ class OnServers(Strategy):
         """One rank for each shard, or none if servers are memory."""
         return 0 if in_memory else self.shards
 
+    def open_store(
+        self, replica: Replica, comm: Communicator, optimizer: Optimizer | None = None, *, scaled: bool = False
+    ) -> Store:
+        """The servers of ``comm``: ranks, the workers' own memory, or common memory; see `Store`. Collective."""
+        kind = RemoteStore if comm.servers is not None else WindowStore if comm.one_sided else CommonStore
+        return kind(replica, comm, self.shards, optimizer=optimizer, scaled=scaled, compressor=compressor_of(self))
+
 
 @dataclass(frozen=True)
 class OnShards(Compressing, OnServers):
@@ -95,18 +108,13 @@ class OnShards(Compressing, OnServers):
         """``servers``, or 1 while that is None."""
         return self.servers or 1
 
-    @property
-    def pushes(self) -> Compressor | None:
-        """The compressor for pushes, or None."""
-        return self.compressor if self.compresses else None
-
-    def pushed(self, shapes: Sequence[Shape], size: int, itemsize: int, *, every: int = 1) -> Traffic:
+    def push_traffic(self, shapes: Sequence[Shape], size: int, itemsize: int, *, every: int = 1) -> Traffic:
         """The traffic of one rank that pushes one piece."""
-        return shards.traffic(shapes, size, itemsize, self.shards, every=every, compressor=self.pushes)
+        return shards.traffic(shapes, size, itemsize, self.shards, every=every, compressor=compressor_of(self))
 
     def traffic_of(self, shapes: Sequence[Shape], size: int, itemsize: int = 4) -> Traffic:
         """A (compressed) push and a pull."""
-        return shards.traffic(shapes, size, itemsize, self.shards) + self.pushed(shapes, size, itemsize)
+        return shards.traffic(shapes, size, itemsize, self.shards) + self.push_traffic(shapes, size, itemsize)
 
     def resolve(self, setting: Setting) -> Self:
         """Set ``servers`` if it is None."""

@@ -11,28 +11,43 @@ gradients, only the rows that a batch uses are transferred, with their state, so
 Guarantee: as for `CommonStore`, pushes to one shard happen one after the other, and none is lost. Payload is counted as
 there, as ``push`` and ``pull``. Transfers through windows are counted as ``service``: n elements for a pull and, with a
 state of k vectors, 2 (k + 1) n for a push, plus the counts; nothing for a worker's own shards. For the transfers of
-rounds see `window_rounds`. Words of locks and boards are not counted. Memory: beside its shards, each worker has a
+rounds see `WindowRound`. Words of locks and boards are not counted. Memory: beside its shards, each worker has a
 working copy of everything.
 """
 
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence, Set
 from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
 
-from manyhands.consistency.parameter_server.common_store import CommonStore
+from manyhands.communication.communicator import Communicator
+from manyhands.consistency.parameter_server.common_store import CommonRounds, CommonStore
+from manyhands.consistency.parameter_server.rounds import Round
 from manyhands.consistency.parameter_server.shards import To
-from manyhands.consistency.parameter_server.window_rounds import WindowRounds, behind
+from manyhands.consistency.peer_memory import ServiceWindow
 from manyhands.consistency.robust.aggregation import Aggregation
-from manyhands.contract import Parameters
+from manyhands.contract import Parameters, Piece
 
 WORD_B = 8
+#: Vectors are aligned to cache lines.
+LINE_B = 64
 
+#: A position in a window, and this worker's copy of what lies there.
 Part = tuple[int, Tensor]
+
+
+def _lay_after(end: int, copies: Sequence[Tensor]) -> tuple[list[Part], int]:
+    """Aligned positions for vectors like ``copies``, one after the other from ``end`` on; and the new end."""
+    parts = []
+    for copy in copies:
+        start = -(-end // LINE_B) * LINE_B
+        parts.append((start, copy))
+        end = start + copy.nbytes
+    return parts, end
 
 
 class _Place(NamedTuple):
@@ -63,83 +78,68 @@ class WindowStore(CommonStore):
         versions, updates = torch.from_numpy(self._versions), torch.from_numpy(self._updates)
         ends = [WORD_B + WORD_B * self.parameters] * comm.size
         self._places: list[_Place] = []
-
-        def lay(owner: int, copy: Tensor) -> Part:
-            start, ends[owner] = behind(ends[owner], copy)
-            return start, copy
-
-        for s, (i, lo, hi, units, _) in enumerate(self.shards):
+        for s, shard in enumerate(self.shards):
             owner = s % comm.size
-            version, update, values = (
-                lay(owner, x) for x in (versions[s : s + 1], updates[units], self.flats[i][lo:hi])
-            )
-            slots = [lay(owner, slot[lo:hi]) for slot in self._slots[i]]
+            copies = [versions[s : s + 1], updates[shard.units], shard.of(self.flats)]
+            copies += [slot[shard.lo : shard.hi] for slot in self._slots[shard.piece]]
+            (version, update, values, *slots), ends[owner] = _lay_after(ends[owner], copies)
             self._places.append(_Place(owner, version, update, values, slots))
-        self._window = comm.window(ends[comm.rank])
+        self._window = ServiceWindow(comm, ends[comm.rank])
         for place in self._places:
             if place.owner == comm.rank:
                 self._window.put(comm.rank, *place.slots)
 
     @contextlib.contextmanager
     def _holding(self, s: int, to: To, rows: Tensor | None = None) -> Iterator[None]:
-        comm, place = self.comm, self._places[s]
+        shard, place = self.shards[s], self._places[s]
         counts, vectors = place.counts(to), place.vectors(to)
         with self._locks[s]:
             if rows is None:
-                with comm.counting("service"):
-                    self._window.get(place.owner, *counts, *vectors)
+                self._window.get(place.owner, *counts, *vectors)
                 yield
                 if to is not To.READ:
-                    with comm.counting("service"):
-                        self._window.put(place.owner, *counts, *vectors)
+                    self._window.put(place.owner, *counts, *vectors)
                 return
-            width = self.replica.pieces[self.shards[s].piece].width
-            rows = rows - self.shards[s].lo // width
+            width, rows = shard.width, rows - shard.first_row
             tables = [copy.view(-1, width) for _, copy in vectors]
             places = [
                 start + rows * table.stride(0) * table.element_size()
                 for (start, _), table in zip(vectors, tables, strict=True)
             ]
-            with comm.counting("service"):
-                row_copies = [table.new_empty(len(rows), width) for table in tables]
-                self._window.get(place.owner, *counts, *zip(places, row_copies, strict=True))
+            row_copies = [table.new_empty(len(rows), width) for table in tables]
+            self._window.get(place.owner, *counts, *zip(places, row_copies, strict=True))
             for table, received in zip(tables, row_copies, strict=True):
                 table[rows] = received
             yield
             if to is not To.READ:
-                with comm.counting("service"):
-                    changed = [table[rows] for table in tables]
-                    self._window.put(place.owner, *counts, *zip(places, changed, strict=True))
+                changed = [table[rows] for table in tables]
+                self._window.put(place.owner, *counts, *zip(places, changed, strict=True))
 
     def share_what_is_in_use(self) -> None:
         """Read first which parameters others have reached, then add those that only this worker has."""
         _, shared_use = self._in_use
         if not self._used.all():
-            with self.comm.counting("service"):
-                self._window.get(0, self._in_use)
+            self._window.get(0, self._in_use)
             self._used |= shared_use.numpy()
         super().share_what_is_in_use()
         if (self._used > shared_use.numpy()).any():
-            with self._locks[0], self.comm.counting("service"):
+            with self._locks[0]:
                 self._window.get(0, self._in_use)
                 shared_use |= torch.from_numpy(self._used)
                 self._window.put(0, self._in_use)
 
     def rounds(self, needed: int, rule: Aggregation) -> WindowRounds:
-        return WindowRounds(self, needed, rule)
+        return WindowRounds(self, WindowRound(self.replica.pieces, needed, rule, self.comm))
 
-    def look_at_version(self) -> None:
+    def get_version(self) -> None:
         """Get the first shard's version."""
-        with self.comm.counting("service"):
-            self._window.get(self._places[0].owner, self._places[0].version)
+        self._window.get(self._places[0].owner, self._places[0].version)
 
     def rebase(self) -> None:
         if self.comm.rank == 0:
-            with self.comm.counting("service"):
-                for shard, place in zip(self.shards, self._places, strict=True):
-                    start, copy = place.values
-                    copy.copy_(self.replica.pieces[shard.piece].flat[shard.lo : shard.hi])
-                    self._window.put(place.owner, (start, copy))
+            for shard, place in zip(self.shards, self._places, strict=True):
+                place.values[1].copy_(self._own_values(shard))
+                self._window.put(place.owner, place.values)
         self.comm.barrier()
 
     def snapshot(self) -> Parameters:
@@ -148,38 +148,94 @@ class WindowStore(CommonStore):
             self.comm.barrier()
             for place in self._places:
                 self.comm.access("pull", place.values[1])
-        with self.comm.counting("service"):
-            for place in self._places:
                 self._window.get(place.owner, place.values)
         return super().snapshot()
 
     def stop(self, step: int) -> None:
         """See `Store.stop`; writes the stop word into each worker's memory."""
         super().stop(step)
-        with self.comm.counting("service"):
-            for rank in range(self.comm.size):
-                self._window.put(rank, self._stop_word)
+        for rank in range(self.comm.size):
+            self._window.put(rank, self._stop_word)
 
     @property
     def stopped(self) -> bool:
         self._window.get(self.comm.rank, self._stop_word)
         return super().stopped
 
-    def state_dict(self) -> dict[str, Any]:
-        if self.comm.rank == 0:
-            with self.comm.counting("service"):
-                for place in self._places:
-                    self._window.get(place.owner, *place.counts(To.UPDATE), *place.slots)
-                self._window.get(0, self._in_use)
-            self._used |= self._in_use[1].numpy()
-        return super().state_dict()
+    def _servers_state(self) -> dict[str, Any]:
+        for place in self._places:
+            self._window.get(place.owner, *place.counts(To.UPDATE), *place.slots)
+        self._window.get(0, self._in_use)
+        self._used |= self._in_use[1].numpy()
+        return super()._servers_state()
 
-    def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        super().load_state_dict(state)
-        if self.comm.rank == 0:
-            self._in_use[1].copy_(torch.from_numpy(self._used))
-            with self.comm.counting("service"):
-                for place in self._places:
-                    self._window.put(place.owner, *place.counts(To.UPDATE), *place.slots)
-                self._window.put(0, self._in_use)
-        self.comm.barrier()
+    def _load_servers_state(self, state: Mapping[str, Any]) -> None:
+        super()._load_servers_state(state)
+        self._in_use[1].copy_(torch.from_numpy(self._used))
+        for place in self._places:
+            self._window.put(place.owner, *place.counts(To.UPDATE), *place.slots)
+        self._window.put(0, self._in_use)
+
+
+class WindowRound(Round):
+    """A `Round` in a window of rank 0; only the vectors that a worker needs are transferred. Collective.
+
+        take   get the counts, for a mean also its value so far;   take g;   put the counts and the changed row
+        end    get the rows of the others;   end the round;   put the counts
+
+    All of this happens under a lock. Transfers per step: for a mean 2 n by each worker, but n by the first and the last
+    of a round; with a rule n, and by the worker that completes the round n for each other vector in it. Rank 0
+    transfers nothing.
+    """
+
+    def __init__(self, pieces: Sequence[Piece], needed: int, rule: Aggregation, comm: Communicator) -> None:
+        super().__init__(pieces, needed, comm.size, rule, allocate=comm.allocate)
+        self._valid_rows: set[int] = set()  # rows whose copy here is valid, whatever the window has
+        self._count_parts, end = _lay_after(0, [self.weight, torch.from_numpy(self.counts)])
+        self._matrices, end = _lay_after(end, self.vectors)
+        self._window = ServiceWindow(comm, end if comm.rank == 0 else 0)
+
+    def get_counts(self) -> None:
+        """Get the counts."""
+        self._window.get(0, *self._count_parts)
+        self._valid_rows.clear()
+
+    def put_counts(self) -> None:
+        """Put the counts."""
+        self._window.put(0, *self._count_parts)
+
+    def _parts_of(self, numbers: Set[int]) -> list[Part]:
+        return [
+            (start + row * rows[row].nbytes, rows[row]) for start, rows in self._matrices for row in sorted(numbers)
+        ]
+
+    def take(self, vectors: Sequence[Tensor], weight: float, *, votes: bool) -> None:
+        """See `Round.take`; if this completes the round, the vectors are not put."""
+        row = {self.row(votes=votes)} if weight else set[int]()
+        self._window.get(0, *self._parts_of(self.rows & row))
+        super().take(vectors, weight, votes=votes)
+        self._valid_rows |= row
+        if not self.complete:
+            self._window.put(0, *self._parts_of(row))
+
+    def end(self, number: int) -> list[Tensor] | None:
+        self._window.get(0, *self._parts_of(self.rows - self._valid_rows))
+        return super().end(number)
+
+
+class WindowRounds(CommonRounds):
+    """Rounds of ``store``, whose workers access each other's memory; the current round lies in rank 0's."""
+
+    _store: WindowStore
+    round: WindowRound
+
+    @contextlib.contextmanager
+    def _holding(self, to: To) -> Iterator[None]:
+        with self._lock:
+            self.round.get_counts()
+            if to is To.READ:
+                yield
+                return
+            self._store.get_version()
+            yield
+            self.round.put_counts()

@@ -1,0 +1,50 @@
+"""Memory of each worker that all others can read and write: common memory, or a window (survey §VI-A).
+
+The caller holds the lock. Transfers through windows are counted as ``service``; common memory needs none.
+"""
+
+from __future__ import annotations
+
+import torch
+from torch import Tensor
+
+from manyhands.communication.communicator import At, Communicator
+
+
+class ServiceWindow:
+    """A `communicator.Window` of ``size_B`` bytes on this rank, whose transfers count as ``service``. Collective."""
+
+    def __init__(self, comm: Communicator, size_B: int) -> None:
+        self._comm, self._window = comm, comm.window(size_B)
+
+    def get(self, frm: int, *parts: tuple[At, Tensor]) -> None:
+        with self._comm.counting("service"):
+            self._window.get(frm, *parts)
+
+    def put(self, to: int, *parts: tuple[At, Tensor]) -> None:
+        with self._comm.counting("service"):
+            self._window.put(to, *parts)
+
+
+class Rows:
+    """A row of ``numel`` elements for each worker, 0 at first. Collective; needs common memory or one-sided access."""
+
+    def __init__(self, comm: Communicator, numel: int, dtype: torch.dtype) -> None:
+        self._window: ServiceWindow | None = None
+        if comm.one_sided:  # the rows are copies: one of this worker's, and one that serves for all others
+            own, other = torch.zeros(numel, dtype=dtype), torch.zeros(numel, dtype=dtype)
+            self._rows: list[Tensor] | Tensor = [own if p == comm.rank else other for p in range(comm.size)]
+            self._window = ServiceWindow(comm, own.nbytes)
+        else:
+            self._rows = comm.allocate(comm.size * numel, dtype, common=True).view(comm.size, -1)
+
+    def get(self, rank: int) -> Tensor:
+        """The row of ``rank``, to be read, or changed and `put`; valid until the next `get` of another worker's row."""
+        if self._window is not None:
+            self._window.get(rank, (0, self._rows[rank]))
+        return self._rows[rank]
+
+    def put(self, rank: int) -> None:
+        """Write back the row of ``rank`` that `get` returned and the caller has changed."""
+        if self._window is not None:
+            self._window.put(rank, (0, self._rows[rank]))
