@@ -72,7 +72,7 @@ def test_slices_of_the_history_make_slices_of_what_the_whole_one_makes(steps, pa
     for _ in range(steps):
         grad = torch.randn(len(moved), generator=generator, dtype=torch.float64)
         cut = lambda x: x.view(parts, -1)  # noqa: E731
-        sums = sum(h.look([g]) for h, g in zip(histories, cut(grad), strict=True))
+        sums = sum(h.add_gradient([g]) for h, g in zip(histories, cut(grad), strict=True))
         mine = torch.cat([h.direction(sums.clone())[0] for h in histories])
         if before is not None and is_curved(*(float(x) for x in _products(moved, grad - before))):
             pairs = [*pairs, (moved, grad - before)][-most:]
@@ -82,7 +82,7 @@ def test_slices_of_the_history_make_slices_of_what_the_whole_one_makes(steps, pa
         moved, before = torch.randn(len(moved), generator=generator, dtype=torch.float64), grad
         for h, m in zip(histories, cut(moved), strict=True):
             h.displacements[0].copy_(m)
-    assert all(h.kept == histories[0].kept >= len(pairs) for h in histories)
+    assert all(h.pair_count == histories[0].pair_count >= len(pairs) for h in histories)
 
 
 def _products(s: torch.Tensor, y: torch.Tensor) -> tuple[torch.Tensor, ...]:
@@ -109,7 +109,7 @@ def test_steps_are_those_of_torchs_lbfgs(history):
 
     for _ in range(8):
         theirs.step(loss)
-        step = -0.5 * mine.direction(mine.look([matrix @ own]))[0]
+        step = -0.5 * mine.direction(mine.add_gradient([matrix @ own]))[0]
         own += step
         mine.displacements[0].copy_(step)
         assert (own - x.detach()).abs().max() <= 1e-10
@@ -118,10 +118,10 @@ def test_steps_are_those_of_torchs_lbfgs(history):
 def test_a_pair_that_curves_downwards_is_not_kept():
     history = History(3, [2], [torch.zeros(0).double()])
     first, second = torch.tensor([1.0, 2.0]).double(), torch.tensor([0.5, 1.0]).double()
-    history.direction(history.look([first]))
+    history.direction(history.add_gradient([first]))
     history.displacements[0].copy_(first)  # uphill, and yet the gradient gets smaller
-    (direction,) = history.direction(history.look([second]))
-    assert history.kept == 0
+    (direction,) = history.direction(history.add_gradient([second]))
+    assert history.pair_count == 0
     assert torch.equal(direction, second)
 
 

@@ -19,7 +19,7 @@ from manyhands.communication.transports.shared.communicator import SharedCommuni
 from manyhands.communication.transports.shared.mailbox import Mailbox
 from manyhands.consistency.gossip import Gossip, left_of
 from manyhands.consistency.parameter_server.requests import PAYLOAD
-from manyhands.consistency.push_sum import PushSum, kept
+from manyhands.consistency.push_sum import PushSum, own_shares
 from manyhands.errors import DeadlineExceeded, NonFiniteLoss, PeerLost, WorkerFailed
 from manyhands.training.checkpoints import checkpoint
 from manyhands.training.workers.team import team
@@ -418,7 +418,7 @@ def test_push_sum_keeps_what_it_cannot_send(case):
     for p in set(range(mixing.size)) - lost:
         share = mixing.shares[p][p]
         there = sum(q not in lost for q in mixing.receivers(p))
-        assert share * (kept(mixing, p, lost) + there) == pytest.approx(1.0, abs=1e-12)
+        assert share * (own_shares(mixing, p, lost) + there) == pytest.approx(1.0, abs=1e-12)
 
 
 @given(st.sampled_from([Gossip, PushSum]), st.data(), st.integers(1, 13))

@@ -16,8 +16,16 @@ import torch
 from torch import Tensor
 
 from manyhands.communication.communicator import Communicator
-from manyhands.contract import Replica
+from manyhands.contract import Batch, Replica
 from manyhands.errors import NonFiniteLoss
+
+
+def gradients_together(replica: Replica, comm: Communicator, batch: Batch) -> tuple[Tensor, float]:
+    """`Replica.gradients` for workers that step together, and so must `agree_on_unused`. Collective."""
+    loss, count = replica.gradients(batch)
+    if replica.watching:
+        agree_on_unused(replica, comm)
+    return loss, count
 
 
 def agree_on_unused(replica: Replica, comm: Communicator) -> None:
@@ -61,10 +69,19 @@ def weights_of_all(comm: Communicator, weight: float) -> list[float]:
     return weights
 
 
+def ranks_over(comm: Communicator, axes: frozenset[str]) -> list[int]:
+    """The ranks of ``comm.over(axes)``, in that group's order."""
+    return next(ranks for ranks in comm.mesh.groups(axes) if comm.rank in ranks)
+
+
 def rows_of_all(row: Tensor, comm: Communicator) -> Tensor:
     """The ``row`` of each rank, in rank order. Rows are equally long, of int64 or float64. Collective."""
+    return gather_rows_(torch.zeros(comm.size, row.numel(), dtype=row.dtype), row, comm)
+
+
+def gather_rows_(rows: Tensor, row: Tensor, comm: Communicator) -> Tensor:
+    """Fill the matrix ``rows`` with the ``row`` of each rank, and return it. Collective."""
     n = row.numel()
-    rows = torch.zeros(comm.size, n, dtype=row.dtype)
     rows[comm.rank] = row
     comm.all_gather(rows, [(p * n, (p + 1) * n) for p in range(comm.size)]).wait()
     return rows

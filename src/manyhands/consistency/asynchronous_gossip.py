@@ -103,16 +103,10 @@ class AsynchronousGossipWorker(IndependentWorker):
 
     def _lay_out(self) -> None:
         """Allocate a row and a lock for each worker of the group."""
-        strategy, pieces = self._strategy, self.replica.pieces
+        strategy = self._strategy
         self._alone = self.comm.size == 1
-        self._rows = (
-            []
-            if self._alone
-            else [
-                Rows(group, piece.flat.numel(), piece.flat.dtype)
-                for piece, group in zip(pieces, self.groups, strict=True)
-            ]
-        )
+        vectors = zip(self.flats, self.groups, strict=True)
+        self._rows = [] if self._alone else [Rows(group, flat.numel(), flat.dtype) for flat, group in vectors]
         self._locks = [] if self._alone else [group.locks(group.size) for group in self.groups]
         self._neighbours = [strategy.rounds(group.size)[0].receivers(group.rank) for group in self.groups]
         self._published = False  # whether the rows hold the workers' parameters
@@ -168,11 +162,10 @@ class AsynchronousGossipWorker(IndependentWorker):
 
     def consensus(self) -> Parameters:
         """The mean of the rows, once all workers have stopped writing."""
-        if self._alone or not self._published:
-            return super().consensus()
-        with self.comm.counting("consensus"):
-            self.comm.barrier()
-        self._adopt_row()
+        if self._published:
+            with self.comm.counting("consensus"):
+                self.comm.barrier()
+            self._adopt_row()
         return super().consensus()
 
     def finish(self) -> None:

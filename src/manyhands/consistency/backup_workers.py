@@ -34,6 +34,7 @@ import torch
 from torch import Tensor
 
 from manyhands.communication.communicator import Communicator
+from manyhands.consistency.option_checks import check_whole
 from manyhands.consistency.parameter_server.rounds import Outcome
 from manyhands.consistency.parameter_server.strategy import OnServers
 from manyhands.consistency.parameter_server.worker import ServedWorker
@@ -41,7 +42,6 @@ from manyhands.consistency.robust.aggregation import Aggregation, aggregation_fr
 from manyhands.consistency.synchronous import Synchronous
 from manyhands.contract import Batch, Exchange, Partners, Reference, Replica, Setting, Worker
 from manyhands.errors import Problem
-from manyhands.number_checks import is_whole
 
 log = logging.getLogger(__name__)
 
@@ -61,11 +61,7 @@ class BackupWorkers(OnServers):
     aggregate: str = "mean"
 
     def __post_init__(self) -> None:
-        if not is_whole(self.backups, 0):
-            raise ValueError(
-                f"backups={self.backups}: it must be a whole number of at least 0, the workers that a round does "
-                "not wait for"
-            )
+        check_whole("backups", self.backups, 0, "the workers that a round does not wait for")
         if self.aggregate != "mean":
             object.__setattr__(self, "aggregate", str(self.rule))  # equal rules, equal text
 

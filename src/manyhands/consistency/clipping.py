@@ -1,4 +1,4 @@
-"""Clips gradients by their global norm (Pascanu, Mikolov & Bengio 2013, arXiv:1211.5063).
+"""Clips gradients by their global norm before an update (Pascanu, Mikolov & Bengio 2013, arXiv:1211.5063).
 
     g ← g · min(1, c / (‖g‖ + 1e-6))
 
@@ -36,11 +36,29 @@ def clip_(replica: Replica, comm: Communicator, bounds: Sequence[tuple[int, int]
         raise NonFiniteLoss(comm.step, what="gradient")
 
 
+def clip_and_update(replica: Replica, comm: Communicator) -> None:
+    """Clip gradients that have been averaged and that this worker holds whole, and update all parameters."""
+    if replica.clip is not None:
+        clip_(replica, comm, whole_bounds(replica), sliced=False)
+    update_all(replica)
+
+
+def update_all(replica: Replica) -> None:
+    """Update all parameters by their gradients as they are."""
+    for piece in replica.pieces:
+        replica.apply(piece, 0, piece.flat.numel())
+
+
+def whole_bounds(replica: Replica) -> list[tuple[int, int]]:
+    """The bounds that cover each piece."""
+    return [(0, piece.flat.numel()) for piece in replica.pieces]
+
+
 def clip_own_(replica: Replica) -> bool:
     """Clip this replica's gradients by their own norm, if it is finite; returns whether it is."""
     if replica.clip is None:
         return True
-    bounds = [(0, piece.flat.numel()) for piece in replica.pieces]
+    bounds = whole_bounds(replica)
     replica.add_l2(bounds)
     return _scale(replica, bounds, replica.own_norm())
 

@@ -20,7 +20,7 @@ other state of the compressor. Meta tensors, which have no values, go through th
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 import torch
@@ -36,8 +36,13 @@ from manyhands.communication.compression.rehearsal import codings, rehearse
 from manyhands.communication.compression.state import State
 from manyhands.communication.compression.table_rows import mean_of_rows
 from manyhands.communication.counting import reference_B
-from manyhands.consistency.agreement import agree_on_unused, gather_weights, weights_of_all
-from manyhands.consistency.clipping import clip_
+from manyhands.consistency.agreement import (
+    gather_weights,
+    gradients_together,
+    ranks_over,
+    weights_of_all,
+)
+from manyhands.consistency.clipping import clip_and_update
 from manyhands.contract import Batch, Piece, Replica, Setting, Strategy, Traffic, Worker, is_finite
 from manyhands.errors import Problem
 
@@ -80,7 +85,7 @@ class Compressing(Strategy):
         if not self.compresses:
             return []
         asked = f"compress={self.compress} with {self.name}"
-        return problems_of(self.compressor, asked, setting, recipient=self.recipient, moves=self.moves)
+        return list(problems_of(self.compressor, asked, setting, recipient=self.recipient, moves=self.moves))
 
     def _read_compress(self) -> None:
         """Normalise the text, so that equal compressors have equal text."""
@@ -113,54 +118,59 @@ def layout_of(piece: Piece) -> Layout:
 
 def problems_of(
     compressor: Compressor, asked: str, setting: Setting, *, recipient: str = "", moves: str = ""
-) -> list[Problem]:
+) -> Iterator[Problem]:
     """Why this compressor cannot work in a setting; ``asked`` is what the user asked for.
 
     ``recipient`` and ``moves``: see `contract.Strategy`.
     """
-    problems = []
     if recipient and not parcel.travels(compressor):
         why = (
             "is the joint momentum of all workers"
             if compressor.replaces_optimizer
             else "can be decoded only together with that of all others"
         )
-        problems.append(
-            Problem(
-                asked,
-                f"{recipient} receives one worker's payload at a time, and what {compressor.name} sends {why}.",
-                "Use one whose payloads can be decoded alone: top_k, strom, int8, qsgd, one_bit, bfloat16, …",
-            )
+        yield Problem(
+            asked,
+            f"{recipient} receives one worker's payload at a time, and what {compressor.name} sends {why}.",
+            "Use one whose payloads can be decoded alone: top_k, strom, int8, qsgd, one_bit, bfloat16, …",
         )
     elif moves and compressor.replaces_optimizer:
-        problems.append(
-            Problem(
-                asked,
-                f"it applies momentum to gradients, but here {moves} sent, to which the optimizer has already "
-                "applied its own.",
-                "Use top_k(ratio=…) and the optimizer's own momentum, or strategy=synchronous.",
-            )
+        yield Problem(
+            asked,
+            f"it applies momentum to gradients, but here {moves} sent, to which the optimizer has already "
+            "applied its own.",
+            "Use top_k(ratio=…) and the optimizer's own momentum, or strategy=synchronous.",
         )
     if moves and compressor.votes:
-        problems.append(
-            Problem(
-                asked,
-                f"{moves} sent, and a vote keeps only their signs: parameters would move by ±1.",
-                "Use sign_sgd(feedback=True), whose signs have a scale, or one_bit.",
-            )
+        yield Problem(
+            asked,
+            f"{moves} sent, and a vote keeps only their signs: parameters would move by ±1.",
+            "Use sign_sgd(feedback=True), whose signs have a scale, or one_bit.",
         )
     if "cpu" not in transport_named(setting.transport).devices:
-        problems.append(
-            Problem(
-                f"{asked} on transport={setting.transport}",
-                "payloads are packed in the host's memory.",
-                "Leave compress out; between the GPUs of one machine it seldom saves time.",
-            )
+        yield Problem(
+            f"{asked} on transport={setting.transport}",
+            "payloads are packed in the host's memory.",
+            "Leave compress out; between the GPUs of one machine it seldom saves time.",
         )
-    return problems
 
 
-class CompressedMean:
+class Residuals:
+    """What a compressor keeps from one exchange to the next, for each of several vectors."""
+
+    _states: list[State]
+
+    def state_dict(self) -> list[dict[str, Any]]:
+        """The compressor's state for each vector."""
+        return [state.state_dict() for state in self._states]
+
+    def load_state_dict(self, state: Sequence[Mapping[str, Any]]) -> None:
+        """Restore the `state_dict` of the same rank."""
+        for own, saved in zip(self._states, state, strict=True):
+            own.load_state_dict(saved)
+
+
+class CompressedMean(Residuals):
     """Compressed means of one vector for each piece, over the workers that hold it; keeps the residuals."""
 
     def __init__(
@@ -168,7 +178,7 @@ class CompressedMean:
     ) -> None:
         self._replica, self._comm, self._compressor = replica, comm, compressor
         self._groups = [comm.over(along) for along in axes]
-        self._members = [next(ranks for ranks in comm.mesh.groups(along) if comm.rank in ranks) for along in axes]
+        self._members = [ranks_over(comm, along) for along in axes]
         self._states = []
         for i, (piece, group) in enumerate(zip(replica.pieces, self._groups, strict=True)):
             layout, rank, size = layout_of(piece), group.rank, group.size
@@ -199,16 +209,8 @@ class CompressedMean:
                 compressor.aggregate(x, group, state)
         return [state.touched for state in self._states]
 
-    def state_dict(self) -> list[dict[str, Any]]:
-        """The compressor's state for each piece."""
-        return [state.state_dict() for state in self._states]
 
-    def load_state_dict(self, state: Sequence[Mapping[str, Any]]) -> None:
-        """Restore the `state_dict` of the same rank."""
-        _load(self._states, state)
-
-
-class Parcels:
+class Parcels(Residuals):
     """A worker's payloads for others, one for each of several vectors; keeps the residuals."""
 
     def __init__(
@@ -222,10 +224,10 @@ class Parcels:
     ) -> None:
         assert isinstance(compressor, OneShot), "the plan has been checked"
         self._replica, self._comm, self._compressor = replica, comm, compressor
-        self._feedback = feedback and compressor.feedback
+        feedback = feedback and compressor.feedback
         sizes_only = any(piece.flat.is_meta for piece in replica.pieces)
         self._states = [
-            State(layout) if sizes_only else parcel.begun(compressor, layout, comm.rank, i, feedback=self._feedback)
+            State(layout) if sizes_only else parcel.begun(compressor, layout, comm.rank, i, feedback=feedback)
             for i, layout in enumerate(layouts)
         ]
 
@@ -242,14 +244,6 @@ class Parcels:
             return payload.new_empty(layout.numel, dtype=layout.dtype)
         return parcel.unpacked(payload, self._compressor, layout)
 
-    def state_dict(self) -> list[dict[str, Any]]:
-        """The compressor's state for each vector."""
-        return [state.state_dict() for state in self._states]
-
-    def load_state_dict(self, state: Sequence[Mapping[str, Any]]) -> None:
-        """Restore the `state_dict` of the same rank."""
-        _load(self._states, state)
-
 
 def _average_rows(piece: Piece, group: Communicator) -> None:
     assert piece.rows is not None
@@ -263,11 +257,6 @@ def _average_rows(piece: Piece, group: Communicator) -> None:
     counted.sent_B += group.counters.sent_B(purpose) - before_B
 
 
-def _load(states: Sequence[State], kept: Sequence[Mapping[str, Any]]) -> None:
-    for own, saved in zip(states, kept, strict=True):
-        own.load_state_dict(saved)
-
-
 class CompressedWorker(Worker):
     """Averages compressed gradients of all workers, and updates all parameters."""
 
@@ -277,17 +266,13 @@ class CompressedWorker(Worker):
 
     def step(self, batch: Batch) -> Tensor:
         replica, comm = self.replica, self.comm
-        loss, count = replica.gradients(batch)
-        if replica.watching:
-            agree_on_unused(replica, comm)
+        loss, count = gradients_together(replica, comm, batch)
         gradients = [piece.grad for piece in replica.pieces]
         finite = all(map(is_finite, gradients))
         weights = gather_weights(comm, loss, count if finite else math.inf, what="loss or the gradient")
         for piece, touched in zip(replica.pieces, self._mean.average_(gradients, weights), strict=True):
             piece.entries = touched
-        clip_(replica, comm, [(0, piece.flat.numel()) for piece in replica.pieces], sliced=False)
-        for piece in replica.pieces:
-            replica.apply(piece, 0, piece.flat.numel())
+        clip_and_update(replica, comm)
         return loss
 
     def state_dict(self) -> dict[str, Any]:
@@ -295,5 +280,4 @@ class CompressedWorker(Worker):
         return {"compression": self._mean.state_dict()}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Restore the `state_dict` of the same rank."""
         self._mean.load_state_dict(state["compression"])

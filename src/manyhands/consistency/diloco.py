@@ -32,10 +32,11 @@ from torch import Tensor
 
 from manyhands.communication.communicator import Communicator
 from manyhands.communication.compression.layout import Shape
-from manyhands.consistency.compressed import Compressing
-from manyhands.consistency.independent import IndependentWorker
+from manyhands.consistency.compressed import Compressing, compressor_of
+from manyhands.consistency.independent import IndependentWorker, copy_all_
+from manyhands.consistency.option_checks import check_whole
 from manyhands.contract import Batch, Exchange, Parameters, Reference, Replica, Traffic, Worker
-from manyhands.number_checks import is_positive, is_whole
+from manyhands.number_checks import is_positive
 
 
 def outer_step(centre: Tensor, mean: Tensor, velocity: Tensor, lr: float, momentum: float) -> tuple[Tensor, Tensor]:
@@ -71,10 +72,7 @@ class DiLoCo(Compressing):
 
     def __post_init__(self) -> None:
         self._read_compress()
-        if not is_whole(self.inner, 1):
-            raise ValueError(
-                f"inner={self.inner!r}: it must be a whole number of at least 1, the steps between outer steps"
-            )
+        check_whole("inner", self.inner, 1, "the steps between outer steps")
         if not is_positive(self.lr):
             raise ValueError(f"lr={self.lr}: the outer learning rate must be above 0; 1 takes the average as it is")
         if not (self.momentum == 0 or is_positive(self.momentum)) or self.momentum >= 1:
@@ -99,31 +97,25 @@ class DiLoCoWorker(IndependentWorker):
     """Trains alone, and takes an outer step every ``inner`` steps; every worker keeps the same centre."""
 
     def __init__(self, replica: Replica, comm: Communicator, strategy: DiLoCo) -> None:
-        super().__init__(replica, comm)
+        super().__init__(replica, comm, compressor_of(strategy))
         self._strategy = strategy
         self._centre: list[Tensor] = []  # set in the first step, because a resume changes the parameters before it
         self._velocity: list[Tensor] = []
-        self._mean = self.compressed_mean(strategy.compressor) if strategy.compresses and comm.size > 1 else None
 
     def step(self, batch: Batch) -> Tensor:
-        pieces = self.replica.pieces
         if not self._centre:
-            self._centre = [piece.flat.clone() for piece in pieces]
-            self._velocity = [piece.flat.new_zeros(piece.flat.shape) for piece in pieces]
+            self._centre = self.copy_of_parameters()
+            self._velocity = [flat.new_zeros(flat.shape) for flat in self.flats]
         loss = self.lock_step(batch) if self._strategy.lockstep else self.own_step(batch)
         if self.steps % self._strategy.inner == 0:
-            if self._mean is None:
-                self.average_([piece.flat for piece in pieces], self.weight)
-            else:
-                self.average_changes_(self._centre, self._mean, self.weight)
-            stepped = self._outer_steps(tuple(piece.flat for piece in pieces))
+            self.average_parameters(self._centre)
+            stepped = self._outer_steps(self.flats)
             self._centre, self._velocity = [c for c, _ in stepped], [v for _, v in stepped]
-            for piece, centre in zip(pieces, self._centre, strict=True):
-                piece.flat.copy_(centre)
+            copy_all_(self.flats, self._centre)
             self.samples, self.alike = 0.0, True
         return loss
 
-    def _outer_steps(self, means: Parameters) -> list[tuple[Tensor, Tensor]]:
+    def _outer_steps(self, means: Sequence[Tensor]) -> list[tuple[Tensor, Tensor]]:
         lr, momentum = self._strategy.lr, self._strategy.momentum
         return [
             outer_step(c, mean, v, lr, momentum) for c, mean, v in zip(self._centre, means, self._velocity, strict=True)
@@ -135,14 +127,11 @@ class DiLoCoWorker(IndependentWorker):
         return mean if self.alike or not self._centre else tuple(c for c, _ in self._outer_steps(mean))
 
     def state_dict(self) -> dict[str, Any]:
-        """Also the centre, its velocity and the residuals of compression."""
-        residuals = {} if self._mean is None else {"compression": self._mean.state_dict()}
-        return {**super().state_dict(), "centre": self._centre, "velocity": self._velocity, **residuals}
+        """Also the centre and its velocity."""
+        return {**super().state_dict(), "centre": self._centre, "velocity": self._velocity}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         super().load_state_dict(state)
         devices = [piece.flat.device for piece in self.replica.pieces]
         self._centre = [x.to(d, copy=True) for x, d in zip(state["centre"], devices, strict=False)]
         self._velocity = [x.to(d, copy=True) for x, d in zip(state["velocity"], devices, strict=False)]
-        if self._mean is not None:
-            self._mean.load_state_dict(state["compression"])

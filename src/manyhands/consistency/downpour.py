@@ -29,6 +29,9 @@ from torch import Tensor
 
 from manyhands.communication.communicator import Communicator
 from manyhands.communication.compression.layout import Shape
+from manyhands.consistency.clipping import update_all
+from manyhands.consistency.independent import copy_all_
+from manyhands.consistency.option_checks import check_whole
 from manyhands.consistency.parameter_server import shards
 from manyhands.consistency.parameter_server.store import Store
 from manyhands.consistency.parameter_server.strategy import OnShards
@@ -37,7 +40,6 @@ from manyhands.contract import Batch, Reference, Replica, Setting, StateSlice, T
 from manyhands.errors import BadInput
 from manyhands.models import optimizers
 from manyhands.models.update_rules import served
-from manyhands.number_checks import is_whole
 
 
 @dataclass(frozen=True)
@@ -58,9 +60,8 @@ class Downpour(OnShards):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        for name, value in (("fetch", self.fetch), ("push", self.push)):
-            if not is_whole(value, 1):
-                raise ValueError(f"{name}={value!r}: it must be a whole number of at least 1, a period in steps")
+        check_whole("fetch", self.fetch, 1, "a period in steps")
+        check_whole("push", self.push, 1, "a period in steps")
         if self.server and not served(_trial(self.server)):
             raise ValueError(f"server={self.server!r}: it must be sgd, adagrad, adam or adamw")
 
@@ -105,8 +106,8 @@ def _trial(server: str) -> torch.optim.Optimizer:
 class DownpourWorker(ServedWorker):
     """Sums up gradients, and updates its own parameters between exchanges."""
 
-    def __init__(self, replica: Replica, comm: Communicator, kept: Store, strategy: Downpour) -> None:
-        super().__init__(replica, comm, kept)
+    def __init__(self, replica: Replica, comm: Communicator, store: Store, strategy: Downpour) -> None:
+        super().__init__(replica, comm, store)
         self._fetch, self._push = strategy.fetch, strategy.push
         self._sums = strategy.push > 1
         self.accrued = [torch.zeros_like(p.flat) if self._sums else p.grad for p in replica.pieces]
@@ -128,14 +129,10 @@ class DownpourWorker(ServedWorker):
         elif fetches:
             self.store.pull()
         if usable and not fetches:
-            self._update_own()
+            if self.replica.watching:
+                self.replica.settle(self.replica.reached())
+            update_all(self.replica)
         return loss
-
-    def _update_own(self) -> None:
-        if self.replica.watching:
-            self.replica.settle(self.replica.reached())
-        for piece in self.replica.pieces:
-            self.replica.apply(piece, 0, piece.flat.numel())
 
     def state_dict(self) -> dict[str, Any]:
         """Also the gradients summed up so far, and this worker's own optimizer."""
@@ -145,7 +142,6 @@ class DownpourWorker(ServedWorker):
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         super().load_state_dict(state)
-        for accrued, saved in zip(self.accrued, state["accrued"], strict=True):
-            accrued.copy_(saved)
+        copy_all_(self.accrued, state["accrued"])
         self.pending = state["pending"]
         self.replica.load_optimizer_state([StateSlice(*entry) for entry in state["optimizer"]])

@@ -40,11 +40,12 @@ from torch import Tensor
 
 from manyhands.communication.communicator import Communicator, Work
 from manyhands.communication.compression.layout import Shape
-from manyhands.consistency.compressed import Compressing
-from manyhands.consistency.independent import IndependentWorker
+from manyhands.consistency.compressed import Compressing, compressor_of
+from manyhands.consistency.independent import IndependentWorker, copy_all_
+from manyhands.consistency.option_checks import check_choice, check_whole
 from manyhands.contract import Batch, Exchange, Parameters, Reference, Replica, Setting, Traffic, Worker
 from manyhands.errors import Problem
-from manyhands.number_checks import is_positive, is_whole
+from manyhands.number_checks import is_positive
 
 #: The default of β = Pα, from the paper's experiments.
 BETA = 0.9
@@ -101,12 +102,8 @@ class Elastic(Compressing):
                 f"alpha={alpha}: it must lie between 0 (workers train alone) and 1; training is stable up to (4 − "
                 "2·lr)/(4 − lr). If it is left out, it is 0.9 divided by the number of workers"
             )
-        if not is_whole(self.every, 1):
-            raise ValueError(
-                f"every={self.every!r}: it must be a whole number of at least 1, the steps from one pull to the next"
-            )
-        if self.mode not in ("synchronous", "round_robin"):
-            raise ValueError(f"mode={self.mode!r}: it must be synchronous or round_robin")
+        check_whole("every", self.every, 1, "the steps from one pull to the next")
+        check_choice("mode", self.mode, ("synchronous", "round_robin"))
         if not (_is_zero(momentum) or (is_positive(momentum) and momentum < 1)):
             raise ValueError(
                 f"momentum={momentum}: it must be at least 0 and below 1, else the velocity grows without bound"
@@ -181,28 +178,27 @@ class ElasticWorker(IndependentWorker):
     """Trains alone; every few steps all springs pull at once. Every worker keeps the same centre."""
 
     def __init__(self, replica: Replica, comm: Communicator, strategy: Elastic) -> None:
-        super().__init__(replica, comm)
+        super().__init__(replica, comm, compressor_of(strategy))
         self._strategy = strategy
         self._alphas = [strategy.stiffness(group.size) for group in self.groups]
-        flats = [piece.flat for piece in replica.pieces]
         # Memory that collectives can use without a copy.
         self._means = [
             group.allocate(flat.numel(), flat.dtype).to(flat.device)
-            for flat, group in zip(flats, self.groups, strict=True)
+            for flat, group in zip(self.flats, self.groups, strict=True)
             if comm.size > 1 and strategy.mode == "synchronous" and not strategy.compresses
         ]
-        self._mean = self.compressed_mean(strategy.compressor) if strategy.compresses and comm.size > 1 else None
         self._centre: list[Tensor] = []  # set in the first step, because a resume changes the parameters before it
-        self._velocity = [flat.new_zeros(flat.shape) for flat in flats if strategy.momentum]
+        self._velocity = [flat.new_zeros(flat.shape) for flat in self.flats if strategy.momentum]
 
     def step(self, batch: Batch) -> Tensor:
-        strategy, flats = self._strategy, [piece.flat for piece in self.replica.pieces]
+        strategy, flats = self._strategy, self.flats
         if not self._centre:
             self._centre = [flat.clone() for flat in flats]
         before = [flat.clone() for flat in flats if strategy.momentum]
         self._look_ahead()
         loss = self.own_gradient(batch)
-        _put(before, flats)  # the exchange uses these, and a worker that stops updating stays at them
+        if before:
+            copy_all_(flats, before)  # the exchange uses these, and a worker that stops updating stays at them
         pulls: list[Tensor] = []
         if self.comm.size > 1 and self.steps % strategy.every == 0:
             pulls = self._exchange(flats)
@@ -223,16 +219,15 @@ class ElasticWorker(IndependentWorker):
     def _exchange(self, flats: Sequence[Tensor]) -> list[Tensor]:
         """Move the centre, and return what the springs subtract from this worker."""
         weight = math.inf if self.stands_still else 1.0
-        if self._mean is not None:
-            pulls = [pull(x, c, alpha) for x, c, alpha in zip(flats, self._centre, self._alphas, strict=True)]
+        pulls = [pull(x, c, alpha) for x, c, alpha in zip(flats, self._centre, self._alphas, strict=True)]
+        if self.compressed_mean is not None:
             arrived = [spring_pull.clone() for spring_pull in pulls]
-            self._mean.average_(arrived, self.agreed_weights(arrived, weight))
+            self.compressed_mean.average_(arrived, self.agreed_weights(arrived, weight))
             for centre, mean, group in zip(self._centre, arrived, self.groups, strict=True):
                 centre.add_(mean, alpha=group.size)
             return pulls
-        _put(flats, self._means)
+        copy_all_(self._means, flats)
         self.average_(self._means, weight)
-        pulls = [pull(x, c, alpha) for x, c, alpha in zip(flats, self._centre, self._alphas, strict=True)]
         for centre, mean, alpha, group in zip(self._centre, self._means, self._alphas, self.groups, strict=True):
             centre.add_(mean.sub_(centre), alpha=alpha * group.size)
         return pulls
@@ -244,17 +239,13 @@ class ElasticWorker(IndependentWorker):
         return tuple(centre.clone() for centre in self._centre)
 
     def state_dict(self) -> dict[str, Any]:
-        """Also the centre, the velocity and the residuals of compression."""
-        residuals = {} if self._mean is None else {"compression": self._mean.state_dict()}
-        return {**super().state_dict(), "centre": self._centre, "velocity": self._velocity, **residuals}
+        """Also the centre and the velocity."""
+        return {**super().state_dict(), "centre": self._centre, "velocity": self._velocity}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         super().load_state_dict(state)
-        flats = [piece.flat for piece in self.replica.pieces]
-        self._centre = [c.to(flat.device, copy=True) for c, flat in zip(state["centre"], flats, strict=False)]
-        _put(state["velocity"], self._velocity)
-        if self._mean is not None:
-            self._mean.load_state_dict(state["compression"])
+        self._centre = [c.to(flat.device, copy=True) for c, flat in zip(state["centre"], self.flats, strict=False)]
+        copy_all_(self._velocity, state["velocity"])
 
 
 class RoundRobinWorker(ElasticWorker):
@@ -312,9 +303,3 @@ class RoundRobinWorker(ElasticWorker):
 
 def _is_zero(value: object) -> bool:
     return value == 0 and not isinstance(value, bool)
-
-
-def _put(values: Sequence[Tensor], places: Sequence[Tensor]) -> None:
-    """Copy each value to its place; places without a value stay as they are."""
-    for value, place in zip(values, places, strict=False):
-        place.copy_(value)

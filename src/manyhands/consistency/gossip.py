@@ -70,18 +70,18 @@ from manyhands.number_checks import is_positive
 Choice = Literal["ring", "torus", "exponential", "complete", "random_regular", "one_peer", "matching"]
 
 
-def mix_(own: Tensor, rank: int, others: Mapping[int, Tensor], taken: Mapping[int, float]) -> None:
-    """``own ← Σ_p taken[p] θ_p`` in rank order, where θ_rank is ``own`` and the rest are ``others``."""
-    reduce_into(own, [own if p == rank else others[p] for p in taken], list(taken.values()))
+def mix_(own: Tensor, rank: int, others: Mapping[int, Tensor], shares: Mapping[int, float]) -> None:
+    """``own ← Σ_p shares[p] θ_p`` in rank order, where θ_rank is ``own`` and the rest are ``others``."""
+    reduce_into(own, [own if p == rank else others[p] for p in shares], list(shares.values()))
 
 
-def left_of(taken: Mapping[int, float], rank: int, lost: Collection[int]) -> dict[int, float]:
+def left_of(shares: Mapping[int, float], rank: int, lost: Collection[int]) -> dict[int, float]:
     """Row ``rank`` of W without the ``lost`` workers; its own share grows by theirs, so the row still sums to 1.
 
     If W is symmetric, the matrix of the remaining rows is symmetric and doubly stochastic, too.
     """
-    remaining = {p: share for p, share in taken.items() if p not in lost}
-    remaining[rank] += sum(share for p, share in taken.items() if p in lost)
+    remaining = {p: share for p, share in shares.items() if p not in lost}
+    remaining[rank] += sum(share for p, share in shares.items() if p in lost)
     return remaining
 
 
@@ -203,7 +203,9 @@ class ChocoWorker(NeighbourWorker):
         self._scales = [1.0 if compressor.approaches else 1 / (1 + compressor.variance(x.numel)) for x in self._layouts]
         self._varies, self._most_B = compressor.variable, [compressor.payload_B(x) for x in self._layouts]
         flats = [piece.flat for piece in replica.pieces]
-        self.carry([flat.new_empty(n_B, dtype=torch.uint8) for flat, n_B in zip(flats, self._most_B, strict=True)])
+        self.allocate_messages(
+            [flat.new_empty(n_B, dtype=torch.uint8) for flat, n_B in zip(flats, self._most_B, strict=True)]
+        )
         self._known: list[Tensor] = []  # x̂_p; set in the first step, when all workers have the same parameters
         self._mean: list[Tensor] = []  # m_p
 

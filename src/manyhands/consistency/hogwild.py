@@ -35,6 +35,7 @@ from torch import Tensor
 
 from manyhands.communication.communicator import Communicator, Lock
 from manyhands.consistency.independent import IndependentWorker
+from manyhands.consistency.option_checks import check_choice
 from manyhands.contract import (
     Batch,
     Exchange,
@@ -68,18 +69,13 @@ class Hogwild(Strategy):
     exchange: ClassVar[Exchange] = Exchange(Partners.MEMORY)
     sparse: ClassVar[bool] = True
     steadier: ClassVar[str] = "with hogwild, fewer workers"
+    parameters: ClassVar[Literal["common", "own"]] = "common"  # one copy, to which all workers write
     uncompressed: ClassVar[str] = "workers write into one memory, and nothing is sent."
 
     lock: Literal["none", "one", "coordinate", "round_robin"] = "none"
 
     def __post_init__(self) -> None:
-        if self.lock not in ("none", "one", "coordinate", "round_robin"):
-            raise ValueError(f"lock={self.lock!r}: it must be none, one, coordinate or round_robin")
-
-    @property
-    def parameters(self) -> Literal["common", "own"]:
-        """One copy, to which all workers write."""
-        return "common"
+        check_choice("lock", self.lock, ("none", "one", "coordinate", "round_robin"))
 
     def traffic(self, numel: int, size: int, itemsize: int = 4) -> Traffic:
         """Nothing is sent."""

@@ -19,7 +19,7 @@ from torch import Tensor
 from manyhands.communication.communicator import Communicator
 from manyhands.communication.compression.compressor import Compressor
 from manyhands.consistency.agreement import agree_on_unused, rows_of_all, weights_of_all
-from manyhands.consistency.clipping import clip_own_
+from manyhands.consistency.clipping import clip_own_, update_all
 from manyhands.consistency.compressed import CompressedMean
 from manyhands.contract import Batch, Parameters, Replica, StateSlice, Worker, is_finite
 from manyhands.errors import NonFiniteLoss, Vetoed
@@ -28,19 +28,58 @@ from manyhands.errors import NonFiniteLoss, Vetoed
 #: seen a sample, the mean is that of all workers, which keeps what they have in common (with all weights 0 it would be
 #: 0). A power of two scales exactly.
 NEXT_TO_NOTHING = 2.0**-60
+#: What may be found not to be finite; workers exchange the index.
+_QUANTITIES = ("loss", "gradient", "change of the parameters")
 
 
-class IndependentWorker(Worker):
-    """Updates its own parameters; a subclass says when and how workers meet."""
+class UncoupledWorker(Worker):
+    """A worker that is not in lock-step, so that the others learn of its divergence only when all meet."""
 
     def __init__(self, replica: Replica, comm: Communicator) -> None:
         super().__init__(replica, comm)
-        self.groups = replicas_of(comm, replica)
         self.steps = 0  # completed since the beginning of the run, from which periods are counted
+        self._diverged: tuple[int, str] | None = None  # the step, and what was not finite
+
+    @property
+    def flats(self) -> list[Tensor]:
+        """This worker's parameters, one vector for each piece."""
+        return [piece.flat for piece in self.replica.pieces]
+
+    def copy_of_parameters(self) -> list[Tensor]:
+        """`flats` as they are now."""
+        return [flat.detach().clone() for flat in self.flats]
+
+    @property
+    def _current_step(self) -> int:
+        return self.comm.step if self.comm.step is not None else self.steps - 1
+
+    def meet(self) -> None:
+        self.leave_out_the_lost()
+        self.raise_what_diverged()
+
+    def raise_what_diverged(self) -> None:
+        """Raise `NonFiniteLoss` on every worker for the earliest divergence. Collective, counted as ``control``."""
+        step, what = self._diverged or (math.inf, _QUANTITIES[0])
+        with self.comm.counting("control"):
+            reports = rows_of_all(torch.tensor([step, _QUANTITIES.index(what)], dtype=torch.float64), self.comm)
+        step, rank, index = min((step, p, index) for p, (step, index) in enumerate(reports.tolist()))
+        if math.isfinite(step):
+            raise NonFiniteLoss(int(step), what=_QUANTITIES[int(index)], rank=rank)
+
+
+class IndependentWorker(UncoupledWorker):
+    """Updates its own parameters; a subclass says when and how workers meet. ``compressor`` is for their means."""
+
+    def __init__(self, replica: Replica, comm: Communicator, compressor: Compressor | None = None) -> None:
+        super().__init__(replica, comm)
+        self.groups = replicas_of(comm, replica)
         self.samples = 0.0  # samples (or what the loss counts) since the last meeting: its weight there
         self.alike = False  # all workers still have the parameters of the last meeting
         self._count = 0.0  # the weight of the current gradient; 0: there is none to apply
-        self._diverged: tuple[int, str] | None = None  # the step, and what was not finite
+        self.compressed_mean: CompressedMean | None = None
+        if compressor is not None and comm.size > 1:
+            axes = [piece.replicated_over & {"data"} for piece in replica.pieces]
+            self.compressed_mean = CompressedMean(replica, comm, compressor, axes)
 
     def own_step(self, batch: Batch) -> Tensor:
         """Compute the gradient of this worker's share and update by it; returns the local loss. No communication."""
@@ -84,12 +123,11 @@ class IndependentWorker(Worker):
     def own_update(self) -> None:
         """The second half of `own_step`: update, if there is a gradient."""
         if self._count:
-            for piece in self.replica.pieces:
-                self.replica.apply(piece, 0, piece.flat.numel())
+            update_all(self.replica)
             self.samples += self._count
 
     def _stop_updating(self, quantity: str) -> None:
-        self._diverged = (self.comm.step if self.comm.step is not None else self.steps - 1), quantity
+        self._diverged = self._current_step, quantity
         if self.comm.size == 1:
             self.raise_what_diverged()
 
@@ -107,14 +145,6 @@ class IndependentWorker(Worker):
         """This worker's weight in the mean at a meeting; infinity is a veto."""
         return self.seen if self._diverged is None else math.inf
 
-    def meet(self) -> None:
-        self.leave_out_the_lost()
-        self.raise_what_diverged()
-
-    def raise_what_diverged(self) -> None:
-        """Raise `NonFiniteLoss` on every worker if one of them has diverged. Collective."""
-        raise_earliest_divergence(self.comm, self._diverged)
-
     def average_(self, vectors: list[Tensor], weight: float) -> None:
         """Replace each of ``vectors`` (one for each piece) by its weighted mean over the workers that hold the piece.
 
@@ -128,21 +158,18 @@ class IndependentWorker(Worker):
             self.raise_what_diverged()
             raise
 
-    def compressed_mean(self, compressor: Compressor) -> CompressedMean:
-        """A compressed mean of one vector for each piece, over the workers that hold it. Collective."""
-        axes = [piece.replicated_over & {"data"} for piece in self.replica.pieces]
-        return CompressedMean(self.replica, self.comm, compressor, axes)
+    def average_parameters(self, since: Sequence[Tensor]) -> None:
+        """Set parameters to the workers' weighted mean. Collective. After a veto all workers raise `NonFiniteLoss`.
 
-    def average_changes_(self, since: Sequence[Tensor], mean: CompressedMean, weight: float) -> None:
-        """Set parameters to ``since``, the last ones that all agreed on, plus the compressed weighted mean of the
-        workers' changes.
-
-        Collective. After a veto all workers raise `NonFiniteLoss`.
+        With compression that is ``since``, the last parameters that all agreed on, plus the mean of the changes.
         """
-        changes = [piece.flat - start for piece, start in zip(self.replica.pieces, since, strict=True)]
-        mean.average_(changes, self.agreed_weights(changes, weight))
-        for piece, start, change in zip(self.replica.pieces, since, changes, strict=True):
-            piece.flat.copy_(start).add_(change)
+        if self.compressed_mean is None:
+            self.average_(self.flats, self.weight)
+            return
+        changes = [flat - start for flat, start in zip(self.flats, since, strict=True)]
+        self.compressed_mean.average_(changes, self.agreed_weights(changes, self.weight))
+        for flat, start, change in zip(self.flats, since, changes, strict=True):
+            flat.copy_(start).add_(change)
 
     def agreed_weights(self, changes: Sequence[Tensor], weight: float) -> list[float]:
         """The weights of all workers, exchanged before anything enters a residual. Collective.
@@ -165,7 +192,7 @@ class IndependentWorker(Worker):
         """The weighted mean of all workers' parameters, which do not change. Collective, counted as ``consensus``."""
         if self.comm.size == 1 or self.alike:
             return super().consensus()
-        mean = [piece.flat.detach().clone() for piece in self.replica.pieces]
+        mean = self.copy_of_parameters()
         with self.comm.counting("consensus"):
             self.average_(mean, weight)
         return tuple(mean)
@@ -175,17 +202,24 @@ class IndependentWorker(Worker):
         self.groups = replicas_of(comm, self.replica)
 
     def state_dict(self) -> dict[str, Any]:
-        """This worker's parameters and optimizer state, and its progress in the current period."""
+        """This worker's parameters, optimizer state and residuals, and its progress in the current period."""
         optimizer_state = [[s.parameter, s.key, s.lo, s.hi, s.values] for s in self.replica.optimizer_state()]
-        parameters = [piece.flat.detach().clone() for piece in self.replica.pieces]
         period = {"steps": self.steps, "samples": self.samples, "alike": self.alike}
-        return {**period, "parameters": parameters, "optimizer": optimizer_state}
+        residuals = {} if self.compressed_mean is None else {"compression": self.compressed_mean.state_dict()}
+        return {**period, "parameters": self.copy_of_parameters(), "optimizer": optimizer_state, **residuals}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         self.steps, self.samples, self.alike = state["steps"], state["samples"], state["alike"]
-        for piece, saved in zip(self.replica.pieces, state["parameters"], strict=True):
-            piece.flat.copy_(saved)
+        copy_all_(self.flats, state["parameters"])
         self.replica.load_optimizer_state([StateSlice(*entry) for entry in state["optimizer"]])
+        if self.compressed_mean is not None:
+            self.compressed_mean.load_state_dict(state["compression"])
+
+
+def copy_all_(places: Sequence[Tensor], values: Sequence[Tensor]) -> None:
+    """Copy each of ``values`` to its place."""
+    for place, value in zip(places, values, strict=True):
+        place.copy_(value)
 
 
 def replicas_of(comm: Communicator, replica: Replica) -> list[Communicator]:
@@ -194,19 +228,3 @@ def replicas_of(comm: Communicator, replica: Replica) -> list[Communicator]:
     Ranks of one replica apply equal updates to the elements that they share, so they need not agree along other axes.
     """
     return [comm.over(piece.replicated_over & {"data"}) for piece in replica.pieces]
-
-
-_QUANTITIES = ("loss", "gradient", "change of the parameters")
-
-
-def raise_earliest_divergence(comm: Communicator, mine: tuple[int, str] | None) -> None:
-    """Exchange in which step each worker's loss or gradient was not finite; raises `NonFiniteLoss` for the earliest.
-
-    Collective, counted as ``control``.
-    """
-    step, what = mine or (math.inf, _QUANTITIES[0])
-    with comm.counting("control"):
-        reports = rows_of_all(torch.tensor([float(step), float(_QUANTITIES.index(what))], dtype=torch.float64), comm)
-    (step, rank), what_of = min(((step, p), what) for p, (step, what) in enumerate(reports.tolist()))
-    if math.isfinite(step):
-        raise NonFiniteLoss(int(step), what=_QUANTITIES[int(what_of)], rank=rank)

@@ -73,14 +73,14 @@ class History:
         self._most = most
         self.rows = [x.new_zeros(2 * most + 3, width) for x, width in zip(like, widths, strict=True)]
         self.products = torch.zeros(2 * most, 2 * most, dtype=torch.float64)  # of the pairs, summed over all slices
-        self.kept = 0  # number of pairs kept since the beginning
+        self.pair_count = 0  # number of pairs kept since the beginning
 
     @property
     def displacements(self) -> list[Tensor]:
         """The rows for θ_{t+1} − θ_t, to be written after each step."""
         return [rows[2 * self._most] for rows in self.rows]
 
-    def look(self, gradients: Sequence[Tensor]) -> Tensor:
+    def add_gradient(self, gradients: Sequence[Tensor]) -> Tensor:
         """Store slices of a new gradient; returns this slice's part of the products of the three newest vectors with
         all vectors.
 
@@ -94,17 +94,17 @@ class History:
         return part
 
     def direction(self, newest: Tensor) -> list[Tensor]:
-        """Slices of H g, from the summed results of `look`; keeps the newest pair if it `is_curved`."""
+        """Slices of H g, from the summed results of `add_gradient`; keeps the newest pair if it `is_curved`."""
         m = self._most
         if is_curved(float(newest[0, -2]), float(newest[0, -3]), float(newest[1, -2])):
-            slot = self.kept % m
-            self.kept += 1
+            slot = self.pair_count % m
+            self.pair_count += 1
             newest[:, slot], newest[:, m + slot] = newest[:, 2 * m].clone(), newest[:, 2 * m + 1].clone()
             for row, products in ((slot, newest[0, : 2 * m]), (m + slot, newest[1, : 2 * m])):
                 self.products[row] = self.products[:, row] = products
             for rows in self.rows:
                 rows[slot], rows[m + slot] = rows[-3], rows[-2]
-        order = [i % m for i in range(max(0, self.kept - m), self.kept)]
+        order = [i % m for i in range(max(0, self.pair_count - m), self.pair_count)]
         chosen = [*order, *(m + i for i in order)]
         products = torch.empty(len(chosen) + 1, len(chosen) + 1, dtype=torch.float64)
         products[:-1, :-1] = self.products[chosen][:, chosen]
@@ -116,6 +116,6 @@ class History:
 
     def clear(self) -> None:
         """Forget all pairs."""
-        self.kept = 0
+        self.pair_count = 0
         for x in (*self.rows, self.products):
             x.zero_()

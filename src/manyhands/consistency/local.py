@@ -45,9 +45,10 @@ from torch import Tensor
 
 from manyhands.communication.communicator import Communicator
 from manyhands.communication.compression.layout import Shape
-from manyhands.consistency.compressed import Compressing
-from manyhands.consistency.independent import IndependentWorker
+from manyhands.consistency.compressed import Compressing, compressor_of
+from manyhands.consistency.independent import IndependentWorker, copy_all_
 from manyhands.consistency.moments import average_state
+from manyhands.consistency.option_checks import check_choice, check_whole
 from manyhands.consistency.synchronous import ReplicatedWorker
 from manyhands.contract import Batch, Exchange, Parameters, Reference, Replica, Setting, Traffic, Worker
 from manyhands.errors import Problem
@@ -77,12 +78,8 @@ class Local(Compressing):
 
     def __post_init__(self) -> None:
         self._read_compress()
-        if not is_whole(self.every, 1):
-            raise ValueError(
-                f"every={self.every!r}: it must be a whole number of at least 1, the steps from one average to the next"
-            )
-        if self.state not in ("local", "average", "reset"):
-            raise ValueError(f"state={self.state!r}: it must be local, average or reset")
+        check_whole("every", self.every, 1, "the steps from one average to the next")
+        check_choice("state", self.state, ("local", "average", "reset"))
         for name, value in (("warmup", self.warmup), ("switch", self.switch)):
             if not is_whole(value, 0):
                 raise ValueError(f"{name}={value}: it must be a whole number of steps at the beginning, 0 for none")
@@ -145,18 +142,17 @@ class LocalWorker(IndependentWorker):
     """Trains alone, and averages parameters every few steps."""
 
     def __init__(self, replica: Replica, comm: Communicator, strategy: Local) -> None:
-        super().__init__(replica, comm)
+        super().__init__(replica, comm, compressor_of(strategy))
         self._strategy = strategy
         self._synchronous = ReplicatedWorker(replica, comm)
-        self._mean = self.compressed_mean(strategy.compressor) if strategy.compresses and comm.size > 1 else None
         self._agreed: list[Tensor] = []  # set in the first step, because a resume changes the parameters before it
 
     def step(self, batch: Batch) -> Tensor:
         strategy = self._strategy
         if self.comm.size == 1:
             return self.own_step(batch)
-        if self._mean is not None and not self._agreed:
-            self._agreed = [piece.flat.detach().clone() for piece in self.replica.pieces]
+        if self.compressed_mean is not None and not self._agreed:
+            self._agreed = self.copy_of_parameters()
         if self.steps < strategy.switch:
             self.steps, self.alike = self.steps + 1, True
             return self._synchronous.step(batch)
@@ -164,13 +160,9 @@ class LocalWorker(IndependentWorker):
             self._renew_optimizer_state()
         loss = self.lock_step(batch) if strategy.lockstep else self.own_step(batch)
         if strategy.meets(self.steps):
-            flats = [piece.flat for piece in self.replica.pieces]
-            if self._mean is None:
-                self.average_(flats, self.weight)
-            else:
-                self.average_changes_(self._agreed, self._mean, self.weight)
-                for agreed, flat in zip(self._agreed, flats, strict=True):
-                    agreed.copy_(flat)
+            self.average_parameters(self._agreed)
+            if self._agreed:
+                copy_all_(self._agreed, self.flats)
             self.alike = True
         return loss
 
@@ -190,13 +182,12 @@ class LocalWorker(IndependentWorker):
         return self.mean(self.seen)
 
     def state_dict(self) -> dict[str, Any]:
-        """With compression also the parameters of the last meeting, and the residuals."""
-        if self._mean is None:
+        """With compression also the parameters of the last meeting."""
+        if self.compressed_mean is None:
             return super().state_dict()
-        return {**super().state_dict(), "agreed": self._agreed, "compression": self._mean.state_dict()}
+        return {**super().state_dict(), "agreed": self._agreed}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         super().load_state_dict(state)
-        if self._mean is not None:
+        if self.compressed_mean is not None:
             self._agreed = [x.clone() for x in state["agreed"]]
-            self._mean.load_state_dict(state["compression"])

@@ -12,7 +12,6 @@ declare it, because it depends on the optimizer.
 
 from __future__ import annotations
 
-import itertools
 from collections.abc import Mapping, Sequence
 from typing import Any
 
@@ -37,14 +36,14 @@ def average_state(replica: Replica, comm: Communicator, weight: float) -> None:
         averaged = []
         for dtype in dict.fromkeys(vectors.values()):
             places = [place for place, kind in vectors.items() if kind == dtype]
-            averaged += _averaged(group, local, places, getattr(torch, dtype), weight, replica.pieces[0].flat.device)
+            averaged += _average(group, local, places, getattr(torch, dtype), weight, replica.pieces[0].flat.device)
     replica.load_optimizer_state([*_numbers(descriptions), *averaged])
 
 
 Place = tuple[str, str, int, int]
 
 
-def _averaged(
+def _average(
     group: Communicator,
     held: Mapping[Place, Tensor],
     places: Sequence[Place],
@@ -55,8 +54,7 @@ def _averaged(
     """One all-reduce over all ``places``, concatenated; this worker adds zeros for what it does not hold."""
     lengths = [hi - lo for _, _, lo, hi in places]
     flat = torch.zeros(sum(lengths), dtype=dtype, device=device)
-    ends = list(itertools.accumulate(lengths))
-    parts = [flat[end - length : end] for length, end in zip(lengths, ends, strict=True)]
+    parts = flat.split(lengths)
     for place, part in zip(places, parts, strict=True):
         if place in held:
             part.copy_(held[place].reshape(-1))

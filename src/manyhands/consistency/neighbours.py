@@ -29,7 +29,7 @@ import math
 from abc import abstractmethod
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import Any, ClassVar, TypeVar
+from typing import ClassVar, TypeVar
 
 import torch
 from torch import Tensor
@@ -38,6 +38,7 @@ from manyhands.communication import graphs
 from manyhands.communication.communicator import Communicator
 from manyhands.communication.graphs import Graph, Mixing
 from manyhands.consistency.independent import IndependentWorker
+from manyhands.consistency.option_checks import check_choice, check_whole
 from manyhands.contract import Batch, Exchange, Partners, Replica, Setting, Strategy, Traffic
 from manyhands.errors import DamagedPayload, PeerLost, Problem
 
@@ -60,12 +61,11 @@ class OverGraph(Strategy):
     seed: int = 0
 
     def __post_init__(self) -> None:
-        if self.graph not in self.choices:
-            raise ValueError(f"graph={self.graph!r}: it must be {', '.join(self.choices[:-1])} or {self.choices[-1]}")
-        _check_whole("every", self.every, 1, "the steps from one exchange to the next")
-        _check_whole("seed", self.seed, 0, "the seed of a random graph")
+        check_choice("graph", self.graph, self.choices)
+        check_whole("every", self.every, 1, "the steps from one exchange to the next")
+        check_whole("seed", self.seed, 0, "the seed of a random graph")
         if self.degree is not None:
-            _check_whole("degree", self.degree, 1, "the number of neighbours")
+            check_whole("degree", self.degree, 1, "the number of neighbours")
             if self.graph not in graphs.OF_A_DEGREE:
                 raise ValueError(
                     f"degree={self.degree} with graph={self.graph}, whose degree is fixed; leave degree out"
@@ -105,26 +105,21 @@ class OverGraph(Strategy):
 _build_graph = functools.lru_cache(maxsize=16)(graphs.build)
 
 
-def _check_whole(name: str, value: Any, least: int, meaning: str) -> None:
-    if isinstance(value, bool) or not isinstance(value, int) or value < least:
-        raise ValueError(f"{name}={value!r}: it must be a whole number of at least {least}, {meaning}")
-
-
 class NeighbourWorker(IndependentWorker):
     """Trains alone and exchanges along the graph; a subclass says how it uses what arrives."""
 
     def __init__(self, replica: Replica, comm: Communicator, strategy: OverGraph) -> None:
         super().__init__(replica, comm)
         self.every, self._strategy = strategy.every, strategy
-        self.carry([piece.flat for piece in replica.pieces])
-        self._draw()
+        self.allocate_messages([piece.flat for piece in replica.pieces])
+        self._renew_graphs()
 
-    def carry(self, likes: Sequence[Tensor]) -> None:
+    def allocate_messages(self, likes: Sequence[Tensor]) -> None:
         """Allocate messages for `swap`, one for each piece, that hold vectors like ``likes``."""
         self._outboxes = [_Parcel(like) for like in likes]
         self._inboxes: list[list[_Parcel]] = [[] for _ in likes]
 
-    def _draw(self) -> None:
+    def _renew_graphs(self) -> None:
         """Create the graph for the remaining workers."""
         self.graphs = [self._strategy.rounds(group.size) for group in self.groups]
         #: For each piece, the lost neighbours.
@@ -178,8 +173,8 @@ class NeighbourWorker(IndependentWorker):
         arrived = {}
         for p, parcel in zip(senders, inbox, strict=False):
             if p not in self.broken[i]:
-                due, loss, weight_of_p = parcel.news()
-                self._due, self._peer_lost = min(self._due, due), self._peer_lost or bool(loss)
+                due, peer_lost, weight_of_p = parcel.news()
+                self._due, self._peer_lost = min(self._due, due), self._peer_lost or bool(peer_lost)
                 arrived[p] = parcel.body, weight_of_p
         return arrived
 
@@ -195,10 +190,10 @@ class NeighbourWorker(IndependentWorker):
         with comm.counting("parcels"):
             works = [group.send(x, q) for q in to for x in (head, payload) if x.numel()]
             for p in senders:
-                due, loss, length = group.recv(torch.zeros_like(head), p).tensor.tolist()
+                due, peer_lost, length = group.recv(torch.zeros_like(head), p).tensor.tolist()
                 if not 0 <= length <= most_B:
                     raise DamagedPayload(f"rank {p} sent a payload of {length} bytes; it must have at most {most_B}")
-                self._due, self._peer_lost = min(self._due, due), self._peer_lost or bool(loss)
+                self._due, self._peer_lost = min(self._due, due), self._peer_lost or bool(peer_lost)
                 like = payload.new_empty(int(length))
                 arrived[p] = group.recv(like, p).tensor if length else like
             for work in works:
@@ -228,7 +223,7 @@ class NeighbourWorker(IndependentWorker):
     def regroup(self, comm: Communicator) -> None:
         """Create a graph for the remaining workers."""
         super().regroup(comm)
-        self._draw()
+        self._renew_graphs()
 
 
 class _Parcel:

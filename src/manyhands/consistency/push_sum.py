@@ -55,7 +55,7 @@ def gather_(own: Tensor, rank: int, weight: float, others: Mapping[int, tuple[Te
     return total
 
 
-def kept(mixing: Mixing, rank: int, lost: Collection[int]) -> int:
+def own_shares(mixing: Mixing, rank: int, lost: Collection[int]) -> int:
     """The number of equal shares that ``rank`` keeps: its own, and those for ``lost`` workers."""
     return 1 + sum(q in lost for q in mixing.receivers(rank))
 
@@ -108,7 +108,7 @@ class PushSumWorker(NeighbourWorker):
         pushed = share * self.weights[i]
         z.mul_(pushed)
         arrived = self.swap(i, mixing, z, pushed)
-        shares = kept(mixing, rank, self.broken[i])
+        shares = own_shares(mixing, rank, self.broken[i])
         if shares > 1:
             z.mul_(shares)
         self.weights[i] = gather_(z, rank, shares * pushed, arrived)
@@ -117,7 +117,7 @@ class PushSumWorker(NeighbourWorker):
         """Σ x_p / Σ w_p: the mean of z, weighted by w."""
         if self.comm.size == 1:
             return super().consensus()
-        mean = [piece.flat.detach().clone() for piece in self.replica.pieces]
+        mean = self.copy_of_parameters()
         with self.comm.counting("consensus"):
             works = [g.all_reduce(z, weight=w) for g, z, w in zip(self.groups, mean, self.weights, strict=True)]
             for work in works:
@@ -129,5 +129,5 @@ class PushSumWorker(NeighbourWorker):
         return {**super().state_dict(), "weights": list(self.weights)}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        super().load_state_dict({key: value for key, value in state.items() if key != "weights"})
+        super().load_state_dict(state)
         self.weights = list(state["weights"])

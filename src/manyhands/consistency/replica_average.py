@@ -24,8 +24,15 @@ from torch import Tensor
 from manyhands.communication.communicator import Communicator
 from manyhands.communication.counting import reference_B
 from manyhands.communication.reduction import coefficients, reduce_into
-from manyhands.consistency.agreement import agree_on_unused, gather_weights
-from manyhands.consistency.clipping import clip_, clip_own_
+from manyhands.consistency.agreement import (
+    gather_rows_,
+    gather_weights,
+    gradients_together,
+    ranks_over,
+)
+from manyhands.consistency.clipping import clip_and_update, clip_own_, update_all
+from manyhands.consistency.option_checks import check_choice
+from manyhands.consistency.slicing import Slicing
 from manyhands.contract import Batch, Reference, Replica, Setting, Strategy, Traffic, Worker
 
 
@@ -34,9 +41,7 @@ class ReplicaAverage(Strategy):
     """Every worker gathers the whole vectors of all others and averages them; ``what`` is gradients or parameters."""
 
     name: ClassVar[str] = "replica_average"
-    paper: ClassVar[Reference] = Reference(
-        "Ma", "Parallel parameter update for deep neural network", 2018, "CSE 633 course project", survey="V-A"
-    )
+    paper: ClassVar[Reference] = Slicing.paper
     bears_cuts: ClassVar[bool] = True
     identical: ClassVar[bool] = True
     uncompressed: ClassVar[str] = "it is the baseline in which every worker receives the whole vectors of all others."
@@ -44,8 +49,7 @@ class ReplicaAverage(Strategy):
     what: Literal["gradients", "parameters"] = "gradients"
 
     def __post_init__(self) -> None:
-        if self.what not in ("gradients", "parameters"):
-            raise ValueError(f"what={self.what!r}: it must be gradients or parameters")
+        check_choice("what", self.what, ("gradients", "parameters"))
 
     def traffic(self, numel: int, size: int, itemsize: int = 4) -> Traffic:
         """(P−1) · n elements: an all-gather of P vectors."""
@@ -66,7 +70,7 @@ class ReplicaAverageWorker(Worker):
         super().__init__(replica, comm)
         self._averages_parameters = what == "parameters"
         self._groups = [comm.over(piece.replicated_over) for piece in replica.pieces]
-        self._members = [_members(comm, piece.replicated_over) for piece in replica.pieces]
+        self._members = [ranks_over(comm, piece.replicated_over) for piece in replica.pieces]
         # Each row has one writer, so one copy of the matrix serves all workers where memory is shared.
         self._rows = [
             group.allocate(group.size * piece.flat.numel(), piece.flat.dtype, common=True).view(group.size, -1)
@@ -75,37 +79,23 @@ class ReplicaAverageWorker(Worker):
 
     def step(self, batch: Batch) -> Tensor:
         replica = self.replica
-        loss, count = replica.gradients(batch)
-        if replica.watching:
-            agree_on_unused(replica, self.comm)
+        loss, count = gradients_together(replica, self.comm, batch)
         if self._averages_parameters:
             finite = not count or clip_own_(replica)
             what = "loss" if replica.clip is None else "loss or the gradient"
             weights = gather_weights(self.comm, loss, count if finite else math.inf, what=what)
             if count:
-                self._apply()
+                update_all(replica)
             self._average([piece.flat for piece in replica.pieces], weights)
         else:
             weights = gather_weights(self.comm, loss, count)
             self._average([piece.grad for piece in replica.pieces], weights)
-            clip_(replica, self.comm, [(0, piece.flat.numel()) for piece in replica.pieces], sliced=False)
-            self._apply()
+            clip_and_update(replica, self.comm)
         return loss
-
-    def _apply(self) -> None:
-        for piece in self.replica.pieces:
-            self.replica.apply(piece, 0, piece.flat.numel())
 
     def _average(self, vectors: list[Tensor], weights: list[float]) -> None:
         if self.comm.size == 1:
             return
         for vector, rows, group, members in zip(vectors, self._rows, self._groups, self._members, strict=True):
-            n = vector.numel()
-            rows[group.rank].copy_(vector)
-            group.all_gather(rows, [(p * n, (p + 1) * n) for p in range(group.size)]).wait()
+            gather_rows_(rows, vector, group)
             reduce_into(vector, list(rows), coefficients([weights[rank] for rank in members]))
-
-
-def _members(comm: Communicator, axes: frozenset[str]) -> list[int]:
-    """The ranks of ``comm.over(axes)``, in that group's order."""
-    return [r for r in range(comm.size) if comm.mesh.color(r, axes) == comm.mesh.color(comm.rank, axes)]

@@ -71,7 +71,7 @@ class RunningState:
         if not (different := self._different(sums)):
             return
         float_names = [name for name in different if _is_real(self._kept_equal[name])]
-        values = self._averaged(float_names, present, samples) if float_names else {}
+        values = self._means(float_names, present, samples) if float_names else {}
         values |= {name: self._first(name, present) for name in different if name not in float_names}
         for b in self._buffers():
             if b.name in values:
@@ -123,7 +123,7 @@ class RunningState:
             else:
                 self._kept_equal[name] = forms[0]
 
-    def _averaged(self, names: Sequence[str], present: dict[str, Tensor], samples: int) -> dict[str, Tensor]:
+    def _means(self, names: Sequence[str], present: dict[str, Tensor], samples: int) -> dict[str, Tensor]:
         """The means over workers, in float64, in which the mean of equal float32 numbers is exact. Collective."""
         likes = [self._like(name, present) for name in names]
         parts = [carried(like) for like in likes]

@@ -45,10 +45,10 @@ from manyhands.communication.reduction import reduce_into, slices
 from manyhands.consistency.agreement import agree_on_unused, gather_weights
 from manyhands.consistency.clipping import clip_
 from manyhands.consistency.lbfgs import History
+from manyhands.consistency.option_checks import check_whole
 from manyhands.consistency.work_units import WorkUnits
 from manyhands.contract import Batch, Reference, Replica, Setting, Strategy, Traffic, Worker, rows_of
 from manyhands.errors import NonFiniteLoss, Problem
-from manyhands.number_checks import is_whole
 
 
 @dataclass(frozen=True)
@@ -62,7 +62,9 @@ class Sandblaster(Strategy):
     identical: ClassVar[bool] = True
     whole_batch: ClassVar[bool] = True
     plain_alone: ClassVar[bool] = False
+    sends_at_most: ClassVar[bool] = True  # the last slices are smaller, and a batch of few samples has fewer units
     steadier: ClassVar[str] = "with sandblaster, larger batches or a smaller lr"
+    parameters: ClassVar[Literal["common", "own"]] = "common"  # each element is written by one worker only
     uncompressed: ClassVar[str] = "L-BFGS compares the exact gradients of one step with those of the step before."
 
     units: int = 4
@@ -70,28 +72,9 @@ class Sandblaster(Strategy):
     backups: int = 1
 
     def __post_init__(self) -> None:
-        if not is_whole(self.units, 1):
-            raise ValueError(
-                f"units={self.units!r}: it must be a whole number of at least 1, the work units of each worker"
-            )
-        if not is_whole(self.history, 1):
-            raise ValueError(
-                f"history={self.history!r}: it must be a whole number of at least 1, the pairs that L-BFGS keeps"
-            )
-        if not is_whole(self.backups, 0):
-            raise ValueError(
-                f"backups={self.backups!r}: it must be a whole number of at least 0, how often a unit may be done again"
-            )
-
-    @property
-    def parameters(self) -> Literal["common", "own"]:
-        """``common``, because each element is written by one worker only."""
-        return "common"
-
-    @property
-    def sends_at_most(self) -> bool:
-        """True, because the last slices are smaller, and a batch of few samples has fewer units."""
-        return True
+        check_whole("units", self.units, 1, "the work units of each worker")
+        check_whole("history", self.history, 1, "the pairs that L-BFGS keeps")
+        check_whole("backups", self.backups, 0, "how often a unit may be done again")
 
     def traffic(self, numel: int, size: int, itemsize: int = 4) -> Traffic:
         """A slice of every unit's gradient, and an all-gather of slices."""
@@ -163,25 +146,22 @@ class SandblasterWorker(Worker):
         gather_weights(comm, torch.zeros(()), 1.0 if finite else math.inf)
         loss = self._join(units)
         replica.add_l2(self._bounds)
-        slices_of = [
-            (p, p.flat[lo:hi], p.grad[lo:hi]) for p, (lo, hi) in zip(replica.pieces, self._bounds, strict=True)
-        ]
-        newest = self._history.look([grad for _, _, grad in slices_of])
+        gradients = [piece.grad[lo:hi] for piece, (lo, hi) in zip(replica.pieces, self._bounds, strict=True)]
+        newest = self._history.add_gradient(gradients)
         with comm.counting("control"):
             comm.all_reduce(newest).wait()
         if not bool(newest.isfinite().all()):
             raise NonFiniteLoss(comm.step, what="gradient")
         if comm.rank == 0:
             self._units.clear()  # all workers have added up, and none begins the next batch before the all-gather
-        for (_, _, grad), direction in zip(slices_of, self._history.direction(newest), strict=True):
+        for grad, direction in zip(gradients, self._history.direction(newest), strict=True):
             grad.copy_(direction)
         clip_(replica, comm, self._bounds, sliced=True)
-        for (piece, flat, _), displacement, (lo, hi) in zip(
-            slices_of, self._history.displacements, self._bounds, strict=True
-        ):
-            displacement.copy_(flat)
+        for piece, change, (lo, hi) in zip(replica.pieces, self._history.displacements, self._bounds, strict=True):
+            flat = piece.flat[lo:hi]
+            change.copy_(flat)
             replica.apply(piece, lo, hi)
-            torch.sub(flat, displacement, out=displacement)
+            torch.sub(flat, change, out=change)
         for piece in replica.pieces:
             comm.all_gather(piece.flat).wait()
         return loss
@@ -229,11 +209,10 @@ class SandblasterWorker(Worker):
     def state_dict(self) -> dict[str, Any]:
         """This worker's slice of the history, and the products, which are the same on all workers."""
         history = self._history
-        return {"rows": history.rows, "products": history.products, "kept": history.kept}
+        return {"rows": history.rows, "products": history.products, "kept": history.pair_count}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        for own, saved in zip(
-            (*self._history.rows, self._history.products), (*state["rows"], state["products"]), strict=True
-        ):
-            own.copy_(saved)
-        self._history.kept = state["kept"]
+        for rows, saved in zip(self._history.rows, state["rows"], strict=True):
+            rows.copy_(saved)
+        self._history.products.copy_(state["products"])
+        self._history.pair_count = state["kept"]

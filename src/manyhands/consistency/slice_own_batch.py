@@ -15,9 +15,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import ClassVar
 
-from manyhands.communication.communicator import Communicator
-from manyhands.consistency.slicing import Slicing, SlicingWorker
-from manyhands.contract import Replica, Setting, Worker
+from manyhands.consistency.slicing import Slicing
 
 
 @dataclass(frozen=True)
@@ -25,9 +23,3 @@ class SliceOwnBatch(Slicing):
     """Each worker updates its slice by the gradient of its own share of the batch."""
 
     name: ClassVar[str] = "slice_own_batch"
-
-    def exact(self, setting: Setting) -> bool:
-        return setting.workers == 1
-
-    def start(self, replica: Replica, comm: Communicator) -> Worker:
-        return SlicingWorker(replica, comm, own_batch=True)

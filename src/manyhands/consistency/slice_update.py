@@ -14,9 +14,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import ClassVar
 
-from manyhands.communication.communicator import Communicator
-from manyhands.consistency.slicing import Slicing, SlicingWorker
-from manyhands.contract import Replica, Setting, Worker
+from manyhands.consistency.slicing import Slicing
 
 
 @dataclass(frozen=True)
@@ -26,10 +24,3 @@ class SliceUpdate(Slicing):
     name: ClassVar[str] = "slice_update"
     bears_cuts: ClassVar[bool] = True
     whole_batch: ClassVar[bool] = True
-
-    def exact(self, setting: Setting) -> bool:
-        """True for any number of workers."""
-        return True
-
-    def start(self, replica: Replica, comm: Communicator) -> Worker:
-        return SlicingWorker(replica, comm, own_batch=False)

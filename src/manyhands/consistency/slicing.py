@@ -9,8 +9,8 @@ from torch import Tensor
 from manyhands.communication.communicator import Communicator
 from manyhands.communication.counting import reference_B
 from manyhands.communication.reduction import slices
-from manyhands.consistency.agreement import agree_on_unused, gather_weights
-from manyhands.consistency.clipping import clip_
+from manyhands.consistency.agreement import gather_weights, gradients_together
+from manyhands.consistency.clipping import clip_, whole_bounds
 from manyhands.contract import Batch, Reference, Replica, Setting, Strategy, Traffic, Worker
 from manyhands.errors import Problem
 
@@ -22,16 +22,18 @@ class Slicing(Strategy):
         "Ma", "Parallel parameter update for deep neural network", 2018, "CSE 633 course project", survey="V-A"
     )
     identical: ClassVar[bool] = True
+    parameters: ClassVar[Literal["common", "own"]] = "common"  # each element is written by one worker only
     uncompressed: ClassVar[str] = "its workers gather slices of parameters, and compression would change those."
-
-    @property
-    def parameters(self) -> Literal["common", "own"]:
-        """``common``, because each element is written by one worker only."""
-        return "common"
 
     def traffic(self, numel: int, size: int, itemsize: int = 4) -> Traffic:
         """(P−1)/P · n elements: an all-gather of slices."""
         return Traffic(reference_B("all_gather", numel * itemsize, size), size - 1)
+
+    def exact(self, setting: Setting) -> bool:
+        return self.whole_batch or setting.workers == 1
+
+    def start(self, replica: Replica, comm: Communicator) -> Worker:
+        return SlicingWorker(replica, comm, own_batch=not self.whole_batch)
 
     def problems(self, setting: Setting) -> list[Problem]:
         """Checks that the optimizer works element by element, which updating a slice needs."""
@@ -63,11 +65,9 @@ class SlicingWorker(Worker):
 
     def step(self, batch: Batch) -> Tensor:
         replica, own = self.replica, self._own_batch
-        loss, count = replica.gradients(batch)
-        if replica.watching:
-            agree_on_unused(replica, self.comm)
+        loss, count = gradients_together(replica, self.comm, batch)
         gather_weights(self.comm, loss, count)
-        clip_(replica, self.comm, self._bounds if own else [(0, p.flat.numel()) for p in replica.pieces], sliced=own)
+        clip_(replica, self.comm, self._bounds if own else whole_bounds(replica), sliced=own)
         for piece, group, (lo, hi) in zip(replica.pieces, self._groups, self._bounds, strict=True):
             if not own or (count and batch.count):
                 replica.apply(piece, lo, hi)

@@ -35,7 +35,7 @@ from typing import Any, ClassVar
 from torch import Tensor
 
 from manyhands.communication.communicator import Communicator
-from manyhands.consistency.independent import IndependentWorker
+from manyhands.consistency.independent import IndependentWorker, copy_all_
 from manyhands.consistency.parameter_server.strategy import OnShards
 from manyhands.contract import Batch, Parameters, Reference, Replica, Setting, Worker
 from manyhands.number_checks import is_whole
@@ -105,28 +105,26 @@ class StaleSynchronousWorker(IndependentWorker):
         self._reads = self.store.board() if strategy.staleness == 0 else None  # who has read for which step
         self._offset = 0  # the step of the last resume, from which clocks count
         self._seen = 0  # the cache has every update stamped below this
-        self._before = [piece.flat.detach().clone() for piece in replica.pieces]
+        self._before = self.copy_of_parameters()
         self._staleness: Counter[int] = Counter()
 
     def step(self, batch: Batch) -> Tensor:
-        comm, pieces = self.comm, self.replica.pieces
+        if self.comm.size == 1:
+            return self.own_step(batch)
         clock = self.steps - self._offset
-        if comm.size > 1:
-            self._read(clock)
-            for before, piece in zip(self._before, pieces, strict=True):
-                before.copy_(piece.flat)
+        self._read(clock)
+        copy_all_(self._before, self.flats)
         loss = self.own_step(batch)
-        if comm.size > 1:
-            part = self.replica.share(batch)
-            changes = []
-            for before, piece in zip(self._before, pieces, strict=True):
-                change = (piece.flat - before).mul_(part)
-                piece.flat.copy_(before).add_(change)
-                changes.append(change)
-            if self._reads is not None:
-                self._reads.wait(clock + 1, "ssp (until all have read)")
-            self.store.add(changes)
-            self._clocks.post(clock + 1)
+        part = self.replica.share(batch)
+        changes = []
+        for before, flat in zip(self._before, self.flats, strict=True):
+            change = (flat - before).mul_(part)
+            flat.copy_(before).add_(change)
+            changes.append(change)
+        if self._reads is not None:
+            self._reads.wait(clock + 1, "ssp (until all have read)")
+        self.store.add(changes)
+        self._clocks.post(clock + 1)
         return loss
 
     def _read(self, clock: int) -> None:

@@ -13,7 +13,7 @@ of:
                  all-reduce for each piece, and bucket by bucket under the purpose ``buckets``.
 
 ``aggregate`` replaces the mean by a rule of `robust`: ``synchronous(aggregate=krum(f=1))`` tolerates one worker that
-sends arbitrary values. Every worker then gathers all gradients and updates everything; see `robust.worker`.
+sends arbitrary values. Every worker then gathers all gradients and updates everything; see `robust.lockstep`.
 
 ``compress`` sends compressed gradients: ``synchronous(compress=top_k(ratio=0.01))``. A plan's ``compress`` sets the
 same option; see `compressed`. For a table with sparse gradients (`partition.sparse_tables`), the rows that were looked
@@ -31,7 +31,8 @@ robust rule it is an approximation, since all workers have the same weight, as i
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Sequence
+import math
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import ClassVar, Literal
 
@@ -40,17 +41,18 @@ from torch import Tensor
 from manyhands.communication.communicator import Communicator, Work
 from manyhands.communication.compression.layout import Shape
 from manyhands.communication.counting import reference_B
-from manyhands.consistency.agreement import agree_on_unused, weight_of
-from manyhands.consistency.clipping import clip_
+from manyhands.consistency.agreement import agree_on_unused, gradients_together, weight_of
+from manyhands.consistency.clipping import clip_, clip_and_update
 from manyhands.consistency.compressed import CompressedWorker, Compressing, problems_of
+from manyhands.consistency.option_checks import check_choice
 from manyhands.consistency.robust.aggregation import Aggregation, aggregation_from, too_few
-from manyhands.consistency.robust.worker import RobustWorker
-from manyhands.contract import Batch, Reference, Replica, Setting, Strategy, Traffic, Worker
+from manyhands.consistency.robust.lockstep import RobustWorker
+from manyhands.contract import Batch, Reference, Replica, Setting, Traffic, Worker
 from manyhands.errors import NonFiniteLoss, Problem, Vetoed
 
 
 @dataclass(frozen=True)
-class Synchronous(Compressing, Strategy):
+class Synchronous(Compressing):
     """All workers average their gradients in every step; options: ``update`` (who applies the mean), ``aggregate`` (the
     rule that joins gradients), ``compress`` (what is sent instead of gradients).
     """
@@ -70,8 +72,7 @@ class Synchronous(Compressing, Strategy):
     compress: str = "none"
 
     def __post_init__(self) -> None:
-        if self.update not in ("auto", "sharded", "replicated"):
-            raise ValueError(f"update={self.update!r}: it must be auto, sharded or replicated")
+        check_choice("update", self.update, ("auto", "sharded", "replicated"))
         if self.aggregate != "mean":
             object.__setattr__(self, "aggregate", str(self.rule))  # equal rules, equal text
         self._read_compress()
@@ -108,16 +109,10 @@ class Synchronous(Compressing, Strategy):
         return "own" if alone else "common"
 
     def traffic_of(self, shapes: Sequence[Shape], size: int, itemsize: int = 4) -> Traffic:
-        """As `traffic`; with compression, what the compressor sends for tensors of these shapes."""
-        if not self.compresses:
-            return super().traffic_of(shapes, size, itemsize)
-        return Traffic(*self.mean_B(shapes, size, itemsize))
-
-    def traffic(self, numel: int, size: int, itemsize: int = 4) -> Traffic:
-        """2(P−1)/P · n elements, as reduce-scatter and all-gather or as all-reduce; (P−1) · n under a robust rule."""
+        """2(P−1)/P · n elements, or what a compressor sends for them; (P−1) · n under a robust rule."""
         if self.compresses:
-            return self.traffic_of(((numel,),), size, itemsize)
-        n_B = numel * itemsize
+            return Traffic(*self.mean_B(shapes, size, itemsize))
+        n_B = sum(map(math.prod, shapes)) * itemsize
         if self.aggregate != "mean":
             return Traffic(reference_B("all_gather", size * n_B, size), size - 1)
         if self.update == "replicated":
@@ -133,9 +128,9 @@ class Synchronous(Compressing, Strategy):
     def problems(self, setting: Setting) -> list[Problem]:
         """Checks that the optimizer can update slices, a robust rule has enough workers, and options are compatible."""
         if self.compresses:
-            return self._problems_of_compressor(setting)
+            return list(self._problems_of_compressor(setting))
         if self.aggregate != "mean":
-            return self._problems_of_rule(setting)
+            return list(self._problems_of_rule(setting))
         if self.update == "sharded" and not setting.elementwise and setting.workers > 1:
             return [
                 Problem(
@@ -146,49 +141,40 @@ class Synchronous(Compressing, Strategy):
             ]
         return []
 
-    def _problems_of_compressor(self, setting: Setting) -> list[Problem]:
-        problems, asked = [], f"compress={self.compress}"
+    def _problems_of_compressor(self, setting: Setting) -> Iterator[Problem]:
+        asked = f"compress={self.compress}"
         if self.aggregate != "mean":
-            problems.append(
-                Problem(
-                    f"{asked} with aggregate={self.aggregate}",
-                    "the rule compares whole gradients, and compressed workers send less than that.",
-                    "Leave one of them out.",
-                )
+            yield Problem(
+                f"{asked} with aggregate={self.aggregate}",
+                "the rule compares whole gradients, and compressed workers send less than that.",
+                "Leave one of them out.",
             )
         if self.update == "sharded":
-            problems.append(
-                Problem(
-                    f"{asked} with update='sharded'",
-                    "every worker decodes the whole gradient, and so updates all parameters.",
-                    "Leave out either compress, or update (and shard).",
-                )
+            yield Problem(
+                f"{asked} with update='sharded'",
+                "every worker decodes the whole gradient, and so updates all parameters.",
+                "Leave out either compress, or update (and shard).",
             )
         if self.compressor.replaces_optimizer and not setting.stateless:
-            problems.append(
-                Problem(
-                    f"{asked} with an optimizer that keeps state",
-                    "the scheme applies momentum itself, so the optimizer must not.",
-                    "Use plain SGD, e.g. optimizer=sgd(lr=0.1), and the scheme's momentum=.",
-                )
+            yield Problem(
+                f"{asked} with an optimizer that keeps state",
+                "the scheme applies momentum itself, so the optimizer must not.",
+                "Use plain SGD, e.g. optimizer=sgd(lr=0.1), and the scheme's momentum=.",
             )
-        return problems + problems_of(self.compressor, asked, setting)
+        yield from problems_of(self.compressor, asked, setting)
 
-    def _problems_of_rule(self, setting: Setting) -> list[Problem]:
+    def _problems_of_rule(self, setting: Setting) -> Iterator[Problem]:
         rule, workers = self.rule, setting.workers
-        problems = too_few(
+        yield from too_few(
             rule, workers, f"{workers} worker{'s' if workers > 1 else ''}", f"workers={rule.fewest} or more"
         )
         if self.update == "sharded":
-            problems.append(
-                Problem(
-                    f"update='sharded' with aggregate={rule}",
-                    "a worker that updates a slice for all others could send them anything, so every worker applies "
-                    "the rule itself.",
-                    "Leave update (and shard) out, or use aggregate=mean.",
-                )
+            yield Problem(
+                f"update='sharded' with aggregate={rule}",
+                "a worker that updates a slice for all others could send them anything, so every worker applies "
+                "the rule itself.",
+                "Leave update (and shard) out, or use aggregate=mean.",
             )
-        return problems
 
     def resolve(self, setting: Setting) -> Synchronous:
         """Choose ``sharded`` where memory is shared and the optimizer allows it, else ``replicated``, which can overlap
@@ -221,9 +207,7 @@ class ShardedWorker(Worker):
 
     def step(self, batch: Batch) -> Tensor:
         replica = self.replica
-        loss, count = replica.gradients(batch)
-        if replica.watching:
-            agree_on_unused(replica, self.comm)
+        loss, count = gradients_together(replica, self.comm, batch)
         weight = weight_of(loss, count)
         try:
             bounds = [group.reduce_scatter(piece.grad, weight=weight) for piece, group in self._pieces]
@@ -272,11 +256,7 @@ class ReplicatedWorker(Worker):
                 with contextlib.suppress(Vetoed):
                     work.wait()
             raise NonFiniteLoss(self.comm.step) from None
-        bounds = [(0, piece.flat.numel()) for piece in replica.pieces]
-        if replica.clip is not None:
-            clip_(replica, self.comm, bounds, sliced=False)
-        for piece, (lo, hi) in zip(replica.pieces, bounds, strict=True):
-            replica.apply(piece, lo, hi)
+        clip_and_update(replica, self.comm)
         return loss
 
     def _count_pieces(self) -> None:

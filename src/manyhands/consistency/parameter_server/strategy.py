@@ -17,6 +17,7 @@ from manyhands.communication import transport_named
 from manyhands.communication.communicator import Communicator
 from manyhands.communication.compression.layout import Shape
 from manyhands.consistency.compressed import Compressing, compressor_of
+from manyhands.consistency.option_checks import check_whole
 from manyhands.consistency.parameter_server import shards
 from manyhands.consistency.parameter_server.common_store import CommonStore
 from manyhands.consistency.parameter_server.remote_store import RemoteStore
@@ -24,7 +25,6 @@ from manyhands.consistency.parameter_server.store import Store
 from manyhands.consistency.parameter_server.window_store import WindowStore
 from manyhands.contract import Exchange, Partners, Replica, Setting, Strategy, Traffic
 from manyhands.errors import Problem
-from manyhands.number_checks import is_whole
 
 
 @dataclass(frozen=True)
@@ -98,10 +98,8 @@ class OnShards(Compressing, OnServers):
 
     def __post_init__(self) -> None:
         self._read_compress()
-        if self.servers is not None and not is_whole(self.servers, 1):
-            raise ValueError(
-                f"servers={self.servers!r}: it must be a whole number of at least 1, the number of shards, or None"
-            )
+        if self.servers is not None:
+            check_whole("servers", self.servers, 1, "the number of shards, or None")
 
     @property
     def shards(self) -> int:

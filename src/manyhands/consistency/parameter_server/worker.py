@@ -9,20 +9,18 @@ from typing import Any
 from torch import Tensor
 
 from manyhands.communication.communicator import Communicator
-from manyhands.consistency.clipping import clip_own_
-from manyhands.consistency.independent import raise_earliest_divergence
+from manyhands.consistency.clipping import clip_own_, whole_bounds
+from manyhands.consistency.independent import UncoupledWorker, copy_all_
 from manyhands.consistency.parameter_server.store import Store
-from manyhands.contract import Batch, Parameters, Replica, Worker
+from manyhands.contract import Batch, Parameters, Replica
 
 
-class ServedWorker(Worker):
+class ServedWorker(UncoupledWorker):
     """Computes gradients with the parameters that it has pulled; a subclass says when it pulls and pushes."""
 
     def __init__(self, replica: Replica, comm: Communicator, store: Store) -> None:
         super().__init__(replica, comm)
         self.store = store
-        self.steps = 0  # completed since the beginning of the run
-        self._diverged: tuple[int, str] | None = None
 
     def gradients(self, batch: Batch) -> tuple[Tensor, bool]:
         """Compute and clip a gradient; returns this worker's loss, and whether there is a gradient to apply.
@@ -47,19 +45,14 @@ class ServedWorker(Worker):
             return loss, usable, "loss"
         if not usable:
             return loss, False, ""
-        replica.add_l2([(0, piece.flat.numel()) for piece in replica.pieces])
+        replica.add_l2(whole_bounds(replica))
         return loss, True, "" if clip_own_(replica) else "gradient"
 
     def diverge(self, what: str) -> None:
         """Stop all workers with `NonFiniteLoss`, because this one's loss or gradient is not finite."""
-        step = self.comm.step if self.comm.step is not None else self.steps - 1
-        self._diverged = step, what
-        self.store.stop(step)
+        self._diverged = self._current_step, what
+        self.store.stop(self._current_step)
         self.meet()
-
-    def meet(self) -> None:
-        self.leave_out_the_lost()
-        raise_earliest_divergence(self.comm, self._diverged)
 
     @property
     def staleness(self) -> Mapping[int, int]:
@@ -81,12 +74,10 @@ class ServedWorker(Worker):
 
     def state_dict(self) -> dict[str, Any]:
         """The parameters that this worker has pulled, and the servers' state."""
-        pulled = [piece.flat.detach().clone() for piece in self.replica.pieces]
-        return {"steps": self.steps, "pulled": pulled, "store": self.store.state_dict()}
+        return {"steps": self.steps, "pulled": self.copy_of_parameters(), "store": self.store.state_dict()}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Restore the `state_dict` of the same rank. Collective."""
         self.steps = state["steps"]
-        for piece, pulled in zip(self.replica.pieces, state["pulled"], strict=True):
-            piece.flat.copy_(pulled)
+        copy_all_(self.flats, state["pulled"])
         self.store.load_state_dict(state["store"])

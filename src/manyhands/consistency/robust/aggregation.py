@@ -18,11 +18,11 @@ from torch import Tensor
 
 from manyhands.calling import described
 from manyhands.catalogue import Reference, name_of
+from manyhands.consistency.option_checks import check_whole
 from manyhands.consistency.robust import aggregations
 from manyhands.contract import is_finite
 from manyhands.errors import Problem
 from manyhands.grammar import format_description
-from manyhands.number_checks import is_whole
 
 
 @dataclass(frozen=True)
@@ -62,10 +62,7 @@ class ToleratesF(Aggregation):
     f: int = 1
 
     def __post_init__(self) -> None:
-        if not is_whole(self.f, 0):
-            raise ValueError(
-                f"f={self.f!r}: it must be a whole number of at least 0, the workers whose vectors may be arbitrary"
-            )
+        check_whole("f", self.f, 0, "the workers whose vectors may be arbitrary")
 
     def bears(self, vectors: int) -> int:
         """``f``."""

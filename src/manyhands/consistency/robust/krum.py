@@ -24,8 +24,8 @@ import torch
 from torch import Tensor
 
 from manyhands.catalogue import Reference
+from manyhands.consistency.option_checks import check_whole
 from manyhands.consistency.robust.aggregation import ToleratesF
-from manyhands.number_checks import is_whole
 
 
 def squared_distances(parts: Sequence[Tensor]) -> Tensor:
@@ -49,7 +49,7 @@ def scores(distances: Tensor, f: int) -> Tensor:
     return distances.sort(dim=1).values[:, :neighbours].sum(dim=1)
 
 
-def chosen(parts: Sequence[Tensor], f: int, m: int) -> list[int]:
+def best_ranks(parts: Sequence[Tensor], f: int, m: int) -> list[int]:
     """The m vectors with the smallest scores, best first; the lower rank wins ties."""
     ranks: list[int] = torch.argsort(scores(squared_distances(parts), f), stable=True)[:m].tolist()
     return ranks
@@ -75,7 +75,7 @@ class Krum(ToleratesF):
         return 2 * self.f + 3
 
     def combine(self, parts: Sequence[Tensor]) -> list[Tensor]:
-        (best,) = chosen(parts, self.f, 1)
+        (best,) = best_ranks(parts, self.f, 1)
         return [rows[best] for rows in parts]
 
 
@@ -92,10 +92,8 @@ class MultiKrum(Krum):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        if self.m is not None and not is_whole(self.m, 1):
-            raise ValueError(
-                f"m={self.m!r}: it must be a whole number of at least 1, the vectors to average, or None for n − f"
-            )
+        if self.m is not None:
+            check_whole("m", self.m, 1, "the vectors to average, or None for n − f")
 
     @property
     def fewest(self) -> int:
@@ -103,5 +101,5 @@ class MultiKrum(Krum):
         return max(super().fewest, (self.m or 0) + self.f)
 
     def combine(self, parts: Sequence[Tensor]) -> list[Tensor]:
-        best = chosen(parts, self.f, self.m or parts[0].shape[0] - self.f)
+        best = best_ranks(parts, self.f, self.m or parts[0].shape[0] - self.f)
         return [rows[best].mean(dim=0) for rows in parts]

@@ -18,6 +18,7 @@ from torch import Tensor
 
 from manyhands.catalogue import Reference
 from manyhands.consistency.robust.aggregation import Aggregation
+from manyhands.consistency.robust.krum import Krum
 
 
 @dataclass(frozen=True)
@@ -25,13 +26,7 @@ class Mean(Aggregation):
     """The arithmetic mean; tolerates no arbitrary vector."""
 
     name: ClassVar[str] = "mean"
-    paper: ClassVar[Reference] = Reference(
-        "Blanchard, El Mhamdi, Guerraoui & Stainer",
-        "Machine learning with adversaries: Byzantine tolerant gradient descent",  # Lemma 1: linear rules tolerate none
-        2017,
-        "NeurIPS, arXiv:1703.02757",
-        survey="VI-A",
-    )
+    paper: ClassVar[Reference] = Krum.paper  # Lemma 1: linear rules tolerate none
 
     def bears(self, vectors: int) -> int:
         """None."""

@@ -31,8 +31,8 @@ import torch
 from torch import Tensor
 
 from manyhands.communication.communicator import Communicator
-from manyhands.consistency.agreement import agree_on_unused, rows_of_all, weight_of
-from manyhands.consistency.clipping import clip_
+from manyhands.consistency.agreement import gather_rows_, gradients_together, rows_of_all, weight_of
+from manyhands.consistency.clipping import clip_and_update
 from manyhands.consistency.robust.aggregation import Aggregation, is_row_finite
 from manyhands.contract import Batch, Replica, Worker
 from manyhands.errors import BadInput, NonFiniteLoss
@@ -60,12 +60,11 @@ class RobustWorker(Worker):
 
     def step(self, batch: Batch) -> Tensor:
         replica, rank = self.replica, self.comm.rank
-        loss, count = replica.gradients(batch)
-        if replica.watching:
-            agree_on_unused(replica, self.comm)
+        loss, count = gradients_together(replica, self.comm, batch)
         # This returns only after all workers have called it, so all have finished reading the rows of the last step.
         samples, weights = self._gather_counts(batch.count, weight_of(loss, count))
-        self._gather_rows()
+        for piece, rows in zip(replica.pieces, self._rows, strict=True):
+            gather_rows_(rows, piece.grad, self.comm)
         expected = [p for p, (n, weight) in enumerate(zip(samples, weights, strict=True)) if n and weight]
         failed = [p for p in expected if not (math.isfinite(weights[p]) and is_row_finite(self._rows, p))]
         if len(expected) < self.rule.fewest:
@@ -81,8 +80,9 @@ class RobustWorker(Worker):
                     p, f"the loss or the gradient of worker {p} is not finite, so {self.rule} leaves it out"
                 )
             idle = sum(1 for n, weight in zip(samples, weights, strict=True) if weight and not n)
-            self._aggregate([p for p in expected if p not in failed], self.rule.without(len(failed)))
-            self._update(len(expected) / (len(expected) + idle))
+            voters = [p for p in expected if p not in failed]
+            self._aggregate(voters, self.rule.without(len(failed)), len(expected) / (len(expected) + idle))
+            clip_and_update(replica, self.comm)
         if rank in failed:  # leaves its loss out of the mean, as for a worker without samples
             replica.count = 0.0
             return torch.zeros(())
@@ -94,28 +94,14 @@ class RobustWorker(Worker):
             counts = rows_of_all(torch.tensor([samples, weight], dtype=torch.float64), self.comm)
         return counts[:, 0].int().tolist(), counts[:, 1].tolist()
 
-    def _gather_rows(self) -> None:
-        comm = self.comm
-        for piece, rows in zip(self.replica.pieces, self._rows, strict=True):
-            n = piece.grad.numel()
-            rows[comm.rank].copy_(piece.grad)
-            comm.all_gather(rows, [(p * n, (p + 1) * n) for p in range(comm.size)]).wait()
-
     def _warn_once(self, key: int | str, message: str) -> None:
         if key not in self._warned and self.comm.rank == 0:
             log.warning("step %s: %s (logged only once)", self.comm.step, message)
         self._warned.add(key)
 
-    def _aggregate(self, voters: list[int], rule: Aggregation) -> None:
+    def _aggregate(self, voters: list[int], rule: Aggregation, scale: float) -> None:
         parts = self._rows if len(voters) == self.comm.size else [rows[voters] for rows in self._rows]
         for piece, vector in zip(self.replica.pieces, rule.combine(parts), strict=True):
             piece.grad.copy_(vector)
-
-    def _update(self, scale: float) -> None:
-        replica = self.replica
-        if scale != 1.0:
-            for piece in replica.pieces:
+            if scale != 1.0:
                 piece.grad.mul_(scale)
-        clip_(replica, self.comm, [(0, piece.flat.numel()) for piece in replica.pieces], sliced=False)
-        for piece in replica.pieces:
-            replica.apply(piece, 0, piece.flat.numel())
