@@ -12,16 +12,18 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from torch import nn
+from torch.utils.data import TensorDataset
 
 import manyhands as mh
 from manyhands.consistency.diloco import outer_step
 from manyhands.consistency.elastic import BETA, stable_alpha, stretch
-from manyhands.consistency.map_reduce import Partial, map_part, mean_over, reduce_parts
+from manyhands.consistency.map_reduce import Partial, average_models, reduce_parts
 from manyhands.contract import Setting
 from manyhands.errors import BadInput, InvalidPlan, NonFiniteLoss
 from manyhands.plan import strategy_from
 from manyhands.testing import run_ranks
 from manyhands.training.checkpoints import checkpoint
+from manyhands.training.samples.sampler import order
 from tests.consistency import jobs
 from tests.consistency.jobs import problem
 from tests.matrices import halved
@@ -60,6 +62,11 @@ WAYS = (
     *("local(every=3)", "local(every=2, state='average')", "diloco(inner=2)"),
     *("elastic(every=2)", "elastic(every=2, mode='round_robin')"),
 )
+
+
+def mean_over(statistic, parts) -> torch.Tensor:
+    total, count = reduce_parts((Partial(i, *statistic(part)) for i, part in enumerate(parts)), len(parts))
+    return total / count
 
 
 def run(text: str, on: str, size: int, spec: dict) -> list[dict]:
@@ -677,7 +684,7 @@ def test_order_and_repeated_tasks_change_no_bit_and_a_retried_one_counts_once(dr
     data = torch.randn(tasks, 3, generator=generator)
 
     def result(task: int) -> Partial:
-        return map_part(task, lambda row: (row * 0.1, 2), data[task])
+        return Partial(task, data[task] * 0.1, 2)
 
     total, count = reduce_parts([result(task) for task in range(tasks)], tasks)
     came = [*range(tasks), *again]
@@ -695,6 +702,37 @@ def test_a_part_that_no_task_has_computed_is_named():
         reduce_parts([one], 1)
     with pytest.raises(ValueError, match="every part"):
         reduce_parts([], 0)
+
+
+def test_separate_runs_whose_models_are_averaged_are_parallel_sgd():
+    generator = torch.Generator().manual_seed(1)
+    x, y = torch.randn(48, 5, generator=generator).double(), torch.arange(48) % 3
+
+    def state_after_an_epoch(samples: torch.Tensor, workers: int) -> dict:
+        data = TensorDataset(x[samples], y[samples])
+        task = mh.Task(model=f"{HERE}:model", data=data, optimizer=f"{HERE}:momentum", batch_size=4 * workers, seed=4)
+        plan = mh.Plan(strategy="parallel_sgd", workers=workers, transport="threads", engine="eager")
+        return mh.train(task, plan, progress=False).state
+
+    together = state_after_an_epoch(torch.arange(48), 3)
+    # Task p gets the samples of worker p, placed so that its own shuffle brings them in that worker's order.
+    parts = order(48, 4, 0).view(4, 3, 4).transpose(0, 1).flatten(1)[:, order(16, 4, 0).argsort()]
+    apart = average_models([(p, state_after_an_epoch(parts[p], 1)) for p in (2, 0, 2, 1)], tasks=3)
+    torch.testing.assert_close(apart, dict(together), rtol=0, atol=JOINED)
+
+
+def test_an_average_of_models_keeps_dtypes_and_takes_whole_numbers_from_task_0():
+    def state(value: int) -> dict:
+        return {str(dtype): torch.tensor(value, dtype=dtype) for dtype in (torch.half, torch.complex64, torch.int64)}
+
+    mean = average_models([(1, state(49152)), (0, state(32768))], tasks=2)  # the sum is too large for half
+    torch.testing.assert_close(mean, state(40960) | {"torch.int64": torch.tensor(32768)}, rtol=0, atol=0)
+
+
+@pytest.mark.parametrize("other", [{"weight": torch.ones(1)}, {}])
+def test_different_models_are_not_averaged(other):
+    with pytest.raises(ValueError, match="task 1 differs from task 0 in weight"):
+        average_models([(0, {"weight": torch.ones(2)}), (1, other)], tasks=2)
 
 
 # -- resume ------------------------------------------------------------------------------------------------------------

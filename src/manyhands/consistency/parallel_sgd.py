@@ -10,7 +10,7 @@ divides the variance of the result by P and does not change its bias. Networks t
 useful mean.
 
 The paper gives each machine a part of the data for one pass. Here a worker's share is drawn anew in every epoch, so an
-epoch is the paper's pass. `map_reduce` has the same algorithm for tasks that fail and are run again.
+epoch is the paper's pass. For separate jobs that cannot talk even at the end, see `map_reduce.average_models`.
 
 Payload: none in any step; each average, at the end or for an evaluation, is counted as ``consensus``.
 Guarantee: only for one worker; otherwise an approximation.
