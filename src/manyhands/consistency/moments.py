@@ -54,7 +54,7 @@ def _average(
     """One all-reduce over all ``places``, concatenated; this worker adds zeros for what it does not hold."""
     lengths = [hi - lo for _, _, lo, hi in places]
     flat = torch.zeros(sum(lengths), dtype=dtype, device=device)
-    parts = flat.split(lengths)
+    parts = torch.split(flat, lengths)
     for place, part in zip(places, parts, strict=True):
         if place in held:
             part.copy_(held[place].reshape(-1))

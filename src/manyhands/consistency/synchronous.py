@@ -31,7 +31,6 @@ robust rule it is an approximation, since all workers have the same weight, as i
 from __future__ import annotations
 
 import contextlib
-import math
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import ClassVar, Literal
@@ -109,10 +108,16 @@ class Synchronous(Compressing):
         return "own" if alone else "common"
 
     def traffic_of(self, shapes: Sequence[Shape], size: int, itemsize: int = 4) -> Traffic:
-        """2(P−1)/P · n elements, or what a compressor sends for them; (P−1) · n under a robust rule."""
+        """As `traffic`; with compression, what the compressor sends for tensors of these shapes."""
+        if not self.compresses:
+            return super().traffic_of(shapes, size, itemsize)
+        return Traffic(*self.mean_B(shapes, size, itemsize))
+
+    def traffic(self, numel: int, size: int, itemsize: int = 4) -> Traffic:
+        """2(P−1)/P · n elements, as reduce-scatter and all-gather or as all-reduce; (P−1) · n under a robust rule."""
         if self.compresses:
-            return Traffic(*self.mean_B(shapes, size, itemsize))
-        n_B = sum(map(math.prod, shapes)) * itemsize
+            return self.traffic_of(((numel,),), size, itemsize)
+        n_B = numel * itemsize
         if self.aggregate != "mean":
             return Traffic(reference_B("all_gather", size * n_B, size), size - 1)
         if self.update == "replicated":

@@ -4,8 +4,8 @@
 
 Rounds do not wait for workers that are *aside* (at an evaluation, or finished): a round ends with min(n, all remaining
 workers). The mean is accumulated, which takes one vector; a rule needs all n vectors. A rule treats vectors that are
-not finite, and too few vectors, as in `robust.lockstep`. A round is decided as a whole: which gradients are in time and,
-by Krum's rule, which of them counts, is the same for all shards. So they lie on one server.
+not finite, and too few vectors, as in `robust.lockstep`. A round is decided as a whole: which gradients are in time
+and, by Krum's rule, which of them counts, is the same for all shards. So they lie on one server.
 
 `Round` has the state and the arithmetic. It lies in memory that the caller provides: common memory under a lock
 (`common_store`), a window (`window_store`), or a server rank's own memory (`server`).
