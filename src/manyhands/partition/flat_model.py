@@ -71,6 +71,8 @@ class FlatModel:
         self.model, self.optimizer = model, optimizer
         self.blocks = dict(blocks or {})
         self.update_s = 0.0
+        #: Called when a "compute" or an "update" has ended, with the time at which it began; for a trace.
+        self.observe: Callable[[str, float], None] | None = None
         self.updated = 0  # number of elements that `apply` has updated so far
         self.pieces: list[Piece] = []
         self.watching = True
@@ -192,6 +194,8 @@ class FlatModel:
         self._updates(i, lo, hi)
         self.updated += hi - lo
         self.update_s += time.perf_counter() - t0
+        if self.observe is not None:
+            self.observe("update", t0)
 
     def add_l2(self, bounds: Sequence[tuple[int, int]]) -> None:
         if self._l2 and not self._decayed:

@@ -149,6 +149,8 @@ class DataReplica(FlatModel):
             if ready is not None:
                 self._announcing(ready).finish(loss, count)
         self.compute_s += time.perf_counter() - t0
+        if self.observe is not None and self.pipeline is None:  # a pipeline reports each of its actions
+            self.observe("compute", t0)
         self.count = count
         return loss, count
 

@@ -21,7 +21,7 @@ import math
 import platform
 import time
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -51,10 +51,7 @@ class Recorder:
 
     @classmethod
     def of(cls, run: Run) -> Recorder:
-        """Start recording a run that is about to take its first step. Collective.
-
-        Replaces methods of the run's worker and replica, so that a run without a trace has nothing in its way.
-        """
+        """Start recording a run that is about to take its first step. Collective."""
         comm, replica = run.comm, run.replica
         self = cls(comm.context, MOST // comm.size)
         with comm.counting("control"):
@@ -63,9 +60,7 @@ class Recorder:
         comm.context.counters = _Watched(self, comm.counters)
         if replica.pipeline is not None:
             replica.pipeline.observe = lambda action, begun, ended: self.add("compute", str(action), begun, ended)
-        else:
-            replica.gradients = self._recorded(replica.gradients, "compute")  # type: ignore[method-assign]
-        replica.apply = self._recorded(replica.apply, "update")  # type: ignore[method-assign]
+        replica.observe = lambda kind, begun: self.add(kind, kind, begun, _clock())
         return self
 
     def add(self, kind: str, name: str, begun: float, ended: float) -> None:
@@ -79,8 +74,10 @@ class Recorder:
     def during(self, kind: str) -> Iterator[None]:
         """Record what happens inside, except what has a kind of its own."""
         begun = _clock()
-        yield
-        self.add(kind, kind, begun, _clock())
+        try:
+            yield
+        finally:
+            self.add(kind, kind, begun, _clock())
 
     def write(self, run: Run, file: Path) -> str:
         """Write all workers' spans into ``file``, by rank 0; return why that failed, or an empty text. Collective.
@@ -121,16 +118,6 @@ class Recorder:
         except Exception as e:  # the trained model is worth more than its trace
             return str(e)
         return ""
-
-    def _recorded(self, call: Callable[..., Any], kind: str) -> Callable[..., Any]:
-        def around(*arguments: Any, **named: Any) -> Any:
-            begun = _clock()
-            try:
-                return call(*arguments, **named)
-            finally:
-                self.add(kind, kind, begun, _clock())
-
-        return around
 
 
 class _Watched(Counters):

@@ -128,6 +128,8 @@ class GraphReplica(DataReplica):
             loss, finite = self.runtime.train(batch.inputs, batch.target, batch.count)
         waited, updated = self._comm.counters.wait_s - waited, self.update_s - updated
         self.compute_s += time.perf_counter() - t0 - waited - updated
+        if self.observe is not None:
+            self.observe("compute", t0)
         if not finite:
             raise NonFiniteLoss(self._comm.step)
         self.count = float(batch.count)
