@@ -5,9 +5,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from manyhands.cluster import Cluster, Figure, Link, clusters
-from manyhands.cluster.description import LEVELS, plausible
 from manyhands.cluster.figure import UNITS
 from manyhands.cluster.file import dumps, load, parse, read, write
+from manyhands.cluster.hardware import LEVELS, plausible
 from manyhands.errors import BadInput, UnknownName
 
 SMALL = """name = "small"

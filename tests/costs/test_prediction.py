@@ -13,8 +13,8 @@ from hypothesis import strategies as st
 import manyhands as mh
 from manyhands import verbs
 from manyhands.cluster import load
-from manyhands.cluster.description import Node
 from manyhands.cluster.figure import Figure
+from manyhands.cluster.hardware import Node
 from manyhands.cluster.measured import Curve, Measured
 from manyhands.communication.counting import reference_B
 from manyhands.communication.topology import Mesh
@@ -27,9 +27,9 @@ from manyhands.costs.lone_stage import END, LoneHandover, feed
 from manyhands.costs.prediction import computed
 from manyhands.costs.profile_cache import Profile
 from manyhands.errors import BadInput
-from manyhands.partition.pipeline.description import parse
 from manyhands.partition.pipeline.handover import Form
 from manyhands.partition.pipeline.pipedream import pipedream
+from manyhands.partition.pipeline.pipelining import parse
 from manyhands.partition.pipeline.replica import PipelineReplica
 from manyhands.partition.pipeline.schedule import Action, makespan
 from manyhands.partition.pipeline.stages import cut_into_stages

@@ -11,7 +11,7 @@ from manyhands.cli import searching
 from manyhands.cluster import load
 from manyhands.contract import Measurement, Spread, StepParts
 from manyhands.costs.prediction import Prediction
-from manyhands.costs.search import costs, engine, ranking, space
+from manyhands.costs.search import costs, ranker, ranking, space
 from manyhands.costs.search.ranking import Point, Ranked, Refused
 from manyhands.errors import BadInput, InvalidPlan, Problem
 from manyhands.plan import Facts, Plan, resolve
@@ -79,7 +79,7 @@ def decide(plan):
 
 
 def search(plans, pricer, **more):
-    return engine.search(plans, decide, pricer, **more)
+    return ranker.search(plans, decide, pricer, **more)
 
 
 def some(*strategies, workers=(1, 2, 4)):
@@ -141,7 +141,7 @@ def test_every_problem_of_the_lists_is_told_at_once():
 
 def test_what_a_search_cannot_be_told():
     with pytest.raises(InvalidPlan) as e:
-        engine.check(measure=3, limit=0, price=-1.0, here=False, cluster="dgx_h100", study={})
+        ranker.check(measure=3, limit=0, price=-1.0, here=False, cluster="dgx_h100", study={})
     assert len(e.value.problems) == 4
     assert "measure=3 on cluster dgx_h100" in str(e.value)
 
@@ -305,7 +305,7 @@ def test_the_first_are_run_and_put_in_the_order_of_what_they_took():
         assert [round(s, 3) for s in plans.values()] == [0.1, 0.11, 0.12]  # ten steps an epoch
         return {plan: taken[plan.workers] for plan in plans}
 
-    ranked = engine.measured(found, run, 3)
+    ranked = ranker.measured(found, run, 3)
     assert [each.plan.workers for each in ranked.ranked] == [2, 1, 4, 8]
     assert ranked.ranked[0].timed.epoch_s == pytest.approx(1.0)
     assert ranked.ranked[1].timed.spread == pytest.approx(0.02 / 0.24)

@@ -16,7 +16,7 @@ from manyhands.data.boolean_trees import boolean_trees
 from manyhands.data.list_reduction import list_reduction
 from manyhands.errors import ManyhandsError
 from manyhands.partition.ampnet.graph import Graph, graph_of
-from manyhands.partition.ampnet.list_reduction import list_rnn
+from manyhands.partition.ampnet.list_rnn import list_rnn
 from manyhands.partition.ampnet.place import place_nodes
 from manyhands.partition.ampnet.replica import GraphReplica, keep_nodes
 from manyhands.partition.ampnet.strategy import AMPNet

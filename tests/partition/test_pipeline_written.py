@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 
 import manyhands as mh
 from manyhands.errors import BadInput
-from manyhands.partition.pipeline import description, schedules
+from manyhands.partition.pipeline import pipelining, schedules
 from manyhands.partition.pipeline.schedule import Schedule
 from manyhands.testing import run_ranks
 from tests.partition import pipelines
@@ -30,19 +30,19 @@ def trained(pipeline, **how):
 )
 def test_what_a_schedule_prints_can_be_said(ranks, micro_batches, name):
     made = schedules.load(name)(ranks, micro_batches)
-    said = description.Pipelining("written", (("rows", str(made)),))
-    again = description.parse(str(said))
+    said = pipelining.Pipelining("written", (("rows", str(made)),))
+    again = pipelining.parse(str(said))
     assert again.micro_batches == micro_batches
     assert again.schedule_for(ranks, micro_batches) == made
-    assert description.parse(str(again)) == again
+    assert pipelining.parse(str(again)) == again
 
 
 def test_rows_a_file_and_a_function_are_one_schedule(tmp_path):
     (tmp_path / "mine.txt").write_text(GRID)
-    said = description.parse(f"written(file={str(tmp_path / 'mine.txt')!r}, cut='hidden2')")
+    said = pipelining.parse(f"written(file={str(tmp_path / 'mine.txt')!r}, cut='hidden2')")
     assert str(said) == "written(rows='rank 0 F0 F1 · B0 F2 B1 · B2 / rank 1 · F0 B0 F1 B1 F2 B2 ·', cut='hidden2')"
-    assert said.schedule_for(2, 3) == description.parse(f"written(rows={ROWS!r})").schedule_for(2, 3)
-    assert said.schedule_for(2, 3) == description.parse(f"{__name__}:mine").schedule_for(2, 3)
+    assert said.schedule_for(2, 3) == pipelining.parse(f"written(rows={ROWS!r})").schedule_for(2, 3)
+    assert said.schedule_for(2, 3) == pipelining.parse(f"{__name__}:mine").schedule_for(2, 3)
 
 
 def mine(ranks: int, micro_batches: int) -> Schedule:

@@ -291,9 +291,9 @@ def lbfgs(model):
 
 
 def through_a_checkpoint(state):
-    """As `training.checkpoints.state` hands it over: whole tensors, and only their dims tell what they are."""
+    """As `training.checkpoints.run_state` hands it over: whole tensors, and only their dims tell what they are."""
     from manyhands.contract import StateSlice
-    from manyhands.training.checkpoints.state import assemble
+    from manyhands.training.checkpoints.run_state import assemble
 
     return [
         StateSlice(name, key, *((0, v.numel()) if v.dim() else (-1, -1)), v.clone())

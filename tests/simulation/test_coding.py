@@ -6,7 +6,7 @@ import manyhands as mh
 from manyhands.communication.compression import compressors
 from manyhands.communication.compression.compressor import compressor_from
 from manyhands.communication.compression.layout import Layout
-from manyhands.communication.compression.rehearsal import codings, takes_sums, typical_B
+from manyhands.communication.compression.without_values import codings, takes_sums, typical_B
 from manyhands.communication.counting import reference_B
 from manyhands.simulation import coding, sizes
 from manyhands.simulation.coding import Coding

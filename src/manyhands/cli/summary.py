@@ -15,7 +15,7 @@ from manyhands.task import Task, described
 if TYPE_CHECKING:
     from manyhands.costs.memory.parts import Footprint
     from manyhands.costs.prediction import Prediction
-    from manyhands.simulation.running import Simulation
+    from manyhands.simulation.simulator import Simulation
     from manyhands.verbs import Result
 
 Rows = list[tuple[str, str]]

@@ -33,8 +33,8 @@ import tomli_w
 
 from manyhands import text_files
 from manyhands.catalogue import Catalogue
-from manyhands.cluster.description import LEVELS, Cluster, Device, Link, Node, plausible
 from manyhands.cluster.figure import Figure, Plausible
+from manyhands.cluster.hardware import LEVELS, Cluster, Device, Link, Node, plausible
 from manyhands.cluster.location import Location
 from manyhands.cluster.tables import measured_from, measured_text
 from manyhands.errors import BadInput, UnknownName

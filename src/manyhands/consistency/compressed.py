@@ -32,9 +32,9 @@ from manyhands.communication.compression import parcel
 from manyhands.communication.compression.compressor import Compressor, compressor_from
 from manyhands.communication.compression.layout import Layout, Shape
 from manyhands.communication.compression.one_shot import OneShot
-from manyhands.communication.compression.rehearsal import codings, rehearse
 from manyhands.communication.compression.state import State
 from manyhands.communication.compression.table_rows import mean_of_rows
+from manyhands.communication.compression.without_values import codings, rehearse
 from manyhands.communication.counting import reference_B
 from manyhands.consistency.agreement import (
     gather_weights,

@@ -45,7 +45,7 @@ class Plan:
                    any strategy that has one
     tensor         which modules are split along the mesh's tensor axis (`partition.tensor.rules`), or a scheme that
                    splits the network (`partition.tensor.schemes`)
-    pipeline       the schedule of the mesh's pipeline axis, and where stages begin (`partition.pipeline.description`)
+    pipeline       the schedule of the mesh's pipeline axis, and where stages begin (`partition.pipeline.pipelining`)
     shard          what workers divide instead of each holding all of it (ZeRO): 1 optimizer state, 2 gradients too, 3
                    parameters too (`partition.sharded`)
     micro_batches  number of passes over a worker's share, whose gradients are added (gradient accumulation, bunch

@@ -31,7 +31,7 @@ from manyhands.communication.compression.compressor import Compressor
 from manyhands.communication.compression.layout import Layout, Shape
 from manyhands.communication.compression.meter import FIRST
 from manyhands.communication.compression.one_shot import OneShot
-from manyhands.communication.compression.rehearsal import sample, takes_sums
+from manyhands.communication.compression.without_values import sample, takes_sums
 from manyhands.simulation.folded import FoldedCommunicator
 from manyhands.simulation.timing import repeated, threads
 

@@ -27,9 +27,9 @@ from manyhands.plan.cuts import cut_of
 from manyhands.task import Task, described
 from manyhands.training import memory
 from manyhands.training.averaging import Average
+from manyhands.training.checkpoints.run_state import own_process
 from manyhands.training.checkpoints.same_run import Signature
 from manyhands.training.checkpoints.save_and_resume import resume
-from manyhands.training.checkpoints.state import own_process
 from manyhands.training.gather import from_first
 from manyhands.training.model_division import divide
 from manyhands.training.run import Options, Run, Since, device_of, replicas

@@ -24,7 +24,7 @@ from manyhands.verbs.train import train
 if TYPE_CHECKING:
     from manyhands.cluster import Cluster
     from manyhands.costs.prediction import Source
-    from manyhands.costs.search.engine import Samples
+    from manyhands.costs.search.ranker import Samples
     from manyhands.costs.search.ranking import Ranking
 
 #: Seconds of training for each measured plan in a round, and the number of rounds over all plans.
@@ -71,7 +71,7 @@ def search(
     """
     from manyhands.costs import engine_choice, prediction
     from manyhands.costs.given import Given
-    from manyhands.costs.search import costs, engine, space
+    from manyhands.costs.search import costs, ranker, space
 
     if compute is not None and compute not in prediction.SOURCES:
         raise UnknownName("source of the computing time", compute, prediction.SOURCES)
@@ -81,7 +81,7 @@ def search(
         )
     target, local, assumptions = priced_machine(cluster)
     notes = list(assumptions)
-    engine.check(
+    ranker.check(
         measure=measure, limit=limit, price=price_per_worker_hour, here=local, cluster=target.name, study=study
     )
     lists = space.check(
@@ -119,7 +119,7 @@ def search(
 
     folder = None if data_folder is None else str(data_folder)
     pricer = costs.Costs(Given(task, target, model, splits, local, folder), compute=compute, fresh=fresh)
-    ranking = engine.search(
+    ranking = ranker.search(
         plans,
         decide,
         pricer,
@@ -130,7 +130,7 @@ def search(
         notes=notes,
         here=local,
     )
-    return engine.measured(ranking, functools.partial(_run_briefly, task, folder), measure) if measure else ranking
+    return ranker.measured(ranking, functools.partial(_run_briefly, task, folder), measure) if measure else ranking
 
 
 def _run_briefly(task: Task, data_dir: str | None, plans: Mapping[Decided, float]) -> dict[Decided, list[float]]:

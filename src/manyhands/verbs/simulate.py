@@ -17,7 +17,7 @@ from manyhands.verbs.judging import judged, target_note
 if TYPE_CHECKING:
     from manyhands.cluster import Cluster
     from manyhands.simulation.failures import Failures
-    from manyhands.simulation.running import Simulation
+    from manyhands.simulation.simulator import Simulation
     from manyhands.simulation.stragglers import Stragglers
 
 #: The cluster if none is given: servers of 16 cores, as many as the plan needs.
@@ -58,11 +58,11 @@ def simulate(
     Raises `BadInput` before anything is computed, and what training raises.
     """
     from manyhands.cluster import Cluster, load
-    from manyhands.simulation import running
+    from manyhands.simulation import simulator
     from manyhands.simulation.failures import failures_from
 
-    options = running.Options(
-        running.kinds(stragglers),
+    options = simulator.Options(
+        simulator.kinds(stragglers),
         None if failures is None else failures_from(failures),
         compute_s,
         update_s,
@@ -94,7 +94,7 @@ def simulate(
         raise BadInput(
             "sizes with seconds or target_accuracy: a run without values needs a fixed length. Give steps or epochs."
         )
-    simulation = running.simulated(task, decision.plan, target, options, decision.model, splits)
+    simulation = simulator.simulated(task, decision.plan, target, options, decision.model, splits)
     if trace is not None:
         assert simulation.trace is not None
         simulation.trace.write(Path(trace))

@@ -10,8 +10,8 @@ import functools
 from collections.abc import Callable
 from pathlib import Path
 
-from manyhands.cluster.description import Cluster
 from manyhands.cluster.file import read
+from manyhands.cluster.hardware import Cluster
 
 
 @functools.cache

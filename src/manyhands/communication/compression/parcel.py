@@ -21,8 +21,8 @@ from manyhands.communication.communicator import Communicator
 from manyhands.communication.compression.compressor import Compressor
 from manyhands.communication.compression.layout import Layout
 from manyhands.communication.compression.one_shot import OneShot
-from manyhands.communication.compression.rehearsal import typical_B
 from manyhands.communication.compression.state import State
+from manyhands.communication.compression.without_values import typical_B
 
 
 def travels(compressor: Compressor) -> bool:

@@ -7,6 +7,7 @@ share a calibration.
 
 from __future__ import annotations
 
+import functools
 import hashlib
 import os
 import platform
@@ -27,6 +28,7 @@ from manyhands.training.conclusion import versions
 _MACHINE = ("processor", "cores", "memory_GB", "kernel")
 
 
+@functools.cache
 def processor() -> str:
     """The processor's name, as the system reports it."""
     try:

@@ -21,7 +21,7 @@ from manyhands.simulation.exchange_prices import Prices
 from manyhands.simulation.outcome import Clocks, Outcome
 from manyhands.simulation.pace import StepCost
 from manyhands.simulation.replica import sizes_of
-from manyhands.simulation.running import summed_up
+from manyhands.simulation.simulator import summed_up
 from manyhands.simulation.spans import Spans
 from manyhands.simulation.stragglers import Delays
 

@@ -2,6 +2,6 @@
 
 space      which plans to look at: lists of options, and their product
 costs      how long their steps compute, from a few measured ones
-engine     decides the plans, checks their memory, prices and ranks them
+ranker     decides the plans, checks their memory, prices and ranks them
 ranking    the order, ties, and how many workers are worth it
 """

@@ -29,7 +29,7 @@ from manyhands.costs import prediction
 from manyhands.costs.given import Given
 from manyhands.costs.prediction import ERRORS, Computed, Prediction, Source
 from manyhands.costs.profile import co_runners, profiles
-from manyhands.costs.search.engine import Pricer
+from manyhands.costs.search.ranker import Pricer
 from manyhands.costs.search.room import Room, plain
 from manyhands.errors import BadInput
 from manyhands.plan import Decided

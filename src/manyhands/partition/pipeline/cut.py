@@ -17,8 +17,8 @@ from manyhands.contract import Setting
 from manyhands.errors import BadInput, Problem
 from manyhands.partition.cut import Division, MakesReplica, Workload
 from manyhands.partition.inspection import batch_norms
-from manyhands.partition.pipeline import description
-from manyhands.partition.pipeline.description import MICRO_BATCHES, Pipelining
+from manyhands.partition.pipeline import pipelining
+from manyhands.partition.pipeline.pipelining import MICRO_BATCHES, Pipelining
 from manyhands.partition.pipeline.rehearsal import rehearse
 from manyhands.partition.pipeline.replica import PipelineReplica, keep_stages
 from manyhands.partition.pipeline.schedule import Schedule
@@ -37,7 +37,7 @@ class PipelineCut(LayerCut):
     @property
     def pipelining(self) -> Pipelining:
         """The schedule's name and options, and where stages begin."""
-        return description.parse(self.asked.pipeline)
+        return pipelining.parse(self.asked.pipeline)
 
     @property
     def in_step(self) -> bool:

@@ -11,11 +11,11 @@ from torch import nn
 
 from manyhands.communication.counting import reference_B
 from manyhands.partition.cut import Held, MakesReplica, Workload
-from manyhands.partition.pipeline import description
+from manyhands.partition.pipeline import pipelining
 from manyhands.partition.pipeline.cut import PipelineCut
-from manyhands.partition.pipeline.description import Pipelining
 from manyhands.partition.pipeline.pipedream import versions_of_stage
 from manyhands.partition.pipeline.pipedream_strategy import PipeDream
+from manyhands.partition.pipeline.pipelining import Pipelining
 from manyhands.partition.pipeline.stashing import StashingReplica
 
 
@@ -30,7 +30,7 @@ class PipeDreamCut(PipelineCut):
 
     @property
     def pipelining(self) -> Pipelining:
-        return description.parse(self.asked.pipeline, self.strategy)
+        return pipelining.parse(self.asked.pipeline, self.strategy)
 
     @property
     def makes_replica(self) -> MakesReplica:

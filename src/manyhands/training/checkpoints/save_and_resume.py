@@ -14,7 +14,7 @@ import torch
 from manyhands.consistency import buffers as buffer_policy
 from manyhands.errors import BadInput, DamagedFile
 from manyhands.text_files import replacing
-from manyhands.training.checkpoints import checkpoint, state
+from manyhands.training.checkpoints import checkpoint, run_state
 from manyhands.training.checkpoints.same_run import Signature, check_same_model, check_same_run, origin
 from manyhands.training.checkpoints.whole_model import averaged_model, part, together
 from manyhands.training.gather import first_decides
@@ -83,7 +83,7 @@ def resume(run: Run) -> None:
         if key in loaded.model:
             buffer.put(part(loaded.model[key], key, blocks).to(device))
     run.worker.rebase()
-    since = state.restore(saved, run.worker, run.plan.strategy, comm, run.schedule, device=device)
+    since = run_state.restore(saved, run.worker, run.plan.strategy, comm, run.schedule, device=device)
     run.cursor, run.history, run.trained_s = cursor, list(saved["history"]), saved["trained_s"]
     run.sampler.take_up(saved.get("place"))
     run.cut_short = saved["cut_short"]
@@ -104,7 +104,7 @@ def save(run: Run, cursor: Cursor, metrics: MetricsLog) -> str | None:
     run.replica.rest()
     parameters = run.worker.consensus()
     agreed = buffer_policy.agree(run.replica.places, replicas(run.comm), run.plan.buffers)  # type: ignore[arg-type]
-    run_state = state.collect(
+    collected = run_state.collect(
         run.worker,
         strategy,
         run.comm,
@@ -124,7 +124,7 @@ def save(run: Run, cursor: Cursor, metrics: MetricsLog) -> str | None:
     averaged = averaged_model(run, agreed)
     with run.replica.using(parameters, agreed) as model:
         values = together(model.state_dict(), run.replica.blocks, run.whole, run.comm)
-        if run_state is None or values is None:
+        if collected is None or values is None:
             run.comm.barrier()
             return None
         try:
@@ -134,7 +134,7 @@ def save(run: Run, cursor: Cursor, metrics: MetricsLog) -> str | None:
                 Path(run.options.out) / "checkpoints",
                 cursor.step,
                 model=values,
-                state=run_state,
+                state=collected,
                 ema=averaged,
                 keep=run.options.keep,
                 best=None if best is None else best.step,
