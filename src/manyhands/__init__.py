@@ -18,6 +18,8 @@ if TYPE_CHECKING:
     from manyhands.consistency.synchronous import Synchronous as Synchronous
     from manyhands.contract import Measurement as Measurement
     from manyhands.errors import ManyhandsError as ManyhandsError
+    from manyhands.own_loop.joining import join as join
+    from manyhands.own_loop.worker import LoopWorker as LoopWorker
     from manyhands.partition.whole_batch import gather as gather
     from manyhands.plan import Plan as Plan
     from manyhands.task import Task as Task
@@ -37,6 +39,8 @@ _WHERE = {
     "predict": "manyhands.verbs",
     "search": "manyhands.verbs",
     "Result": "manyhands.verbs",
+    "join": "manyhands.own_loop.joining",
+    "LoopWorker": "manyhands.own_loop.worker",
     "gather": "manyhands.partition.whole_batch",
     "Mesh": "manyhands.communication.topology",
     "Measurement": "manyhands.contract",
@@ -48,6 +52,7 @@ _WHERE = {
 }
 
 __all__ = [
+    "LoopWorker",
     "ManyhandsError",
     "Measurement",
     "Mesh",
@@ -60,6 +65,7 @@ __all__ = [
     "Task",
     "__version__",
     "gather",
+    "join",
     "predict",
     "search",
     "simulate",

@@ -15,6 +15,7 @@
     │   ├── DamagedPayload           a compressed vector does not fit its target; nothing was written
     │   ├── Vetoed                   a rank gave a weight that is not finite, which cancels the exchange on all ranks
     │   ├── DeadlineExceeded         a wait took longer than its deadline; names who waits for whom
+    │   ├── OutOfStep                the workers of an own loop make different calls; names who does what
     │   └── Deadlock                 no rank can continue (in a simulation this is found at once)
     ├── NotAlike                     internal: ranks differ in what they exchange, so they are simulated one by one
     └── NoNumbers                    internal: a simulation of sizes needs a value of a tensor
@@ -187,6 +188,10 @@ class DeadlineExceeded(CommunicationError):
             f"rank {rank} waited {seconds:.1f} s in {doing}{when} for {waiting_for}; "
             "a larger deadline (--timeout SECONDS) helps only if that rank is slow rather than stuck"
         )
+
+
+class OutOfStep(CommunicationError):
+    """The workers of an own loop make different calls where all have to make the same."""
 
 
 class Deadlock(CommunicationError):

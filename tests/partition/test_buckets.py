@@ -84,7 +84,7 @@ def test_what_is_announced_is_final_complete_and_in_order(bucket_B, micro_batche
             said.append((i, lo, hi, made.pieces[i].grad[lo:hi].clone(), float(loss), count))
 
         loss_now, count_now = made.gradients(batch(n), ready)
-        assert [s[:3] for s in said] == buckets.cut_into_buckets(made.pieces, made._spans, bucket_B)
+        assert [s[:3] for s in said] == buckets.cut_into_buckets(made.pieces, made.spans, bucket_B)
         assert made.runs == len(said)
         for i, lo, hi, gradient, loss_then, count_then in said:
             assert torch.equal(gradient, made.pieces[i].grad[lo:hi])
@@ -104,5 +104,5 @@ def test_buckets_go_out_while_backward_still_runs():
     made.model.first.weight.register_post_accumulate_grad_hook(lambda _: order.append("first layer done"))
     made.gradients(batch(), lambda i, lo, hi, *_: order.append((lo, hi)))
     made.gradients(batch(), lambda i, lo, hi, *_: order.append((lo, hi)))
-    last = made._spans[0][-1]
+    last = made.spans[0][-1]
     assert order.index((last.start, last.stop)) < order.index("first layer done")

@@ -136,7 +136,7 @@ def replica_of(model: Model, maker, *, grouped: bool = False) -> DataReplica:
 def update(replica: DataReplica, step: int, cuts: list[int], *, spare_from: int = 0, varied: bool = True) -> None:
     """One step in slices: each piece is cut where ``cuts`` fall."""
     flat, at = gradients(step, spare=step >= spare_from), 0
-    for span in (s for group in replica._spans for s in group):  # as the replica finds out in backward
+    for span in (s for group in replica.spans for s in group):  # as the replica finds out in backward
         span.unused = span.parameter is replica.model.spare and step < spare_from
     if varied:
         vary(replica.optimizer, step)

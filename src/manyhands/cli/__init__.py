@@ -57,6 +57,17 @@ def train(args: argparse.Namespace) -> Answer:
     return Answer(result.summary.as_dict(), lambda: summary.trained(task, result), status)
 
 
+def run_script(args: argparse.Namespace) -> Answer:
+    """Run a script with its own loop on several workers."""
+    _start_early(args)
+    with importing():
+        from manyhands.own_loop import script
+        from manyhands.plan import Plan
+
+    script.run(args.script, args.arguments, _given(args, "out", *vars(Plan())), all_output="all_output" in args)
+    return Answer(None)
+
+
 def _start_early(args: argparse.Namespace) -> None:
     """Import torch in the fork server while this process goes on, if worker processes will be forked."""
     from manyhands.communication import futex, transport_named, transports
@@ -220,6 +231,7 @@ def doctor(args: argparse.Namespace) -> Answer:
 
 COMMANDS = {
     "train": train,
+    "run": run_script,
     "predict": predict,
     "search": search,
     "simulate": simulate,

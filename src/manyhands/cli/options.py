@@ -10,12 +10,12 @@ text grammar, and costs 0.1 s of import, a third of what ``--help`` may take.
 from __future__ import annotations
 
 import argparse
-import math
 import sys
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, NoReturn
 
+from manyhands.cli.values import integer, integers, name_list, number, when
 from manyhands.errors import BadInput, UnknownName
 
 #: The kinds that ``manyhands list`` can list.
@@ -103,6 +103,7 @@ def declare() -> tuple[Parser, dict[str, Parser]]:
     known = {}
     for name, add_options, about in (
         ("train", _train, "train a model with one plan, on this machine or under a launcher"),
+        ("run", _run, "run a script with its own training loop (mh.join) on several workers"),
         ("predict", _predict, "predict what a plan costs before it runs: time of a step, bytes, memory"),
         ("search", _search, "find the fastest of many plans, and how many workers are worth it"),
         ("simulate", _simulate, "simulate a plan on a cluster that you do not have"),
@@ -118,7 +119,8 @@ def declare() -> tuple[Parser, dict[str, Parser]]:
             name, help=about, description=about[0].upper() + about[1:] + ".", epilog=EPILOG
         )
         add_options(known[name])
-        known[name].add_argument("--json", action="store_true", help="print the result as one JSON document")
+        if add_options is not _run:  # its output is the script's
+            known[name].add_argument("--json", action="store_true", help="print the result as one JSON document")
         known[name].add_argument("--verbose", action="store_true", help="log details to standard error")
     return parser, known
 
@@ -149,19 +151,19 @@ def _task_options(task: argparse._ArgumentGroup, *, default: Callable[[str], str
     _option(task, "--loss", "LOSS", "none if the model returns its own loss" + default("cross_entropy"))
     _option(task, "--optimizer", "OPT", "e.g. adamw(lr=1e-3)" + default("sgd(lr=0.1)"))
     _option(task, "--schedule", "SCHED", "how the learning rate changes with the steps, e.g. cosine" + default("none"))
-    _option(task, "--clip", "NORM", "largest norm of the gradient" + default("none"), _number)
+    _option(task, "--clip", "NORM", "largest norm of the gradient" + default("none"), number)
     size = task.add_mutually_exclusive_group()
-    _option(size, "--batch-size", "N", "samples in a step, of all workers together" + default("100"), _integer)
-    _option(size, "--batch-per-worker", "N", "samples of each worker in a step", _integer)
+    _option(size, "--batch-size", "N", "samples in a step, of all workers together" + default("100"), integer)
+    _option(size, "--batch-per-worker", "N", "samples of each worker in a step", integer)
     length = task.add_mutually_exclusive_group()
-    _option(length, "--epochs", "N", "passes over the data" + default("1"), _integer)
-    _option(length, "--steps", "N", "number of steps, instead of epochs", _integer)
-    _option(task, "--seconds", "S", "stop after this much training", _number)
-    _option(task, "--target-accuracy", "A", "stop at this accuracy on the test set, from 0 to 1", _number)
-    _option(task, "--seed", "N", "seed of the first weights and of the order of samples" + default("0"), _integer)
+    _option(length, "--epochs", "N", "passes over the data" + default("1"), integer)
+    _option(length, "--steps", "N", "number of steps, instead of epochs", integer)
+    _option(task, "--seconds", "S", "stop after this much training", number)
+    _option(task, "--target-accuracy", "A", "stop at this accuracy on the test set, from 0 to 1", number)
+    _option(task, "--seed", "N", "seed of the first weights and of the order of samples" + default("0"), integer)
     _option(task, "--metrics", "M,…", "more metrics of the test set, e.g. f1,top5 (see: manyhands list metrics)")
     _option(task, "--nonfinite", "WORD", "stop at a loss that is infinite or NaN, or skip the step" + default("stop"))
-    _option(task, "--ema", "D", "also keep an average of the weights, with this decay, e.g. 0.999", _number)
+    _option(task, "--ema", "D", "also keep an average of the weights, with this decay, e.g. 0.999", number)
 
 
 def _train(parser: Parser) -> None:
@@ -170,22 +172,38 @@ def _train(parser: Parser) -> None:
     _option(run, "--out", "DIR", "folder for the plan, metrics, summary and checkpoints", Path)
     _switch(run, "--resume", "continue the run in --out, with the options in its plan.toml")
     _file_options(run)
-    _option(run, "--evaluate", "WHEN", "epoch, end, never, or a number of steps (default: epoch)", _when)
-    _option(run, "--checkpoint", "WHEN", "epoch, end, or a number of steps (default: epoch)", _when)
-    _option(run, "--keep", "N", "how many of the newest checkpoints to keep (default: 3)", _integer)
+    _option(run, "--evaluate", "WHEN", "epoch, end, never, or a number of steps (default: epoch)", when)
+    _option(run, "--checkpoint", "WHEN", "epoch, end, or a number of steps (default: epoch)", when)
+    _option(run, "--keep", "N", "how many of the newest checkpoints to keep (default: 3)", integer)
     _option(run, "--keep-best", "METRIC", "also keep the best one by test_loss, test_accuracy or a metric, in DIR/best")
-    _option(run, "--patience", "N", "stop after N evaluations without an improvement", _integer)
+    _option(run, "--patience", "N", "stop after N evaluations without an improvement", integer)
     _option(run, "--log", "T,…", "log to tensorboard, wandb, mlflow or none (default: tensorboard, if installed)")
     _trace_option(run)
     _progress_option(run)
+
+
+def _run(parser: Parser) -> None:
+    plan = parser.add_argument_group("how the work is split; these replace what the script gives to mh.join")
+    _split_options(plan)
+    _option(plan, "--micro-batches", "N", "batches of the loader that make one update (default: 1)", integer)
+    _placement_options(plan)
+    _option(plan, "--timeout", "SECONDS", "longest wait for another worker (default: 1800)", number, dest="timeout_s")
+    _option(parser, "--out", "DIR", "folder for what the script gives to worker.note")
+    _switch(parser, "--all-output", "show what all workers print, not only worker 0")
+    _script(parser)
+
+
+def _script(parser: Parser) -> None:
+    parser.add_argument("script", type=Path, metavar="SCRIPT", help="a Python file")
+    parser.add_argument("arguments", nargs=argparse.REMAINDER, metavar="…", help="the script's own").required = False
 
 
 def _simulate(parser: Parser) -> None:
     _task_and_plan(parser)
     cost = parser.add_argument_group("cluster and times")
     _option(cost, "--cluster", "NAME|FILE", "a cluster's name or its TOML file (default: ethernet_10g)")
-    _option(cost, "--compute-s", "S", "seconds of a worker's forward and backward (default: measured here)", _number)
-    _option(cost, "--update-s", "S", "seconds of its update, with --compute-s (default: 0; measured with it)", _number)
+    _option(cost, "--compute-s", "S", "seconds of a worker's forward and backward (default: measured here)", number)
+    _option(cost, "--update-s", "S", "seconds of its update, with --compute-s (default: 0; measured with it)", number)
     _option(
         cost,
         "--stragglers",
@@ -204,7 +222,7 @@ def _simulate(parser: Parser) -> None:
     run = parser.add_argument_group("the run")
     _switch(run, "--sizes", "compute no numbers, only times and traffic; for thousands of workers")
     _trace_option(run)
-    _option(run, "--evaluate", "WHEN", "epoch, never, or a number of steps (default: epoch)", _when)
+    _option(run, "--evaluate", "WHEN", "epoch, never, or a number of steps (default: epoch)", when)
     _file_options(run)
 
 
@@ -222,7 +240,7 @@ def _search(parser: Parser) -> None:
         ("--threads", "threads", "threads per worker (default: 1, and cores / workers)"),
         ("--micro-batches", "micro_batches", "in a step (default: 1,2,4)"),
     ):
-        _option(lists, name, "N,…", help_text, _integers, dest=f"some_{key}")
+        _option(lists, name, "N,…", help_text, integers, dest=f"some_{key}")
     for name, key, help_text in (
         ("--strategy", "strategies", "may be repeated (default: synchronous, local, ssp, gossip)"),
         ("--mesh", "meshes", "data, or e.g. tensor=2, with replicas; may be repeated (default: data, and some cuts)"),
@@ -230,14 +248,15 @@ def _search(parser: Parser) -> None:
     ):
         _option(lists, name, name[2:].upper(), help_text, dest=f"some_{key}", action="append")
     _switch(lists, "--recompute", "also try pipelines that compute activations again", dest="some_recompute")
-    _option(lists, "--limit", "N", "largest number of plans (default: 1000)", _integer)
+    _option(lists, "--limit", "N", "largest number of plans (default: 1000)", integer)
     same = parser.add_argument_group("what all plans have in common")
+    _precision_option(same)
     _placement_options(same)
     cost = parser.add_argument_group("cluster and times")
     _cost_options(cost)
-    _option(cost, "--measure", "N", "also run the best N plans for some seconds, and rank by these times", _integer)
+    _option(cost, "--measure", "N", "also run the best N plans for some seconds, and rank by these times", integer)
     _option(cost, "--study", "DIR", "rank by the time to the target, known from the runs of this study", Path)
-    _option(cost, "--price", "P", "price of a worker for an hour", _number, dest="price_per_worker_hour")
+    _option(cost, "--price", "P", "price of a worker for an hour", number, dest="price_per_worker_hour")
     _file_options(parser.add_argument_group("the run"))
 
 
@@ -263,39 +282,48 @@ def _file_options(group: argparse._ArgumentGroup) -> None:
 def _task(parser: Parser) -> None:
     task = parser.add_argument_group("what to learn")
     _task_options(task, default=lambda value: f" (default: {value})")
-    _option(task, "--lr", "RATE", "learning rate, instead of the optimizer's", _number)
+    _option(task, "--lr", "RATE", "learning rate, instead of the optimizer's", number)
 
 
 def _task_and_plan(parser: Parser) -> None:
     _task(parser)
     plan = parser.add_argument_group("how the work is split")
-    _option(plan, "--strategy", "STRATEGY", "how the workers agree on an update (default: synchronous)")
-    _option(plan, "--workers", "N", "number of workers (default: what the launcher started, or cores)", _integer)
-    _option(plan, "--mesh", "AXES", "how workers divide data and model, e.g. data=2,tensor=2 (default: data=WORKERS)")
-    _option(plan, "--tensor", "RULES", "how layers are cut, e.g. 'up=column, down=row', or a scheme (default: auto)")
+    _split_options(plan)
     _option(plan, "--pipeline", "SCHEDULE", "schedule and stages, e.g. \"gpipe(cut='b2')\" (default: one_f_one_b)")
     _switch(plan, "--recompute", "compute a pipeline's activations again to save memory (default: False)")
+    _option(plan, "--micro-batches", "N", "micro-batches in a step (default: 1, of a pipeline 4 a stage)", integer)
+    _placement_options(plan)
+    fetchers = "processes that fetch samples for each worker (default: auto, some if fetching is slow)"
+    _option(plan, "--fetchers", "N", fetchers, when)
+    _option(plan, "--timeout", "SECONDS", "longest wait for another worker (default: 60.0)", number, dest="timeout_s")
+    _precision_option(plan)
+
+
+def _split_options(plan: argparse._ArgumentGroup) -> None:
+    """Add the options of a plan that mean the same in a script's own loop."""
+    _option(plan, "--strategy", "STRATEGY", "how the workers agree on an update (default: synchronous)")
+    _option(plan, "--workers", "N", "number of workers (default: what the launcher started, or cores)", integer)
+    _option(plan, "--mesh", "AXES", "how workers divide data and model, e.g. data=2,tensor=2 (default: data=WORKERS)")
+    _option(plan, "--tensor", "RULES", "how layers are cut, e.g. 'up=column, down=row', or a scheme (default: auto)")
     _option(
         plan,
         "--compress",
         "COMPRESSOR",
         "send compressed gradients: auto, or e.g. 'top_k(ratio=0.01)' (see: manyhands list compressors)",
     )
-    _option(plan, "--micro-batches", "N", "micro-batches in a step (default: 1, of a pipeline 4 a stage)", _integer)
     _option(plan, "--buffers", "POLICY", "which buffers the model keeps: auto, average, rank0 or local (default: auto)")
     _option(
-        plan, "--shard", "STAGE", "what is divided: 1 optimizer state, 2 also gradients, 3 also parameters", _integer
+        plan, "--shard", "STAGE", "what is divided: 1 optimizer state, 2 also gradients, 3 also parameters", integer
     )
-    _placement_options(plan)
-    _option(plan, "--threads", "N", "threads of each worker (default: 0, cores / workers)", _integer)
-    fetchers = "processes that fetch samples for each worker (default: auto, some if fetching is slow)"
-    _option(plan, "--fetchers", "N", fetchers, _when)
-    _option(plan, "--timeout", "SECONDS", "longest wait for another worker (default: 60.0)", _number, dest="timeout_s")
+    _option(plan, "--threads", "N", "threads of each worker (default: 0, cores / workers)", integer)
+
+
+def _precision_option(group: argparse._ArgumentGroup) -> None:
+    _option(group, "--precision", "P", "float32, bfloat16 (autocast) or flexpoint (simulated) (default: float32)")
 
 
 def _placement_options(group: argparse._ArgumentGroup) -> None:
-    """Add the options for where a plan runs: precision, transport, device, allocator, engine."""
-    _option(group, "--precision", "P", "float32, bfloat16 (autocast) or flexpoint (simulated) (default: float32)")
+    """Add the options for where a plan runs: transport, device, allocator, engine."""
     transport = "how workers exchange data: auto, single, threads, shared, gloo, nccl or mpi (default: auto)"
     _option(group, "--transport", "T", transport)
     _option(group, "--device", "D", "auto, cpu or cuda (default: auto)")
@@ -306,8 +334,8 @@ def _placement_options(group: argparse._ArgumentGroup) -> None:
 def _study(parser: Parser) -> None:
     parser.add_argument("name", nargs="?", default=None, metavar="NAME|FILE.toml", help="a built-in study, or a file")
     _option(parser, "--out", "DIR", "folder for rows and report; a study that has rows there continues", Path)
-    _option(parser, "--repeats", "N", "runs of each plan, unless its grid sets this (default: the study's)", _integer)
-    _option(parser, "--workers", "N", "largest number of workers (default: as the study says)", _integer)
+    _option(parser, "--repeats", "N", "runs of each plan, unless its grid sets this (default: the study's)", integer)
+    _option(parser, "--workers", "N", "largest number of workers (default: as the study says)", integer)
     _switch(parser, "--quick", "the short form of a built-in study")
     _switch(parser, "--dry-run", "only print what would run and how long that would take")
     _switch(parser, "--again", "also repeat the runs that --out already has")
@@ -333,7 +361,7 @@ def _list(parser: Parser) -> None:
 
 
 def _verify(parser: Parser) -> None:
-    _option(parser, "--workers", "N", "number of workers (default: 3, so that nothing divides evenly)", _integer)
+    _option(parser, "--workers", "N", "number of workers (default: 3, so that nothing divides evenly)", integer)
     _transport_option(parser, "single,threads,shared,gloo")
     _option(parser, "--strategy", "STRATEGY", "only this one; may be repeated", dest="strategies", action="append")
     _option(parser, "--optimizer", "OPT", "e.g. adam (default: sgd(lr=0.1))")
@@ -352,7 +380,7 @@ def _cost_options(cost: argparse._ArgumentGroup) -> None:
 
 
 def _transport_option(parser: Parser, default: str) -> None:
-    _option(parser, "--transport", "T,…", f"one or several (default: {default})", _name_list, dest="transports")
+    _option(parser, "--transport", "T,…", f"one or several (default: {default})", name_list, dest="transports")
 
 
 def _trace_option(group: argparse._ArgumentGroup) -> None:
@@ -361,35 +389,3 @@ def _trace_option(group: argparse._ArgumentGroup) -> None:
 
 def _progress_option(parser: Any) -> None:
     parser.add_argument("-q", "--no-progress", action="store_true", help="do not show progress")
-
-
-# -- values ------------------------------------------------------------------------------------------------------------
-
-
-def _when(text: str) -> str | int:
-    return int(text) if text.isdecimal() else text
-
-
-def _integer(text: str) -> int:
-    try:
-        return int(text)
-    except ValueError:
-        raise argparse.ArgumentTypeError(f"{text!r} is not a whole number") from None
-
-
-def _integers(text: str) -> list[int]:
-    return [_integer(number) for number in text.split(",")]
-
-
-def _name_list(text: str) -> list[str]:
-    return [name.strip() for name in text.split(",")]
-
-
-def _number(text: str) -> float:
-    try:
-        value = float(text)
-    except ValueError:
-        raise argparse.ArgumentTypeError(f"{text!r} is not a number") from None
-    if not math.isfinite(value):
-        raise argparse.ArgumentTypeError(f"{text!r} is not a finite number")
-    return value

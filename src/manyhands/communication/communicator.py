@@ -50,14 +50,18 @@ class Lock(Protocol):
     def __exit__(self, *_: object) -> None: ...
 
 
-class Board(Protocol):
-    """One counter per rank, visible to all ranks. Counters only grow."""
+class Bulletin(Protocol):
+    """One counter per rank, which only grows. Others see it soon, at the latest when its rank has called `read`."""
 
     def post(self, value: int) -> None:
         """Set this rank's counter."""
 
     def read(self) -> list[int]:
         """All counters, in rank order."""
+
+
+class Board(Bulletin, Protocol):
+    """Counters that all ranks see at once, and can wait for."""
 
     def wait(self, least: int, doing: str, *, rank: int | None = None) -> int:
         """Wait until the counters of the other ranks (or of ``rank``) are at least ``least``; return the lowest of all.
@@ -205,6 +209,11 @@ class Communicator(ABC):
     def board(self) -> Board:
         """A new board of counters, all 0. Collective; only where `shares_memory` or `one_sided`."""
         raise BadInput(f"transport={self.transport} has no memory that its workers share, so it has no board.")
+
+    @contextlib.contextmanager
+    def bulletin(self) -> Iterator[Bulletin]:
+        """New counters, all 0, also where there is no `board`. Collective."""
+        yield self.board()
 
     def access(self, operation: str, x: Tensor, *, at: int = 0) -> None:
         """Count ``x`` as payload read from (``pull``) or written to (``push``) memory that stands for a server.

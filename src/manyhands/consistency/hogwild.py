@@ -77,6 +77,11 @@ class Hogwild(Strategy):
     def __post_init__(self) -> None:
         check_choice("lock", self.lock, ("none", "one", "coordinate", "round_robin"))
 
+    @property
+    def needs_the_loop(self) -> str:
+        holds = self.lock in ("one", "coordinate")
+        return "it would hold a lock while the loop's code runs, which may wait for other workers." if holds else ""
+
     def traffic(self, numel: int, size: int, itemsize: int = 4) -> Traffic:
         """Nothing is sent."""
         return Traffic()

@@ -51,6 +51,10 @@ class ReplicaAverage(Strategy):
     def __post_init__(self) -> None:
         check_choice("what", self.what, ("gradients", "parameters"))
 
+    @property
+    def joins_gradients(self) -> bool:
+        return self.what == "gradients"
+
     def traffic(self, numel: int, size: int, itemsize: int = 4) -> Traffic:
         """(P−1) · n elements: an all-gather of P vectors."""
         return Traffic(reference_B("all_gather", size * numel * itemsize, size), size - 1)

@@ -61,6 +61,7 @@ class Sandblaster(Strategy):
     )
     identical: ClassVar[bool] = True
     whole_batch: ClassVar[bool] = True
+    needs_the_loop: ClassVar[str] = "it hands out parts of a batch to whichever worker is free."
     plain_alone: ClassVar[bool] = False
     sends_at_most: ClassVar[bool] = True  # the last slices are smaller, and a batch of few samples has fewer units
     steadier: ClassVar[str] = "with sandblaster, larger batches or a smaller lr"

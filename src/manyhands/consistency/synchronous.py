@@ -65,6 +65,7 @@ class Synchronous(Compressing):
         survey="VI-A",
     )
     identical: ClassVar[bool] = True
+    joins_gradients: ClassVar[bool] = True
 
     update: Literal["auto", "sharded", "replicated"] = "auto"
     aggregate: str = "mean"

@@ -84,6 +84,10 @@ class Block:
         places = self.take(torch.arange(math.prod(self.shape)).view(self.shape)).view(-1)
         whole.view(-1)[places[: self.own]] = part.reshape(-1)[: self.own]
 
+    def whole_like(self) -> Tensor:
+        """A tensor without values that has the whole one's shape and memory order."""
+        return torch.empty_permuted(self.shape, self.order or tuple(range(len(self.shape))), device="meta")
+
     def places(self) -> Tensor:
         """The index in the whole tensor's memory of each element, in the part's memory order: ``(numel,)``."""
         order = self.order or tuple(range(len(self.shape)))

@@ -1,4 +1,7 @@
-"""How replicas agree: `Strategy` describes it, `Worker` is the live state of a strategy on one rank."""
+"""How replicas agree: `Strategy` describes it, `Worker` is the live state of a strategy on one rank.
+
+The file is long because it lists everything that plans, predictions and loops may ask of a strategy.
+"""
 
 from __future__ import annotations
 
@@ -188,6 +191,16 @@ class Strategy(ABC):
         the step.
         """
         return False
+
+    @property
+    def joins_gradients(self) -> bool:
+        """Whether all workers update by one common gradient in every step, be it their mean or not."""
+        return self.averages_gradients
+
+    @property
+    def needs_the_loop(self) -> str:
+        """Why it cannot work in a user's own loop (`manyhands.join`); empty if it can."""
+        return "it updates parameters within forward and backward." if self.updates_within else ""
 
     @property
     def sends_at_most(self) -> bool:

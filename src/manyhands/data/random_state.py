@@ -36,7 +36,7 @@ def seed_pythons(seed: int) -> None:
 
 def capture(device: str, *, own_process: bool) -> dict[str, Any]:
     """The states of all generators, with that of the worker's GPU, in a form for checkpoints."""
-    torchs, (_, words, gauss), numpys = _states()
+    torchs, (_, words, gauss), numpys = states()
     state: dict[str, Any] = {"torch": torchs.view(torch.uint8)}
     if device != "cpu":
         state["cuda"] = torch.cuda.get_rng_state(device)
@@ -76,25 +76,26 @@ class Apart:
 
     def __enter__(self) -> None:
         _LOCK.acquire()
-        self._others = _states()
+        self._others = states()
         if self._seed is None:
-            _put(self._own)
+            put_states(self._own)
         else:
             seed_all(self._seed)
             self._seed = None
 
     def __exit__(self, *_: object) -> None:
-        self._own = _states()
-        _put(self._others)
+        self._own = states()
+        put_states(self._others)
         _LOCK.release()
 
 
-def _states() -> tuple[torch.Tensor, Any, Any]:
+def states() -> tuple[torch.Tensor, Any, Any]:
     """The states in the generators' own form, which is faster than that of `capture`; it is needed for every batch."""
     return torch.get_rng_state(), random.getstate(), np.random.get_state(legacy=False)
 
 
-def _put(states: tuple[torch.Tensor, Any, Any]) -> None:
+def put_states(states: tuple[Any, ...]) -> None:
+    """Restore the result of `states`."""
     torch.set_rng_state(states[0])
     random.setstate(states[1])
     np.random.set_state(states[2])

@@ -56,7 +56,7 @@ def lower(model: nn.Module, inputs: Any, *, part: bool = False) -> Lowered:
     inputs = torch.cat((inputs, inputs)) if len(inputs) < 2 else inputs.clone()
     while isinstance(model, nn.Sequential) and len(model) > 1 and getattr(model[0], "changes_layout_alone", False):
         model = model[1:]  # this module only helps torch's kernels
-    _check_modules(model)
+    check_modules(model)
     record = _Record(inputs)
     with restoring(model), torch.no_grad(), record:
         outputs = model(inputs)
@@ -184,7 +184,8 @@ def _with_batch_count(layer: Layer, model: nn.Module) -> Layer:
 # -- what a forward pass does not show ---------------------------------------------------------------------------------
 
 
-def _check_modules(model: nn.Module) -> None:
+def check_modules(model: nn.Module) -> None:
+    """Raise `Unfit` for hooks, branches and whatever else a chain would leave out."""
     if nn.modules.module._has_any_global_hook():  # type: ignore[no-untyped-call]
         raise Unfit("torch has hooks for all modules")
     for module in model.modules():

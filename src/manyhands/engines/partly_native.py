@@ -106,7 +106,7 @@ class Run:
     def __call__(self, x: Tensor) -> Tensor:
         """The outputs; gradients flow to the inputs and to the parameters."""
         outputs: Tensor = _Operator.apply(self, x, *self.parameters)  # type: ignore[no-untyped-call]
-        return outputs
+        return outputs.log_softmax(1) if self._lowered.logarithms else outputs
 
     def take(self) -> _Program:
         """A chain that is not in use; each is in use from its forward to its backward."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import dataclasses
 from collections import defaultdict
 from collections.abc import Sequence
 from typing import Any
@@ -112,6 +113,25 @@ class ClonedUpdate(SliceUpdate):
         if key not in state:
             state[key] = torch.zeros_like(part, dtype=values.dtype, memory_format=torch.preserve_format)
         in_memory_order(state[key], part)[lo:hi] = values
+
+
+class OptimizerState(ClonedUpdate):
+    """The state that the user's optimizer itself holds for a piece, in the same form; it is not for updating."""
+
+    def __init__(self, optimizer: torch.optim.Optimizer, piece: Piece, spans: Sequence[Span]) -> None:
+        SliceUpdate.__init__(self, optimizer, piece, spans, 0, piece.flat.numel())
+        self._clone, self._parts = optimizer, [s.parameter for s in self._spans]
+        self._known_options = optimizer.param_groups[0]
+
+    def load(self, state: Sequence[StateSlice]) -> None:
+        """Replace the state. Where ``state`` has none, the optimizer begins anew."""
+        state = [dataclasses.replace(s, values=s.values.clone()) for s in state if s.key != "used"]
+        for part in self._parts:
+            self._clone.state.pop(part, None)
+        if isinstance(self._clone, torch.optim.Adagrad) and self._parts:  # it has state before its first step
+            first = self._clone.defaults["initial_accumulator_value"]
+            self._clone.state.update(torch.optim.Adagrad(self._parts, initial_accumulator_value=first).state)
+        super().load(state)
 
 
 def _no_closure() -> Any:

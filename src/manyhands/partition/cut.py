@@ -112,6 +112,8 @@ class Cut(ABC):
 
     #: The axis of the mesh along which ranks get different parts, if a plan's ``tensor`` names this class.
     axis: ClassVar[str] = "tensor"
+    #: Why it cannot work in a user's own loop (`manyhands.join`); empty if that loop may call the divided model.
+    needs_the_loop: ClassVar[str] = "this cut runs forward and backward passes itself."
 
     def __str__(self) -> str:
         """The plan's option that divides the model, as text."""

@@ -78,8 +78,9 @@ class FlatModel:
         self.watching = True
         self._comm, self._divided, self._l2 = comm, divided, l2
         self._decayed = False  # whether this step's gradients include the L2 term already
-        self._spans: list[list[Span]] = []
-        self._updates = Updates(optimizer, self.pieces, self._spans)
+        #: For each piece, where its parameters lie.
+        self.spans: list[list[Span]] = []
+        self._updates = Updates(optimizer, self.pieces, self.spans)
         self._tables: dict[int, nn.Module] = {}  # for each sparse piece, the module that looks up rows in it
         self._index: dict[int, int] = {}
         self._left_out: list[nn.Parameter] = []
@@ -141,7 +142,7 @@ class FlatModel:
                 self._tables[len(self.pieces)] = sparse[table]
                 self._updates.rows[len(self.pieces)] = RowUpdate(self.optimizer, piece, spans[0].name)
             self.pieces.append(piece)
-            self._spans.append(spans)
+            self.spans.append(spans)
 
     def _axes(self, name: str) -> frozenset[str]:
         """The axes of the mesh along which workers hold the same part of the tensor ``name``."""
@@ -164,7 +165,7 @@ class FlatModel:
 
     def _start_alike(self) -> None:
         """Copy from rank 0 what lies in no piece: buffers, and parameters that are frozen or not updated."""
-        in_pieces = {id(s.parameter) for group in self._spans for s in group}
+        in_pieces = {id(s.parameter) for group in self.spans for s in group}
         others = [(name, p) for name, p in self.model.named_parameters() if id(p) not in in_pieces]
         self._left_out = [p for _, p in others if p.requires_grad]
         if self._left_out and self._comm.rank == 0:
@@ -197,6 +198,12 @@ class FlatModel:
         if self.observe is not None:
             self.observe("update", t0)
 
+    def set_used(self, piece: int, used: Sequence[float]) -> None:
+        """From now on update only those parameters of a piece whose entry in ``used`` is not 0."""
+        for span, is_used in zip(self.spans[piece], used, strict=True):
+            span.unused = not is_used
+        self._updates.look_again(piece)
+
     def add_l2(self, bounds: Sequence[tuple[int, int]]) -> None:
         if self._l2 and not self._decayed:
             for i, (lo, hi) in enumerate(bounds):
@@ -206,7 +213,7 @@ class FlatModel:
     def _add_l2(self, i: int, lo: int, hi: int) -> None:
         piece = self.pieces[i]
         # Parameters that are not updated must not count in the norm either.
-        runs = [s.within(lo, hi) for s in self._spans[i] if not s.unused] if self.watching else [(lo, hi)]
+        runs = [s.within(lo, hi) for s in self.spans[i] if not s.unused] if self.watching else [(lo, hi)]
         for start, stop in runs:
             if start < stop:
                 piece.grad[start:stop].add_(piece.flat[start:stop], alpha=self._l2)
@@ -214,7 +221,7 @@ class FlatModel:
 
     def norm(self, bounds: Sequence[tuple[int, int]]) -> Tensor:
         parts: dict[int, Tensor] = {}
-        for piece, spans, (lo, hi) in zip(self.pieces, self._spans, bounds, strict=True):
+        for piece, spans, (lo, hi) in zip(self.pieces, self.spans, bounds, strict=True):
             for s in spans:
                 start, stop = s.within(lo, hi)
                 if s.name in self.blocks:  # copied elements count only on the rank that owns them

@@ -109,7 +109,7 @@ class DataReplica(FlatModel):
         if precision == "bfloat16":
             device = next((p.device.type for p in model.parameters()), "cpu")
             self._autocast = lambda: torch.autocast(device, dtype=torch.bfloat16)
-        self._views = [(s.parameter, s.parameter.grad) for group in self._spans for s in group]
+        self._views = [(s.parameter, s.parameter.grad) for group in self.spans for s in group]
         self._view_cycle = itertools.cycle(self._views)
         self._callable_model: Callable[..., Any] = model
         self._engine: CheckedStep | None = None
@@ -122,14 +122,14 @@ class DataReplica(FlatModel):
         self._callable_model = program.model
         self.answering = program.answers or self.model
         if program.step is not None:
-            parameters = [s.parameter for group in self._spans for s in group]
+            parameters = [s.parameter for group in self.spans for s in group]
             self._engine = CheckedStep(program.step, name, parameters, sums=self._sums(), warns=self._comm.rank == 0)
 
     # -- gradients -------------------------------------------------------------------------------------------------
 
     @property
     def runs(self) -> int:
-        return runs(self.pieces, self._spans, self._bucket_B)
+        return runs(self.pieces, self.spans, self._bucket_B)
 
     def gradients(self, batch: Batch, ready: Ready | None = None) -> tuple[Tensor, float]:
         t0 = time.perf_counter()
@@ -147,7 +147,7 @@ class DataReplica(FlatModel):
             loss, count = result or self._by_torch(batch, None)
             self._whole.follow()
             if ready is not None:
-                self._announcing(ready).finish(loss, count)
+                self.announcing(ready).finish(loss, count)
         self.compute_s += time.perf_counter() - t0
         if self.observe is not None and self.pipeline is None:  # a pipeline reports each of its actions
             self.observe("compute", t0)
@@ -163,8 +163,9 @@ class DataReplica(FlatModel):
             return engine(batch, self._micro_batches, self._shares)
         return engine.check(batch, self._micro_batches, self._shares, lambda: self._by_torch(batch, None))
 
-    def _announcing(self, ready: Ready) -> Announcer:
-        self._announcer = self._announcer or Announcer(self.pieces, self._spans, self._bucket_B)
+    def announcing(self, ready: Ready) -> Announcer:
+        """Begin a step in which ``ready`` hears of final gradients."""
+        self._announcer = self._announcer or Announcer(self.pieces, self.spans, self._bucket_B)
         self._announcer.begin(ready)
         return self._announcer
 
@@ -174,14 +175,14 @@ class DataReplica(FlatModel):
                 _clear(piece)
         for parameter in self._left_out:
             parameter.grad = None
-        announcer = None if ready is None else self._announcing(ready)
+        announcer = None if ready is None else self.announcing(ready)
         watching = self._watch() if self.watching else _NOTHING
         with watching, self._whole, _NOTHING if self._format is None else self._format.training():
             loss, count = self._passes(batch, _ignore if announcer is None else announcer.last_pass)
             if announcer is not None:
                 announcer.finish(loss, count)
         for i in self._tables:
-            take_gradient(self.pieces[i], self._spans[i][0].parameter)
+            take_gradient(self.pieces[i], self.spans[i][0].parameter)
         return loss, count
 
     def _passes(self, batch: Batch, last_pass: LastPass) -> tuple[Tensor, float]:
@@ -246,7 +247,7 @@ class DataReplica(FlatModel):
         if counts_itself:
             count = self._whole.count(count)
             for i, piece in enumerate(self.pieces):
-                grad = self._spans[i][0].parameter.grad if piece.width else piece.grad
+                grad = self.spans[i][0].parameter.grad if piece.width else piece.grad
                 if grad is not None:  # None: the batch has used no row of this table
                     grad.div_(count or 1.0)
             loss = loss / (count or 1.0)
@@ -298,7 +299,7 @@ class DataReplica(FlatModel):
         watch: Callable[[Span], Any] = lambda s: s.parameter.register_post_accumulate_grad_hook(  # type: ignore[no-untyped-call]  # noqa: E731
             lambda _: self._in_use.add(s.name)
         )
-        spans = [s for group in self._spans for s in group]
+        spans = [s for group in self.spans for s in group]
         hooks = [watch(s) for s in spans]
         try:
             yield
@@ -321,7 +322,7 @@ class DataReplica(FlatModel):
         return any(map(decides, self.model.modules()))
 
     def _refuse_replaced(self, parameter: Tensor) -> None:
-        name = next(s.name for group in self._spans for s in group if s.parameter is parameter)
+        name = next(s.name for group in self.spans for s in group if s.parameter is parameter)
         raise BadInput(
             f"Something replaced the .grad of parameter {name}, such as zero_grad() in a forward or a hook that sets "
             "it to None. Gradients are added into one vector, of which .grad is a view and which every step sets to "
@@ -330,17 +331,15 @@ class DataReplica(FlatModel):
 
     def reached(self) -> dict[int, Tensor]:
         return {
-            i: torch.tensor([float(s.name in self._in_use) for s in self._spans[i]]) for i in sorted(self._unsettled)
+            i: torch.tensor([float(s.name in self._in_use) for s in self.spans[i]]) for i in sorted(self._unsettled)
         }
 
     def settle(self, reached: Mapping[int, Tensor]) -> None:
         unused = []
         for i, counts in reached.items():
-            for s, workers in zip(self._spans[i], counts.tolist(), strict=True):
-                s.unused = workers == 0
-            self._updates.look_again(i)
-            self._in_use.update(s.name for s in self._spans[i] if not s.unused)
-            names = [s.name for s in self._spans[i] if s.unused]
+            self.set_used(i, counts.tolist())
+            self._in_use.update(s.name for s in self.spans[i] if not s.unused)
+            names = [s.name for s in self.spans[i] if s.unused]
             if not names and not self._watches_every_step:
                 self._unsettled.discard(i)
             unused += names

@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from typing import ClassVar
 
 from torch import nn
 
@@ -18,6 +19,8 @@ from manyhands.partition.replica import DataReplica
 @dataclass(frozen=True)
 class Undivided(Cut):
     """The whole model on every worker."""
+
+    needs_the_loop: ClassVar[str] = ""
 
     @property
     def divides(self) -> bool:

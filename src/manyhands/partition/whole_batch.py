@@ -14,9 +14,10 @@ samples, or with fewer micro-batches than others, take part with zeros; in such 
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import math
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from contextvars import ContextVar, Token
 from typing import Any
 
@@ -42,7 +43,7 @@ class WholeBatch:
         self._micro_batches, self._in_step = micro_batches, in_step
         self._is_all = True
         self._short = False
-        self._token: Token[WholeBatch | None] | None = None
+        self._token: Token[WholeBatch | str | None] | None = None
 
     def begin(self, batch: Batch) -> None:
         """Start a step on this share of the batch."""
@@ -165,7 +166,18 @@ class _Gathered(torch.autograd.Function):
         return put_down(own.to(parts.dtype), grad[ctx.start : ctx.stop]), None, None
 
 
-_under_way: ContextVar[WholeBatch | None] = ContextVar("manyhands_step", default=None)
+_under_way: ContextVar[WholeBatch | str | None] = ContextVar("manyhands_step", default=None)
+
+
+@contextlib.contextmanager
+def unavailable(reason: str) -> Iterator[None]:
+    """Inside, `gather` refuses with ``reason`` in training, rather than return only this worker's rows."""
+    before = _under_way.get()
+    _under_way.set(reason)
+    try:
+        yield
+    finally:
+        _under_way.set(before)
 
 
 def gather(x: Tensor) -> Tensor:
@@ -177,4 +189,6 @@ def gather(x: Tensor) -> Tensor:
     the whole batch. Returns ``x`` itself on a single worker, in evaluations, and outside of a run.
     """
     step = _under_way.get()
-    return x if step is None else step.gather(x)
+    if isinstance(step, str) and torch.is_grad_enabled():
+        raise BadInput(f"mh.gather needs the whole batch, but {step}")
+    return step.gather(x) if isinstance(step, WholeBatch) else x

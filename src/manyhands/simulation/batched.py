@@ -68,7 +68,7 @@ class BatchedGradients:
         if not self._checked and not self._agrees(replica, batch, gradients, rank):
             return None
         with torch.no_grad():
-            for spans in replica._spans:
+            for spans in replica.spans:
                 for s in spans:
                     assert s.parameter.grad is not None
                     s.parameter.grad.copy_(gradients[s.name][rank])
@@ -94,7 +94,7 @@ class BatchedGradients:
         """Compares the batched gradients, once, with what this worker computes itself."""
         self._checked = True
         DataReplica.gradients(replica, batch)  # a simulated replica would advance the virtual clock
-        for spans in replica._spans:
+        for spans in replica.spans:
             for s in spans:
                 plain = s.parameter.grad
                 assert plain is not None

@@ -42,18 +42,19 @@ def gather(comm: Communicator, value: Any) -> list[Any] | None:
         return result
 
 
-def from_first(comm: Communicator, value: Any) -> Any:
-    """Return rank 0's ``value`` on every rank; the others' values are ignored. Collective, counted as ``control``."""
+def from_first(comm: Communicator, value: Any, *, first: int = 0) -> Any:
+    """Return the ``value`` of rank ``first`` on every rank. Collective, counted as ``control``."""
     if comm.size == 1:
         return value
-    data = encode(value) if comm.rank == 0 else b""
+    sends = comm.rank == first
+    data = encode(value) if sends else b""
     length = torch.tensor([len(data)], dtype=torch.int64)
     with comm.counting("control"):
-        comm.broadcast(length).wait()
+        comm.broadcast(length, first).wait()
         n = int(length)
-        words = _words(data) if comm.rank == 0 else torch.zeros(-(-n // _WORD_B), dtype=torch.int64)
-        comm.broadcast(words).wait()
-    return value if comm.rank == 0 else decode(words.numpy().tobytes()[:n])
+        words = _words(data) if sends else torch.zeros(-(-n // _WORD_B), dtype=torch.int64)
+        comm.broadcast(words, first).wait()
+    return value if sends else decode(words.numpy().tobytes()[:n])
 
 
 def first_decides(comm: Communicator, decide: Callable[[], Any]) -> Any:

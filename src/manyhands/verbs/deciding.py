@@ -172,25 +172,32 @@ def resolved_on(cluster: Cluster, task: Task, plan: Plan) -> Resolved:
 def facts(task: Task, *, nodes: int | None = None) -> Facts:
     """Return what any plan for ``task`` is checked against; raise if the task itself is wrong."""
     task.check()
-    started = environment.launched() if nodes is None else None
     with the_users("loss", task.loss):
         losses.build(task.loss)
     with the_users("optimizer", task.optimizer):
         trial = optimizers.trial(task.optimizer, lambda: built(task, None)[0])
     with the_users("schedule", task.schedule):
         schedules.build(task.schedule, trial, steps=task.steps or 100)
-    return Facts(
-        cores=futex.cores(),
-        gpus=torch.cuda.device_count() if torch.cuda.is_available() else 0,
-        shared_memory=Shared.missing() is None,
-        launched=started.size if started else None,
-        launcher=started.launcher if started else None,
+    return dataclasses.replace(
+        machine_facts(nodes=nodes),
         elementwise=optimizers.is_elementwise(trial),
         stateless=optimizers.is_stateless(trial),
         optimizer_problem=optimizers.gradients_problem(trial),
         clip=task.clip is not None,
         served=served(trial),
         batch_size=task.batch_size,
+    )
+
+
+def machine_facts(*, nodes: int | None = None) -> Facts:
+    """Return the `facts` that do not depend on a task."""
+    started = environment.launched() if nodes is None else None
+    return Facts(
+        cores=futex.cores(),
+        gpus=torch.cuda.device_count() if torch.cuda.is_available() else 0,
+        shared_memory=Shared.missing() is None,
+        launched=started.size if started else None,
+        launcher=started.launcher if started else None,
         memory_B=environment.memory_B() if nodes is None else None,
         nodes=nodes,
     )

@@ -65,7 +65,7 @@ class GraphReplica(DataReplica):
         """A node's parts; there is one if its parameters have one optimizer group and one dtype."""
         own_parameters = {id(p) for p in module.parameters()}
         parts: list[_Part] = []
-        for i, spans in enumerate(self._spans):
+        for i, spans in enumerate(self.spans):
             for s in spans:
                 if id(s.parameter) not in own_parameters:
                     continue

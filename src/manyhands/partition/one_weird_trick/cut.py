@@ -15,7 +15,7 @@ from manyhands.communication.communicator import Communicator
 from manyhands.contract import Setting
 from manyhands.errors import BadInput, Problem
 from manyhands.partition.conjugate import part_lengths
-from manyhands.partition.cut import Division, Held, Workload, of_whole_tensors
+from manyhands.partition.cut import Cut, Division, Held, Workload, of_whole_tensors
 from manyhands.partition.lone_rank import LoneRank
 from manyhands.partition.one_weird_trick.network import SplitNetwork, split_network
 from manyhands.partition.one_weird_trick.replica import SplitNetworkReplica
@@ -33,6 +33,7 @@ class OneWeirdTrick(Undivided):
       `nn.Sequential` with only functions of single elements between them
     """
 
+    needs_the_loop: ClassVar[str] = Cut.needs_the_loop
     scheme: str = "a"
     updates: str = "step"
     dense: str = ""

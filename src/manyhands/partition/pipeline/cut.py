@@ -32,6 +32,7 @@ _TRACING = threading.Lock()  # tracing changes how the whole process calls modul
 class PipelineCut(LayerCut):
     """Stages that follow a schedule; their layers may also be cut along the tensor axis."""
 
+    needs_the_loop: ClassVar[str] = "a pipeline interleaves the forward and backward passes of several micro-batches."
     paper: ClassVar[Reference | None] = None  # each schedule has its own
 
     @property

@@ -58,8 +58,8 @@ class Stash:
         self.newest = self.at = 0  # ``at``: the version that the model uses now
         self.copies: dict[int, _Copy] = {}
         self._spare: list[_Copy] = []
-        self._pieces, self._spans = pieces, [(i, s) for i, of_piece in enumerate(spans) for s in of_piece]
-        self._own = self._current = [s.parameter.data for _, s in self._spans]
+        self._pieces, self.spans = pieces, [(i, s) for i, of_piece in enumerate(spans) for s in of_piece]
+        self._own = self._current = [s.parameter.data for _, s in self.spans]
 
     def keep(self) -> None:
         """Copy the newest version, unless there is a copy already."""
@@ -73,7 +73,7 @@ class Stash:
         assert version in self.copies or version == self.newest, f"version {version} is gone"
         values = self.copies[version].views if version in self.copies else self._own
         if values is not self._current:
-            for (_, span), value in zip(self._spans, values, strict=True):
+            for (_, span), value in zip(self.spans, values, strict=True):
                 span.parameter.data = value
         self.at, self._current = version, values
 
@@ -83,7 +83,7 @@ class Stash:
 
     def _allocate(self) -> _Copy:
         flats = [torch.empty_like(piece.flat) for piece in self._pieces]
-        return _Copy(flats, [shaped(flats[i][s.start : s.stop], s.parameter) for i, s in self._spans])
+        return _Copy(flats, [shaped(flats[i][s.start : s.stop], s.parameter) for i, s in self.spans])
 
 
 class StashingReplica(PipelineReplica):
@@ -94,7 +94,7 @@ class StashingReplica(PipelineReplica):
         self._stage = next(iter(self.pipeline.stages))
         self._vertical_sync = strategy.vertical_sync
         self.pipeline.apart = self
-        self._stash = Stash(self.pieces, self._spans)
+        self._stash = Stash(self.pieces, self.spans)
         #: One visit for each micro-batch of the last step.
         self.log: list[Visit] = []
         self.staleness: Counter[int] = Counter()

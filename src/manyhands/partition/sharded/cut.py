@@ -7,6 +7,7 @@ import functools
 import weakref
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
+from typing import ClassVar
 
 from torch import nn
 
@@ -28,6 +29,8 @@ _UNITS_B: weakref.WeakKeyDictionary[nn.Module, dict[bool, tuple[int, int]]] = we
 @dataclass(frozen=True)
 class ShardCut(Cut):
     """The cut that a plan selects with ``shard=2`` or ``shard=3``."""
+
+    needs_the_loop: ClassVar[str] = ""
 
     def __str__(self) -> str:
         return f"shard={self.asked.shard}"

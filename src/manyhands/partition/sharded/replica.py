@@ -11,8 +11,9 @@ creation, so all later units are finished by then.
 
 from __future__ import annotations
 
+import contextlib
 import functools
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any, NoReturn
 
@@ -116,7 +117,7 @@ class ShardedReplica(DataReplica):
             self._index[id(vector.part)] = len(self.pieces)
             piece_name, bounds = f"unit{unit}.group{g}.{str(dtype)[6:]}", [(s.start, s.stop) for s in spans]
             self.pieces.append(Piece(vector.part, vector.grad, axes, name=piece_name, group=g, spans=bounds))
-            self._spans.append(spans)
+            self.spans.append(spans)
 
     def _initial_state(self, p: nn.Parameter) -> dict[str, Tensor]:
         """State that the optimizer has for a parameter's elements before the first step (Adagrad does)."""
@@ -149,12 +150,9 @@ class ShardedReplica(DataReplica):
         sums, m = torch.zeros(2, dtype=torch.float64), self._micro_batches
         self._begin()
         try:
-            for v, memory in self._placed(self._vectors[-1], self._kept_memory):
-                v.receive(memory)
-            for k in range(m):  # as many on every rank
-                sums += self._pass(batch, k * batch.count // m, (k + 1) * batch.count // m)
-            for v, memory in self._placed(self._vectors[-1], self._kept_memory):
-                v.scatter(memory)
+            with self._receiving_kept():
+                for k in range(m):  # as many on every rank
+                    sums += self._pass(batch, k * batch.count // m, (k + 1) * batch.count // m)
         finally:
             self._end()
         total, counted = from_every_rank(sums.tolist(), self._group).sum(0).tolist()
@@ -180,6 +178,46 @@ class ShardedReplica(DataReplica):
             del objective  # frees what autograd has saved
         self._return_to(-1)
         return sums
+
+    # -- passes that a user's own loop runs; all are collective -------------------------------------------------------
+
+    def forward_pass(self, forward: Callable[[], Any]) -> Any:
+        """Call the model by ``forward``; parameters stay out of reach until `backward_pass` or `end_passes`."""
+        self._begin()
+        with torch.autograd.graph.saved_tensors_hooks(self._pack, self._unpack):
+            outputs = forward()
+        self._through_forward()
+        self._phase = "backward"
+        return outputs
+
+    def backward_pass(self, run: Callable[[], None]) -> None:
+        """``run`` backward, and add the sum of all workers' gradients to this worker's parts."""
+        if self._phase != "backward":
+            raise BadInput(
+                f"shard={self._stage} with a backward pass that follows no call of the model: parameters are gathered "
+                "for one call, model(…), and its one backward pass. Use shard=1 for such a loop."
+            )
+        try:
+            with self._receiving_kept():
+                run()
+                self._return_to(-1)
+        finally:
+            self._end()
+
+    def end_passes(self) -> None:
+        """Give up a `forward_pass` that no backward pass has followed."""
+        if self._phase:
+            self._end()
+
+    @contextlib.contextmanager
+    def _receiving_kept(self) -> Iterator[None]:
+        """Inside, gradients add up for the parameters that are kept throughout; then they are divided."""
+        placed = self._placed(self._vectors[-1], self._kept_memory)
+        for v, memory in placed:
+            v.receive(memory)
+        yield
+        for v, memory in placed:
+            v.scatter(memory)
 
     def reached(self) -> dict[int, Tensor]:
         """See `contract.Replica.reached`; summed over workers, as several update each parameter. Collective."""

@@ -25,7 +25,7 @@ from torch import Tensor
 
 from manyhands.communication import transport_named
 from manyhands.communication.communicator import Communicator
-from manyhands.contract import Block, Buffer, StateSlice, Strategy, Worker
+from manyhands.contract import Block, Buffer, Replica, StateSlice, Strategy, Worker
 from manyhands.data import random_state
 from manyhands.grammar import format_description
 from manyhands.models.loss_terms import added
@@ -51,13 +51,8 @@ def collect(
     replica = worker.replica
     # If all workers hold the same state, rank 0's is enough.
     holds = replicas(comm).rank == 0 or not (strategy.identical and strategy.parameters == "own")
+    optimizer = whole_optimizer_state(replica, comm, holds=holds)
     own = {
-        "blocks": {name: described(block) for name, block in replica.blocks.items()},
-        "slices": [
-            [s.parameter, s.key, s.lo, s.hi, s.values]
-            for s in replica.optimizer_state()
-            if holds or differs(s.parameter, replica.blocks)
-        ],
         "generators": random_state.capture(device, own_process=own_process(comm)),
         "buffers": {b.name: x.clone() for b in replica.places if (x := b.tensor) is not None},
         "strategy": worker.state_dict(),
@@ -67,13 +62,12 @@ def collect(
     everybody = gather(comm, own)
     if everybody is None:
         return None
-    slices = [(StateSlice(*s), blocks) for rank_slices, blocks in _parts(everybody) for s in rank_slices]
     return {
         **shared,
         "workers": comm.size,
         "mesh": str(comm.mesh),
         "strategy": str(strategy),
-        "optimizer": assemble(slices),
+        "optimizer": optimizer,
         "schedule": None if schedule is None else schedule.state_dict(),
         "groups": None if schedule is None else [hyperparameters(g) for g in schedule.optimizer.param_groups],
         "ranks": everybody,
@@ -90,12 +84,30 @@ def hyperparameters(group: Mapping[str, Any]) -> dict[str, Any]:
     return {k: v for k, v in group.items() if k != "params" and isinstance(v, Tensor | tuple | bool | int | float)}
 
 
-def _parts(rank_states: Sequence[dict[str, Any]]) -> list[tuple[list[Any], dict[str, Block]]]:
-    """Return every rank's slices, with the blocks of split parameters, within which their elements are counted."""
-    return [
-        (state.pop("slices"), {name: block_of(block) for name, block in state.pop("blocks").items()})
-        for state in rank_states
-    ]
+def put_hyperparameters(optimizer: torch.optim.Optimizer, groups: Sequence[Mapping[str, Any]]) -> None:
+    """Restore the `hyperparameters` of each parameter group."""
+    for group, saved in zip(optimizer.param_groups, groups, strict=True):
+        for key, value in saved.items():
+            if isinstance(group.get(key), Tensor):
+                group[key].copy_(value)
+            else:
+                group[key] = value
+
+
+def whole_optimizer_state(replica: Replica, comm: Communicator, *, holds: bool = True) -> list[list[Any]]:
+    """Return on rank 0 what `assemble` makes of all ranks' state; ``holds``: this rank's is no copy. Collective."""
+    own = [s for s in replica.optimizer_state() if holds or differs(s.parameter, replica.blocks)]
+    own_blocks = {name: described(block) for name, block in replica.blocks.items()}
+    slices = []
+    for of_rank, blocks in gather(comm, [[[s.parameter, s.key, s.lo, s.hi, s.values] for s in own], own_blocks]) or ():
+        blocks = {name: block_of(block) for name, block in blocks.items()}
+        slices += [(StateSlice(*s), blocks) for s in of_rank]
+    return assemble(slices)
+
+
+def own_optimizer_state(whole: Sequence[Sequence[Any]], blocks: Mapping[str, Block]) -> list[StateSlice]:
+    """Return this rank's part of a `whole_optimizer_state`."""
+    return [_slice(name, key, values, blocks) for name, key, values in whole]
 
 
 def assemble(slices: Sequence[tuple[StateSlice, Mapping[str, Block]]]) -> list[list[Any]]:
@@ -152,17 +164,10 @@ def restore(
     Returns this rank's loss since the last record.
     """
     replica = worker.replica
-    replica.load_optimizer_state(
-        [_slice(name, key, values, replica.blocks) for name, key, values in state["optimizer"]]
-    )
+    replica.load_optimizer_state(own_optimizer_state(state["optimizer"], replica.blocks))
     if schedule is not None and state["schedule"] is not None:
         schedule.load_state_dict(state["schedule"])
-        for group, saved in zip(schedule.optimizer.param_groups, state["groups"], strict=True):
-            for key, value in saved.items():
-                if isinstance(group.get(key), Tensor):
-                    group[key].copy_(value)
-                else:
-                    group[key] = value
+        put_hyperparameters(schedule.optimizer, state["groups"])
     same_mesh = state["workers"] == comm.size and state.get("mesh", str(comm.mesh)) == str(comm.mesh)
     # In older checkpoints workers call the main script ``__mp_main__``, and a user's own strategy has only its short
     # name.

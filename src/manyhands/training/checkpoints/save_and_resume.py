@@ -51,6 +51,8 @@ def resume(run: Run) -> None:
     name, manifest, skipped = first_decides(comm, choose)
     if loaded is None:
         loaded = checkpoint.load_same(folder / name, manifest)
+    if "loop" in loaded.state:
+        raise BadInput(f"The checkpoint {loaded.path} belongs to a script's own loop. Continue it with worker.load().")
     if "origin" not in loaded.state:
         raise BadInput(f"The checkpoint {loaded.path} was written by an older manyhands; this one cannot resume it.")
     own_state, blocks = run.model.state_dict(), run.replica.blocks

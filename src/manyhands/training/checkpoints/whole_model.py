@@ -2,24 +2,23 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 
 import torch
 from torch import Tensor
 
 from manyhands.communication.communicator import Communicator
 from manyhands.contract import Block
-from manyhands.training.checkpoints.same_run import Signature
 from manyhands.training.gather import gather
 from manyhands.training.run import Run, replicas
 
 
 def together(
-    mine: Mapping[str, Tensor], blocks: Mapping[str, Block], whole: Mapping[str, Signature], comm: Communicator
+    mine: Mapping[str, Tensor], blocks: Mapping[str, Block], whole: Iterable[str], comm: Communicator
 ) -> dict[str, Tensor] | None:
     """Return the whole model's ``state_dict`` on rank 0, None elsewhere. Collective, counted as ``consensus``.
 
-    ``mine`` is that of this rank's part, ``whole`` has all names and shapes. Rank 0 needs memory for two models.
+    ``mine`` is that of this rank's part, ``whole`` has all names. Rank 0 needs memory for two models.
     """
     if not blocks and all(comm.mesh[axis] == 1 for axis in comm.mesh if axis != "data"):
         return {name: value.detach().cpu() for name, value in mine.items()} if comm.rank == 0 else None

@@ -24,7 +24,7 @@ from manyhands.training.workers.process_team import START_S, ProcessTeam
 class MpiTeam(ProcessTeam):
     """Workers started by ``mpiexec``."""
 
-    def __init__(self, setups: Sequence[Setup], live: Any) -> None:
+    def __init__(self, setups: Sequence[Setup], live: Any, *, prints: bool = False) -> None:
         super().__init__(setups[0].transport, len(setups))
         if live is not None:
             raise BadInput(
@@ -48,7 +48,7 @@ class MpiTeam(ProcessTeam):
                     # All ranks are on this host: with these UCX transports none of them listens. UCX would warn of
                     # windows that failed workers can no longer release.
                     env={"UCX_LOG_LEVEL": "error", **os.environ, "UCX_TLS": "self,posix,sysv,cma"},
-                    stdout=sys.stderr.fileno() if _has_fileno(sys.stderr) else None,
+                    stdout=sys.stderr.fileno() if not prints and _has_fileno(sys.stderr) else None,
                     start_new_session=True,
                 )
                 self._accept(listener)

@@ -33,8 +33,12 @@ def team(
     timeout_s: float = 60.0,
     allocator: Allocator = "tuned",
     live: Any = None,
+    prints: bool = False,
 ) -> Team:
-    """Start a team; ``threads`` per worker (0 = cores / workers), ``live`` objects are sent to worker processes."""
+    """Start a team; ``threads`` per worker (0 = cores / workers), ``live`` objects are sent to worker processes.
+
+    ``prints``: what workers print is the result, so it stays on standard output under ``mpiexec``, too.
+    """
     kind = transport_named(transport)
     threads = threads or max(1, futex.cores() // size)
     if kind.alone() and size != 1:
@@ -45,4 +49,4 @@ def team(
         return InProcessTeam(kind, size, allocator, threads, timeout_s, live)
     folder = os.getcwd()
     setups = [Setup(transport, r, size, threads, timeout_s, allocator, folder=folder) for r in range(size)]
-    return ForkserverTeam(setups, live) if kind.forked() else MpiTeam(setups, live)
+    return ForkserverTeam(setups, live) if kind.forked() else MpiTeam(setups, live, prints=prints)

@@ -31,7 +31,7 @@ import weakref
 from abc import abstractmethod
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from datetime import timedelta
 from pathlib import Path
 from typing import Any, ClassVar, Self
@@ -40,10 +40,11 @@ import torch
 import torch.distributed
 from torch import Tensor
 
-from manyhands.communication.communicator import Received, Work, wrong_length
+from manyhands.communication.communicator import Bulletin, Received, Work, wrong_length
 from manyhands.communication.reduction import coefficients, reduce_into, slices
 from manyhands.communication.transports.external import ExternalCommunicator, Pending
 from manyhands.communication.transports.torch_distributed import TorchTransport
+from manyhands.communication.transports.torch_distributed.bulletin import StoreBulletin
 from manyhands.communication.transports.torch_distributed.framing import frame, unframe
 from manyhands.errors import BadInput, CommunicationError, DeadlineExceeded, Deadlock
 
@@ -78,7 +79,7 @@ class TorchCommunicator(ExternalCommunicator):
     ) -> None:
         super().__init__(rank, size, timeout_s=timeout_s, within=within)
         self._store, self._one_host, self._device = store, one_host, device or torch.device("cpu")
-        self._exchanges = self._splits = self._gathers_aside = 0
+        self._exchanges = self._splits = self._gathers_aside = self._bulletins = 0
         self._to_myself: dict[int, deque[Tensor]] = defaultdict(deque)
         # A backend that still exists when the interpreter ends sometimes kills the process ("terminate called without
         # an active exception", torch 2.13), so it must be deleted before.
@@ -284,6 +285,13 @@ class TorchCommunicator(ExternalCommunicator):
         self._store.set(names[self.rank], str(value))
         self._store.wait(names, timedelta(seconds=within_s))
         return [int(self._store.get(name)) for name in names]
+
+    @contextmanager
+    def bulletin(self) -> Iterator[Bulletin]:
+        self._bulletins += 1
+        store = dist.PrefixStore(f"bulletin/{self._bulletins}", self._store)
+        with closing(StoreBulletin(store, self.rank, self.size)) as bulletin:
+            yield bulletin
 
     # -- groups and ends -------------------------------------------------------------------------------------------
 

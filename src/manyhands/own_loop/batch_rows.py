@@ -1,0 +1,90 @@
+"""Counts, takes and joins the rows of a batch: tensors, arrays and lists with one entry a sample, in any nesting."""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Iterator, Mapping, MutableMapping, Sequence
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from manyhands.errors import BadInput
+
+
+def count_rows(batch: Any) -> int:
+    """The number of samples: the length of the first tensor."""
+    count = next(_lengths(batch), None)
+    if count is None:
+        raise BadInput(
+            f"A loader yields a {type(batch).__name__} without a tensor: such a batch is divided by the rows of its "
+            "tensors. Prepare a DataLoader with a batch_size, or divide the data yourself by worker.rank."
+        )
+    return count
+
+
+def _lengths(batch: Any) -> Iterator[int]:
+    if isinstance(batch, Tensor | np.ndarray):
+        yield from batch.shape[:1]
+    elif isinstance(batch, Mapping | list | tuple):
+        for part in batch.values() if isinstance(batch, Mapping) else batch:
+            yield from _lengths(part)
+
+
+def take_rows(batch: Any, rows: slice, total: int) -> Any:
+    """Those ``rows`` of everything in the batch that has ``total`` of them."""
+    if isinstance(batch, Tensor | np.ndarray):
+        return batch[rows] if batch.shape[:1] == (total,) else batch
+    if isinstance(batch, MutableMapping):
+        result = copy.copy(batch)
+        result.update({key: take_rows(part, rows, total) for key, part in batch.items()})
+        return result
+    if not isinstance(batch, list | tuple):
+        return batch
+    if len(batch) == total and next(_lengths(batch), None) is None:  # names or labels
+        return batch[rows]
+    return _like(batch, [take_rows(part, rows, total) for part in batch])
+
+
+def join_rows(values: Sequence[Any], runs: Sequence[Sequence[tuple[int, int]]], fillers: Sequence[bool]) -> Any:
+    """Join the workers' ``values``: tensors and lists end to end, single values into a row; tuples and dicts by entry.
+
+    - ``runs``: for each worker and batch, the rows that it had and how many were its own. Values with that many rows
+      come back in the loader's order, without fillers.
+    - ``fillers``: the workers whose values are left out altogether
+    """
+    first = values[0]
+    if isinstance(first, Mapping):
+        return {key: join_rows([value[key] for value in values], runs, fillers) for key in first}
+    if isinstance(first, tuple):
+        return tuple(join_rows(parts, runs, fillers) for parts in zip(*values, strict=True))
+    parts = [value for value, is_filler in zip(values, fillers, strict=True) if not is_filler]
+    if not isinstance(first, Tensor | list):
+        return parts
+    if isinstance(first, Tensor) and not first.dim():
+        return torch.stack(parts)
+    if all(run and len(value) == sum(rows for rows, _ in run) for value, run in zip(values, runs, strict=True)):
+        parts = _in_order(values, runs)
+    if isinstance(first, list):
+        return [item for part in parts for item in part]
+    if len(shapes := {tuple(part.shape[1:]) for part in parts if len(part)}) > 1:
+        raise BadInput(
+            f"worker.gather() of rows with the shapes {sorted(shapes)}: only rows of one shape make a tensor. Pad them "
+            "to one length, or gather a list: worker.gather(list(x))."
+        )
+    return torch.cat([part for part in parts if len(part)] or parts[:1])
+
+
+def _in_order(values: Sequence[Any], runs: Sequence[Sequence[tuple[int, int]]]) -> list[Any]:
+    parts = {}
+    for rank, (value, run) in enumerate(zip(values, runs, strict=True)):
+        start = 0
+        for batch, (rows, own) in enumerate(run):
+            parts[batch, rank] = value[start : start + own]
+            start += rows
+    return [parts[key] for key in sorted(parts)]
+
+
+def _like(original: Any, parts: list[Any]) -> Any:
+    return type(original)(*parts) if hasattr(original, "_fields") else type(original)(parts)

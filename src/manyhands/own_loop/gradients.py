@@ -1,0 +1,101 @@
+"""Moves the gradients that the user's backward has left in ``.grad`` into the flat vectors that strategies exchange.
+
+The loop keeps its own ``zero_grad``, in any form. A gradient that is not the view into the flat vector is copied there,
+and a parameter without one counts as unused, as it does for torch's optimizers.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator, Sequence
+
+import torch
+from torch import Tensor
+
+from manyhands.contract import Piece
+from manyhands.partition.update import Span
+
+
+class Gradients:
+    """The gradients of one optimizer's parameters, in the order of ``spans``."""
+
+    def __init__(self, pieces: Sequence[Piece], spans: Sequence[Sequence[Span]]) -> None:
+        self.vectors = [piece.grad for piece in pieces]
+        self.spans = [span for of_piece in spans for span in of_piece]
+        self.parameters = [span.parameter for span in self.spans]
+        self.views: list[Tensor] = [p.grad for p in self.parameters if p.grad is not None]
+        self.index = {id(view): i for i, view in enumerate(self.views)}
+        self._reached = [False] * len(self.views)
+        self._window: list[Tensor] = []  # the weighted sum over the micro-batches so far
+        self.clear()
+
+    def clear(self) -> None:
+        """Drop all gradients."""
+        for parameter in self.parameters:
+            parameter.grad = None
+
+    def collect(self) -> None:
+        """Make every ``.grad`` the view into its flat vector, with the values that it has; zeros for None."""
+        for i, (parameter, view) in enumerate(zip(self.parameters, self.views, strict=True)):
+            if parameter.grad is not view:
+                self._take(i)
+
+    def _take(self, i: int) -> None:
+        parameter, view = self.parameters[i], self.views[i]
+        grad = parameter.grad
+        self._reached[i] = grad is not None
+        if grad is None:
+            view.zero_()
+        elif grad.is_sparse:
+            view.zero_().add_(grad)
+        else:
+            view.copy_(grad.detach() if grad.requires_grad else grad)
+        parameter.grad = view
+
+    @contextlib.contextmanager
+    def watching(self) -> Iterator[None]:
+        """Inside, note which parameters backward reaches; for passes that add to gradients which are in place."""
+
+        def note(i: int) -> torch.utils.hooks.RemovableHandle:
+            register = self.parameters[i].register_post_accumulate_grad_hook
+            return register(lambda _: self._reached.__setitem__(i, True))  # type: ignore[no-untyped-call, no-any-return]
+
+        with contextlib.ExitStack() as hooks:
+            for i, parameter in enumerate(self.parameters):
+                if parameter.requires_grad:
+                    hooks.enter_context(note(i))
+            yield
+
+    def used(self) -> list[bool]:
+        """For each parameter, whether a plain loop would have a gradient for it now. Call `collect` first."""
+        return [reached or bool(view.any()) for reached, view in zip(self._reached, self.views, strict=True)]
+
+    def keep_only(self, used: Sequence[bool]) -> None:
+        """Set the gradients of all other parameters to None, so that they are not updated."""
+        self._reached = list(used)
+        for parameter, is_used in zip(self.parameters, used, strict=True):
+            if not is_used:
+                parameter.grad = None
+
+    def stamp(self) -> list[tuple[int, int] | None]:
+        """A value that changes when a backward pass reaches any of the parameters."""
+        return [None if (grad := p.grad) is None else (id(grad), grad._version) for p in self.parameters]
+
+    def scale(self, factor: float) -> None:
+        """Multiply all gradients; 0 also removes NaN."""
+        self.collect()
+        for vector in self.vectors:
+            vector.mul_(factor) if factor else vector.zero_()
+
+    def hold(self, weight: float) -> None:
+        """Put a micro-batch's gradients aside, where the loop's clipping and ``zero_grad`` do not reach them."""
+        self._window = self._window or [torch.zeros_like(vector) for vector in self.vectors]
+        for held, vector in zip(self._window, self.vectors, strict=True):
+            held.add_(vector, alpha=weight)
+            vector.zero_()
+
+    def release(self, total_weight: float) -> None:
+        """Make the weighted mean of what was put aside the gradients."""
+        for held, vector in zip(self._window, self.vectors, strict=True):
+            torch.div(held, total_weight or 1.0, out=vector)
+            held.zero_()

@@ -1,0 +1,273 @@
+"""Connects the user's models, optimizers and loaders to the coordinator: `LoopWorker.prepare`."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import functools
+import itertools
+import logging
+from collections.abc import Callable, Iterable, Sequence, Sized
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from manyhands.consistency.agreement import values_of_all
+from manyhands.contract import Partners, carried, put_down
+from manyhands.errors import BadInput, OutOfStep
+from manyhands.models import optimizers
+from manyhands.models.update_rules import served
+from manyhands.operators import library
+from manyhands.own_loop import split_model
+from manyhands.own_loop.coordinator import Coordinator
+from manyhands.own_loop.in_step import InStep
+from manyhands.own_loop.learner import Learner
+from manyhands.own_loop.loader import DividedLoader, Divider, Passes, divided_loader, is_divided
+from manyhands.own_loop.native_forward import NativeForward
+from manyhands.own_loop.roll_call import Event
+from manyhands.own_loop.saving import draw_apart
+from manyhands.own_loop.torch_hooks import around_call, around_method, replaced
+from manyhands.plan import Facts, resolve
+from manyhands.training.gather import from_first
+
+log = logging.getLogger(__name__)
+
+
+class Prepared:
+    """The objects that a worker has prepared; closing ``hooks`` leaves them as they were."""
+
+    def __init__(self, coordinator: Coordinator, facts: Facts, hooks: contextlib.ExitStack) -> None:
+        self._coordinator, self._facts, self._hooks = coordinator, facts, hooks
+        self._plan, self._comm = coordinator.plan, coordinator.comm
+        group = coordinator.replicas
+        self._divider = Divider(0, 1) if self._plan.strategy.whole_batch else Divider(group.rank, group.size)
+        self._results: dict[int, tuple[Any, Any]] = {}  # by id: the object, and what the loop gets for it
+        self._plain_mean = isinstance(coordinator, InStep) and coordinator.at_once and not coordinator.split
+        #: Schedulers, scalers and whatever else is only saved and loaded.
+        self.others: list[Any] = []
+
+    def add(self, objects: Sequence[Any], example: Any) -> list[Any]:
+        """Prepare those of ``objects`` that are new; return what the loop uses in their place. Collective."""
+        unique = {id(x): x for x in objects if x is not None and not isinstance(x, DividedLoader)}
+        new = [x for key, x in unique.items() if key not in self._results]
+        if new:
+            self._add_new(new, example)
+        return [self._results.get(id(x), (x, x))[1] for x in objects]
+
+    def _add_new(self, objects: Sequence[Any], example: Any) -> None:
+        kinds = [_kind(x) for x in objects]
+        self._coordinator.meet(Event.PREPARE)
+        self._check_alike([f"{kind} {_outline(x)}" for kind, x in zip(kinds, objects, strict=True)])
+        adders: dict[str, Callable[[Any], Any]] = {
+            "model": self._add_model,
+            "loader": self._add_loader,
+            "optimizer": functools.partial(self._add_optimizer, example=example),
+            "object": self.others.append,
+        }
+        for kind, add in adders.items():
+            for x in itertools.compress(objects, [k == kind for k in kinds]):
+                result = add(x)
+                self._results[id(x)] = x, x if result is None else result
+        if "optimizer" in kinds:
+            draw_apart(self._coordinator, 0)
+
+    def _check_alike(self, outlines: list[str]) -> None:
+        with self._comm.counting("control"):
+            first, *others = values_of_all(outlines, self._comm)
+        for rank, other in enumerate(others, 1):
+            for ours, theirs in itertools.zip_longest(first, other, fillvalue="nothing"):
+                if ours != theirs:
+                    raise OutOfStep(
+                        f"Worker 0 prepares {ours}, but worker {rank} {theirs}: all workers have to prepare the same. "
+                        "A loader that has only this worker's samples needs no worker.prepare()."
+                    )
+
+    # -- models ----------------------------------------------------------------------------------------------------
+
+    def _add_model(self, model: nn.Module) -> None:
+        for name, module in model.named_modules():
+            if isinstance(module, nn.SyncBatchNorm | nn.parallel.DistributedDataParallel) and self._comm.size > 1:
+                raise BadInput(
+                    f"worker.prepare() of a model with {type(module).__name__} ({name or 'the model itself'}), which "
+                    "communicates by itself. Prepare the plain model, with BatchNorm; mh.train supports SyncBatchNorm."
+                )
+            if isinstance(module, nn.modules.batchnorm._BatchNorm):
+                self._divider.fewest = 2  # one sample has no variance
+        with self._comm.counting("control"):
+            for name, tensor in itertools.chain(model.named_parameters(), model.named_buffers()):
+                if self._comm.size > 1 and tensor.layout is torch.strided:
+                    self._comm.broadcast(first := carried(tensor, name)).wait()
+                    if not torch.equal(value := put_down(first, tensor), tensor):
+                        tensor.data.copy_(value)
+        self._coordinator.models.append(model)
+        self._start_engine(model)
+
+    def _start_engine(self, model: nn.Module) -> None:
+        engine = self._plan.engine
+
+        def refused(reason: str) -> None:
+            level = logging.WARNING if engine == "native" and not self._comm.rank else logging.DEBUG
+            log.log(level, "engine=%s: torch computes %s, since %s", engine, type(model).__name__, reason)
+
+        if engine == "compiled":
+            self._hooks.enter_context(replaced(model, "_compiled_call_impl", torch.compile(model._call_impl)))
+        elif engine == "native" or (engine == "auto" and self._plan.threads == 1):  # a chain uses one core
+            if library.load() is None:
+                refused(f"there is no native library: {library.missing()}")
+            elif model._compiled_call_impl is None:
+                self._hooks.enter_context(around_call(model, NativeForward(model, refused)))
+
+    # -- loaders ---------------------------------------------------------------------------------------------------
+
+    def _add_loader(self, loader: Any) -> DividedLoader:
+        loaders = self._coordinator.loaders
+        passes = Passes(loader, self._divider, loaders, looks_ahead=self._plan.micro_batches > 1)
+        passes.order.state = from_first(self._comm, passes.order.state)
+        loaders.append(passes)
+        return divided_loader(passes)
+
+    def _example(self) -> Any:
+        """The model's arguments in the first batch of the first loader."""
+        if not self._coordinator.loaders:
+            raise BadInput(
+                "A plan that splits the model calls it once to see its layers, so it needs a batch. Prepare the loader "
+                "together with the model, or give the model's arguments: worker.prepare(…, example=x)."
+            )
+        batch = self._coordinator.loaders[0].first_batch()
+        return batch[0] if isinstance(batch, list | tuple) else batch
+
+    # -- optimizers ------------------------------------------------------------------------------------------------
+
+    def _add_optimizer(self, optimizer: Optimizer, example: Any) -> None:
+        coordinator, enter = self._coordinator, self._hooks.enter_context
+        parameters = {p for group in optimizer.param_groups for p in group["params"]}
+        models = [model for model in coordinator.models if not parameters.isdisjoint(model.parameters())]
+        self._check_optimizer(optimizer, parameters, models)
+        model = models[0] if len(models) == 1 else nn.ModuleList(models)
+        names = list(model.state_dict())
+        if coordinator.split and example is None:
+            example = self._example()
+        learner = split_model.learner_for(model, optimizer, example, coordinator)
+        coordinator.add(learner)
+        enter(around_method(optimizer, "step", functools.partial(self._step, learner)))
+        enter(around_method(optimizer, "add_param_group", functools.partial(self._add_param_group, learner)))
+        # A scaler would leave it to a fused optimizer to unscale and skip, which strategies and idle workers cannot.
+        if self._comm.size > 1 or not self._plain_mean:
+            enter(replaced(optimizer, "_step_supports_amp_scaling", False))
+        if coordinator.split:
+            enter(split_model.as_whole_model(learner, coordinator, names))
+        if coordinator.split or learner.replica.sliced:
+            enter(split_model.as_whole_optimizer(learner, coordinator))
+        if not self._plan.strategy.joins_gradients:
+            for module in model.modules():  # the loop may call any part of the model
+                if not parameters.isdisjoint(module.parameters()):
+                    enter(around_call(module, functools.partial(self._forward, learner, module)))
+
+    def _check_optimizer(self, optimizer: Optimizer, parameters: set[Tensor], models: Sequence[nn.Module]) -> None:
+        coordinator, plan, name = self._coordinator, self._plan, type(optimizer).__name__
+        searches = isinstance(optimizer, torch.optim.LBFGS) and (self._plain_mean or not plan.strategy.joins_gradients)
+        facts = dataclasses.replace(
+            self._facts,
+            elementwise=optimizers.is_elementwise(optimizer),
+            stateless=optimizers.is_stateless(optimizer),
+            served=served(optimizer),
+            optimizer_problem=None if searches else optimizers.gradients_problem(optimizer),
+        )
+        resolve(plan, facts)
+        if coordinator.split and (len(models) != 1 or coordinator.learners):
+            raise BadInput(
+                f"worker.prepare() of {name} with a plan that splits the model: that works for one model with one "
+                "optimizer. Prepare these two together, or use a mesh with only a data axis and shard=0 or 1."
+            )
+        if not coordinator.learners:
+            return
+        if plan.micro_batches > 1:
+            raise BadInput(
+                f"micro_batches={plan.micro_batches} with a second optimizer: it accumulates for a single one. Use "
+                "`with worker.accumulate():`."
+            )
+        if self._comm.servers is not None or plan.strategy.exchange.partners is Partners.ROUND:
+            raise BadInput(
+                f"A second optimizer under {plan.strategy} on {plan.transport}: its servers hold the parameters of a "
+                "single one. Use another strategy, such as synchronous or local."
+            )
+        if not self._plain_mean and any(
+            not parameters.isdisjoint(x.gradients.parameters) for x in coordinator.learners
+        ):
+            raise BadInput(
+                f"worker.prepare() of {name}, whose parameters another optimizer has, too: {plan.strategy} keeps state "
+                "for each parameter once. To change the optimizer, call worker.close() and mh.join() again."
+            )
+
+    def _forward(
+        self, learner: Learner, module: nn.Module, call: Callable[..., Any], /, *args: Any, **kwargs: Any
+    ) -> Any:
+        if module.training and torch.is_grad_enabled():
+            self._coordinator.before_forward(learner)
+        return call(*args, **kwargs)
+
+    def _add_param_group(self, learner: Learner, add: Callable[[Any], None], param_group: Any) -> None:
+        add(param_group)
+        self._coordinator.lay_out(learner)
+
+    def _step(self, learner: Learner, step: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        """The optimizer's ``step``. A closure is called first, because its gradients have to be exchanged."""
+        coordinator, result = self._coordinator, None
+        closure = args[0] if args else kwargs.get("closure")
+        if callable(closure):
+            searches = isinstance(learner.optimizer, torch.optim.LBFGS)  # all workers must take the same path
+
+            def evaluate() -> Any:
+                with torch.enable_grad():
+                    loss = closure()
+                return coordinator.whole_loss(loss) if searches else loss
+
+            losses = [result := evaluate()]
+            args, kwargs = (lambda: losses.pop() if losses else evaluate(), *args[1:]), dict(kwargs)
+            kwargs.pop("closure", None)
+
+        def update() -> None:
+            nonlocal result
+            result = step(*args, **kwargs)
+
+        vars(learner.optimizer)["_opt_called"] = True  # or a scheduler warns where servers or slices update
+        coordinator.step(learner, update)
+        return result
+
+
+def _kind(x: Any) -> str:
+    if isinstance(x, nn.Module):
+        if any(map(nn.parameter.is_lazy, x.parameters())):
+            raise BadInput(
+                f"worker.prepare() of {type(x).__name__}, whose lazy layers have no parameters yet. Call the model on "
+                "a batch first."
+            )
+        return "model"
+    if isinstance(x, Optimizer):
+        return "optimizer"
+    if isinstance(x, list | tuple) and any(isinstance(item, nn.Module | Optimizer) for item in x[:1]):
+        raise BadInput(
+            "worker.prepare() of a list of models or optimizers: give each by itself, e.g. prepare(*models)."
+        )
+    is_data_set = isinstance(x, torch.utils.data.Dataset)
+    if isinstance(x, Iterable) and not is_data_set and not isinstance(x, str | bytes | dict | Tensor):
+        return "loader"
+    if hasattr(x, "state_dict") and hasattr(x, "load_state_dict"):
+        return "object"
+    raise BadInput(
+        f"worker.prepare() of a {type(x).__name__}: it takes models, optimizers, loaders, and objects with a "
+        f"state_dict() such as schedulers. {'Put it into a DataLoader' if is_data_set else 'Leave it out'}."
+    )
+
+
+def _outline(x: Any) -> str:
+    """What has to be the same about ``x`` on all workers."""
+    name = type(x).__name__
+    if isinstance(x, nn.Module):
+        return f"{name} with {sum(p.numel() for p in x.parameters())} parameters"
+    if isinstance(x, Optimizer):
+        return f"{name} for {sum(p.numel() for g in x.param_groups for p in g['params'] if p.requires_grad)} parameters"
+    samples = getattr(x, "dataset", x)
+    return f"{name} of length {len(samples)}" if isinstance(samples, Sized) and not is_divided(x) else name

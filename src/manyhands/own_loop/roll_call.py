@@ -1,0 +1,93 @@
+"""Before workers communicate, each says what it is about to do.
+
+A user's loop may take another branch on every worker. Collectives match by order alone, so that would hang or mix up
+data. After a roll call all workers know what the others want: they take part in it, or stop with the same message.
+
+Payload: `WIDTH` numbers for each worker, counted as ``control``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from enum import IntEnum
+
+import torch
+
+from manyhands.communication.communicator import Communicator
+
+#: Numbers in a row: the event, the model or optimizer that it concerns, and its arguments.
+WIDTH = 10
+
+
+class Event(IntEnum):
+    """What a worker is about to do. If workers differ, the lowest event goes first."""
+
+    MODEL_STATE = 0
+    OPTIMIZER_STATE = 1
+    BACKWARD = 2
+    CLIP = 3
+    STEP = 4
+    AGREE = 5
+    SHUFFLE = 6
+    FORWARD = 7
+    PREPARE = 8
+    MEAN = 9
+    ANY = 10
+    GATHER = 11
+    BARRIER = 12
+    FIRST = 13
+    SAVE = 14
+    LOAD = 15
+    END = 16
+
+    def __str__(self) -> str:
+        return _DOING.get(self, f"calls worker.{self.name.lower()}()")
+
+
+_DOING = {
+    Event.MODEL_STATE: "calls model.state_dict()",
+    Event.OPTIMIZER_STATE: "calls optimizer.state_dict()",
+    Event.BACKWARD: "calls backward()",
+    Event.CLIP: "clips gradients",
+    Event.STEP: "calls optimizer.step()",
+    Event.AGREE: "has ended its epoch",
+    Event.SHUFFLE: "begins an epoch",
+    Event.FORWARD: "calls the model",
+    Event.END: "has ended its script",
+}
+
+
+class RollCall:
+    """Gathers one short row of numbers from every worker. Creating it is collective."""
+
+    def __init__(self, comm: Communicator) -> None:
+        self._comm = comm
+        self._bounds = [(rank * WIDTH, (rank + 1) * WIDTH) for rank in range(comm.size)]
+        # Two tables in turn: in common memory a worker may write its next row while another still reads.
+        tables = [comm.allocate(comm.size * WIDTH, torch.float64, common=True).cpu() for _ in range(2)]
+        self._tables = [(table, table.numpy().reshape(comm.size, WIDTH)) for table in tables]
+
+    def __call__(self, row: Sequence[float]) -> list[list[float]]:
+        """The rows of all workers in rank order; numbers beyond a row's own length mean nothing. Collective."""
+        comm = self._comm
+        if comm.size == 1:
+            return [list(map(float, row))]
+        self._tables.reverse()
+        table, numbers = self._tables[0]
+        numbers[comm.rank, : len(row)] = row
+        with comm.counting("control"):
+            comm.all_gather(table, self._bounds).wait()
+        rows: list[list[float]] = numbers.tolist()
+        return rows
+
+
+def who_does_what(rows: Sequence[Sequence[float]]) -> str:
+    """The first worker for each thing that workers are about to do, in words.
+
+    >>> who_does_what([[9, 0], [16, 0], [9, 0]])
+    'worker 0 calls worker.mean(), but worker 1 has ended its script'
+    """
+    first: dict[tuple[float, float], int] = {}
+    for rank, row in enumerate(rows):
+        first.setdefault((row[0], row[1]), rank)
+    return ", but ".join(f"worker {rank} {Event(int(event))!s}" for (event, _), rank in first.items())

@@ -1,0 +1,281 @@
+"""`LoopWorker`: what `mh.join` gives to a script with its own training loop."""
+
+from __future__ import annotations
+
+import builtins
+import contextlib
+import os
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any, TypeVar, TypeVarTuple, overload
+
+import numpy as np
+import torch
+from torch import Tensor
+from torch.utils._pytree import tree_leaves, tree_map_only
+
+from manyhands.communication.communicator import Communicator
+from manyhands.errors import BadInput
+from manyhands.own_loop import saving
+from manyhands.own_loop.batch_rows import join_rows
+from manyhands.own_loop.in_step import InStep
+from manyhands.own_loop.own_pace import OwnPace
+from manyhands.own_loop.preparing import Prepared
+from manyhands.own_loop.roll_call import Event
+from manyhands.own_loop.step_times import LoopReport
+from manyhands.own_loop.torch_hooks import around_backward, around_norm
+from manyhands.partition import whole_batch
+from manyhands.plan import Decided, Facts
+from manyhands.training.gather import from_first, gather
+from manyhands.training.run_log import MetricsLog
+from manyhands.training.workers.messages import decode, encode
+
+T = TypeVar("T")
+Ts = TypeVarTuple("Ts")
+
+
+class LoopWorker:
+    """One worker of a script. It closes when the script ends, or at the end of a ``with`` block.
+
+    All workers have to call the methods that are marked *collective*, equally often and in the same order. If they do
+    not, all stop with an error that says who called what.
+    """
+
+    def __init__(
+        self,
+        plan: Decided,
+        facts: Facts,
+        comm: Communicator,
+        closing: contextlib.ExitStack,
+        *,
+        device: str,
+        out: Path | None,
+        reduction: str,
+    ) -> None:
+        #: The plan, with everything decided.
+        self.plan = plan
+        #: This worker's number from 0, and the number of workers.
+        self.rank, self.size = comm.rank, comm.size
+        #: Whether this is worker 0, which should print, log and write files.
+        self.main = comm.rank == 0
+        #: Where this worker's model and batches belong.
+        self.device = torch.device(device)
+        self.closed = False
+        comm.mesh, comm.step = plan.mesh, 0
+        self.coordinator = (InStep if plan.strategy.joins_gradients else OwnPace)(plan, comm, reduction)
+        self._comm, self._closing, self._out = comm, closing, out
+        self._prepared = Prepared(self.coordinator, facts, closing)
+        self._log: MetricsLog | None = None
+        self._resumed_step: int | None = None
+        self._sent_before_B = self._sent_B()
+        closing.enter_context(around_backward(self.coordinator.backward))
+        closing.enter_context(around_norm(self.coordinator.norm_of))
+        if self.coordinator.replicas.size > 1:
+            closing.enter_context(whole_batch.unavailable("an own loop has only this worker's rows. Use mh.train."))
+
+    @overload
+    def prepare(self, only: T, /, *, example: Any = None) -> T: ...
+
+    @overload
+    def prepare(self, *objects: *Ts, example: Any = None) -> tuple[*Ts]: ...
+
+    def prepare(self, *objects: Any, example: Any = None) -> Any:  # type: ignore[misc]
+        """Connect models, optimizers and loaders to the other workers; return them in the same order. Collective.
+
+        - Models and optimizers come back as themselves, with worker 0's weights.
+        - A loader comes back as one that yields this worker's part of each batch.
+        - Schedulers, scalers and other objects with a ``state_dict`` are not changed; `save` and `load` include them.
+
+        ``example`` is for plans that split the model: its arguments for one batch. By default that is the first entry
+        of the first loader's first batch.
+        """
+        self._check_open("prepare")
+        results = self._prepared.add(objects, example)
+        return results[0] if len(results) == 1 else tuple(results)
+
+    @property
+    def step(self) -> int:
+        """The number of updates by the first optimizer, with those before a `load`."""
+        return self.coordinator.learners[0].steps if self.coordinator.learners else 0
+
+    @property
+    def epoch(self) -> int:
+        """The number of finished passes over the training loader: ``for epoch in range(worker.epoch, 10)``."""
+        return max((passes.epoch + passes.is_over for passes in self.coordinator.loaders), default=0)
+
+    @contextlib.contextmanager
+    def accumulate(self, enabled: bool = True) -> Iterator[None]:
+        """Inside, backward passes do not exchange gradients; the next pass outside, clipping by norm or the step does.
+
+        This only saves time: a loop that accumulates gradients is right without it.
+        """
+        before, self.coordinator.accumulating = self.coordinator.accumulating, enabled
+        try:
+            yield
+        finally:
+            self.coordinator.accumulating = before
+
+    # -- meetings --------------------------------------------------------------------------------------------------
+
+    def barrier(self) -> None:
+        """Wait for all workers. Collective."""
+        self._meet(Event.BARRIER)
+
+    @contextlib.contextmanager
+    def first(self) -> Iterator[None]:
+        """Worker 0 runs the block first, for instance to download data; then the others run it. Collective."""
+        if self.coordinator.alone:
+            yield
+            return
+        if not self.main:
+            self._meet(Event.FIRST)
+        self.coordinator.alone = True
+        try:
+            yield
+        finally:
+            self.coordinator.alone = False
+        if self.main:
+            self._meet(Event.FIRST)
+
+    def any(self, flag: object) -> bool:
+        """Whether ``flag`` is true on any worker: ``if worker.any(loss < 0.1): break``. Collective."""
+        return builtins.any(call[0] for call in self._meet(Event.ANY, bool(flag)))
+
+    def mean(self, x: T) -> T:
+        """The mean of a number or tensor over the workers, without a gradient. Collective.
+
+        Within a pass over a prepared loader, each worker counts by its samples of the current batch.
+        """
+        share = self.coordinator.loaders.current
+        value = torch.as_tensor(x, dtype=torch.float64).detach().to("cpu", copy=True).contiguous()
+        calls = self._meet(Event.MEAN, value.numel())
+        if len(sizes := {int(call[0]) for call in calls}) > 1:
+            raise BadInput(f"worker.mean() of {sorted(sizes)} numbers: all workers need as many. Use worker.gather().")
+        with self._comm.counting("consensus"):
+            self._comm.all_reduce(value, weight=1.0 if share is None else share.own).wait()
+        result: Any = value.numpy() if isinstance(x, np.ndarray) else value.tolist()
+        if isinstance(x, Tensor):
+            result = value.to(x.device, x.dtype if x.is_floating_point() else torch.get_default_dtype())
+        return result  # type: ignore[no-any-return]
+
+    def gather(self, x: Any) -> Any:
+        """Join the workers' tensors or lists, without gradients; tuples and dicts entry by entry. Collective.
+
+        With one row for each sample of the current batch, or of the whole pass that has just ended, the result has each
+        sample once, in the loader's order. Single values give a list or tensor with one entry a worker.
+        """
+        self._meet(Event.GATHER)
+        loaders, group = self.coordinator.loaders, self.coordinator.replicas
+        ended = loaders.newest is not None and not loaders.newest.running
+        runs = [(s.hi - s.lo, s.own) for s in loaders.newest.shares] if loaders.newest and ended else []
+        filler = not ended and loaders.current is not None and not loaders.current.own
+        try:
+            own = [decode(encode(tree_map_only(np.ndarray, torch.tensor, x))), runs, filler]
+        except TypeError as e:
+            raise BadInput(f"worker.gather() of a {type(x).__name__}: {e}") from None
+        everybody = [own] if self.plan.strategy.whole_batch else from_first(group, gather(group, own))
+        result = join_rows(*zip(*everybody, strict=True))
+        device = next((leaf.device for leaf in tree_leaves(x) if isinstance(leaf, Tensor)), None)
+        return tree_map_only(Tensor, lambda t: t.numpy() if device is None else t.to(device), result)
+
+    def agree(self) -> None:
+        """Give the model the weights and buffers that all workers agree on, to evaluate or save it. Collective.
+
+        The end of a pass over a prepared loader does this by itself. Training continues as it would have without it.
+        """
+        self._check_open("agree")
+        self.coordinator.agree()
+
+    def _meet(self, event: Event, *arguments: float) -> list[list[float]]:
+        self._check_open(event.name.lower())
+        return [call for call in self.coordinator.meet(event, 0, *arguments) if call is not None]
+
+    # -- files and figures -----------------------------------------------------------------------------------------
+
+    def save(self, folder: str | os.PathLike[str], /, *, keep: int | None = 3, **values: Any) -> Path:
+        """Write a checkpoint of all that was prepared, the random states and the strategy's state. Collective.
+
+        ``values`` are saved with it, and `load` returns them. The newest ``keep`` checkpoints stay in the folder (None:
+        all). Gradients are not saved, so call it after a step. Returns the checkpoint's own folder.
+        """
+        self._check_open("save")
+        return saving.save(self.coordinator, self._prepared.others, Path(folder), values, str(self.device), keep)
+
+    def load(self, folder: str | os.PathLike[str], *, missing_ok: bool = False) -> dict[str, Any]:
+        """Continue from the newest checkpoint in ``folder``, on any number of workers; return its values. Collective.
+
+        The next pass over a loader begins where the saved one stood. With ``missing_ok``, a folder without a checkpoint
+        changes nothing.
+        """
+        self._check_open("load")
+        others = self._prepared.others
+        values = saving.load(self.coordinator, others, Path(folder), str(self.device), missing_ok=missing_ok)
+        self._resumed_step, self._sent_before_B = self.step or None, self._sent_B()
+        return values
+
+    def note(self, **values: Any) -> None:
+        """Write worker 0's figures of this step to ``metrics.jsonl`` and TensorBoard, in `join`'s folder ``out``."""
+        self._check_open("note")
+        if not self.main:
+            return
+        if self._log is None:
+            if self._out is None:
+                self._out = Path("runs", time.strftime("%Y-%m-%d-%H%M%S"))
+                self.coordinator.warn_once("out", f"notes go to {self._out}; choose a folder with out= (--out)")
+            self._log = self._closing.enter_context(MetricsLog(self._out, resumed_step=self._resumed_step))
+        plain: dict[str, Any] = {
+            name: x.tolist() if isinstance(x, Tensor | np.generic | np.ndarray) else x for name, x in values.items()
+        }
+        self._log.metrics(self.step, plain)
+
+    def report(self) -> LoopReport:
+        """Where this worker's steps have spent their time, and what to change: ``print(worker.report())``."""
+        steps, sent_B = self.step - (self._resumed_step or 0), self._sent_B() - self._sent_before_B
+        return LoopReport(
+            strategy=str(self.plan.strategy),
+            workers=self.size,
+            transport=self.plan.transport,
+            steps=self.step,
+            global_batch=self.coordinator.global_batch,
+            sent_B_per_step=sent_B / max(steps, 1),
+            **self.coordinator.times.figures(),
+        )
+
+    def _sent_B(self) -> int:
+        return sum(self._comm.counters.sent_B(purpose) for purpose in ("step", "cut"))
+
+    # -- the end ---------------------------------------------------------------------------------------------------
+
+    def close(self) -> None:
+        """Wait for the other workers, take the weights that all agree on, and leave. Collective; safe to call twice."""
+        self.__exit__(None, None, None)
+
+    def __enter__(self) -> LoopWorker:
+        return self
+
+    def __exit__(self, kind: Any, error: BaseException | None, traceback: Any) -> None:
+        if self.closed:
+            return
+        self.closed = True
+        if error is not None and not (isinstance(error, SystemExit) and not error.code):
+            self._abandon(error)
+            return
+        try:
+            self.coordinator.alone = False
+            self.coordinator.meet(Event.END)
+            self.coordinator.agree_now()
+            self._comm.barrier()
+        except BaseException as e:
+            self._abandon(e)
+            raise
+        self.coordinator.leave(failed=False)
+        self._closing.close()
+
+    def _abandon(self, error: BaseException) -> None:
+        self.coordinator.leave(failed=True)
+        self._closing.__exit__(type(error), error, error.__traceback__)
+
+    def _check_open(self, verb: str) -> None:
+        if self.closed:
+            raise BadInput(f"worker.{verb}() after the worker was closed. Call mh.join() again.")
