@@ -31,7 +31,7 @@ study: native ## the small default study of this machine; prints where its repor
 test: lint native ## every check, and every test but the slow ones
 	$(BIN)/pytest -m "not slow" $(SIDE_BY_SIDE) $(ARGS)
 
-test-all: lint native ## every check and every test
+test-all: .venv/.trainers lint native ## every check and every test
 	$(BIN)/pytest $(SIDE_BY_SIDE) $(ARGS)
 
 lint: .venv/.stamp ## format, lint, types and layers, without the tests
@@ -65,6 +65,10 @@ validate: native ## predictions against what was measured here and published
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "Python 3.11 or newer is needed, this is " + sys.version.split()[0] + "; name another one: make PYTHON=python3.12")'
 	@test -x $(BIN)/pip || $(PYTHON) -m venv .venv || { $(PYTHON) -m venv --clear --without-pip .venv && $(PYTHON) -m pip --python .venv install --quiet pip; }
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check -c constraints.txt -e ".[dev,mpi,tensorboard]"
+	@touch $@
+
+.venv/.trainers: .venv/.stamp
+	$(BIN)/python -m pip install --quiet --disable-pip-version-check -c constraints.txt -e ".[lightning,transformers,ray]"
 	@touch $@
 
 .venv/.docs: .venv/.stamp

@@ -105,6 +105,8 @@ def test_a_command_has_the_options_that_it_is_shown_with(command):
     program = Path(words[0]).name
     if program == "manyhands" or (program in LAUNCHERS and "manyhands" in words):
         options.parse(words[words.index("manyhands") + 1 :])
+    elif program in LAUNCHERS and words[-1].endswith(".py"):
+        assert any(b.file == words[-1] for b in BLOCKS)
     elif program == "make":
         targets = re.findall(r"^([a-z-]+):", (ROOT / "Makefile").read_text(), re.MULTILINE)
         assert next(word for word in words[1:] if "=" not in word) in targets
@@ -252,6 +254,8 @@ def test_the_commands_of_a_page_run(page, folder, capfd, monkeypatch):
         program, *words = shlex.split(command)
         if program == "manyhands":
             status = cli.main(shorter_command(words))
+        elif "manyhands" not in words:
+            status = subprocess.run([program, *words], check=False).returncode
         else:
             at = words.index("manyhands") + 1
             own = [program, *words[:at], *shorter_command(words[at:])]
