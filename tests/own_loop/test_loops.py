@@ -179,6 +179,7 @@ def look_at_the_objects(worker):
     assert (list(model.state_dict()), list(map(id, model.parameters())), set(vars(model))) == before
     assert not hasattr(torch.autograd.backward, "__wrapped__")
     if worker.main:
+        assert [len(x) for x, _ in prepared[2]] == [13, 13, 13, 13, 1]
         one_step(model, optimizer, x, y)
         scheduler.step()
 

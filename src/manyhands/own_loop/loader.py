@@ -19,8 +19,16 @@ from dataclasses import dataclass
 from itertools import islice
 from typing import Any, NamedTuple, Protocol
 
+import numpy as np
 import torch
-from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, get_worker_info
+from torch.utils.data import (
+    DataLoader,
+    DistributedSampler,
+    IterableDataset,
+    TensorDataset,
+    default_collate,
+    get_worker_info,
+)
 
 from manyhands.communication.topology import shares
 from manyhands.data import random_state
@@ -119,9 +127,15 @@ class Passes:
 
     def __iter__(self) -> Iterator[Any]:
         loaders = self._loaders
+        if self._inner is None:
+            return iter(self.loader)
         if self.trained:
             loaders.meetings.shuffle(loaders.index(self))
         return self._batches()
+
+    def close(self) -> None:
+        """End persistent loader processes; later passes yield whole batches again."""
+        self._inner = None
 
     def next_epoch(self, order: dict[str, Any]) -> None:
         """The next pass is another epoch, with this `BatchOrder.state`."""
@@ -150,7 +164,7 @@ class Passes:
             self.running -= 1
         self.ended = True
         self.trained |= bool(self._skips) and epoch == self.epoch
-        if self.trained:
+        if self.trained and self._inner is not None:
             loaders.meetings.agree()
 
     def _numbered(self, skips: int) -> Iterator[tuple[Any, Share]]:
@@ -167,7 +181,10 @@ class Passes:
 
         self._numbers = numbers()
         with common:  # the loader draws the seed of its processes first, as in a plain loop
-            batches = iter(self._inner)
+            batches: Iterator[Any] = iter(self._inner)
+        if tensors := _tensors_of(self.loader):  # one index a batch, instead of one a sample
+            rows = (torch.from_numpy(np.array(own, dtype=np.int64)) for own in self._numbers)
+            batches = ([tensor.index_select(0, own) for tensor in tensors] for own in rows)
         for batch in batches:
             yield batch, requested.popleft()
 
@@ -210,6 +227,15 @@ class _Lazily:
 
     def __len__(self) -> int:
         return len(self._loader)
+
+
+def _tensors_of(loader: DataLoader[Any]) -> Sequence[torch.Tensor]:
+    """The data set's tensors, if a batch is nothing but rows of them."""
+    plain = type(loader) is DataLoader and loader.collate_fn is default_collate
+    if not plain or loader.num_workers or loader.pin_memory or type(loader.dataset) is not TensorDataset:
+        return ()
+    tensors = loader.dataset.tensors
+    return tensors if all(x.is_cpu and x.layout is torch.strided for x in tensors) else ()
 
 
 def _seed_process(rank: int, users: Callable[[int], None] | None, number: int) -> None:

@@ -126,6 +126,7 @@ class Prepared:
         passes = Passes(loader, self._divider, loaders, looks_ahead=self._plan.micro_batches > 1)
         passes.order.state = from_first(self._comm, passes.order.state)
         loaders.append(passes)
+        self._hooks.callback(passes.close)
         return divided_loader(passes)
 
     def _example(self) -> Any:

@@ -1,0 +1,144 @@
+"""A prepared loader yields each worker's part of the batches that it would yield to one process."""
+
+import multiprocessing
+import random
+
+import numpy as np
+import pytest
+import torch
+from hypothesis import given
+from hypothesis import strategies as st
+from torch import nn
+from torch.utils.data import (
+    BatchSampler,
+    DataLoader,
+    Dataset,
+    DistributedSampler,
+    IterableDataset,
+    RandomSampler,
+    SubsetRandomSampler,
+    TensorDataset,
+)
+
+from manyhands.errors import OutOfStep
+from manyhands.own_loop.loader import Divider
+from tests.own_loop.running import on_workers, plain
+
+NUMBERS = torch.arange(23)
+
+
+@given(st.integers(1, 60), st.integers(1, 9), st.integers(1, 2))
+def test_each_sample_counts_once_and_no_worker_has_too_few(total, workers, fewest):
+    shares = [Divider(rank, workers, fewest).share(total) for rank in range(workers)]
+    assert [i for s in shares for i in range(s.lo, s.lo + s.own)] == list(range(total))
+    assert all(min(fewest, total) <= s.hi - s.lo and s.hi <= total for s in shares)
+
+
+class Buckets:
+    """A batch sampler that draws from Python's and NumPy's generators."""
+
+    def __iter__(self):
+        batches = [part.tolist() for part in np.split(np.random.permutation(23), [1, 8, 12])]
+        random.shuffle(batches)
+        return iter(batches)
+
+
+class Shuffled(IterableDataset):
+    def __iter__(self):
+        return iter(random.sample(range(23), 23))
+
+
+class Subclass(DataLoader):
+    def __iter__(self):
+        return (batch + 100 for batch in super().__iter__())
+
+
+LOADERS = {
+    "shuffled": lambda: DataLoader(NUMBERS, 7, shuffle=True),
+    "tensors": lambda: DataLoader(TensorDataset(NUMBERS, NUMBERS), 7, shuffle=True, drop_last=True),
+    "generator": lambda: DataLoader(NUMBERS, 7, shuffle=True, generator=torch.Generator().manual_seed(3)),
+    "subset": lambda: DataLoader(NUMBERS, 4, sampler=SubsetRandomSampler(range(0, 23, 2))),
+    "batch sampler": lambda: DataLoader(NUMBERS, batch_sampler=Buckets(), collate_fn=torch.stack),
+    "whole batches": lambda: DataLoader(NUMBERS, None, sampler=BatchSampler(RandomSampler(NUMBERS), 7, False)),
+    "processes": lambda: DataLoader(NUMBERS, 7, shuffle=True, num_workers=1, persistent_workers=True),
+    "stream": lambda: DataLoader(Shuffled(), 7),
+    "stream in a process": lambda: DataLoader(Shuffled(), 7, num_workers=1),
+    "list": lambda: list(NUMBERS.split(7)),
+    "subclass": lambda: Subclass(NUMBERS, 7, shuffle=True),
+}
+
+
+def train_on(worker, loader, passes=3):
+    """Each pass as a list of batches, with a step on every batch."""
+    multiprocessing.current_process().daemon = False  # as under `manyhands run`
+    multiprocessing.set_start_method("fork", force=True)
+    model = nn.Linear(1, 1)
+    _, optimizer, loader = worker.prepare(model, torch.optim.SGD(model.parameters()), loader)
+    result = []
+    for _ in range(passes):
+        result.append([])
+        for batch in loader:
+            model(torch.ones(1)).mean().backward()
+            optimizer.step()
+            result[-1].append(worker.gather(batch[0] if isinstance(batch, list) else batch).tolist())
+    return result
+
+
+def batches_of(worker, name):
+    return train_on(worker, LOADERS[name]())
+
+
+@pytest.mark.parametrize("name", LOADERS)
+def test_the_workers_parts_make_the_batches_of_one_process(name):
+    assert on_workers(batches_of, 3, name=name) == [plain(batches_of, name=name)] * 3
+
+
+def distributed_sampler(worker):
+    return train_on(worker, DataLoader(range(24), 4, sampler=DistributedSampler(range(24), worker.size, worker.rank)))
+
+
+def test_a_distributed_sampler_is_not_divided_again_and_reshuffles_by_itself():
+    first, second, _ = on_workers(distributed_sampler)[0]
+    assert first != second
+    assert [len(batch) for batch in first] == [8, 8, 8]
+    assert sorted(n for batch in second for n in batch) == list(range(24))
+
+
+class Noise(Dataset):
+    def __len__(self):
+        return 4
+
+    def __getitem__(self, _):
+        return torch.tensor([torch.rand(()), random.random(), np.random.rand()])
+
+
+def augmented(worker, processes):
+    return train_on(worker, DataLoader(Noise(), 4, num_workers=processes), passes=2)
+
+
+@pytest.mark.parametrize("processes", [0, 1])
+def test_workers_and_epochs_augment_differently(processes):
+    assert len(torch.tensor(on_workers(augmented, processes=processes)[0]).unique()) == 2 * 4 * 3
+
+
+def own_generator(worker):
+    return train_on(worker, DataLoader(NUMBERS, 7, sampler=random.Random(worker.rank).sample(range(23), 23)))
+
+
+def test_a_sampler_that_differs_between_workers_is_found():
+    with pytest.raises(OutOfStep, match=r"different orders.*fixed seed"):
+        on_workers(own_generator)
+
+
+def peeking(worker):
+    original = LOADERS["generator"]()
+    loader = worker.prepare(original)
+    assert isinstance(loader, DataLoader)
+    assert (len(loader), loader.batch_size, loader.sampler) == (4, 7, original.sampler)
+    if worker.main and worker.size > 1:
+        next(iter(loader))
+    return train_on(worker, loader)
+
+
+def test_it_looks_like_the_original_and_one_worker_may_look_into_it():
+    assert on_workers(peeking) == [plain(peeking)] * 2
