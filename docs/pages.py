@@ -23,7 +23,7 @@ FROM_ROOT = {
     **{name: name for name in ("CONTRIBUTING.md", "SECURITY.md", "CHANGELOG.md")},
 }
 #: Of `manyhands`, what is used most.
-FIRST = ("Task", "Plan", "train", "predict", "simulate", "search", "Result", "Measurement", "Mesh", "gather")
+FIRST = ("Task", "Plan", "train", "join", "predict", "simulate", "search", "Result", "Measurement", "Mesh", "gather")
 #: What a program may use beside it.
 MODULES = ("verbs", "data", "testing", "contract", "errors")
 
@@ -47,7 +47,8 @@ def on_page_markdown(markdown: str, **_: Any) -> str:
 def library() -> str:
     """The public names, as their docstrings tell them."""
     names = [*FIRST, *(name for name in manyhands.__all__ if name not in FIRST and not name.startswith("_"))]
-    parts = ["# Library", "## manyhands", *(f"::: manyhands.{name}\n    options: {{members: false}}" for name in names)]
+    parts = ["# Library", "## manyhands"]
+    parts += [f"::: manyhands.{name}" + "\n    options: {members: false}" * (name != "LoopWorker") for name in names]
     for module in MODULES:
         parts += [f"## manyhands.{module}", f"::: manyhands.{module}\n    options: {{show_root_heading: false}}"]
     return "\n\n".join(parts) + "\n"
