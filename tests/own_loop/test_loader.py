@@ -18,11 +18,12 @@ from torch.utils.data import (
     RandomSampler,
     SubsetRandomSampler,
     TensorDataset,
+    random_split,
 )
 
-from manyhands.errors import OutOfStep
+from manyhands.errors import BadInput, OutOfStep
 from manyhands.own_loop.loader import Divider
-from tests.own_loop.running import on_workers, plain
+from tests.own_loop.running import on_workers, one_step, plain, usual
 
 NUMBERS = torch.arange(23)
 
@@ -142,3 +143,54 @@ def peeking(worker):
 
 def test_it_looks_like_the_original_and_one_worker_may_look_into_it():
     assert on_workers(peeking) == [plain(peeking)] * 2
+
+
+def zipped_and_sampled(worker):
+    model, optimizer, _ = usual(worker)
+    first, second, test = worker.prepare(*(DataLoader(NUMBERS, 23, shuffle=True) for _ in range(3)))
+    orders = []
+    for _ in range(3):
+        for a, b in zip(first, second, strict=True):
+            one_step(model, optimizer, torch.ones(len(a), 8), a % 4)
+            orders += worker.gather((a, b))
+        with torch.no_grad():
+            orders.append(worker.gather(next(iter(test))))
+    return torch.stack(orders)
+
+
+def test_loaders_side_by_side_and_samples_of_a_test_set_all_have_other_orders():
+    orders, _ = on_workers(zipped_and_sampled)
+    assert len(orders.unique(dim=0)) == 9
+    assert (orders.sort().values == NUMBERS).all()
+
+
+def counting_epochs(worker):
+    counted = []
+    for _ in ("first fold", "second fold"):
+        model, optimizer, loader = usual(worker)
+        for _ in range(worker.epoch, 2):
+            for _, batch in zip(range(len(loader)), loader, strict=False):
+                one_step(model, optimizer, *batch)
+                with torch.no_grad():
+                    list(loader)
+            counted.append(worker.epoch)
+    return counted
+
+
+def test_epochs_are_the_passes_that_the_current_model_has_trained_on():
+    assert on_workers(counting_epochs) == [[1, 2, 1, 2]] * 2
+
+
+def splitting_late(worker):
+    usual(worker)
+    worker.prepare(DataLoader(random_split(NUMBERS, [20, 3])[0]))
+
+
+def test_a_split_that_differs_between_workers_is_refused():
+    with pytest.raises(OutOfStep, match=r"over subset.*with a seeded generator"):
+        on_workers(splitting_late)
+
+
+def test_a_batch_whose_first_dim_is_not_the_samples_is_refused():
+    with pytest.raises(BadInput, match=r"\[4, 10\] rows"):
+        Divider(0, 2).rows((torch.zeros(10, 4), torch.zeros(4)))

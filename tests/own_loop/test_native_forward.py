@@ -5,6 +5,7 @@ import copy
 import pytest
 import torch
 from torch import nn
+from torch.utils.checkpoint import checkpoint
 
 from manyhands.operators import library
 from manyhands.own_loop.native_forward import NativeForward
@@ -28,6 +29,10 @@ def twice_backward(model, x):
     y[:, 1].sum().backward()
 
 
+def recomputed(model, x):
+    checkpoint(model, x, use_reentrant=False)[:, 0].sum().backward()
+
+
 def gradient_penalty(model, x):
     (slope,) = torch.autograd.grad(model(x.requires_grad_())[:, 0].sum(), x, create_graph=True)
     slope.square().sum().backward()
@@ -49,7 +54,7 @@ CHANGES = {
     ("passes", "change"),
     [
         *((once, change) for change in CHANGES),
-        *((f, "nothing") for f in (twice_forward, twice_backward, gradient_penalty)),
+        *((f, "nothing") for f in (twice_forward, twice_backward, recomputed, gradient_penalty)),
     ],
 )
 def test_gradients_and_buffers_are_torchs(passes, change):
@@ -83,3 +88,19 @@ def test_a_model_that_keeps_its_activations_is_left_to_torch():
         model(torch.randn(3, 4)), model(torch.randn(3, 4))
     assert len(model.features) == 2
     assert reasons == ["its forward pass keeps values in the model"]
+
+
+SETTINGS = {"rate": 0.5}
+
+
+class Configured(nn.Linear):
+    def forward(self, x):
+        return nn.functional.dropout(nn.functional.linear(x, self.weight), SETTINGS["rate"])
+
+
+def test_a_global_setting_that_changes_is_followed(monkeypatch):
+    model, x = Configured(4, 8), torch.randn(9, 4)
+    with around_call(model, NativeForward(model, pytest.fail)):
+        assert not model(x).all()
+        monkeypatch.setitem(SETTINGS, "rate", 0.0)
+        assert model(x).all()

@@ -23,10 +23,7 @@ from torch.utils.data import DataLoader, DistributedSampler, Subset
 from tests.own_loop.running import assert_all_equal, epochs, network, on_workers, one_step, plain, samples, weights
 
 slow = functools.partial(pytest.param, marks=pytest.mark.slow)
-other_order = pytest.mark.xfail(
-    strict=True, raises=AssertionError, reason="a prepared test loader does not advance torch's generator"
-)
-SHUFFLES = [(2, True), slow(3, True), pytest.param(2, False, marks=other_order)]
+SHUFFLES = [(2, True), slow(3, True), (2, False)]
 
 
 def shuffled(own_generator):

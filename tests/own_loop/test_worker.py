@@ -30,6 +30,7 @@ def figures(worker):
     for batch, whole in zip(loader, torch.arange(15.0).split(7), strict=True):
         assert worker.mean(batch.mean()) == pytest.approx(whole.mean())
         assert worker.gather(batch.sum()).sum() == whole.sum()
+        assert (worker.sum(len(batch)), worker.sum(batch.sum())) == (len(whole), whole.sum())
         rows.append(batch)
     own = torch.cat(rows)
     joined = worker.gather({"tensor": own, "pair": (own + 1, [str(int(n)) for n in own])})
@@ -188,3 +189,29 @@ def test_a_checkpoint_of_other_objects_is_refused_and_changes_nothing(tmp_path):
         with pytest.raises(BadInput, match=r"has torch\.optim\.sgd\.SGD.*prepared torch\.optim\.adam\.Adam"):
             worker.load(tmp_path)
         assert torch.equal(weights(model), before)
+
+
+def test_a_folder_with_a_longer_run_is_refused(tmp_path):
+    (tmp_path / "checkpoints" / "step-00000007").mkdir(parents=True)
+    with mh.join(allocator="plain") as worker:
+        usual(worker)
+        with pytest.raises(BadInput, match="holds a longer run"):
+            worker.save(tmp_path)
+
+
+def training_the_head(worker, then_all=False):
+    model, loader = network(), DataLoader(samples(), 13)
+    model, optimizer, loader = worker.prepare(model, torch.optim.SGD(model[2].parameters(), 0.1), loader)
+    for x, y in loader:
+        one_step(model, torch.optim.SGD(model.parameters()) if then_all else optimizer, x, y, clip=0.1)
+        before_the_epoch_ends = weights(model)
+    return before_the_epoch_ends
+
+
+def test_clipping_parameters_that_are_not_trained_keeps_workers_alike():
+    assert torch.equal(*on_workers(training_the_head))
+
+
+def test_an_optimizer_that_is_not_prepared_is_found():
+    with pytest.raises(BadInput, match=r"0\.weight differs between workers: no prepared optimizer"):
+        on_workers(training_the_head, then_all=True)

@@ -2,6 +2,7 @@
 
 joining          `join`: finds the other workers and decides the plan
 worker           `LoopWorker`: what the script calls
+preparing        connects its models, optimizers and loaders
 script           runs a script on a team of workers
 torch_hooks      how backward, clipping and forward passes reach us
 coordinator      what workers do at backward, at a step and when they meet; `in_step` and `own_pace` are its two kinds
@@ -14,4 +15,5 @@ split_model      tensor cuts and sharded parameters
 native_forward   the native engine
 saving           checkpoints
 step_times       where a step's time goes
+advice           `manyhands advise`
 """

@@ -6,11 +6,13 @@ renewed only after a pass that was trained on. A worker may therefore look into 
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+import zlib
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice
 from typing import Any, TypeVar
 
 import torch
+from torch.utils.data import DataLoader, RandomSampler, SequentialSampler
 
 from manyhands.data import random_state
 
@@ -74,15 +76,33 @@ class BatchOrder:
         #: Samplers that shuffle by the number of the epoch, each with the number that it had at the last pass.
         self._counting = {id(p): (p, getattr(p, "epoch", None)) for p in parts[1:] if hasattr(p, "set_epoch")}
         self.state = self.current()
+        self._loader = loader
+        self._shuffles = not isinstance(parts[3], SequentialSampler)
 
     def current(self) -> dict[str, Any]:
         """A `state` from this worker's generators as they are now."""
         shared = random_state.capture("cpu", own_process=True)
         return {"shared": shared, "own": [generator.get_state() for generator in self._generators]}
 
-    def begin(self, epoch: int) -> CommonDraws:
-        """Begin a pass."""
-        for generator, state in zip(self._generators, self.state["own"], strict=True):
+    def renew(self, state: dict[str, Any], others: Sequence[BatchOrder]) -> None:
+        """Take ``state``, or a variation of it if another loader has it: two that are zipped must not shuffle alike."""
+        taken = [other.state["shared"]["torch"] for other in others if other._shuffles]
+        while any(torch.equal(state["shared"]["torch"], other) for other in taken):
+            state = _varied(state, 1) | {"own": state["own"]}
+        self.state = state
+
+    def draw_as_torch(self) -> None:
+        """Draw from this worker's generator what a pass over a `DataLoader` would, unless the pass itself will."""
+        loader = self._loader
+        if isinstance(loader, DataLoader) and not torch.equal(torch.get_rng_state(), self.state["shared"]["torch"]):
+            shuffles = isinstance(loader.sampler, RandomSampler) and loader.sampler.generator is None
+            for _ in range((loader.generator is None) + shuffles):
+                torch.empty((), dtype=torch.int64).random_()
+
+    def begin(self, epoch: int, variation: int = 0) -> CommonDraws:
+        """Begin a pass; each ``variation`` has another order."""
+        begun = _varied(self.state, variation) if variation else self.state
+        for generator, state in zip(self._generators, begun["own"], strict=True):
             generator.set_state(state)
         for key, (sampler, known) in list(self._counting.items()):
             if getattr(sampler, "epoch", None) != known:  # the loop calls set_epoch itself
@@ -90,4 +110,14 @@ class BatchOrder:
             else:
                 sampler.set_epoch(epoch)
                 self._counting[key] = sampler, getattr(sampler, "epoch", None)
-        return CommonDraws(self.state["shared"])
+        return CommonDraws(begun["shared"])
+
+
+def _varied(state: dict[str, Any], variation: int) -> dict[str, Any]:
+    """Another `BatchOrder.state`, which depends on the arguments alone."""
+    seed, before = zlib.crc32(state["shared"]["torch"].numpy().tobytes(), variation), random_state.states()
+    torch.default_generator.manual_seed(seed)
+    random_state.seed_pythons(seed)
+    shared = random_state.capture("cpu", own_process=True)
+    random_state.put_states(before)
+    return {"shared": shared, "own": [shared["torch"]] * len(state["own"])}

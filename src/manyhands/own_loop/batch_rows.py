@@ -13,8 +13,13 @@ from torch import Tensor
 from manyhands.errors import BadInput
 
 
-def count_rows(batch: Any) -> int:
-    """The number of samples: the length of the first tensor."""
+def count_rows(batch: Any, *, alike: bool = False) -> int:
+    """The number of samples: the length of the first tensor, and of all if ``alike``."""
+    if alike and len(lengths := set(_lengths(batch))) > 1:
+        raise BadInput(
+            f"A loader yields a batch whose tensors have {sorted(lengths)} rows: such a batch is divided along its "
+            "first dim, which must be the samples. Prepare a DataLoader with a batch_size and a collate_fn instead."
+        )
     count = next(_lengths(batch), None)
     if count is None:
         raise BadInput(

@@ -19,9 +19,10 @@ from manyhands.consistency import buffers as buffer_policy
 from manyhands.consistency.agreement import values_of_all
 from manyhands.contract import buffers_of
 from manyhands.errors import BadInput, OutOfStep
-from manyhands.own_loop import loss_weight
+from manyhands.own_loop import loss_weight, same_update
 from manyhands.own_loop.learner import Learner
-from manyhands.own_loop.loader import Loaders, Share, is_divided
+from manyhands.own_loop.loader import Loaders, Passes, Share, is_divided
+from manyhands.own_loop.loss_weight import SUM, UNKNOWN, Terms
 from manyhands.own_loop.roll_call import Event, RollCall, who_does_what
 from manyhands.own_loop.step_times import StepTimes
 from manyhands.own_loop.torch_hooks import Backward
@@ -82,6 +83,7 @@ class Coordinator(ABC):
     def backward(self, loss: Tensor | None, run: Backward) -> None:
         """The loop has called backward."""
         if not self.learners:
+            self.loaders.train_on_current()  # so that the end of the epoch finds an optimizer that is not prepared
             return run(1.0)
         began = time.perf_counter()
         self._passes += 1
@@ -137,18 +139,20 @@ class Coordinator(ABC):
     @abstractmethod
     def _step(self, learner: Learner, update: Update) -> None: ...
 
-    def _counted(self, loss: Tensor | None) -> float:
-        """See `loss_weight.counted`; the user's ``reduction`` goes first."""
+    def _terms(self, loss: Tensor | None, share: Share | None) -> Terms:
+        """The terms of ``loss``; the user's ``reduction`` goes first. A guess about them is logged."""
         if self._reduction != "auto" or loss is None:
-            return loss_weight.SUM if self._reduction == "sum" else loss_weight.UNKNOWN
-        count = loss_weight.counted(loss)
-        if count == loss_weight.SUM and self.comm.rank == 0 and self.replicas.size > 1:
-            self.warn_once(
-                "sum",
-                "the loss is a sum over samples, so the workers' gradients are added. If it is a mean, say "
-                "mh.join(reduction='mean')",
-            )
-        return count
+            return Terms([SUM if self._reduction == "sum" else UNKNOWN])
+        terms, guess = loss_weight.terms_of(loss), ""
+        if SUM in terms.counts:
+            guess = "has a sum over samples, so the workers' gradients of that are added"
+        elif UNKNOWN in terms.counts:
+            guess = "is no plain mean or sum, and is taken for a mean over samples"
+        elif share is not None and share.total in terms.divisors and self.global_batch is None:
+            guess = f"is a sum divided by {share.total}, and is taken for a mean over this worker's samples"
+        if guess and self.comm.rank == 0 and self.replicas.size > 1:
+            self.warn_once("loss", f"the loss {guess}; mh.join(reduction='mean' or 'sum') decides that instead")
+        return terms
 
     def _ends_window(self, weight: float, *, sums: bool, last: bool) -> bool:
         """Add a micro-batch's gradients to those before it; return whether the next step applies them."""
@@ -237,6 +241,7 @@ class Coordinator(ABC):
         """`agree` for workers that have just met."""
         with self.comm.counting("consensus"):
             self.loaders.check_same_order(values_of_all(self.loaders.orders(), self.comm))
+            same_update.check_unprepared(self.models, self.learners, self.replicas)
         if not self.trained:
             return
         self._agree_on_parameters()
@@ -256,8 +261,13 @@ class Coordinator(ABC):
         self._shuffle(index)
 
     def _shuffle(self, index: int) -> None:
-        loader = self.loaders[index]
-        loader.next_epoch(from_first(self.comm, loader.order.current()))
+        self.loaders[index].next_epoch()
+        self.agree_on_order(self.loaders[index])
+
+    def agree_on_order(self, passes: Passes) -> None:
+        """Let the next pass draw from worker 0's generators as they are now. Collective."""
+        others = [other.order for other in self.loaders if other is not passes]
+        passes.order.renew(from_first(self.comm, passes.order.current()), others)
 
     def lay_out(self, learner: Learner) -> None:
         """The learner's optimizer has more parameters to train than before: start its strategy anew."""

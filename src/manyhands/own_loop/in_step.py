@@ -14,6 +14,7 @@ sliced exchanges cannot be repeated; they wait until the loop clips by the norm 
 from __future__ import annotations
 
 import functools
+import itertools
 import math
 import time
 from collections.abc import Callable, Sequence
@@ -24,14 +25,14 @@ import torch
 from torch import Tensor
 
 from manyhands.communication.communicator import Communicator
-from manyhands.consistency.agreement import rows_of_all
+from manyhands.consistency.agreement import rows_of_all, values_of_all
 from manyhands.consistency.running_state import RunningState, running_state
 from manyhands.contract import is_finite
 from manyhands.own_loop import loss_weight, same_update, split_model
 from manyhands.own_loop.coordinator import Calls, Coordinator, Update
 from manyhands.own_loop.learner import Learner
 from manyhands.own_loop.loader import Share
-from manyhands.own_loop.loss_weight import SUM, UNKNOWN
+from manyhands.own_loop.loss_weight import MIXED, SUM, UNKNOWN, Terms
 from manyhands.own_loop.replica import Pause
 from manyhands.own_loop.roll_call import Event
 from manyhands.own_loop.torch_hooks import Backward
@@ -41,7 +42,7 @@ from manyhands.plan import Decided
 class Pass(NamedTuple):
     """What a worker tells the others of its backward pass."""
 
-    counted: float  # see `loss_weight.counted`
+    counted: float  # see `Terms.counted`
     samples: float  # or `UNKNOWN`
     exchanges: float  # it is outside `LoopWorker.accumulate`
     last: float  # of its loader's batches
@@ -87,6 +88,7 @@ class InStep(Coordinator):
         self._share = 1.0  # this worker's c_p in the last pass
         self._missed = [0] * comm.size  # backward passes of each worker, since the last step
         self._own_steps = [0] * comm.size
+        self._clipped_apart = False
         if self._whole:
             self.stand_ins |= {Event.BACKWARD: self._idle_pass, Event.CLIP: self._clip, Event.STEP: self._idle_step}
 
@@ -111,19 +113,24 @@ class InStep(Coordinator):
     def _backward(self, loss: Tensor | None, run: Backward, share: Share | None) -> None:
         samples, last = (UNKNOWN, False) if share is None else (share.own, share.last)
         scaled = not (self.at_once and self._whole) and loss is not None and loss_weight.is_scaled(loss)
-        self._pass(self.meet(Event.BACKWARD, 0, self._counted(loss), samples, not self.accumulating, last, scaled), run)
+        terms = self._terms(loss, share)
+        self._pass(
+            self.meet(Event.BACKWARD, 0, terms.counted, samples, not self.accumulating, last, scaled), run, terms
+        )
 
     def _idle_pass(self, _: int, calls: Calls) -> None:
         self._note_idle_step()
-        self._pass(calls, lambda factor: None)
+        self._pass(calls, lambda factor: None, Terms([UNKNOWN]))
 
-    def _pass(self, calls: Calls, run: Backward) -> None:
+    def _pass(self, calls: Calls, run: Backward, terms: Terms) -> None:
         passes = [None if call is None else Pass(*call[:5]) for call in calls]
         present = [p for p in passes if p is not None]
         if len(present) < len(passes):
             self._level_gradients(calls)
         weights, sums = weights_of(passes)
         factor = self._factor(weights, sums=sums)
+        if any(p.counted == MIXED for p in present):
+            run = terms.scaled(self._term_factors(passes, terms))(run)
         exchanges = self.at_once and any(p.exchanges for p in present)
         first = self.learners[0]
         if exchanges and self._overlaps:
@@ -154,8 +161,7 @@ class InStep(Coordinator):
     def _factor(self, weights: list[float], *, sums: bool) -> float:
         """Choose the a_p of the file's head, and return this worker's c_p / a_p."""
         rank, total = self.comm.rank, sum(weights)
-        copies = self.comm.size // self.replicas.size  # ranks of one replica report the same loss
-        self._share = weights[rank] if sums else weights[rank] * copies / (total or 1.0)
+        self._share = self._own_part(weights, sums)
         pending = [learner for learner, progress in self._progress.items() if progress.pending]
         if self.plan.micro_batches > 1 or self.learners[0].sharded is not None:
             self._weights = [1.0] * len(weights)
@@ -165,7 +171,21 @@ class InStep(Coordinator):
             for learner in pending:
                 learner.gradients.scale(self._weights[rank] * len(weights) / sum(self._weights))
             self._weights = [1.0] * len(weights)
-        return self._share and self._share / (self._weights[rank] * copies / sum(self._weights))
+        return self._share and self._share / self._own_part(self._weights)
+
+    def _term_factors(self, passes: Sequence[Pass | None], terms: Terms) -> list[float]:
+        """For each term of this worker's loss, its own c_p over that of the loss; none if workers have other terms."""
+        with self.comm.counting("control"):
+            pairs = list(zip(passes, values_of_all(terms.counts, self.comm), strict=True))
+        if not self._share or any(p is not None and len(counts) != len(terms.counts) for p, counts in pairs):
+            return []
+        of_terms = ([p and p._replace(counted=counts[k]) for p, counts in pairs] for k in range(len(terms.counts)))
+        return [self._own_part(*weights_of(of_term)) / self._share for of_term in of_terms]
+
+    def _own_part(self, weights: Sequence[float], sums: bool = False) -> float:
+        """This worker's c_p; ranks of one replica report the same loss."""
+        own, copies = weights[self.comm.rank], self.comm.size // self.replicas.size
+        return own if sums else own * copies / (sum(weights) or 1.0)
 
     def _reached_by(self, backward: Callable[[], None]) -> list[Learner]:
         """Run ``backward``; return the learners whose parameters it has reached on any worker."""
@@ -220,6 +240,10 @@ class InStep(Coordinator):
 
     def norm_of(self, gradients: Sequence[Tensor], order: float) -> Sequence[Tensor]:
         began = time.perf_counter()
+        # Gradients of parameters that no optimizer has are not exchanged, so each worker clips by another norm.
+        self._clipped_apart |= self._whole and not set(map(id, gradients)).issubset(
+            itertools.chain.from_iterable(learner.gradients.index for learner in self.learners)
+        )
         for index, (learner, progress) in enumerate(self._progress.items()):
             ready = self._whole and not progress.pending
             if ready or self._window or progress.overflowed:
@@ -242,7 +266,8 @@ class InStep(Coordinator):
     def _step(self, learner: Learner, update: Update) -> None:
         learner.gradients.collect()
         index, options = self.learners.index(learner), same_update.checksum(learner.optimizer)
-        self._update(learner, self.meet(Event.STEP, index, all(learner.gradients.used()), options), update)
+        calls = self.meet(Event.STEP, index, all(learner.gradients.used()), options, self._clipped_apart)
+        self._update(learner, calls, update)
 
     def _idle_step(self, index: int, calls: Calls) -> None:
         learner = self.learners[index]
@@ -255,7 +280,7 @@ class InStep(Coordinator):
             self._weigh_by_samples(present=calls[self.comm.rank] is not None)
         if progress.pending or not progress.exchanged:
             self._exchange(learner)
-        uneven = progress.uneven or len(present) < len(calls)
+        uneven = progress.uneven or len(present) < len(calls) or any(call[2] for call in present)
         if uneven:
             same_update.copy_gradients(learner, self._leader(calls))
         all_used = not uneven and any(call[0] for call in present)

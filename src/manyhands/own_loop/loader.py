@@ -9,12 +9,14 @@ If a batch has too few samples, some workers get a *filler*: other workers' samp
 
 from __future__ import annotations
 
+import contextlib
 import copy
 import functools
+import operator
 import time
 import zlib
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import islice
 from typing import Any, NamedTuple, Protocol
@@ -35,7 +37,7 @@ from manyhands.data import random_state
 from manyhands.data.order import BLOCK
 from manyhands.data.processes import Begin
 from manyhands.errors import OutOfStep
-from manyhands.own_loop.batch_order import BatchOrder
+from manyhands.own_loop.batch_order import BatchOrder, CommonDraws
 from manyhands.own_loop.batch_rows import count_rows, take_rows
 from manyhands.own_loop.step_times import StepTimes
 from manyhands.training.samples.loader_sampler import with_last
@@ -74,7 +76,7 @@ class Divider:
 
     def rows(self, batch: Any) -> tuple[Any, Share]:
         """This worker's rows of a batch, and its share."""
-        share = self.share(count_rows(batch))
+        share = self.share(count_rows(batch, alike=self.workers > 1))
         return batch if self.workers == 1 else take_rows(batch, slice(share.lo, share.hi), share.total), share
 
 
@@ -107,6 +109,7 @@ class Passes:
         self.shares: list[Share] = []  # of the newest pass
         self.checksum: int | None = None  # of its first batch's numbers
         self._skips = 0  # batches that were done before a resume
+        self._samples_taken = 0
         self._loaders, self._looks_ahead = loaders, looks_ahead
         self._divider = Divider(0, 1) if is_divided(loader) else divider
         self._numbers: Iterator[Any] = iter(())
@@ -129,31 +132,53 @@ class Passes:
         loaders = self._loaders
         if self._inner is None:
             return iter(self.loader)
+        if not torch.is_grad_enabled():
+            return self._evaluation()
         if self.trained:
             loaders.meetings.shuffle(loaders.index(self))
-        return self._batches()
+        return self._training()
 
     def close(self) -> None:
         """End persistent loader processes; later passes yield whole batches again."""
         self._inner = None
 
-    def next_epoch(self, order: dict[str, Any]) -> None:
-        """The next pass is another epoch, with this `BatchOrder.state`."""
-        self.order.state, self.epoch, self.checksum = order, self.epoch + 1, None
+    def next_epoch(self) -> None:
+        """The next pass is another epoch."""
+        self.epoch, self.checksum = self.epoch + 1, None
         self.trained, self.ended, self.position, self._skips = False, False, 0, 0
 
-    def _batches(self) -> Iterator[Any]:
+    def _training(self) -> Iterator[Any]:
+        self.position, self.ended, epoch = self._skips, False, self.epoch
+        with contextlib.closing(self._batches(self._skips, 0)) as batches:
+            for position, batch in enumerate(batches, self._skips + 1):
+                self.position = position
+                yield batch
+        self.ended = True
+        self.trained |= bool(self._skips) and epoch == self.epoch
+        if self.trained and self._inner is not None:
+            self._loaders.meetings.agree()
+
+    def _evaluation(self) -> Iterator[Any]:
+        """A pass without gradients, which is no epoch. One that is given up took a sample, so the next is another."""
+        checksum, self._samples_taken = self.checksum, self._samples_taken + 1
+        try:
+            yield from self._batches(0, self._samples_taken - 1)
+            self._samples_taken -= 1
+        finally:
+            self.checksum = checksum
+
+    def _batches(self, skips: int, variation: int) -> Generator[Any]:
         loaders, times, clock = self._loaders, self._loaders.times, time.perf_counter
         began = clock()
-        batches = self._read(self._skips)
+        if not skips:
+            self.order.draw_as_torch()
+        batches = self._read(self.order.begin(self.epoch, variation), skips)
         if self._looks_ahead:
             batches = ((batch, share._replace(last=last)) for (batch, share), last in with_last(batches))
-        self.position, self.ended, self.shares = self._skips, False, []
-        position, epoch, shares_so_far = self.position, self.epoch, self.shares
+        shares_so_far = self.shares = []
         self.running += 1
         try:
             for batch, share in batches:
-                self.position = position = position + 1
                 if len(shares_so_far) < MOST_SHARES:
                     shares_so_far.append(share)
                 loaders.hand_out(self, share)
@@ -162,14 +187,10 @@ class Passes:
                 began = clock()
         finally:
             self.running -= 1
-        self.ended = True
-        self.trained |= bool(self._skips) and epoch == self.epoch
-        if self.trained and self._inner is not None:
-            loaders.meetings.agree()
+            loaders.end_pass(self)
 
-    def _numbered(self, skips: int) -> Iterator[tuple[Any, Share]]:
+    def _numbered(self, common: CommonDraws, skips: int) -> Iterator[tuple[Any, Share]]:
         requested: deque[Share] = deque()
-        common = self.order.begin(self.epoch)
 
         def numbers() -> Iterator[Any]:
             for k, batch in enumerate(common.of(self.loader.batch_sampler, BLOCK)):
@@ -188,11 +209,11 @@ class Passes:
         for batch in batches:
             yield batch, requested.popleft()
 
-    def _streamed(self, skips: int) -> Iterator[tuple[Any, Share]]:
-        return islice(self.order.begin(self.epoch).of(self._inner, 1), skips, None)
+    def _streamed(self, common: CommonDraws, skips: int) -> Iterator[tuple[Any, Share]]:
+        return islice(common.of(self._inner, 1), skips, None)
 
-    def _whole_batches(self, skips: int) -> Iterator[tuple[Any, Share]]:
-        return map(self._divider.rows, self._streamed(skips))
+    def _whole_batches(self, common: CommonDraws, skips: int) -> Iterator[tuple[Any, Share]]:
+        return map(self._divider.rows, self._streamed(common, skips))
 
     def first_batch(self) -> Any:
         """The first batch of the next pass, whole."""
@@ -213,7 +234,8 @@ class Passes:
     @property
     def is_over(self) -> bool:
         """Whether the loop has had all batches of `epoch`."""
-        return self.trained and self.ended
+        left_at_the_end = not self.running and self.position == operator.length_hint(self.loader, -1)
+        return self.trained and (self.ended or left_at_the_end)
 
 
 class _Lazily:
@@ -265,6 +287,9 @@ class DividedLoader:
     def __len__(self) -> int:
         return len(self.passes.loader)
 
+    def __reduce__(self) -> tuple[Any, ...]:
+        return copy.copy, (self.passes.loader,)  # a copy is the user's plain loader
+
     def __getattr__(self, name: str) -> Any:
         return getattr(object.__getattribute__(self, "passes").loader, name)
 
@@ -307,6 +332,12 @@ class Loaders(list[Passes]):
             self.training, self._counted = share, False
             self._feeding.add(passes)
 
+    def end_pass(self, passes: Passes) -> None:
+        """A pass is over; if it was an evaluation within another pass, training is about that one's batch again."""
+        if not passes.trained and self.current is not None and passes in self._feeding:
+            self._feeding.remove(passes)
+            self.training = self.current
+
     @property
     def current(self) -> Share | None:
         """The share of the newest batch of a pass that is still under way."""
@@ -319,8 +350,8 @@ class Loaders(list[Passes]):
         share = self.training
         if share is not None:
             self.samples, self._counted = self.samples + (0 if self._counted else share.total), True
-            if self.newest is not None and self.newest.ended:  # the loop has read ahead, or has batches of its own
-                self.training = None
+            if self.newest is not None and self.newest.ended and self.current is None:
+                self.training = None  # the loop has read ahead, or has batches of its own
         return share
 
     def orders(self) -> list[int | None]:

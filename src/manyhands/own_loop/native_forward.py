@@ -8,6 +8,8 @@ gradients of gradients, and a second backward pass through one forward pass.
 from __future__ import annotations
 
 import copy
+import dis
+import inspect
 from collections.abc import Callable
 from typing import Any
 
@@ -29,21 +31,40 @@ class Snapshot:
 
     def __init__(self, model: nn.Module) -> None:
         attributes = [vars(module) for module in model.modules()]
-        self._live = [*attributes, *(x for of in attributes for x in of.values() if isinstance(x, dict | list))]
+        self._globals = [name for kind in set(map(type, model.modules())) for name in _globals_of(kind)]
+        values = [*(x for of in attributes for x in of.values()), *(of[name] for of, name in self._globals)]
+        settings = [vars(x) for x in values if hasattr(x, "__dict__") and not callable(x) and not _is_library(x)]
+        self._live = [*attributes, *settings, *(x for x in values if isinstance(x, dict | list))]
         self._copies = [copy.copy(container) for container in self._live]
         self._tensors = [*model.parameters(), *model.buffers()]
         self._memory = [x.data for x in self._tensors]  # a chain knows only addresses, so these must stay valid
-        self._facts = self._tensor_facts()
+        self._facts = self._current_facts()
 
-    def _tensor_facts(self) -> list[tuple[int, bool]]:
-        return [(x.data_ptr(), x.requires_grad) for x in self._tensors]
+    def _current_facts(self) -> list[Any]:
+        return [(x.data_ptr(), x.requires_grad) for x in self._tensors] + [of.get(name) for of, name in self._globals]
 
     def holds(self) -> bool:
         """Whether the model is unchanged."""
         try:
-            return self._live == self._copies and self._facts == self._tensor_facts()
+            return self._live == self._copies and self._facts == self._current_facts()
         except (RuntimeError, ValueError):  # another tensor or array stands in the place of one
             return False
+
+
+def _globals_of(kind: type[nn.Module]) -> list[tuple[dict[str, Any], str]]:
+    """The global variables that the user's forward reads, such as a dropout rate, each with its namespace."""
+    forward = inspect.unwrap(kind.forward)
+    if kind.__module__.startswith("torch.") or not inspect.isfunction(forward):
+        return []
+    return [
+        (forward.__globals__, i.argval)
+        for i in dis.get_instructions(forward)
+        if i.opname == "LOAD_GLOBAL" and i.argval in forward.__globals__
+    ]
+
+
+def _is_library(x: object) -> bool:
+    return inspect.ismodule(x) and x.__name__.partition(".")[0] in ("torch", "numpy", "math")
 
 
 class NativeForward:
@@ -77,6 +98,7 @@ class NativeForward:
         watched = (
             torch.is_autocast_enabled("cpu")
             or torch._C._are_functorch_transforms_active()
+            or torch._C._autograd._top_saved_tensors_default_hooks(True) is not None
             or torch._C._len_torch_dispatch_stack()
             or torch._C._is_tracing()
             or torch.autograd.forward_ad._current_level >= 0

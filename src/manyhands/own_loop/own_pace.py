@@ -21,7 +21,7 @@ from manyhands.errors import BadInput, DeadlineExceeded, PeerLost
 from manyhands.own_loop.coordinator import Coordinator, Update
 from manyhands.own_loop.learner import Learner
 from manyhands.own_loop.loader import Share
-from manyhands.own_loop.loss_weight import SUM
+from manyhands.own_loop.loss_weight import MIXED, SUM
 from manyhands.own_loop.replica import Pause
 from manyhands.own_loop.same_update import fingerprint
 from manyhands.own_loop.torch_hooks import Backward
@@ -65,12 +65,15 @@ class OwnPace(Coordinator):
             self.times.exchange_s += time.perf_counter() - began
 
     def _backward(self, loss: Tensor | None, run: Backward, share: Share | None) -> None:
-        counted = self._counted(loss)
+        terms = self._terms(loss, share)
+        counted, shares = terms.counted, 1 if self.plan.strategy.whole_batch else self.replicas.size
         samples, total = (1, None) if share is None else (share.own, share.total)
         sums = counted == SUM
         weight = 1.0 if sums else counted if counted >= 0 and samples else float(samples)
         # A sum over a share stands for the sum over the batch.
-        run(0.0 if not samples else self.replicas.size if sums and not self.plan.strategy.whole_batch else 1.0)
+        if counted == MIXED:
+            run = terms.scaled([shares if count == SUM else 1.0 for count in terms.counts])(run)
+        run(0.0 if not samples else shares if sums else 1.0)
         for pace in self._paces.values():
             pace.passes.append((weight, samples, None if sums else total))
         self._ends_window(weight, sums=sums, last=share is not None and share.last)

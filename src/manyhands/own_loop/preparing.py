@@ -7,12 +7,15 @@ import dataclasses
 import functools
 import itertools
 import logging
+import zlib
 from collections.abc import Callable, Iterable, Sequence, Sized
 from typing import Any
 
+import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
+from torch.utils.data import Subset, SubsetRandomSampler
 
 from manyhands.consistency.agreement import values_of_all
 from manyhands.contract import Partners, carried, put_down
@@ -30,7 +33,6 @@ from manyhands.own_loop.roll_call import Event
 from manyhands.own_loop.saving import draw_apart
 from manyhands.own_loop.torch_hooks import around_call, around_method, replaced
 from manyhands.plan import Facts, resolve
-from manyhands.training.gather import from_first
 
 log = logging.getLogger(__name__)
 
@@ -47,6 +49,8 @@ class Prepared:
         self._plain_mean = isinstance(coordinator, InStep) and coordinator.at_once and not coordinator.split
         #: Schedulers, scalers and whatever else is only saved and loaded.
         self.others: list[Any] = []
+        #: Loaders before this one belong to an earlier training, such as another fold.
+        self.first_loader = 0
 
     def add(self, objects: Sequence[Any], example: Any) -> list[Any]:
         """Prepare those of ``objects`` that are new; return what the loop uses in their place. Collective."""
@@ -60,6 +64,8 @@ class Prepared:
         kinds = [_kind(x) for x in objects]
         self._coordinator.meet(Event.PREPARE)
         self._check_alike([f"{kind} {_outline(x)}" for kind, x in zip(kinds, objects, strict=True)])
+        if "loader" in kinds and "optimizer" in kinds:
+            self.first_loader = len(self._coordinator.loaders)
         adders: dict[str, Callable[[Any], Any]] = {
             "model": self._add_model,
             "loader": self._add_loader,
@@ -81,7 +87,8 @@ class Prepared:
                 if ours != theirs:
                     raise OutOfStep(
                         f"Worker 0 prepares {ours}, but worker {rank} {theirs}: all workers have to prepare the same. "
-                        "A loader that has only this worker's samples needs no worker.prepare()."
+                        "Split data between mh.join() and the first prepare(), or with a seeded generator. A loader "
+                        "that has only this worker's samples needs no prepare()."
                     )
 
     # -- models ----------------------------------------------------------------------------------------------------
@@ -124,7 +131,7 @@ class Prepared:
     def _add_loader(self, loader: Any) -> DividedLoader:
         loaders = self._coordinator.loaders
         passes = Passes(loader, self._divider, loaders, looks_ahead=self._plan.micro_batches > 1)
-        passes.order.state = from_first(self._comm, passes.order.state)
+        self._coordinator.agree_on_order(passes)
         loaders.append(passes)
         self._hooks.callback(passes.close)
         return divided_loader(passes)
@@ -271,4 +278,7 @@ def _outline(x: Any) -> str:
     if isinstance(x, Optimizer):
         return f"{name} for {sum(p.numel() for g in x.param_groups for p in g['params'] if p.requires_grad)} parameters"
     samples = getattr(x, "dataset", x)
+    for part in (samples, getattr(x, "sampler", None)):
+        if isinstance(part, Subset | SubsetRandomSampler):
+            name += f" over subset {zlib.crc32(np.asarray(part.indices, dtype=np.int64).tobytes()):08x}"
     return f"{name} of length {len(samples)}" if isinstance(samples, Sized) and not is_divided(x) else name

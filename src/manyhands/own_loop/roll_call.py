@@ -38,7 +38,8 @@ class Event(IntEnum):
     FIRST = 13
     SAVE = 14
     LOAD = 15
-    END = 16
+    SUM = 16
+    END = 17
 
     def __str__(self) -> str:
         return _DOING.get(self, f"calls worker.{self.name.lower()}()")
@@ -84,7 +85,7 @@ class RollCall:
 def who_does_what(rows: Sequence[Sequence[float]]) -> str:
     """The first worker for each thing that workers are about to do, in words.
 
-    >>> who_does_what([[9, 0], [16, 0], [9, 0]])
+    >>> who_does_what([[9, 0], [17, 0], [9, 0]])
     'worker 0 calls worker.mean(), but worker 1 has ended its script'
     """
     first: dict[tuple[float, float], int] = {}

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
+from manyhands.communication.communicator import Communicator
 from manyhands.consistency.agreement import values_of_all
+from manyhands.contract import carried
+from manyhands.errors import BadInput
 from manyhands.own_loop.learner import Learner
 from manyhands.training.checkpoints.run_state import hyperparameters
 from manyhands.training.gather import from_first
@@ -70,7 +73,29 @@ def mend_parameters(learner: Learner) -> bool:
     return True
 
 
+def check_unprepared(models: Sequence[nn.Module], learners: Sequence[Learner], replicas: Communicator) -> None:
+    """Raise if workers have trained parameters of ``models`` each for itself."""
+    prepared = {p for learner in learners for p in learner.gradients.parameters}
+    together = not learners or learners[0].strategy.identical  # otherwise averages of the weights differ, too
+    others = {
+        f"{type(model).__name__}'s {name}": _bits(carried(p))
+        for model in models
+        for name, p in model.named_parameters()
+        if p.requires_grad and p not in prepared and replicas.size > 1 and (together or p.grad is not None)
+    }
+    first, *rest = values_of_all(others, replicas)
+    for name, bits in first.items():
+        if any(other.get(name, bits) != bits for other in rest):
+            raise BadInput(
+                f"{name} differs between workers: no prepared optimizer has it, so each worker has trained it alone. "
+                "Give every optimizer to worker.prepare(), also one that is made later."
+            )
+
+
 def fingerprint(learner: Learner) -> int:
     """A number that changes with the bits of the parameters, whatever the order of summation. Local."""
-    words = (p.flat.view(torch.int32 if p.flat.element_size() > 2 else torch.int16) for p in learner.inner.pieces)
-    return sum(int(x.sum(dtype=torch.int32)) for x in words)
+    return sum(_bits(piece.flat) for piece in learner.inner.pieces)
+
+
+def _bits(x: Tensor) -> int:
+    return int(x.reshape(-1).view(torch.int32 if x.element_size() > 2 else torch.int16).sum(dtype=torch.int32))

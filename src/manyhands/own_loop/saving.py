@@ -34,6 +34,8 @@ def save(
     values: Mapping[str, Any],
     device: str,
     keep: int | None,
+    *,
+    resumed: bool,
 ) -> Path:
     """Write a checkpoint into ``folder``; ``others`` are schedulers and the like. Collective."""
     comm, learners = coordinator.comm, coordinator.learners
@@ -56,6 +58,8 @@ def save(
     model = _all_models(coordinator).state_dict()
 
     def write() -> str:
+        if not resumed:
+            _check_no_later_step(folder, learners[0].steps)
         loop = {
             "optimizers": states[1:],
             "loaders": [passes.state_dict() for passes in coordinator.loaders],
@@ -66,6 +70,16 @@ def save(
         return str(checkpoint.save(folder / "checkpoints", learners[0].steps, model=model, state=whole, keep=keep))
 
     return Path(first_decides(comm, write))
+
+
+def _check_no_later_step(folder: Path, step: int) -> None:
+    """Refuse a folder in which `load` would prefer another run's checkpoint to that of ``step``."""
+    newest = max(folder.glob("checkpoints/step-*[0-9]"), default=None)
+    if newest is not None and newest > checkpoint.path_of(folder / "checkpoints", step):
+        raise BadInput(
+            f"worker.save() at step {step}, but {folder} holds a longer run ({newest.name}). Continue that with "
+            "worker.load(), remove it, or choose another folder."
+        )
 
 
 def load(

@@ -8,7 +8,7 @@ import os
 import time
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any, TypeVar, TypeVarTuple, overload
+from typing import Any, TypeVar, TypeVarTuple, cast, overload
 
 import numpy as np
 import torch
@@ -102,7 +102,8 @@ class LoopWorker:
     @property
     def epoch(self) -> int:
         """The number of finished passes over the training loader: ``for epoch in range(worker.epoch, 10)``."""
-        return max((passes.epoch + passes.is_over for passes in self.coordinator.loaders), default=0)
+        loaders = self.coordinator.loaders[self._prepared.first_loader :]
+        return max((passes.epoch + passes.is_over for passes in loaders), default=0)
 
     @contextlib.contextmanager
     def accumulate(self, enabled: bool = True) -> Iterator[None]:
@@ -148,16 +149,29 @@ class LoopWorker:
         Within a pass over a prepared loader, each worker counts by its samples of the current batch.
         """
         share = self.coordinator.loaders.current
+        return self._reduce(Event.MEAN, x, 1.0 if share is None else float(share.own))
+
+    def sum(self, x: T) -> T:
+        """The sum of a number or tensor over the workers: ``worker.sum(correct) / len(loader.dataset)``. Collective.
+
+        If a batch has fewer samples than there are workers, some get a copy. Within the pass that is left out here; a
+        count that the loop has added up until the end of the pass includes it.
+        """
+        return self._reduce(Event.SUM, x, None)
+
+    def _reduce(self, event: Event, x: T, weight: float | None) -> T:
+        group, share = self.coordinator.replicas, self.coordinator.loaders.current
         value = torch.as_tensor(x, dtype=torch.float64).detach().to("cpu", copy=True).contiguous()
-        calls = self._meet(Event.MEAN, value.numel())
-        if len(sizes := {int(call[0]) for call in calls}) > 1:
-            raise BadInput(f"worker.mean() of {sorted(sizes)} numbers: all workers need as many. Use worker.gather().")
-        with self._comm.counting("consensus"):
-            self._comm.all_reduce(value, weight=1.0 if share is None else share.own).wait()
+        if len(sizes := {int(call[0]) for call in self._meet(event, value.numel())}) > 1:
+            raise BadInput(f"The script {event!s} with {sorted(sizes)} numbers: all need as many. Use worker.gather().")
+        repeats = (share is not None and not share.own) or (self.plan.strategy.whole_batch and group.rank > 0)
+        with group.counting("consensus"):
+            group.all_reduce(value.zero_() if repeats and weight is None else value, weight=weight).wait()
         result: Any = value.numpy() if isinstance(x, np.ndarray) else value.tolist()
         if isinstance(x, Tensor):
-            result = value.to(x.device, x.dtype if x.is_floating_point() else torch.get_default_dtype())
-        return result  # type: ignore[no-any-return]
+            whole = torch.int64 if weight is None else torch.get_default_dtype()
+            result = value.to(x.device, x.dtype if x.is_floating_point() else whole)
+        return cast(T, int(result) if isinstance(x, int) and weight is None else result)
 
     def gather(self, x: Any) -> Any:
         """Join the workers' tensors or lists, without gradients; tuples and dicts entry by entry. Collective.
@@ -200,7 +214,15 @@ class LoopWorker:
         all). Gradients are not saved, so call it after a step. Returns the checkpoint's own folder.
         """
         self._check_open("save")
-        return saving.save(self.coordinator, self._prepared.others, Path(folder), values, str(self.device), keep)
+        return saving.save(
+            self.coordinator,
+            self._prepared.others,
+            Path(folder),
+            values,
+            str(self.device),
+            keep,
+            resumed=bool(self._resumed_step),
+        )
 
     def load(self, folder: str | os.PathLike[str], *, missing_ok: bool = False) -> dict[str, Any]:
         """Continue from the newest checkpoint in ``folder``, on any number of workers; return its values. Collective.
