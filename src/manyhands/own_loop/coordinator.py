@@ -297,3 +297,5 @@ class Coordinator(ABC):
         """Free what the coordinator holds."""
         for learner in self.learners:
             learner.close()
+        for passes in self.loaders:
+            passes.close()

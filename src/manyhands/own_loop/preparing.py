@@ -133,8 +133,13 @@ class Prepared:
         passes = Passes(loader, self._divider, loaders, looks_ahead=self._plan.micro_batches > 1)
         self._coordinator.agree_on_order(passes)
         loaders.append(passes)
-        self._hooks.callback(passes.close)
         return divided_loader(passes)
+
+    def forget(self, loader: DividedLoader) -> None:
+        """Undo `add` for a loader."""
+        del self._results[id(loader.passes.loader)]
+        self._coordinator.loaders.remove(loader.passes)
+        loader.passes.close()
 
     def _example(self) -> Any:
         """The model's arguments in the first batch of the first loader."""
@@ -206,7 +211,7 @@ class Prepared:
         ):
             raise BadInput(
                 f"worker.prepare() of {name}, whose parameters another optimizer has, too: {plan.strategy} keeps state "
-                "for each parameter once. To change the optimizer, call worker.close() and mh.join() again."
+                "for each parameter once. To change the optimizer, call worker.start_over() and prepare again."
             )
 
     def _forward(

@@ -62,11 +62,17 @@ class LoopWorker:
         #: Where this worker's model and batches belong.
         self.device = torch.device(device)
         self.closed = False
-        comm.mesh, comm.step = plan.mesh, 0
-        self.coordinator = (InStep if plan.strategy.joins_gradients else OwnPace)(plan, comm, reduction)
         self._comm, self._closing, self._out = comm, closing, out
-        self._prepared = Prepared(self.coordinator, facts, closing)
+        self._facts, self._reduction = facts, reduction
         self._log: MetricsLog | None = None
+        self._hooks = closing.enter_context(contextlib.ExitStack())
+        self._begin()
+
+    def _begin(self) -> None:
+        plan, comm, closing = self.plan, self._comm, self._hooks
+        comm.mesh, comm.step = plan.mesh, 0
+        self.coordinator = (InStep if plan.strategy.joins_gradients else OwnPace)(plan, comm, self._reduction)
+        self._prepared = Prepared(self.coordinator, self._facts, closing)
         self._resumed_step: int | None = None
         self._sent_before_B = self._sent_B()
         closing.enter_context(around_backward(self.coordinator.backward))
@@ -268,6 +274,29 @@ class LoopWorker:
         return sum(self._comm.counters.sent_B(purpose) for purpose in ("step", "cut"))
 
     # -- the end ---------------------------------------------------------------------------------------------------
+
+    def start_over(self) -> None:
+        """Let go of all that was prepared, with the weights that all agree on, to train something else. Collective."""
+        if self._comm.servers is not None:
+            raise BadInput(
+                f"A second training under {self.plan.strategy} on {self.plan.transport}: its servers hold the "
+                "parameters of a single one. Start the script again, or use a strategy such as synchronous or local."
+            )
+        self._meet(Event.PREPARE)
+        self.coordinator.agree_now()
+        self._comm.barrier()
+        self.coordinator.leave(failed=False)
+        self._hooks.close()
+        self._begin()
+
+    def forget(self, loader: Any) -> None:
+        """Let go of a loader that `prepare` has returned, and so of its data. Collective."""
+        self._meet(Event.PREPARE)
+        self._prepared.forget(loader)
+
+    def until_close(self, context: contextlib.AbstractContextManager[T]) -> T:
+        """Enter ``context``, and leave it when the worker closes; for integrations."""
+        return self._closing.enter_context(context)
 
     def close(self) -> None:
         """Wait for the other workers, take the weights that all agree on, and leave. Collective; safe to call twice."""
