@@ -50,7 +50,7 @@ def test_version_and_help_go_to_standard_output():
     assert start("--version").stdout == f"manyhands {version('manyhands')}\n"
     done = start("--help")
     assert (done.returncode, done.stderr) == (0, "")
-    for command in ("train", "study", "report", "list", "verify", "doctor"):
+    for command in ("train", "run", "advise", "study", "report", "list", "verify", "doctor"):
         assert f"\n    {command} " in done.stdout
     assert "predict" in done.stdout
 

@@ -68,6 +68,20 @@ def run_script(args: argparse.Namespace) -> Answer:
     return Answer(None)
 
 
+def advise(args: argparse.Namespace) -> Answer:
+    """Time a script as it is, and on several workers."""
+    _start_early(args)
+    with importing():
+        from manyhands.cli import advice_table
+        from manyhands.own_loop.advice import advising
+
+    settings = _given(args, "workers", "seconds", "timeout_s")
+    if "no_progress" not in args:
+        settings["progress"] = lambda text: _to_stderr(f"manyhands: {text}")
+    advice = advising.advise(args.script, args.arguments, **settings)
+    return Answer(advice.as_dict(), lambda: advice_table.lines(advice))
+
+
 def _start_early(args: argparse.Namespace) -> None:
     """Import torch in the fork server while this process goes on, if worker processes will be forked."""
     from manyhands.communication import futex, transport_named, transports
@@ -232,6 +246,7 @@ def doctor(args: argparse.Namespace) -> Answer:
 COMMANDS = {
     "train": train,
     "run": run_script,
+    "advise": advise,
     "predict": predict,
     "search": search,
     "simulate": simulate,

@@ -20,24 +20,8 @@ from manyhands.errors import BadInput, UnknownName
 
 #: The kinds that ``manyhands list`` can list.
 KINDS = (
-    "strategies",
-    "aggregations",
-    "compressors",
-    "transports",
-    "models",
-    "data",
-    "losses",
-    "metrics",
-    "optimizers",
-    "schedules",
-    "engines",
-    "partitions",
-    "schemes",
-    "pipelines",
-    "clusters",
-    "formulas",
-    "stragglers",
-    "failures",
+    *("strategies", "aggregations", "compressors", "transports", "models", "data", "losses", "metrics", "optimizers"),
+    *("schedules", "engines", "partitions", "schemes", "pipelines", "clusters", "formulas", "stragglers", "failures"),
 )
 #: The task options that a study accepts.
 STUDY_TASK = (
@@ -104,6 +88,7 @@ def declare() -> tuple[Parser, dict[str, Parser]]:
     for name, add_options, about in (
         ("train", _train, "train a model with one plan, on this machine or under a launcher"),
         ("run", _run, "run a script with its own training loop (mh.join) on several workers"),
+        ("advise", _advise, "time a training script as it is, and say what more workers would make of it"),
         ("predict", _predict, "predict what a plan costs before it runs: time of a step, bytes, memory"),
         ("search", _search, "find the fastest of many plans, and how many workers are worth it"),
         ("simulate", _simulate, "simulate a plan on a cluster that you do not have"),
@@ -190,6 +175,19 @@ def _run(parser: Parser) -> None:
     _option(plan, "--timeout", "SECONDS", "longest wait for another worker (default: 1800)", number, dest="timeout_s")
     _option(parser, "--out", "DIR", "folder for what the script gives to worker.note")
     _switch(parser, "--all-output", "show what all workers print, not only worker 0")
+    _script(parser)
+
+
+def _advise(parser: Parser) -> None:
+    parser.epilog = (
+        "The script is started twice for each row, and killed after some steps. Files that it writes are discarded,\n"
+        "except in caches and /dev/shm. Writes by compiled code or other programs are refused on Linux with Landlock,\n"
+        "and happen elsewhere. What the script sends over the network is sent."
+    )
+    _option(parser, "--seconds", "S", "how long steps are timed for each row (default: 4)", number)
+    _option(parser, "--workers", "N,…", "e.g. 1,2,4 (default: powers of two, to the first beyond the cores)", integers)
+    _option(parser, "--timeout", "SECONDS", "longest wait for the first steps (default: 120)", number, dest="timeout_s")
+    _progress_option(parser)
     _script(parser)
 
 

@@ -6,6 +6,7 @@ import dataclasses
 import statistics
 import time
 from collections import deque
+from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
@@ -14,11 +15,25 @@ from manyhands.training.cost import WARM_UP
 
 #: The report is about this many of the latest steps.
 KEPT = 10_000
+#: The parts of a step, as reports name them.
+PARTS = ("data", "forward and backward", "exchange", "update")
+
+
+def remedy(parts_s: Mapping[str, float], workers: int) -> str | None:
+    """A clause on how to shorten the longest part beside forward and backward, if that is over a third of the step."""
+    remedies = {
+        "data": "the step waits for its data, so give the DataLoader more num_workers or prepare samples beforehand",
+        "update": "the update takes long, so try the optimizer's fused=True" + " or --shard 1" * (workers > 1),
+    }
+    if workers > 1:
+        remedies["exchange"] = "exchanges take long, so try a larger batch or --strategy 'local(every=16)'"
+    longest = max(remedies, key=parts_s.__getitem__)
+    return remedies[longest] if parts_s[longest] > sum(parts_s.values()) / 3 else None
 
 
 @dataclass(frozen=True)
 class LoopReport:
-    """What a step has cost one worker: the time from one update to the next, and the medians of its parts.
+    """What a step has cost one worker: the time from one update to the next, and the means of its parts.
 
     - ``data_s``: waiting for prepared loaders
     - ``compute_s``: forward, backward, and whatever else the loop does
@@ -43,21 +58,13 @@ class LoopReport:
     @property
     def parts_s(self) -> dict[str, float]:
         """The parts of a step, by their names in the report."""
-        names = "data", "forward and backward", "exchange", "update"
-        return dict(zip(names, (self.data_s, self.compute_s, self.exchange_s, self.update_s), strict=True))
+        return dict(zip(PARTS, (self.data_s, self.compute_s, self.exchange_s, self.update_s), strict=True))
 
     @property
     def advice(self) -> str:
         """One sentence on what to change."""
-        total = sum(self.parts_s.values())
-        if self.data_s > total / 3:
-            return (
-                "The step waits for its data: give the DataLoader more num_workers, or prepare the samples beforehand."
-            )
-        if self.exchange_s > total / 3 and self.workers > 1:
-            return "Exchanges take long: use a larger batch, or exchange less often, e.g. --strategy 'local(every=16)'."
-        if self.update_s > total / 3:
-            return "The update takes long: use the optimizer's fused=True, or divide it among workers with --shard 1."
+        if clause := remedy(self.parts_s, self.workers):
+            return f"{clause[0].upper()}{clause[1:]}."
         return "Most of the step is forward and backward, which more workers divide; `manyhands advise` says how well."
 
     def as_dict(self) -> dict[str, Any]:
@@ -70,15 +77,15 @@ class LoopReport:
         if not total:
             return f"{head}: no step has been timed yet; that takes two calls of optimizer.step()."
         parts = [f"  {name:21}{s * 1e3:9.3f} ms {s / total:4.0%}" for name, s in self.parts_s.items()]
-        return "\n".join([f"{head}: {self.steps} steps of {self.step_s.median * 1e3:.3f} ms", *parts, self.advice])
+        return "\n".join([f"{head}: {self.steps} steps of {total * 1e3:.3f} ms", *parts, self.advice])
 
 
 class StepTimes:
     """Adds up the parts of the current step, and keeps those of earlier ones."""
 
-    def __init__(self) -> None:
+    def __init__(self, kept: int | None = KEPT) -> None:
         self.data_s = self.exchange_s = self.update_s = 0.0
-        self._rows: deque[tuple[float, ...]] = deque(maxlen=KEPT)
+        self._rows: deque[tuple[float, ...]] = deque(maxlen=kept)
         self._began: float | None = None
 
     def end_step(self) -> None:
@@ -94,5 +101,6 @@ class StepTimes:
         """The times of a `LoopReport`."""
         rows = list(self._rows)
         steps, *parts = zip(*(rows[WARM_UP:] or rows or [(0.0,) * 5]), strict=True)
-        medians = zip(("data_s", "compute_s", "exchange_s", "update_s"), map(statistics.median, parts), strict=True)
-        return {"step_s": Spread.of(steps), **dict(medians)}
+        # A median would miss rare exchanges, and the waits for a loader whose processes deliver in bursts.
+        means = zip(("data_s", "compute_s", "exchange_s", "update_s"), map(statistics.fmean, parts), strict=True)
+        return {"step_s": Spread.of(steps), **dict(means)}

@@ -1,0 +1,32 @@
+"""Prints the answer of `manyhands advise`."""
+
+from __future__ import annotations
+
+from manyhands.cli.summary import align
+from manyhands.own_loop.advice.answer import Advice, Row
+from manyhands.studies.words import in_ms
+
+
+def lines(advice: Advice) -> list[str]:
+    """Where a step goes, the table of workers, the notes, and what to change."""
+    first = advice.rows[0]
+    parts = [(name, f"{in_ms(s)} ms", f"{s / first.step_s:4.0%}") for name, s in first.parts_s.items()]
+    head = "workers", "threads", "step", "speed-up", *first.parts_s, ""
+    return [
+        f"A step of {advice.command[0]} takes {in_ms(first.step_s)} ms in one process (mean of {first.steps:,} steps)",
+        *align(parts, indent="  "),
+        "",
+        f"With the strategy {advice.strategy}, in ms ± one standard deviation",
+        *align([head, *(_cells(row, first) for row in advice.rows)], indent="  "),
+        "",
+        *(f"  {line}" for note in advice.notes for line in note.splitlines()),
+        "",
+        advice.sentence,
+    ]
+
+
+def _cells(row: Row, first: Row) -> tuple[str, ...]:
+    step = f"{in_ms(row.step_s)} ± {in_ms(row.error_s)}"
+    speedup = "as it is" if row is first else "{:.2f} ± {:.2f}".format(*row.speedup(first))
+    source = "measured" if row.measured else "predicted"
+    return str(row.workers), str(row.threads), step, speedup, *map(in_ms, row.parts_s.values()), source

@@ -1,0 +1,219 @@
+"""Sends what a script writes to a scratch folder, so that a trial cannot replace a real model, log or checkpoint.
+
+The script reads its own version of a file if it has written one, else the real file. What it removes is only hidden.
+This covers Python's file functions, torch's and safetensors' files, and SQLite. It guards against accidents; it is no
+sandbox for scripts that you do not trust.
+"""
+
+from __future__ import annotations
+
+import builtins
+import contextlib
+import errno
+import functools
+import importlib
+import io
+import os
+import shutil
+import threading
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any
+
+_WRITING_FLAGS = os.O_WRONLY | os.O_RDWR | os.O_CREAT | os.O_TRUNC
+Call = Callable[..., Any]
+
+
+def is_within(path: str, folder: str) -> bool:
+    """Whether ``path`` is ``folder`` or lies below it; both are absolute."""
+    return (path + os.sep).startswith(folder.rstrip(os.sep) + os.sep)
+
+
+class ScratchFiles:
+    """Keeps the script's files under ``root``, except for those in the folders ``exempt``."""
+
+    def __init__(self, root: str, exempt: Sequence[str]) -> None:
+        self._root, self._exempt = root, exempt
+        self._hidden: set[str] = set()
+        self._thread = threading.local()
+        os.makedirs(root, exist_ok=True)
+
+    def install(self) -> None:
+        """Replace the file functions of this process, for good."""
+        for module in (builtins, io):
+            self._wrap(module, "open", self._open)
+        handlers: dict[str, Call] = {
+            "open": self._open_descriptor,
+            "mkdir": self._make_folder,
+            "listdir": self._list,
+            "scandir": self._scan,
+            **dict.fromkeys(("remove", "unlink", "rmdir"), self._remove),
+            **dict.fromkeys(("rename", "replace"), self._move),
+            "link": lambda _, src, dst, **__: shutil.copy(self._to_read(src), self._to_replace(dst)),
+        }
+        for name, handler in handlers.items():
+            self._wrap(os, name, handler)
+        self._wrap(shutil, "rmtree", self._remove_tree)
+        for module_name, names, position, keyword, choose in (
+            ("os", "stat lstat access readlink chdir listxattr getxattr", 0, "path", self._to_read),
+            ("os", "chmod chown utime truncate setxattr", 0, "path", self._to_change),
+            ("os", "symlink", 1, "dst", self._to_replace),
+            ("torch.serialization", "_open_zipfile_writer", 0, "name_or_buffer", self._to_replace),
+            ("safetensors.torch", "serialize_file", 1, "filename", self._to_replace),
+            ("safetensors.torch", "safe_open", 0, "filename", self._to_read),
+            ("safetensors", "serialize_file", 1, "filename", self._to_replace),
+            ("safetensors", "safe_open", 0, "filename", self._to_read),
+            ("sqlite3", "connect", 0, "database", self._database),
+            ("sqlite3.dbapi2", "connect", 0, "database", self._database),
+        ):
+            for name in names.split():
+                with contextlib.suppress(ImportError, AttributeError):  # not on every system
+                    handler = functools.partial(_with_path, position, keyword, choose)
+                    self._wrap(importlib.import_module(module_name), name, handler)
+
+    def _wrap(self, module: Any, name: str, handler: Call) -> None:
+        original = getattr(module, name)
+
+        def call(*args: Any, **kwargs: Any) -> Any:
+            if getattr(self._thread, "inside", False):  # handlers see the real files
+                return original(*args, **kwargs)
+            self._thread.inside = True
+            try:
+                return handler(original, *args, **kwargs)
+            finally:
+                self._thread.inside = False
+
+        # Like a built-in function, a static method is not bound when a class keeps it.
+        wrapper = staticmethod(functools.wraps(original)(call))
+        vars(wrapper).update(vars(call))
+        setattr(module, name, wrapper)
+        if original in os.supports_follow_symlinks:
+            os.supports_follow_symlinks.add(wrapper)
+
+    # -- which file a path means -----------------------------------------------------------------------------------
+
+    def _real(self, path: Any, dir_fd: int | None = None) -> str | None:
+        """The absolute path of the real file; None for what is exempt or no path."""
+        if not isinstance(path, str | bytes | os.PathLike) or not path:
+            return None
+        base = "" if dir_fd is None else os.readlink(f"/proc/self/fd/{dir_fd}")
+        real = os.path.abspath(os.path.join(base, os.fsdecode(path)))
+        if is_within(real, self._root):
+            return real.removeprefix(self._root) or os.sep
+        return None if any(is_within(real, folder) for folder in self._exempt) else real
+
+    def _is_hidden(self, real: str) -> bool:
+        return any(is_within(real, path) for path in tuple(self._hidden))
+
+    def _to_read(self, path: Any, dir_fd: int | None = None) -> Any:
+        if (real := self._real(path, dir_fd)) is None:
+            return path
+        own = self._root + real
+        if self._is_hidden(real) or (os.path.lexists(own) and not os.path.isdir(real)):
+            return own
+        as_written = dir_fd is None and os.path.abspath(path) == real and os.path.lexists(path)
+        return path if as_written else real
+
+    def _to_replace(self, path: Any, dir_fd: int | None = None) -> Any:
+        if (real := self._real(path, dir_fd)) is None:
+            return path
+        own = self._root + real
+        if not is_within(target := os.path.realpath(own), self._root):  # through a link that the script has made
+            return self._to_replace(target)
+        if os.path.isdir(self._to_read(os.path.dirname(real))):
+            os.makedirs(os.path.dirname(own), exist_ok=True)
+        return own
+
+    def _to_change(self, path: Any, dir_fd: int | None = None) -> Any:
+        source, own = self._to_read(path, dir_fd), self._to_replace(path, dir_fd)
+        if source != own and not os.path.lexists(own):
+            if os.path.isdir(source):
+                os.makedirs(own, exist_ok=True)
+            elif os.path.isfile(source):
+                shutil.copy(source, own)
+        return own
+
+    def _database(self, path: Any, _: int | None) -> Any:
+        return path if str(path).startswith((":memory:", "file:")) else self._to_change(path)
+
+    # -- the file functions ----------------------------------------------------------------------------------------
+
+    def _open(self, call: Call, file: Any, mode: str = "r", *args: Any, **kwargs: Any) -> Any:
+        if kwargs.get("opener"):  # it decides on the file, and calls os.open
+            self._thread.inside = False
+            return call(file, mode, *args, **kwargs)
+        choose = self._to_replace if "w" in mode else self._to_change if set(mode) & set("ax+") else self._to_read
+        return call(choose(file), mode, *args, **kwargs)
+
+    def _open_descriptor(self, call: Call, path: Any, flags: int, *args: Any, **kwargs: Any) -> Any:
+        choose = self._to_change if flags & _WRITING_FLAGS else self._to_read
+        return call(choose(path, kwargs.get("dir_fd")), flags, *args, **kwargs)
+
+    def _make_folder(self, call: Call, path: Any, mode: int = 0o777, *, dir_fd: int | None = None) -> None:
+        if os.path.lexists(self._to_read(path, dir_fd)) and dir_fd is None:
+            raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST), path)
+        call(self._to_replace(path, dir_fd), mode, dir_fd=dir_fd)
+
+    def _remove(self, call: Call, path: Any, *, dir_fd: int | None = None) -> None:
+        if (real := self._real(path, dir_fd)) is None:
+            call(path, dir_fd=dir_fd)
+            return
+        os.lstat(self._to_read(real))
+        if call.__name__ == "rmdir" and self._list(os.listdir, real):
+            raise OSError(errno.ENOTEMPTY, os.strerror(errno.ENOTEMPTY), path)
+        self._forget(real, call)
+
+    def _remove_tree(self, call: Call, path: Any, *args: Any, **kwargs: Any) -> None:
+        if (real := self._real(path, kwargs.get("dir_fd"))) is None:
+            call(path, *args, **kwargs)
+        else:
+            self._forget(real, call)
+
+    def _forget(self, real: str, remove: Call) -> None:
+        own = self._root + real
+        if os.path.lexists(own) and is_within(os.path.realpath(os.path.dirname(own)), self._root):
+            remove(own)
+        if os.path.lexists(real):
+            self._hidden.add(real)
+
+    def _move(self, call: Call, src: Any, dst: Any, **descriptors: int | None) -> None:
+        src_fd = descriptors.get("src_dir_fd")
+        real, source, own = self._real(src, src_fd), self._to_read(src, src_fd), self._to_change(src, src_fd)
+        if real is not None and source != own and os.path.isdir(source):
+            shutil.copytree(source, own, copy_function=lambda file, _: self._to_change(file), dirs_exist_ok=True)
+        call(own, self._to_replace(dst, descriptors.get("dst_dir_fd")), **descriptors)
+        if real is not None and os.path.lexists(real):
+            self._hidden.add(real)
+
+    def _list(self, _: Call, path: Any = ".") -> list[Any]:
+        with self._scan(os.scandir, path) as entries:
+            return [entry.name for entry in entries]
+
+    def _scan(self, call: Call, path: Any = ".") -> Any:
+        if (real := self._real(path)) is None:
+            return call(path)
+        own, source = self._root + real, self._to_read(path)
+        spell = os.fsencode if isinstance(path, bytes) else os.fsdecode
+        entries = {e.name: e for e in call(spell(source)) if not self._is_hidden(f"{real}/{os.fsdecode(e.name)}")}
+        if os.path.isdir(own):
+            entries = {e.name: e for e in call(spell(own))} | entries
+        return _Entries(iter(entries.values()))
+
+
+def _with_path(position: int, keyword: str, choose: Call, call: Call, /, *args: Any, **kwargs: Any) -> Any:
+    """Call a function with the path that ``choose`` gives for one of its arguments."""
+    if len(args) > position:
+        args = (*args[:position], choose(args[position], kwargs.get("dir_fd")), *args[position + 1 :])
+    elif keyword in kwargs:
+        kwargs[keyword] = choose(kwargs[keyword], kwargs.get("dir_fd"))
+    return call(*args, **kwargs)
+
+
+class _Entries(Iterator[Any], contextlib.ExitStack):
+    """What `os.scandir` returns: an iterator that can be closed."""
+
+    def __init__(self, entries: Iterator[Any]) -> None:
+        super().__init__()
+        self._entries = entries
+
+    def __next__(self) -> Any:
+        return next(self._entries)
