@@ -1,0 +1,283 @@
+"""A strategy for Lightning's Trainer; the one for Fabric can be imported from here, too.
+
+    trainer = Trainer(strategy=ManyhandsStrategy("local(every=16)"))
+
+The workers divide each training batch, so ``synchronous`` learns what Lightning's single process would. A figure that
+is logged in training is of this worker's samples, unless it has ``sync_dist=True`` or is a torchmetrics object.
+
+Every worker validates, tests and predicts on all samples, with the weights that the workers agree on. That is no faster
+than one process, but every metric is exact, however it is computed; ``all_gather`` has a single row there. With a
+`DistributedSampler`, or ``use_distributed_sampler=False``, the user divides the data and figures join as under DDP.
+
+Where Lightning starts a loader twice (reloaded loaders, a continued ``fit``), it draws one more seed than the workers
+do, so later shuffles differ from those of its single process.
+
+Checkpoints are Lightning's own, with the agreed weights and worker 0's optimizer. The state of a relaxed strategy, its
+servers or a compressor starts anew when one is resumed.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any
+
+import torch
+from lightning.pytorch import Callback, LightningModule, Trainer
+from lightning.pytorch.strategies import ParallelStrategy
+from torch import Tensor, nn
+from torch.optim import Optimizer
+from torch.utils._pytree import tree_leaves, tree_map_only
+from torchmetrics import Metric
+
+from manyhands.contract import Strategy
+from manyhands.errors import BadInput
+from manyhands.integrations.lightning_fabric import ManyhandsFabricStrategy
+from manyhands.integrations.lightning_workers import OnWorkers
+from manyhands.own_loop import loss_weight, same_update
+from manyhands.own_loop.joining import draw_alike
+from manyhands.own_loop.loader import DividedLoader, Share, is_divided
+from manyhands.own_loop.torch_hooks import around_method, replaced
+from manyhands.plan import Plan
+
+__all__ = ["ManyhandsFabricStrategy", "ManyhandsStrategy"]
+
+
+class ManyhandsStrategy(OnWorkers, ParallelStrategy):
+    """Runs a Trainer on the script's workers. The arguments are those of `mh.join`.
+
+    Creating it joins the workers, so do that before the script splits data at random, or seed the script.
+    """
+
+    strategy_name = "manyhands"
+    is_distributed = True  # or Lightning ignores sync_dist
+
+    def __init__(self, plan: Plan | Strategy | str | None = None, **options: Any) -> None:
+        self._trainer: Any = None
+        super().__init__(plan, **options)
+        self._hooks = contextlib.ExitStack()  # from `setup_environment` to `teardown`
+        self._divides = True  # the user's use_distributed_sampler
+        self._loaders: dict[DividedLoader, list[Share]] = {}  # for training, each with its two newest shares
+        self._share: Share | None = None  # of the batch that is trained on
+        self._logged_share: Share | None = None  # the same, while a figure of that batch is logged
+        self._summed_loss: Tensor | None = None
+        self._metrics: list[Metric] = []  # of the module
+        self._partial: dict[int, bool] = {}  # by a metric's id: whether it has seen only this worker's samples
+
+    # -- the beginning and the end of a call of the Trainer --------------------------------------------------------
+
+    def setup_environment(self) -> None:
+        super().setup_environment()
+        self._trainer = self.lightning_module.trainer
+        self._check(self._trainer)
+        connector = self._trainer._accelerator_connector
+        self._divides = connector.use_distributed_sampler
+        self._hooks.enter_context(replaced(connector, "use_distributed_sampler", False))
+        if self._trainer.state.fn == "fit":
+            self._loaders.clear()
+            if self.worker.coordinator.models:
+                self.worker.start_over()
+
+    def _check(self, trainer: Trainer) -> None:
+        plan, several = self.worker.plan, self.worker.size > 1
+        if self.worker.coordinator.split:
+            raise BadInput(
+                "A Trainer with a plan that splits the model: that needs every pass to be one call of the model, which "
+                "training_step is not. Use shard=1, or Fabric with ManyhandsFabricStrategy."
+            )
+        if plan.micro_batches > 1:
+            raise BadInput(
+                f"A Trainer with micro_batches={plan.micro_batches}: it counts steps by itself. Use "
+                f"Trainer(accumulate_grad_batches={plan.micro_batches})."
+            )
+        if several and self._layer_sync is not None:
+            raise BadInput(
+                "Trainer(sync_batchnorm=True): that needs torch.distributed. Leave it out, or use mh.train, which "
+                "supports SyncBatchNorm."
+            )
+        if several and trainer._val_check_time_interval is not None:
+            raise BadInput(
+                "val_check_interval is a time: workers have to validate at the same step, but each has its own clock. "
+                "Give a number of batches."
+            )
+
+    def setup(self, trainer: Trainer) -> None:
+        trainer.callbacks = [_GoesFirst(), *(x for x in trainer.callbacks if not isinstance(x, _GoesFirst))]
+        self._metrics, self._partial = [x for x in self.model.modules() if isinstance(x, Metric)], {}
+        self._hooks.enter_context(self._joining_metrics(lambda x: self._partial.get(id(x), self._samples_differ())))
+        self._hooks.enter_context(around_method(trainer.fit_loop.epoch_loop._results, "update_metrics", self._log))
+        super().setup(trainer)
+
+    def model_to_device(self) -> None:
+        self.model.to(self.root_device)
+
+    def _setup_model(self, model: nn.Module) -> nn.Module:
+        return self.worker.prepare(model) if self._trainer.state.fn == "fit" else model
+
+    def on_train_start(self) -> None:
+        # Only now: a checkpoint has been loaded, and all workers have made their loaders with the same random numbers.
+        for optimizer in self.optimizers:
+            if not isinstance(optimizer, Optimizer):
+                raise BadInput(
+                    f"configure_optimizers() has returned a {type(optimizer).__name__}: workers can only share a "
+                    "torch.optim.Optimizer. Derive it from that class."
+                )
+            if optimizer.param_groups:  # Lightning's stand-in for no optimizer has none
+                state = optimizer.state_dict()
+                self.worker.prepare(optimizer)
+                if state["state"] and self.worker.coordinator.learners[-1].replica.sliced:
+                    optimizer.load_state_dict(state)
+
+    def on_train_end(self) -> None:
+        self.worker.agree()
+        self.worker.barrier()
+        for learner in self.worker.coordinator.learners:  # a callback may have put in its average of own weights
+            same_update.mend_parameters(learner)
+        draw_alike(self.worker.coordinator.comm)  # the script may split data again
+
+    def teardown(self) -> None:
+        self._hooks.close()
+        super().teardown()
+
+    def barrier(self, name: str | None = None) -> None:
+        super().barrier()
+        if name == "pre_setup":  # only worker 0 has run prepare_data(), and setup() may split data at random
+            draw_alike(self.worker.coordinator.comm)
+        elif name == "train_dataloader()":  # new loaders replace the old ones
+            while self._loaders:
+                self.worker.forget(self._loaders.popitem()[0])
+
+    def _is_alone(self) -> bool:
+        # After an exception callbacks may save a checkpoint, but the other workers would not come.
+        return super()._is_alone() or (self._trainer is not None and self._trainer.interrupted)
+
+    def lightning_module_state_dict(self) -> Any:
+        if not self._trainer.interrupted:
+            self.worker.agree()
+        return super().lightning_module_state_dict()
+
+    # -- training --------------------------------------------------------------------------------------------------
+
+    def process_dataloader(self, dataloader: Any) -> Any:
+        if isinstance(dataloader, DividedLoader):  # Lightning has put it into the user's CombinedLoader
+            dataloader = dataloader.passes.loader
+        if not (self._trainer.training and self._divides):
+            return dataloader
+        divided = self._divide(dataloader, "say Trainer(use_distributed_sampler=False)")
+        if divided is not dataloader:
+            self._loaders[divided] = []
+        return divided
+
+    def batch_to_device(self, batch: Any, device: torch.device | None = None, dataloader_idx: int = 0) -> Any:
+        if self._trainer is not None and self._trainer.training:
+            self._share = self.worker.coordinator.loaders.training = self._share_of_batch()
+        return super().batch_to_device(batch, device, dataloader_idx)
+
+    def _share_of_batch(self) -> Share | None:
+        """The share of the batch that Lightning has taken up; of a loader without a length it reads one ahead."""
+        ahead = bool(getattr(self._trainer.fit_loop._data_fetcher, "batches", ()))
+        for loader, newest in self._loaders.items():
+            newest[:] = [*newest, *loader.passes.shares][-2:]
+            loader.passes.shares.clear()  # or an endless stream would fill it
+        shares = [newest[0 if ahead else -1] for newest in self._loaders.values() if newest]
+        if len({share.own / share.total for share in shares}) > 1:
+            self.worker.coordinator.warn_once(
+                "loaders",
+                "the batches of the training loaders divide differently among the workers, so samples are weighted "
+                "only roughly as in one process. Use drop_last=True, and batch sizes that the workers divide evenly",
+            )
+        return max(shares, key=lambda share: share.total, default=None)
+
+    def training_step(self, *args: Any, **kwargs: Any) -> Any:
+        self._notice_new_groups()
+        is_filler = self._share is not None and not self._share.own
+        with self._noting_metrics(), _unchanged(self._metrics if is_filler else []):
+            output = super().training_step(*args, **kwargs)
+        loss: Any = output.get("loss") if isinstance(output, Mapping) else output
+        is_ours = self.lightning_module.automatic_optimization and isinstance(loss, Tensor)
+        self._summed_loss = loss if is_ours and loss_weight.counted(loss) == loss_weight.SUM else None
+        return output
+
+    def backward(self, closure_loss: Tensor, *args: Any, **kwargs: Any) -> Any:
+        if self._summed_loss is not None:  # Lightning has divided it, and a divided sum would be taken for a mean
+            closure_loss, self._summed_loss = self._summed_loss * (1 / self._trainer.accumulate_grad_batches), None
+        if self._share is not None:
+            self.worker.coordinator.loaders.training = self._share
+        return super().backward(closure_loss, *args, **kwargs)
+
+    def block_backward_sync(self) -> contextlib.AbstractContextManager[None]:
+        return self.worker.accumulate()
+
+    # -- figures ---------------------------------------------------------------------------------------------------
+
+    def _samples_differ(self) -> bool:
+        """Whether the workers have different samples in the current stage, so that their figures have to be joined."""
+        trainer = self._trainer
+        if self._is_alone() or self.worker.plan.strategy.whole_batch:
+            return False
+        if trainer is None or not (trainer.evaluating or trainer.sanity_checking or trainer.predicting):
+            return True
+        stage = "test" if trainer.testing else "predict" if trainer.predicting else "val"
+        loaders = tree_leaves(getattr(trainer, f"{stage}_dataloaders"))
+        return not self._divides or any(map(is_divided, loaders))
+
+    def validation_step(self, *args: Any, **kwargs: Any) -> Any:
+        with self._noting_metrics():
+            return super().validation_step(*args, **kwargs)
+
+    @contextlib.contextmanager
+    def _noting_metrics(self) -> Iterator[None]:
+        """Remember the stage of the metrics that are updated inside; a hook of another stage may compute them."""
+        counts = [metric.update_count for metric in self._metrics]
+        yield
+        for metric, count in zip(self._metrics, counts, strict=True):
+            if metric.update_count != count:
+                self._partial[id(metric)] = self._samples_differ()
+
+    def all_gather(self, tensor: Tensor, group: Any = None, sync_grads: bool = False) -> Tensor:
+        rows = super().all_gather(tensor, group, sync_grads)
+        return rows if self._samples_differ() else rows[:1]
+
+    def reduce(self, tensor: Any, group: Any = None, reduce_op: Any = "mean") -> Any:
+        if self._logged_share is None or reduce_op != "mean":
+            return self.all_reduce(tensor, group, reduce_op)
+        own = self._logged_share.own
+        total, samples = self.all_reduce(torch.stack([tensor * own, torch.full_like(tensor, own)]), group, "sum")
+        return total / samples
+
+    def _log(self, update: Callable[..., None], key: str, value: Any, batch_size: int) -> None:
+        """Record a figure of training; with ``sync_dist=True`` each worker counts by its own samples."""
+        results = self._trainer.fit_loop.epoch_loop._results
+        meta = results[key].meta
+        share = self._share if results.batch is not None and meta.sync.should and isinstance(value, Tensor) else None
+        if share is not None and not share.own:
+            value, batch_size = torch.zeros_like(value) if meta.is_sum_reduction else value, 0
+        self._logged_share = share
+        try:
+            update(key, value, batch_size)
+        finally:
+            self._logged_share = None
+
+
+class _GoesFirst(Callback):
+    """Acts before the user's hooks, which a strategy cannot. Lightning does not read a loader to its end."""
+
+    def on_validation_start(self, trainer: Trainer, module: LightningModule) -> None:
+        if isinstance(trainer.strategy, ManyhandsStrategy):  # a script may hand its callbacks to another trainer
+            trainer.strategy.worker.agree()
+
+    on_train_epoch_end = on_validation_start
+
+    def on_before_optimizer_step(self, trainer: Trainer, module: LightningModule, optimizer: Optimizer) -> None:
+        if isinstance(trainer.strategy, ManyhandsStrategy) and trainer.gradient_clip_algorithm == "value":
+            trainer.strategy._exchange_gradients(optimizer)
+
+
+@contextlib.contextmanager
+def _unchanged(metrics: list[Metric]) -> Iterator[None]:
+    """Afterwards the metrics have the states that they had before."""
+    states = [tree_map_only(Tensor, torch.clone, metric.metric_state) for metric in metrics]
+    yield
+    for metric, state in zip(metrics, states, strict=True):
+        for name, value in state.items():
+            setattr(metric, name, value)

@@ -1,0 +1,219 @@
+"""What the strategies for Lightning's Trainer and Fabric have in common: ranks, collectives and loaders."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import socket
+import weakref
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+from unittest.mock import patch
+
+import torch
+from lightning.fabric.plugins.environments import LightningEnvironment
+from lightning.fabric.utilities.data import _auto_add_worker_init_fn
+from lightning.fabric.utilities.rank_zero import rank_zero_only
+from lightning.fabric.utilities.seed import pl_worker_init_function
+from torch import Tensor
+from torch.optim import Optimizer
+from torchmetrics import Metric
+
+from manyhands.contract import Strategy
+from manyhands.errors import BadInput
+from manyhands.own_loop.joining import join, joined
+from manyhands.own_loop.roll_call import Event
+from manyhands.own_loop.torch_hooks import replaced
+from manyhands.own_loop.worker import LoopWorker
+from manyhands.plan import Plan
+from manyhands.training.gather import from_first, gather
+
+#: What each worker has joined with. A script may create a strategy with the same arguments for each of its trainers.
+_arguments: weakref.WeakKeyDictionary[LoopWorker, object] = weakref.WeakKeyDictionary()
+
+_REDUCTIONS: dict[str, Callable[[Tensor], Tensor]] = {
+    "mean": lambda rows: rows.sum(0) / len(rows),
+    "avg": lambda rows: rows.sum(0) / len(rows),
+    "sum": lambda rows: rows.sum(0),
+    "product": lambda rows: rows.prod(0),
+    "min": lambda rows: rows.amin(0),
+    "max": lambda rows: rows.amax(0),
+}
+
+
+class _Ranks(LightningEnvironment):
+    """Tells Lightning who this worker is, given the host of each worker."""
+
+    creates_processes_externally = True
+
+    def __init__(self, rank: int, hosts: list[str]) -> None:
+        super().__init__()
+        self.set_global_rank(rank)
+        self.set_world_size(len(hosts))
+        self._local, self._node = hosts[:rank].count(hosts[rank]), list(dict.fromkeys(hosts)).index(hosts[rank])
+
+    def local_rank(self) -> int:
+        return self._local
+
+    def node_rank(self) -> int:
+        return self._node
+
+    def teardown(self) -> None:
+        """Leave the launcher's variables as they are."""
+
+
+class OnWorkers:
+    """The first base of a strategy whose second is one of Lightning's two ``ParallelStrategy`` classes."""
+
+    distributed_sampler_kwargs = None  # each batch is divided instead
+    parallel_devices: list[torch.device]
+
+    def __init__(self, plan: Plan | Strategy | str | None = None, **options: Any) -> None:
+        super().__init__()
+        worker = joined()
+        if worker is None or _arguments.get(worker) != (plan, options):
+            worker = join(plan, **options)
+        if worker not in _arguments:
+            _arguments[worker] = plan, options
+            worker.until_close(replaced(rank_zero_only, "rank", worker.rank))
+        #: What `mh.join` has returned.
+        self.worker = worker
+        self.cluster_environment = _Ranks(worker.rank, self._of_all(socket.gethostname()))
+        self._group_counts: weakref.WeakKeyDictionary[Optimizer, int] = weakref.WeakKeyDictionary()
+
+    @property
+    def root_device(self) -> torch.device:
+        return self.worker.device
+
+    def _configure_launcher(self) -> None:
+        """Lightning has chosen devices and would start processes for them, but the workers run already."""
+        kind, count, own = self.parallel_devices[0].type, len(self.parallel_devices), self.root_device.type
+        if kind != own:
+            raise BadInput(
+                f"Lightning has chosen accelerator={kind!r}, but the workers compute on {own}: both have to be the "
+                f"same. Give Lightning accelerator={own!r}, or give the strategy another device=."
+            )
+        if kind == "cpu" and count not in (1, self.worker.size):  # of GPUs, Lightning takes all without being asked
+            raise BadInput(
+                f"devices={count} in a script that runs on {self.worker.size}: this strategy starts no processes. "
+                f"Leave devices out, and start the script with: manyhands run --workers {count} SCRIPT"
+            )
+        self.parallel_devices = [self.root_device]
+
+    # -- collectives -----------------------------------------------------------------------------------------------
+
+    def _is_alone(self) -> bool:
+        """Whether there is nobody to meet."""
+        return self.worker.size == 1
+
+    def _of_all(self, value: Any) -> list[Any]:
+        """Every worker's ``value``, in rank order. Collective."""
+        if self._is_alone():
+            return [value]
+        if self.worker.closed:
+            raise BadInput("A strategy is used after its worker was closed. Create a new strategy.")
+        self.worker.coordinator.meet(Event.GATHER, 1)
+        comm = self.worker.coordinator.comm
+        return list(from_first(comm, gather(comm, value)))
+
+    def _tensors_of_all(self, tensor: Tensor, group: Any = None) -> list[Tensor]:
+        if group is not None and group is not torch.distributed.group.WORLD:
+            raise BadInput("A collective with a process group: these workers have only one group. Leave it out.")
+        return [x.to(tensor.device) for x in self._of_all(tensor.detach())]
+
+    def barrier(self, name: str | None = None) -> None:
+        if not self._is_alone():
+            self.worker.barrier()
+
+    def broadcast(self, obj: Any, src: int = 0) -> Any:
+        if self._is_alone():
+            return obj
+        is_path = isinstance(obj, Path)
+        try:
+            own = [is_path, str(obj) if is_path else obj] if self.worker.rank == src else None
+            is_path, value = self._of_all(own)[src]
+        except TypeError as e:
+            raise BadInput(
+                f"broadcast() of a {type(obj).__name__}: workers send no pickles. Send a path, or numbers, text and "
+                "tensors in lists, tuples and dicts."
+            ) from e
+        return Path(value) if is_path else value
+
+    def reduce_boolean_decision(self, decision: bool, all: bool = True) -> bool:
+        if self._is_alone():
+            return decision
+        return not self.worker.any(not decision) if all else self.worker.any(decision)
+
+    def all_gather(self, tensor: Tensor, group: Any = None, sync_grads: bool = False) -> Tensor:
+        if sync_grads and tensor.requires_grad:
+            if self.worker.size == 1:
+                return tensor[None]
+            raise BadInput(
+                "all_gather(sync_grads=True): here gradients do not flow to other workers' samples. Leave sync_grads "
+                "out, or use mh.train with mh.gather."
+            )
+        tensors = self._tensors_of_all(tensor, group)
+        if len(shapes := {tuple(x.shape) for x in tensors}) > 1:
+            raise BadInput(
+                f"A collective of tensors with the shapes {sorted(shapes)}: it needs one shape, but batches may divide "
+                "unevenly. Use strategy.worker.gather(x), which has each sample once."
+            )
+        return torch.stack(tensors)
+
+    def all_reduce(self, tensor: Any, group: Any = None, reduce_op: Any = "mean") -> Any:
+        name = str(getattr(reduce_op, "name", reduce_op or "sum")).lower()
+        if name not in _REDUCTIONS:
+            raise BadInput(f"reduce_op={reduce_op!r} is not supported. Use one of: {', '.join(_REDUCTIONS)}.")
+        return _REDUCTIONS[name](self.all_gather(tensor, group)) if isinstance(tensor, Tensor) else tensor
+
+    @contextlib.contextmanager
+    def _joining_metrics(self, is_partial: Callable[[Metric], bool]) -> Iterator[None]:
+        """Inside, torchmetrics joins the workers' states; by itself it knows only torch.distributed."""
+        plain = Metric.sync
+
+        def sync(
+            metric: Metric,
+            dist_sync_fn: Any = None,
+            process_group: Any = None,
+            should_sync: bool = True,
+            distributed_available: Any = None,
+        ) -> None:
+            available = distributed_available or functools.partial(is_partial, metric)
+            plain(metric, dist_sync_fn or self._tensors_of_all, process_group, should_sync, available)
+
+        with patch.object(Metric, "sync", sync):
+            yield
+
+    # -- loaders and optimizers ------------------------------------------------------------------------------------
+
+    def _divide(self, loader: Any, otherwise: str) -> Any:
+        """The prepared loader; ``otherwise`` tells the user how to keep a loader from being prepared."""
+        if hasattr(loader, "state_dict"):
+            if self.worker.size == 1:
+                return loader
+            raise BadInput(
+                f"{type(loader).__name__} has a state_dict(), which would not follow its divided batches. Use a plain "
+                f"DataLoader, or divide the data yourself and {otherwise}."
+            )
+        # A stream has to be seeded alike on all workers; other loaders get their seeds apart when they are prepared.
+        _auto_add_worker_init_fn(loader, 0)
+        begin = getattr(loader, "worker_init_fn", None)
+        if isinstance(begin, functools.partial) and begin.func is pl_worker_init_function:
+            loader.worker_init_fn = functools.partial(pl_worker_init_function, rank=0)
+        return self.worker.prepare(loader)
+
+    def _notice_new_groups(self) -> None:
+        """Lightning's wrappers of an optimizer add parameter groups without calling the prepared optimizer."""
+        for learner in self.worker.coordinator.learners:
+            groups = learner.optimizer.param_groups
+            if self._group_counts.get(learner.optimizer) != len(groups):
+                self._group_counts[learner.optimizer] = len(groups)
+                trainable = {p for group in groups for p in group["params"] if p.requires_grad}
+                if learner.sharded is None and not trainable.issubset(learner.gradients.parameters):
+                    self.worker.coordinator.lay_out(learner)
+
+    def _exchange_gradients(self, optimizer: Optimizer) -> None:
+        """Make a compressed or sliced exchange now, as clipping by norm does, so that values are clipped after it."""
+        gradients = [p.grad for group in optimizer.param_groups for p in group["params"] if p.grad is not None]
+        self.worker.coordinator.norm_of(gradients, 2.0)
