@@ -195,7 +195,7 @@ class ManyhandsStrategy(OnWorkers, ParallelStrategy):
             output = super().training_step(*args, **kwargs)
         loss: Any = output.get("loss") if isinstance(output, Mapping) else output
         is_ours = self.lightning_module.automatic_optimization and isinstance(loss, Tensor)
-        self._summed_loss = loss if is_ours and loss_weight.counted(loss) == loss_weight.SUM else None
+        self._summed_loss = loss if is_ours and loss_weight.SUM in loss_weight.terms_of(loss).counts else None
         return output
 
     def backward(self, closure_loss: Tensor, *args: Any, **kwargs: Any) -> Any:
