@@ -99,8 +99,8 @@ def joined() -> LoopWorker | None:
 
 
 @contextlib.contextmanager
-def seated(comm: Communicator, options: Mapping[str, Any] | None = None) -> Iterator[None]:
-    """Inside, `join` joins the ranks of ``comm`` with these options; the worker is closed at the end."""
+def seated(comm: Communicator | None, options: Mapping[str, Any] | None = None) -> Iterator[None]:
+    """Inside, `join` joins the ranks of ``comm`` (None: a launcher's) with these options; then the worker is closed."""
     _process.comm, _process.options, _process.worker = comm, options or {}, None
     try:
         with contextlib.ExitStack() as closing:

@@ -66,9 +66,8 @@ def _scaled(tensors: Any, gradients: Any, factor: float) -> list[Tensor]:
     return [torch.full_like(root, factor) if g is None else g * factor for root, g in zip(roots, given, strict=True)]
 
 
-def around_norm(
-    handle: Callable[[Sequence[Tensor], float], Sequence[Tensor]],
-) -> contextlib.AbstractContextManager[None]:
+@contextlib.contextmanager
+def around_norm(handle: Callable[[Sequence[Tensor], float], Sequence[Tensor]]) -> Iterator[None]:
     """Inside, `clip_grad_norm_` takes the norm of what ``handle`` returns for its gradients and its kind of norm."""
     original = clip_grad._get_total_norm
 
@@ -76,7 +75,9 @@ def around_norm(
         gradients = [tensors] if isinstance(tensors, Tensor) else list(tensors)
         return original(handle(gradients, float(norm_type)), norm_type, *args, **kwargs)
 
-    return replaced(clip_grad, "_get_total_norm", total_norm)
+    # Accelerate clips in two calls, and asks for the norm by its public name.
+    with replaced(clip_grad, "_get_total_norm", total_norm), replaced(nn.utils, "get_total_norm", total_norm):
+        yield
 
 
 def around_call(module: nn.Module, handle: Callable[..., Any]) -> contextlib.AbstractContextManager[None]:
