@@ -1,0 +1,344 @@
+"""Hugging Face's Trainer on the workers of `mh.join`. Change the import, and start the script with ``manyhands run``.
+
+    from manyhands.integrations.transformers import Trainer
+
+The workers divide each batch, so ``per_device_train_batch_size`` is the batch of **all** workers together. Synchronous
+workers then learn, log and evaluate what the stock Trainer does in one process, up to rounding and random draws.
+
+A checkpoint has the usual model files. The state of optimizer and strategy is in its folder ``manyhands``, which the
+stock Trainer does not read. All workers have to see the same ``output_dir``.
+"""
+
+from __future__ import annotations
+
+import copy
+import shutil
+import weakref
+from collections import deque
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import torch
+import transformers
+from accelerate.optimizer import AcceleratedOptimizer
+from torch import Tensor, nn
+
+from manyhands.contract import Partners
+from manyhands.errors import BadInput, InvalidPlan, Problem
+from manyhands.integrations.transformers_evaluation import divided_evaluation, from_all
+from manyhands.own_loop import loss_weight
+from manyhands.own_loop.joining import join, joined
+from manyhands.own_loop.loader import Share
+from manyhands.own_loop.saving import draw_apart
+from manyhands.own_loop.torch_hooks import around_method
+from manyhands.own_loop.worker import LoopWorker
+
+#: The folder within a checkpoint that `LoopWorker.save` writes.
+STATE = "manyhands"
+
+#: Training arguments that cannot work, each with the rule and what would work.
+_REFUSED = {
+    "deepspeed": ("manyhands divides the work itself.", "Leave it out, and use --shard 1, 2 or 3."),
+    "fsdp": ("manyhands divides the model itself.", "Leave it out, and use --shard 3."),
+    "parallelism_config": ("manyhands divides the model itself.", "Leave it out, and use --mesh."),
+    "auto_find_batch_size": ("all workers need the same batches.", "Set per_device_train_batch_size."),
+    "enable_jit_checkpoint": ("all workers have to save at the same step.", "Use save_steps."),
+    "save_on_each_node": ("only worker 0 writes files.", "Use an output_dir that all nodes see."),
+}
+
+#: Workers that a trainer has opened rather than the script, and that the next training may therefore close.
+_opened_by_trainers = weakref.WeakSet[LoopWorker]()
+
+
+class Trainer(transformers.Trainer):
+    """`transformers.Trainer`, with the same arguments. All workers have to call `train`, `evaluate` and `predict`.
+
+    The strategy is that of ``manyhands run``, or of a call of `mh.join` before. To use another subclass of the stock
+    Trainer, combine the two as `Seq2SeqTrainer` does.
+    """
+
+    def __init__(self, model: nn.Module | None = None, args: Any = None, *more: Any, **options: Any) -> None:
+        args = transformers.TrainingArguments(output_dir="tmp_trainer") if args is None else args
+        if problems := list(_problems(args)):
+            raise InvalidPlan(problems)
+        self._worker = _open_worker()
+        _tell_rank_and_device(args, self._worker)
+        self._shares: deque[Share] = deque()  # of the batches that were read ahead
+        self._filler = False  # whether the current batch has only other workers' samples
+        self._tokens = 0  # that this worker has seen since the workers last added theirs
+        super().__init__(model, args, *more, **options)
+
+    @property
+    def worker(self) -> LoopWorker:
+        """This process's worker."""
+        return joined() or self._worker
+
+    def train(self, resume_from_checkpoint: Any = None, trial: Any = None, *more: Any, **options: Any) -> Any:
+        """Train as the stock Trainer does; afterwards the model has the weights that all workers agree on."""
+        worker = self._worker = _unused_worker()
+        replicas = 1 if worker.plan.strategy.whole_batch else worker.coordinator.replicas.size
+        if trial is not None and worker.size > 1:
+            raise BadInput(
+                "hyperparameter_search() on several workers: each would draw other trials. Start a run for each trial."
+            )
+        if worker.plan.micro_batches > 1:
+            raise BadInput(
+                f"micro_batches={worker.plan.micro_batches} with a Trainer, which accumulates by itself. Use "
+                "gradient_accumulation_steps."
+            )
+        if self.args.train_batch_size < replicas:
+            raise BadInput(
+                f"per_device_train_batch_size={self.args.train_batch_size} on {replicas} workers: they divide each "
+                f"batch, so some would never have a sample. Use {replicas} or more, and accumulate fewer batches."
+            )
+        generates = getattr(self.args, "predict_with_generate", False)
+        if generates and worker.coordinator.split and worker.plan.shard == 3 and self.model.config.is_encoder_decoder:
+            raise BadInput(
+                "predict_with_generate with shard=3: generate() calls the encoder alone, but sharded parameters are "
+                "gathered only in a call of the whole model. Use shard=1."
+            )
+        # Wrapped rather than overridden, because a subclass may replace this method without calling ours.
+        with around_method(self, "training_step", self._step_on_share):
+            return super().train(resume_from_checkpoint, trial, *more, **options)
+
+    def _prepare_for_training(self, max_steps: int, train_dataloader: Any, resume_from_checkpoint: Any) -> Any:
+        worker = self.worker
+        self.create_optimizer()
+        optimizer = self.optimizer
+        while isinstance(optimizer, AcceleratedOptimizer):
+            optimizer = optimizer.optimizer
+        loader = worker.prepare(getattr(train_dataloader, "base_dataloader", train_dataloader))
+        if hasattr(train_dataloader, "set_epoch"):
+            loader.set_epoch = train_dataloader.set_epoch
+        example = self._prepare_inputs(dict(loader.passes.first_batch())) if worker.coordinator.split else None
+        worker.prepare(self.model, optimizer, example=example)
+        prepared = super()._prepare_for_training(max_steps, loader, resume_from_checkpoint)
+        worker.prepare(self.lr_scheduler, self.accelerator.scaler)
+        return prepared
+
+    # -- a step ----------------------------------------------------------------------------------------------------
+
+    def get_batch_samples(self, epoch_iterator: Iterator[Any], num_batches: int, device: torch.device) -> Any:
+        """This worker's parts of the batches of one update, and the number of labels in the whole batches.
+
+        Workers that do not meet in every step estimate that number from their own parts.
+        """
+        shares, loaders = self._shares, self.worker.coordinator.loaders
+        shares.clear()
+
+        def noting_shares() -> Iterator[Any]:
+            for batch in epoch_iterator:
+                assert loaders.current is not None
+                shares.append(loaders.current)
+                yield batch
+
+        batches, labels = super().get_batch_samples(noting_shares(), num_batches, device)
+        if labels is None:
+            return batches, None
+        own = [batch for batch, share in zip(batches, shares, strict=True) if share.own]
+        count = float(self._get_num_items_in_batch(own, device) or 0)
+        if self.worker.plan.strategy.joins_gradients:
+            count = self._sum(count, "begins a step")
+        else:
+            count = max(count, 1) * sum(s.total for s in shares) / max(sum(s.own for s in shares), 1)
+        return batches, torch.tensor(count, device=device)
+
+    def _step_on_share(self, step: Callable[..., Tensor], model: nn.Module, inputs: Any, labels: Any = None) -> Any:
+        """Run ``training_step``. Return the batch's loss, or this worker's term of it if workers do not meet.
+
+        A worker with the fraction f of a batch is told f·N of the N labels. Its loss S / (f·N) gets the weight f
+        (`loss_weight`), so the workers' losses add up to ΣS / N. A model that ignores N is weighted by its own mean.
+        """
+        worker, coordinator = self.worker, self.worker.coordinator
+        share = coordinator.loaders.training = self._shares.popleft()
+        self._filler = not share.own
+        fraction = 1.0 if coordinator._reduction == "sum" else (share.hi - share.lo) / share.total
+
+        def compute_loss(compute: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+            # The Trainer divides every loss by a constant, after which a sum would be taken for a mean.
+            loss = compute(*args, **kwargs)
+            is_read = coordinator._reduction == "auto" and isinstance(loss, Tensor)
+            return loss / fraction if is_read and loss_weight.counted(loss) == loss_weight.SUM else loss
+
+        with worker.accumulate(bool(self._shares)), around_method(self, "compute_loss", compute_loss):
+            loss = step(model, inputs, None if labels is None else labels * fraction)
+        if worker.plan.strategy.joins_gradients:
+            return coordinator.whole_loss(loss)
+        return torch.zeros_like(loss) if self._filler else loss * fraction
+
+    # -- figures ---------------------------------------------------------------------------------------------------
+
+    def _sum(self, value: float, doing: str) -> float:
+        """The sum over the workers that divide a batch. Collective."""
+        values: list[float] = from_all(self.worker, value, doing)
+        if self.worker.plan.strategy.whole_batch:
+            return values[0]
+        return sum(values) * self.worker.coordinator.replicas.size / len(values)  # ranks of a replica have one value
+
+    def _add_losses(self) -> None:
+        if not self.worker.plan.strategy.joins_gradients:
+            self._tr_loss.fill_(self._sum(self._tr_loss.item(), "logs the loss"))
+
+    def _maybe_log_save_evaluate(self, *args: Any, **kwargs: Any) -> None:
+        if self.control.should_log and self.state.global_step > self._globalstep_last_logged:
+            self._add_losses()
+        super()._maybe_log_save_evaluate(*args, **kwargs)
+
+    def _track_num_input_tokens(self, inputs: Any) -> None:
+        before = self.state.num_input_tokens_seen
+        super()._track_num_input_tokens(inputs)
+        self._tokens += 0 if self._filler else self.state.num_input_tokens_seen - before
+        self.state.num_input_tokens_seen = before
+
+    def floating_point_ops(self, inputs: Any) -> Any:
+        """The stock estimate for this worker's samples, and for its part of the model if that is split."""
+        return 0 if self._filler else super().floating_point_ops(inputs)
+
+    def store_flos(self) -> None:
+        """Add all workers' operations and tokens to the state, before it is logged or saved. Collective."""
+        self.current_flos: float = self._sum(self.current_flos, "logs or saves")
+        self.state.num_input_tokens_seen += round(self._sum(self._tokens, "logs or saves"))
+        self._tokens = 0
+        super().store_flos()
+
+    def _finalize_training(self, *args: Any, **kwargs: Any) -> Any:
+        best = from_all(self.worker, self.state.best_model_checkpoint, "ends the training")
+        if self.args.load_best_model_at_end and len(set(best)) > 1:
+            raise BadInput(
+                f"load_best_model_at_end, but not all workers see {best[0]}. Use an output_dir that all nodes see."
+            )
+        self.worker.agree()
+        self._add_losses()
+        return super()._finalize_training(*args, **kwargs)
+
+    def evaluation_loop(self, dataloader: Any, *args: Any, **kwargs: Any) -> Any:
+        """Evaluate the weights that the workers agree on; every worker gets the whole result. Collective."""
+        if self.worker.closed:
+            return super().evaluation_loop(dataloader, *args, **kwargs)
+        with divided_evaluation(self, dataloader, self.worker) as batches:
+            output = super().evaluation_loop(batches, *args, **kwargs)
+        self.store_flos()
+        # All workers have to choose the same best model and stop together, also if a metric is random.
+        numbers = {name: value for name, value in output.metrics.items() if isinstance(value, int | float)}
+        output.metrics.update(from_all(self.worker, numbers, "ends an evaluation")[0])
+        return output
+
+    # -- checkpoints -----------------------------------------------------------------------------------------------
+
+    def save_model(self, output_dir: str | None = None, _internal_call: bool = False) -> None:
+        """Let worker 0 write the weights that the workers agree on."""
+        if not self.worker.closed:
+            self.worker.agree()
+        super().save_model(output_dir, _internal_call)
+
+    def _save_checkpoint(self, model: nn.Module, trial: Any) -> None:
+        folder = Path(self._get_output_dir(trial), f"checkpoint-{self.state.global_step}")
+        if self.worker.main:
+            shutil.rmtree(folder / STATE, ignore_errors=True)  # of an earlier run
+            folder.mkdir(parents=True, exist_ok=True)  # every worker looks for it, if it is the best so far
+        from_all(self.worker, None, "begins a checkpoint")
+        super()._save_checkpoint(model, trial)
+        from_all(self.worker, None, "ends a checkpoint")
+
+    def _save_optimizer_and_scheduler(self, output_dir: str) -> None:
+        self.worker.save(Path(output_dir, STATE))
+
+    def _save_scaler(self, output_dir: str) -> None:
+        """It is saved with the optimizer."""
+
+    def _save_rng_state(self, output_dir: str) -> None:
+        """It is saved with the optimizer."""
+
+    def _load_optimizer_and_scheduler(self, checkpoint: str) -> None:
+        worker, strategy = self.worker, self.worker.plan.strategy
+        if Path(checkpoint, STATE).is_dir():
+            worker.prepare(self.lr_scheduler, self.accelerator.scaler)
+            worker.load(Path(checkpoint, STATE))
+        elif strategy.exchange.partners in (Partners.SERVERS, Partners.ROUND):
+            raise BadInput(
+                f"Resuming {checkpoint} under {strategy}: it has no state for parameter servers. Resume it under "
+                "another strategy, or start from its weights with from_pretrained()."
+            )
+        else:  # written by the stock Trainer, or with save_only_model
+            super()._load_optimizer_and_scheduler(checkpoint)
+
+    def _load_rng_state(self, checkpoint: str) -> None:
+        if not Path(checkpoint, STATE).is_dir():
+            super()._load_rng_state(checkpoint)
+            draw_apart(self.worker.coordinator, self.state.global_step)
+
+    def _run_epoch(self, **at: Any) -> None:
+        if at["resume_from_checkpoint"] is not None and at["epoch"] == at["epochs_trained"]:
+            # The Trainer's place counts: it stops before a loader has ended, and may be told to skip nothing.
+            passes, done = at["train_dataloader"].passes, at["steps_trained_in_current_epoch"]
+            place = {"epoch": at["epoch"] if done else at["epoch"] - 1, "position": done, "ended": not done}
+            passes.load_state_dict(passes.state_dict() | place)
+        super()._run_epoch(**at)
+
+    def get_resumed_dataloader(self, dataloader: Any, num_batches: int) -> Any:
+        """The same loader, which skips those batches by itself."""
+        return dataloader
+
+
+class Seq2SeqTrainer(Trainer, transformers.Seq2SeqTrainer):
+    """`transformers.Seq2SeqTrainer` on the workers of `mh.join`; see `Trainer`."""
+
+
+def _problems(args: Any) -> Iterator[Problem]:
+    hooks = "_prepare_for_training", "_run_epoch", "_finalize_training", "get_resumed_dataloader"
+    if not all(hasattr(transformers.Trainer, name) for name in hooks):  # or the workers would train apart, unnoticed
+        rule = "its Trainer lacks methods that manyhands overrides."
+        yield Problem(f"transformers {transformers.__version__}", rule, "Install transformers 5.27.")
+    for name, (rule, cure) in _REFUSED.items():
+        if getattr(args, name, None):
+            yield Problem(f"TrainingArguments with {name}", rule, cure)
+    if (optim := getattr(args.optim, "value", args.optim)).endswith(("lomo", "layerwise")):
+        yield Problem(f"optim={optim}", "it updates before gradients are exchanged.", "Use e.g. optim=adamw_torch.")
+    if args.world_size > 1:
+        yield Problem(
+            "A Trainer under a launcher such as torchrun, with GPUs or use_cpu=True",
+            "TrainingArguments then connects the ranks for DistributedDataParallel.",
+            f"Start it with: manyhands run --workers {args.world_size} SCRIPT",
+        )
+
+
+def _tell_rank_and_device(args: Any, worker: LoopWorker) -> None:
+    """Let only worker 0 write and report. For accelerate, which shares the original state, each process stays alone."""
+    if worker.size > 1 and args.device.type != worker.device.type:
+        raise BadInput(
+            f"TrainingArguments has chosen {args.device.type}, but the workers compute on {worker.device.type}. To "
+            "train on the CPU, say both use_cpu=True and --device cpu; on GPUs, start one worker for each."
+        )
+    if args.device.type == worker.device.type == "cuda":  # TrainingArguments takes all GPUs, beginning with the first
+        vars(args).update(_setup_devices=worker.device, _n_gpu=1)
+        torch.cuda.set_device(worker.device)
+    if not worker.main:
+        state = args.distributed_state = copy.copy(args.distributed_state)
+        state.process_index = state.local_process_index = worker.rank
+
+
+def _open_worker() -> LoopWorker:
+    if (worker := joined()) is None:
+        _opened_by_trainers.add(worker := join())
+    return worker
+
+
+def _unused_worker() -> LoopWorker:
+    """A worker without an optimizer: a strategy's state and a checkpoint belong to a single training."""
+    worker = _open_worker()
+    coordinator = worker.coordinator
+    if not coordinator.learners:
+        return worker
+    if coordinator.split or coordinator.comm.servers is not None or coordinator.learners[0].replica.sliced:
+        raise BadInput(
+            "A second training in one script, with parameter servers or a divided model or optimizer: these are set up "
+            "once. Start the script again for it, e.g. with resume_from_checkpoint."
+        )
+    if worker not in _opened_by_trainers:
+        raise BadInput(
+            "trainer.train() on a worker that has an optimizer already: a Trainer prepares its own, once for each "
+            "worker. Call worker.close() and mh.join() before it."
+        )
+    worker.close()
+    return _open_worker()

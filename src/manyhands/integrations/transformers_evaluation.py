@@ -1,0 +1,96 @@
+"""Divides the evaluation of Hugging Face's Trainer among workers, by whole batches.
+
+Every worker reads all batches, computes one in P of them, and gets the others' results. So the stock loop sees exactly
+the losses, predictions and labels of a single process. A split model needs all workers for each batch.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator
+from typing import Any
+
+from torch import Tensor
+from torch.utils._pytree import tree_map_only
+
+from manyhands.data import random_state
+from manyhands.errors import OutOfStep
+from manyhands.own_loop.batch_order import CommonDraws
+from manyhands.own_loop.torch_hooks import replaced
+from manyhands.own_loop.worker import LoopWorker
+from manyhands.training.gather import from_first, gather
+
+
+def from_all(worker: LoopWorker, value: Any, doing: str) -> list[Any]:
+    """Every worker's ``value``; raises unless all are ``doing`` the same. Collective."""
+    comm = worker.coordinator.comm
+    worker.barrier()
+    doings, values = zip(*from_first(comm, gather(comm, [doing, value])), strict=True)
+    for rank, other in enumerate(doings):
+        if other != doings[0]:
+            raise OutOfStep(
+                f"At step {worker.step}, the Trainer of worker 0 {doings[0]}, but that of worker {rank} {other}. All "
+                "workers have to log, evaluate, save and stop together. Let a callback decide with mh.join().any(…)."
+            )
+    return list(values)
+
+
+@contextlib.contextmanager
+def divided_evaluation(trainer: Any, loader: Any, worker: LoopWorker) -> Iterator[Any]:
+    """Give the model the agreed weights; yield what the trainer's evaluation loop reads for ``loader``. Collective."""
+    states = from_all(worker, random_state.capture("cpu", own_process=True), "begins an evaluation")
+    worker.agree()
+    if worker.size == 1:
+        yield loader
+        return
+    rounds = _Rounds(trainer, loader, worker, CommonDraws(states[0]))
+    with replaced(trainer, "prediction_step", rounds.predict), replaced(trainer, "preprocess_logits_for_metrics", None):
+        yield rounds
+
+
+class _Rounds:
+    """Stands for an evaluation loader, and reads ahead by one batch for each worker."""
+
+    def __init__(self, trainer: Any, loader: Any, worker: LoopWorker, draws: CommonDraws) -> None:
+        self._loader, self._worker, self._draws = loader, worker, draws
+        self._step, self._preprocess = trainer.prediction_step, trainer.preprocess_logits_for_metrics
+        self._batches: list[Any] = []  # of this round
+        self._results: list[Any] = []  # that the loop has not had yet
+
+    def __len__(self) -> int:
+        return len(self._loader)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._loader, name)
+
+    def __iter__(self) -> Iterator[Any]:
+        size = 1 if self._worker.coordinator.split else self._worker.size
+        for batch in self._draws.of(self._loader, 1):
+            self._batches.append(batch)
+            if getattr(self._loader, "end_of_dataloader", False):
+                # While this flag of its loader is set, accelerate cuts results to the length of the last batch.
+                with replaced(self._loader, "end_of_dataloader", False):
+                    yield from self._batches[:-1]
+                yield batch
+                self._batches = []
+            elif len(self._batches) == size:
+                yield from self._batches
+                self._batches = []
+        yield from self._batches
+
+    def predict(self, model: Any, inputs: Any, *args: Any, **kwargs: Any) -> Any:
+        """Stands for ``prediction_step``; its first call in a round computes the whole round. Collective."""
+        worker = self._worker
+
+        def compute(batch: Any) -> Any:
+            loss, logits, labels = self._step(model, batch, *args, **kwargs)
+            if logits is not None and self._preprocess is not None:  # before they are sent: it makes them small
+                logits = self._preprocess(logits, labels)
+            return loss, logits, labels
+
+        if worker.coordinator.split:
+            return compute(inputs)
+        if not self._results:
+            own = compute(self._batches[worker.rank]) if worker.rank < len(self._batches) else None
+            self._results = from_all(worker, own, "evaluates")[: len(self._batches)]
+        return tree_map_only(Tensor, lambda x: x.to(worker.device), self._results.pop(0))
