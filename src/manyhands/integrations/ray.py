@@ -1,0 +1,228 @@
+"""Starts ranks on a Ray cluster, as torchrun does on machines that you name yourself.
+
+    ray.init(address="auto")
+    results = manyhands.integrations.ray.run(train, workers=8, strategy="local(every=16)", gpu=True)
+
+Ray places the processes, and carries the function and its results in its own format. Gradients go over gloo or NCCL.
+Ranks on a single node listen on loopback. On several nodes they listen on the nodes' addresses, without authentication.
+"""
+
+from __future__ import annotations
+
+import atexit
+import contextlib
+import gc
+import os
+import socket
+import sys
+import time
+from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+import ray
+import torch.distributed as dist
+from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
+from torch._C._distributed_c10d import TCPStore
+
+from manyhands.contract import Strategy
+from manyhands.errors import BadInput, InvalidPlan, WorkerFailed
+from manyhands.number_checks import is_positive, whole
+from manyhands.own_loop import joining, script
+from manyhands.plan import strategy_from
+from manyhands.training.workers.failure_reports import failure, raise_cause
+
+#: How long the cause is waited for after a rank has lost a peer.
+PATIENCE_S = 10.0
+
+
+def run(
+    target: Callable[..., Any] | str | os.PathLike[str],
+    args: Sequence[Any] = (),
+    *,
+    workers: int,
+    strategy: Strategy | str | None = None,
+    cpus: int = 1,
+    gpu: bool = False,
+    resources: Mapping[str, float] | None = None,
+    wait_s: float = 10.0,
+) -> list[Any]:
+    """Run a function or script that calls `mh.join` or `mh.train` on every rank; return each worker's result.
+
+    - ``args``: the function's arguments, or the script's command line. Every node needs the script's file.
+    - ``strategy``: replaces that of `mh.join`, and adds the ranks that it needs as servers. `mh.train` keeps its own
+      plan; if that needs servers, name its strategy here, too.
+    - ``cpus``, ``gpu``, ``resources``: what Ray reserves for each rank: cores, one GPU, and custom resources
+    - ``wait_s``: how long to wait for them; give minutes to a cluster that adds nodes on demand
+
+    The first rank that fails or dies ends all, and its error is raised here.
+    """
+    options: dict[str, Any] = {"workers": whole("workers", workers), "threads": whole("cpus", cpus)}
+    size = workers
+    if strategy is not None:
+        options["strategy"] = strategy
+        size += strategy_from(strategy).server_ranks(in_memory=False)
+    if isinstance(args, str):
+        raise BadInput(f"args={args!r}: it is a list with one entry for each argument, e.g. {args.split()}.")
+    if not is_positive(wait_s):
+        raise BadInput(f"wait_s={wait_s!r}: it is a number of seconds above 0.")
+    if not ray.is_initialized():
+        raise BadInput('Ranks on Ray need a cluster, and manyhands starts none. Call ray.init(address="auto") first.')
+    folder = None if ray.get_runtime_context().runtime_env.get("working_dir") else os.getcwd()
+    with contextlib.ExitStack() as closing:
+        needs = {"CPU": cpus, **({"GPU": 1} if gpu else {}), **(resources or {})}
+        ranks = _start(needs, workers, size, wait_s, closing)
+        try:
+            places = _answers([rank.place.remote() for rank in ranks])
+            host = "127.0.0.1" if len({node for node, _, _ in places}) == 1 else places[0][1]
+            [port] = _answers([ranks[0].open_store.remote(host)])
+            calls = [
+                rank.run.remote(target, args, options, _variables(i, places, host, port), folder)
+                for i, rank in enumerate(ranks)
+            ]
+            results = _answers(calls, is_missed=lambda i: ray.get(ranks[i].is_missed.remote()))
+        except WorkerFailed as e:
+            if e.rank >= workers:
+                e.args = (f"server {e.rank - workers} (rank {e.rank}) failed: {e.reason}",)
+            e.add_note(e.traceback)
+            raise
+    return results[:workers]
+
+
+def _start(needs: dict[str, float], workers: int, size: int, wait_s: float, closing: contextlib.ExitStack) -> list[Any]:
+    """Reserve ``needs`` for all ranks or for none, on as few nodes as possible, and start their processes."""
+    group = ray.util.placement_group([needs] * size, strategy="PACK")
+    closing.callback(ray.util.remove_placement_group, group)
+    if not group.wait(wait_s):
+
+        def listed(amounts: Mapping[str, float]) -> str:
+            return " and ".join(f"{amounts.get(name, 0):g} {name}" for name in needs)
+
+        servers = f" and servers={size - workers}" if size > workers else ""
+        raise BadInput(
+            f"workers={workers}{servers} with {listed(needs)} each: Ray found no room in {wait_s:g} s. The cluster has "
+            f"{listed(ray.cluster_resources())}, of which {listed(ray.available_resources())} are free, and a rank has "
+            "to fit on one node. Ask for less, add nodes, or wait longer with wait_s."
+        )
+    custom = {name: amount for name, amount in needs.items() if name not in ("CPU", "GPU")}
+    actor = ray.remote(num_cpus=needs["CPU"], num_gpus=needs.get("GPU", 0), resources=custom, max_restarts=0)(_Rank)
+    ranks = []
+    for i in range(size):
+        ranks.append(actor.options(scheduling_strategy=PlacementGroupSchedulingStrategy(group, i)).remote())
+        closing.callback(ray.kill, ranks[-1])
+    return ranks
+
+
+def _variables(rank: int, places: Sequence[tuple[str, str, list[str]]], host: str, port: int) -> dict[str, str]:
+    """What torchrun would tell this rank; ``places`` has every rank's node, address and GPUs."""
+    neighbours = [i for i, place in enumerate(places) if place[0] == places[rank][0]]
+    return {
+        "RANK": str(rank),
+        "WORLD_SIZE": str(len(places)),
+        "LOCAL_RANK": str(neighbours.index(rank)),
+        "LOCAL_WORLD_SIZE": str(len(neighbours)),
+        "MASTER_ADDR": host,
+        "MASTER_PORT": str(port),
+        "TORCHELASTIC_USE_AGENT_STORE": "True",  # or rank 0 opens another store, on all addresses
+        # NCCL copies directly only between GPUs that a process sees.
+        "CUDA_VISIBLE_DEVICES": ",".join(gpu for i in neighbours for gpu in places[i][2]),
+    }
+
+
+def _answers(calls: Sequence[Any], is_missed: Callable[[int], bool] = lambda rank: False) -> list[Any]:
+    """Wait for one call of each rank, and return their results; raise the first cause if any fails."""
+    pending, results, failures = list(calls), dict[int, Any](), list[dict[str, Any]]()
+    deadline = float("inf")
+    while pending and time.monotonic() < deadline and all(report["peer_lost"] for report in failures):
+        ready, pending = ray.wait(pending, timeout=1.0)
+        for rank in map(calls.index, ready):
+            kind, value = _answer(rank, calls[rank])
+            if kind == "failed":
+                failures.append(value)
+                deadline = min(deadline, time.monotonic() + PATIENCE_S)
+            else:
+                results[rank] = value
+        for rank in () if ready or failures else results:
+            with contextlib.suppress(ray.exceptions.RayError):  # a death shows in the pending calls, if it matters
+                if is_missed(rank):
+                    raise WorkerFailed(rank, None, "it has ended, but others wait for it in mh.join() or mh.train()")
+    if failures:
+        raise_cause(failures)
+    return [results[rank] for rank in range(len(calls))]
+
+
+def _answer(rank: int, call: Any) -> Any:
+    try:
+        return ray.get(call)
+    except ray.exceptions.RayError as e:
+        kind, report = failure(rank, None, getattr(e, "cause", None) or e)
+        if isinstance(e, ray.exceptions.RayActorError):
+            report["reason"] = "its process was killed, could not start, or has lost its node"
+        return kind, report | {"traceback": str(e)}
+
+
+class _Rank:
+    """The Ray actor that is one rank."""
+
+    _store: TCPStore | None = None
+
+    def place(self) -> tuple[str, Any]:
+        """This rank's node, address and GPUs."""
+        context = ray.get_runtime_context()
+        return "result", (context.get_node_id(), ray.util.get_node_ip_address(), list(map(str, ray.get_gpu_ids())))
+
+    def open_store(self, host: str) -> tuple[str, int]:
+        """Open the store at which the ranks meet, on this address alone; answer with its port."""
+        listener = socket.create_server((host, 0), family=socket.AF_INET6 if ":" in host else socket.AF_INET)
+        port = listener.getsockname()[1]
+        self._store = TCPStore(host, port, is_master=True, wait_for_workers=False, master_listen_fd=listener.detach())
+        return "result", port
+
+    def run(
+        self, target: Any, args: Sequence[Any], options: dict[str, Any], variables: dict[str, str], folder: str | None
+    ) -> Sequence[Any]:
+        """Run the function or script, in the caller's folder if this node has it; answer with its result or failure."""
+        os.environ.update(variables)
+        if folder is not None and os.path.isdir(folder):
+            os.chdir(folder)
+        self._rank, self._size = int(variables["RANK"]), int(variables["WORLD_SIZE"])
+        step = None
+        atexit._clear()  # Ray's own, which would disconnect this process before it has answered
+        try:
+            self._store = self._store or TCPStore(variables["MASTER_ADDR"], int(variables["MASTER_PORT"]))
+            with joining.seated(None, options):
+                try:
+                    return "result", _call(target, args)
+                finally:
+                    step = None if (worker := joining.joined()) is None else worker.step
+        except BaseException as e:
+            if isinstance(e, InvalidPlan) and "under torchrun" in str(e):
+                text = str(e).replace("under torchrun", "on Ray")
+                e.args = (f"{text} The ranks are counted from run(…, workers=, strategy=).",)
+            kind, report = failure(self._rank, step, e)
+            report["peer_lost"] |= isinstance(e, dist.DistNetworkError)  # the store has died with rank 0
+            return kind, report
+        finally:
+            atexit._run_exitfuncs()  # loggers write their last lines there, and this process ends by a kill
+            gc.collect()  # closes the files that a script has left open
+
+    def is_missed(self) -> bool:
+        """Whether another rank has joined more often than this one, as `TorchCommunicator.join_launcher` counts it."""
+        assert self._store is not None
+        joins = [
+            sum(self._store.add(f"manyhands/{transport}/{rank}", 0) for transport in ("gloo", "nccl"))
+            for rank in range(self._size)
+        ]
+        return joins[self._rank] < max(joins)
+
+
+def _call(target: Any, args: Sequence[Any]) -> Any:
+    try:
+        if callable(target):
+            return target(*args)
+        script.check_script(Path(target))
+        sys.exit(script.execute(os.fspath(target), list(map(str, args))))
+    except SystemExit as e:  # a server leaves `mh.join` this way, too
+        if e.code:
+            raise
+        return None
