@@ -7,6 +7,7 @@ import torch
 from torch import nn
 from torch.utils.checkpoint import checkpoint
 
+from manyhands import models
 from manyhands.operators import library
 from manyhands.own_loop.native_forward import NativeForward
 from manyhands.own_loop.torch_hooks import around_call
@@ -104,3 +105,10 @@ def test_a_global_setting_that_changes_is_followed(monkeypatch):
         assert not model(x).all()
         monkeypatch.setitem(SETTINGS, "rate", 0.0)
         assert model(x).all()
+
+
+@pytest.mark.parametrize("name", ["cnn", "perceptron"])
+def test_the_catalogues_networks_are_native(name):
+    model = models.build(name, inputs=(1, 28, 28), classes=10)
+    with around_call(model, NativeForward(model, pytest.fail)):
+        assert "Operator" in model(torch.zeros(5, 1, 28, 28)).grad_fn.name()

@@ -195,7 +195,7 @@ def check_modules(model: nn.Module) -> None:
             raise Unfit(f"{type(module).__name__} looks at all workers' samples")
         if has_hooks(module):
             raise Unfit(f"{type(module).__name__} has hooks")
-        if decides(module):
+        if decides(module) and not getattr(module, "changes_layout_alone", False):
             raise Unfit(f"{type(module).__name__} branches or sets an attribute in its forward pass")
     for name, p in model.named_parameters():
         if p._backward_hooks or p._post_accumulate_grad_hooks:

@@ -159,7 +159,7 @@ class Trainer(transformers.Trainer):
             # The Trainer divides every loss by a constant, after which a sum would be taken for a mean.
             loss = compute(*args, **kwargs)
             is_read = coordinator._reduction == "auto" and isinstance(loss, Tensor)
-            return loss / fraction if is_read and loss_weight.counted(loss) == loss_weight.SUM else loss
+            return loss / fraction if is_read and {*loss_weight.terms_of(loss).counts} == {loss_weight.SUM} else loss
 
         with worker.accumulate(bool(self._shares)), around_method(self, "compute_loss", compute_loss):
             loss = step(model, inputs, None if labels is None else labels * fraction)

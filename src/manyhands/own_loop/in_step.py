@@ -14,7 +14,6 @@ sliced exchanges cannot be repeated; they wait until the loop clips by the norm 
 from __future__ import annotations
 
 import functools
-import itertools
 import math
 import time
 from collections.abc import Callable, Sequence
@@ -241,9 +240,8 @@ class InStep(Coordinator):
     def norm_of(self, gradients: Sequence[Tensor], order: float) -> Sequence[Tensor]:
         began = time.perf_counter()
         # Gradients of parameters that no optimizer has are not exchanged, so each worker clips by another norm.
-        self._clipped_apart |= self._whole and not set(map(id, gradients)).issubset(
-            itertools.chain.from_iterable(learner.gradients.index for learner in self.learners)
-        )
+        ours = [any(id(gradient) in x.gradients.index for x in self.learners) for gradient in gradients]
+        self._clipped_apart |= self._whole and any(ours) and not all(ours)
         for index, (learner, progress) in enumerate(self._progress.items()):
             ready = self._whole and not progress.pending
             if ready or self._window or progress.overflowed:

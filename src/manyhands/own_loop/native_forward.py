@@ -114,7 +114,9 @@ class _Reading:
         check_modules(model)
         # A copy with the same tensors shows what a forward pass does beside computing, and leaves the model alone.
         self.twin = copy.deepcopy(model, {id(t): t for t in (*model.parameters(), *model.buffers())})
-        before, samples = Snapshot(self.twin), x.detach()[:8]
+        before = Snapshot(self.twin)
+        # Noise, because real images have even areas, where pooling may rightly send a gradient to any pixel.
+        samples = torch.randn(8, *x.shape[1:], dtype=x.dtype, generator=torch.Generator().manual_seed(0))
         lowered = lower(self.twin, samples)
         if not before.holds():
             raise Unfit("its forward pass keeps values in the model")
