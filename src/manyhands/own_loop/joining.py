@@ -5,9 +5,12 @@ from __future__ import annotations
 import atexit
 import contextlib
 import dataclasses
+import logging
+import multiprocessing
 import os
 import sys
-from collections.abc import Iterator, Mapping
+import threading
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -20,14 +23,21 @@ from manyhands.communication.transports.single import SingleCommunicator
 from manyhands.consistency.parameter_server.server import serving
 from manyhands.contract import Strategy
 from manyhands.data import random_state
-from manyhands.errors import BadInput, ManyhandsError
+from manyhands.errors import BadInput, OutOfStep, PeerLost, WorkerFailed
+from manyhands.own_loop import unprepared
 from manyhands.own_loop.loop_plan import decide, options_of
+from manyhands.own_loop.script_end import ScriptEnd, reason_of, status_of
 from manyhands.own_loop.worker import LoopWorker
 from manyhands.plan import Decided, Facts, Plan, server_ranks
 from manyhands.training import environment, memory
 from manyhands.training.gather import from_first
 from manyhands.training.preparation import check_same_strategy
 from manyhands.verbs.deciding import machine_facts
+
+log = logging.getLogger(__name__)
+
+#: After this long, a rank says that it waits for others to join. A launcher does not report one that exits with 0.
+LATE_S = 20.0
 
 
 @dataclass
@@ -37,6 +47,12 @@ class _Process:
     comm: Communicator | None = None  # of the team that has started the script
     options: Mapping[str, Any] = field(default_factory=dict)  # that the team was given
     worker: LoopWorker | None = None
+    on_join: Callable[[], None] | None = None
+    on_failure: Callable[[BaseException], None] | None = None
+    seated: bool = False  # whoever runs the script closes its worker and reports errors
+    failed: bool = False  # an error has closed one of several workers
+    had_servers: bool = False  # ranks of the launcher have served, and so have left the script
+    end: ScriptEnd | None = None
 
 
 _process = _Process()
@@ -73,21 +89,30 @@ def join(
         raise BadInput(f"reduction={reduction!r}: it says how the loss joins samples, and is auto, mean or sum.")
     asked = {**asked, **options, "out": out, **_process.options}
     out = asked.pop("out")
+    _check_others_can_join()
     with contextlib.ExitStack() as closing:
         decided, facts, comm = _connect(asked, closing) if _process.comm is None else _in_team(asked, _process.comm)
-        closing.push(lambda _, error, __: None if error is None else comm.fail())
+        closing.push(lambda _, error, __: None if error is None else _fail(comm, error))
+        if _process.on_join is not None:
+            _process.on_join()
         check_same_strategy(decided.strategy, comm)
         workers = closing.enter_context(serving(comm, comm.size - decided.workers))
         if workers is not None:
             draw_alike(workers)
             device, folder = _device(decided, workers), None if out is None else Path(out)
-            worker = LoopWorker(
-                decided, facts, workers, closing.pop_all(), device=device, out=folder, reduction=reduction
-            )
+            hooks = contextlib.ExitStack()
+            hooks.enter_context(closing.pop_all())
+            closing.push(hooks)
+            worker = LoopWorker(decided, facts, workers, hooks, device=device, out=folder, reduction=reduction)
+            if worker.size > 1:
+                hooks.enter_context(unprepared.watched(worker.coordinator))
+            closing.pop_all()
     if worker is None:
         raise SystemExit(0)  # this rank was a parameter server, and the workers are done
-    _process.worker = worker
-    if _process.comm is None:
+    _process.worker, _process.had_servers = worker, comm.size > worker.size
+    if not _process.seated and comm.size > 1:
+        _process.end = _process.end or ScriptEnd(_leave_launcher)
+    elif not _process.seated:
         atexit.unregister(_close_at_exit)
         atexit.register(_close_at_exit, os.getpid())
     return worker
@@ -99,15 +124,24 @@ def joined() -> LoopWorker | None:
 
 
 @contextlib.contextmanager
-def seated(comm: Communicator | None, options: Mapping[str, Any] | None = None) -> Iterator[None]:
-    """Inside, `join` joins the ranks of ``comm`` (None: a launcher's) with these options; then the worker is closed."""
-    _process.comm, _process.options, _process.worker = comm, options or {}, None
+def seated(
+    comm: Communicator | None,
+    options: Mapping[str, Any] | None = None,
+    *,
+    on_join: Callable[[], None] | None = None,
+    on_failure: Callable[[BaseException], None] | None = None,
+) -> Iterator[None]:
+    """Inside, `join` joins the ranks of ``comm`` (None: a launcher's) with these options; then the worker is closed.
+
+    ``on_join`` is called before `join` waits for the others, and ``on_failure`` with an error that closes the worker.
+    """
+    vars(_process).update(vars(_Process(comm, options or {}, None, on_join, on_failure, seated=True, end=_process.end)))
     try:
         with contextlib.ExitStack() as closing:
             closing.push(lambda *error: None if (worker := joined()) is None else worker.__exit__(*error))
             yield
     finally:
-        _process.comm, _process.options, _process.worker = None, {}, None
+        vars(_process).update(vars(_Process(end=_process.end)))
 
 
 def has_joined() -> bool:
@@ -118,6 +152,24 @@ def has_joined() -> bool:
 def draw_alike(comm: Communicator) -> None:
     """Give all ranks rank 0's random state, so that they split and shuffle data alike. Collective."""
     random_state.restore(from_first(comm, random_state.capture("cpu", own_process=True)), "cpu", own_process=True)
+
+
+def _check_others_can_join() -> None:
+    if getattr(multiprocessing.current_process(), "_inheriting", False):
+        raise BadInput(
+            "mh.join() in a process that the script has spawned, for instance for a DataLoader: such a process runs "
+            'the script again, and is no worker. Move the call under `if __name__ == "__main__":`.'
+        )
+    if _process.failed:
+        raise BadInput(
+            "mh.join() after an error has closed the worker: the others were told to stop. Catch the error inside "
+            "`with mh.join()`, or start the script again."
+        )
+    if _process.had_servers:
+        raise BadInput(
+            "A second mh.join() after a strategy with servers: their ranks have ended with the first worker. Start "
+            "the script once for each training, or with: manyhands run --strategy STRATEGY SCRIPT"
+        )
 
 
 def _in_team(asked: dict[str, Any], comm: Communicator) -> tuple[Decided, Facts, Communicator]:
@@ -157,7 +209,14 @@ def _connect(asked: dict[str, Any], closing: contextlib.ExitStack) -> tuple[Deci
         comm: Communicator = SingleCommunicator()
     else:
         plan = decide(asked, facts)
-        comm = transport_named(plan.transport).join_launcher(timeout_s=plan.timeout_s)
+        message = "manyhands: not all %d ranks have called mh.join() yet; waiting for up to %.0f s (timeout_s)"
+        reminder = threading.Timer(LATE_S, log.warning, (message, facts.launched, plan.timeout_s))
+        reminder.start()
+        try:
+            comm = transport_named(plan.transport).join_launcher(timeout_s=plan.timeout_s)
+        finally:
+            reminder.cancel()
+            reminder.join()
         closing.callback(comm.close)
     if plan.threads != torch.get_num_threads():
         torch.set_num_threads(plan.threads)
@@ -176,18 +235,29 @@ def _device(plan: Decided, comm: Communicator) -> str:
     return f"cuda:{index}"
 
 
+def _fail(comm: Communicator, error: BaseException) -> None:
+    """Say why this rank stops, then tell the others: when one of them exits, a launcher kills the rest."""
+    _process.failed = comm.size > 1
+    if _process.on_failure is not None:
+        _process.on_failure(error)
+    elif not _process.seated and comm.size > 1:
+        step = None if _process.worker is None else _process.worker.step
+        cause = error if isinstance(error, PeerLost | OutOfStep) else WorkerFailed(comm.rank, step, reason_of(error))
+        sys.stderr.write(f"manyhands: {cause}\n")
+    comm.fail()
+
+
+def _leave_launcher(error: BaseException | None) -> int | None:
+    """Close the worker when Python ends; return the status of a failure. After an error it waits for nobody."""
+    if (worker := joined()) is not None:
+        try:
+            worker.__exit__(type(error), error, None)
+        except (Exception, KeyboardInterrupt) as e:
+            error = error or e
+    return status_of(error) if _process.failed and error is not None else None
+
+
 def _close_at_exit(pid: int) -> None:
-    """Close the worker when Python ends. After an error it does not wait: the others may never come."""
-    worker = joined()
-    if worker is None or pid != os.getpid():
-        return
-    error = None if worker.size == 1 else getattr(sys, "last_value", None)
-    try:
-        worker.__exit__(type(error), error, None)
-    except ManyhandsError as e:
-        error = e
-    if error is not None:
-        sys.stderr.write(f"manyhands: worker {worker.rank} failed at step {worker.step}: {error}\n")
-        sys.stdout.flush()
-        sys.stderr.flush()
-        os._exit(getattr(error, "exit_code", 1))  # an exit handler cannot set the status, and MPI would wait for all
+    """Close the only worker when Python ends."""
+    if (worker := joined()) is not None and pid == os.getpid():
+        worker.close()

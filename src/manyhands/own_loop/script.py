@@ -2,31 +2,37 @@
 
 from __future__ import annotations
 
+import argparse
 import atexit
 import contextlib
 import gc
 import logging
-import multiprocessing
 import os
-import runpy
 import sys
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any, cast
+from typing import Any, NoReturn, cast
 
+import numpy as np
 import torch
 
 from manyhands.communication import transport_named
 from manyhands.consistency.parameter_server.server import serving
-from manyhands.errors import BadInput, WorkerFailed
-from manyhands.own_loop import joining
+from manyhands.errors import BadInput, OutOfStep, PeerLost, WorkerFailed
+from manyhands.own_loop import interpreter, joining, signals
+from manyhands.own_loop.interpreter import check_script as check_script
 from manyhands.own_loop.loop_plan import decide
+from manyhands.own_loop.script_end import reason_of, status_of
 from manyhands.own_loop.torch_hooks import Backward, around_backward
+from manyhands.own_loop.unprepared import PREPARE
 from manyhands.plan import Decided, server_ranks
 from manyhands.training.memory import Allocator
+from manyhands.training.workers.failure_reports import own_traceback
 from manyhands.training.workers.member import Member
 from manyhands.training.workers.team import Team, team
 from manyhands.verbs.deciding import machine_facts
+
+log = logging.getLogger(__name__)
 
 
 def run(script: Path, arguments: Sequence[str], options: Mapping[str, Any], *, all_output: bool = False) -> None:
@@ -42,14 +48,50 @@ def run(script: Path, arguments: Sequence[str], options: Mapping[str, Any], *, a
             "name the strategy in mh.join()."
         )
     plan = decide({name: value for name, value in options.items() if name != "out"}, facts)
-    with team_for(plan) as workers:
-        workers.run(f"{__name__}:work", str(script), list(arguments), dict(options), plan.workers, all_output)
+    progress, job = _Progress(), (str(script), list(arguments), dict(options), plan.workers, all_output)
+    with (
+        team_for(plan) as workers,
+        signals.passed_on(workers, plan.workers, lambda: len(progress.joins) == plan.workers),
+    ):
+        try:
+            statuses = workers.run(f"{__name__}:work", *job, report=progress.note)
+        except WorkerFailed as e:
+            if progress.first_failure is not None and e.rank in progress.stranded:
+                raise progress.first_failure from None
+            raise
+    if plan.workers > 1 and not progress.joins[0] and statuses[0] is None:  # --help exits with 0
+        log.warning("%s never called mh.join(), so each of %d workers did all of its work", script, plan.workers)
 
 
-def check_script(script: Path) -> None:
-    """Refuse a path that is no file."""
-    if not script.is_file():
-        raise BadInput(f"There is no script {script}. Name a Python file; options of manyhands stand before it.")
+class _Progress:
+    """What the launcher knows of the scripts, from the workers' reports."""
+
+    def __init__(self) -> None:
+        #: For each worker whose script has begun, how often it has joined.
+        self.joins: dict[int, int] = {}
+        #: The first error that has closed a worker. Its script may catch it, or clean up for long.
+        self.first_failure: WorkerFailed | None = None
+        #: The workers that have failed only because they lost another.
+        self.stranded: set[int] = set()
+        self._ended: set[int] = set()
+
+    def note(self, rank: int, report: Any) -> None:
+        """Take a report; raises if a worker waits in `join` for one whose script has ended."""
+        match report:
+            case "begins" | "joins":
+                self.joins[rank] = self.joins.get(rank, -1) + 1
+            case "ends":
+                self._ended.add(rank)
+            case "stranded":
+                self.stranded.add(rank)
+            case [step, reason, traceback]:
+                self.first_failure = self.first_failure or WorkerFailed(rank, step, reason, traceback)
+        for left in self._ended:
+            if waiting := [other for other, joins in self.joins.items() if joins > self.joins[left]]:
+                raise OutOfStep(
+                    f"Worker {min(waiting)} calls mh.join(), but worker {left} has ended its script. All workers have "
+                    "to join equally often. Join first, and decide together with `if worker.any(…):`."
+                )
 
 
 def team_for(plan: Decided) -> Team:
@@ -60,46 +102,85 @@ def team_for(plan: Decided) -> Team:
 
 def work(
     member: Member, script: str, arguments: list[str], options: dict[str, Any], workers: int, all_output: bool
-) -> None:
-    """One rank's job."""
-    comm = member.comm
+) -> int | None:
+    """One rank's job; returns 0 if the script has called ``sys.exit(0)``."""
+    comm, program = member.comm, interpreter.Program(script, arguments)
     own_process = not transport_named(comm.transport).in_caller()
-    with (
-        _as_a_script(quiet=comm.rank > 0 and not all_output) if own_process else contextlib.nullcontext(),
-        serving(comm, comm.size - workers) as group,
-    ):
+    with contextlib.ExitStack() as stack:
+        stack.enter_context(program)
+        if own_process:
+            stack.enter_context(_as_a_script(quiet=comm.rank > 0 and not all_output))
+        else:
+            stack.callback(interpreter.flush_files)
+            stack.callback(atexit.register, program.__enter__)  # for the script's exit handlers, which run after it
+        stack.push(lambda _, error, __: _report_failure(member, error))
+        group = stack.enter_context(serving(comm, comm.size - workers))
         if group is None:  # a server, whose work is done
-            return
+            return None
+
+        def on_failure(error: BaseException) -> None:
+            comm.step = group.step
+            if not isinstance(error, PeerLost):
+                member.report([comm.step, reason_of(error), own_traceback(error)])
+
         torch.seed()  # forked workers would otherwise begin every run with the numbers of their server
+        np.random.seed()
         joining.draw_alike(group)
-        with joining.seated(group, options):
-            status = execute(script, arguments)
-            if status:
-                error = WorkerFailed(comm.rank, comm.step, f"its script exited with {status!r}")
-                error.exit_code = status if isinstance(status, int) else 1
+        with joining.seated(group, options, on_join=lambda: member.report("joins"), on_failure=on_failure):
+            if own_process:
+                signals.listen()
+            member.report("begins")
+            ending = program.run()
+            if isinstance(ending, _WrongArguments):
+                raise BadInput(ending.message)
+            if ending is not None and ending.code:
+                error = WorkerFailed(comm.rank, group.step, reason_of(ending))
+                error.exit_code = status_of(ending)
                 raise error
+            if own_process:
+                interpreter.finish()
+    member.report("ends")
+    status = None if ending is None or ending.code is None else 0
+    del program, ending
+    gc.collect()  # objects of the script may clean up when they are deleted
+    return status
+
+
+def _report_failure(member: Member, error: BaseException | None) -> None:
+    """Tell the launcher and the other workers before the script's exit handlers run, which may take long."""
+    if isinstance(error, PeerLost):
+        member.report("stranded")
+    if error is not None:
+        member.failing(error)
+        member.comm.fail()
 
 
 def execute(script: str, arguments: Sequence[str]) -> int | str | None:
     """Run ``script`` as the main program; return what it gave to ``sys.exit``."""
-    before = sys.argv, list(sys.path)
-    sys.argv = [script, *arguments]
-    sys.path.insert(0, str(Path(script).resolve().parent))
-    try:
-        runpy.run_path(script, run_name="__main__")
-    except SystemExit as e:
-        return e.code
-    finally:
-        sys.argv, sys.path[:] = before
-    return None
+    with interpreter.Program(script, arguments) as program:
+        ending = program.run()
+    if isinstance(ending, _WrongArguments):
+        raise BadInput(ending.message)
+    return None if ending is None else ending.code
+
+
+class _WrongArguments(SystemExit):
+    """The exit of argparse, with its message. All workers have the same, so the launcher prints it, once."""
+
+    def __init__(self, message: str) -> None:
+        super().__init__(2)
+        self.message = message
+
+
+def _refuse_arguments(parser: argparse.ArgumentParser, message: str) -> NoReturn:
+    raise _WrongArguments(f"{parser.prog}: error: {message}\n{parser.format_usage().rstrip()}")
 
 
 @contextlib.contextmanager
 def _as_a_script(*, quiet: bool) -> Iterator[None]:
-    """Make a worker's process behave like a fresh interpreter: it may have children, and runs exit handlers."""
-    multiprocessing.current_process().daemon = False
-    multiprocessing.set_start_method(None, force=True)
-    atexit._clear()  # those of the fork server
+    """Set up a worker's own process for a script."""
+    argparse.ArgumentParser.error = _refuse_arguments  # type: ignore[method-assign, assignment]
+    sys.stdin = open(os.devnull)  # noqa: SIM115  # under mpiexec a read would wait for ever
     if quiet:
         with open(os.devnull, "w") as nowhere:
             os.dup2(nowhere.fileno(), 1)
@@ -108,16 +189,14 @@ def _as_a_script(*, quiet: bool) -> Iterator[None]:
     handler.setFormatter(logging.Formatter("manyhands: %(message)s"))
     logger.addHandler(handler)
     logger.propagate = False
-    with around_backward(_refuse_without_join):
+    with interpreter.as_new_process(), around_backward(_refuse_without_join):
         yield
-    atexit._run_exitfuncs()
-    gc.collect()  # closes the files that the script has left open
 
 
 def _refuse_without_join(_: object, run: Backward) -> None:
     if not joining.has_joined():
         raise BadInput(
             "The script trains without mh.join(), so every worker would do all of the work. Add two lines before the "
-            "loop: `worker = mh.join()` and `model, optimizer, loader = worker.prepare(model, optimizer, loader)`."
+            f"loop: `worker = mh.join()` and {PREPARE}."
         )
     run(1.0)

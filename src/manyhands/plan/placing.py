@@ -66,7 +66,9 @@ def workers_for(plan: Plan, facts: Facts, problems: Problems) -> int:
 
 def _launched_workers(plan: Plan, launched: int, launcher: str, problems: Problems) -> int:
     """Return the number of ranks that a launcher started, without the servers."""
-    in_memory = all(kind.servers_in_memory() for kind in _launcher_transports(launcher).values())
+    usable = _launcher_transports(launcher)
+    kinds = [usable[plan.transport]] if plan.transport in usable else usable.values()
+    in_memory = all(kind.servers_in_memory() for kind in kinds)
     servers = strategy_from(plan.strategy).server_ranks(in_memory=in_memory) if launched > 1 else 0
     rule = "under a launcher every rank is one worker."
     if servers:
@@ -191,7 +193,8 @@ def _launched_transport(
     usable = _launcher_transports(facts.launcher)
     alone = facts.launched == 1
     if requested is None:
-        return ALONE if alone else min(usable, key=lambda name: usable[name].devices[0] != device)
+        best = min(usable, key=lambda name: (usable[name].devices[0] != device, name not in AUTOMATIC))
+        return ALONE if alone else best
     if facts.launcher not in requested.launchers and not (alone and requested.alone()):
         problems.add(
             f"transport={plan.transport} under {facts.launcher}",

@@ -25,8 +25,11 @@ _VARIABLES = (
     ("torchrun", "RANK", "WORLD_SIZE", "LOCAL_RANK"),
     ("mpi", "OMPI_COMM_WORLD_RANK", "OMPI_COMM_WORLD_SIZE", "OMPI_COMM_WORLD_LOCAL_RANK"),
     ("mpi", "PMI_RANK", "PMI_SIZE", "MPI_LOCALRANKID"),
+    ("slurm", "SLURM_PROCID", "SLURM_STEP_NUM_TASKS", "SLURM_LOCALID"),
     ("slurm", "SLURM_PROCID", "SLURM_NTASKS", "SLURM_LOCALID"),
 )
+#: Step numbers from here on stand for a batch script or the shell of salloc (SLURM_MAX_NORMAL_STEP_ID).
+_SPECIAL_STEPS = 0xFFFFFFF0
 
 
 def launched() -> Launched | None:
@@ -37,11 +40,19 @@ def launched() -> Launched | None:
             continue
         if launcher == "torchrun" and "MASTER_ADDR" not in env:
             continue
-        if launcher == "slurm" and ("SLURM_STEP_ID" not in env or env.get("SLURM_STEP_NUM_TASKS", env[size]) == "1"):
-            # An allocation without srun, or a shell within one: no ranks were started.
+        if launcher == "slurm" and not _started_by_srun():
             continue
+        if launcher == "mpi" and local not in env and _started_by_srun():
+            continue  # srun itself sets PMI_RANK on some clusters, whether or not Python has an MPI
         return Launched(launcher, int(env[rank]), int(env[size]), int(env.get(local, env[rank])))
     return None
+
+
+def _started_by_srun() -> bool:
+    """False in an allocation without srun, and in a shell within one: no ranks were started there."""
+    env = os.environ
+    step, tasks = env.get("SLURM_STEP_ID", ""), env.get("SLURM_STEP_NUM_TASKS", env.get("SLURM_NTASKS", "1"))
+    return step.isdecimal() and int(step) < _SPECIAL_STEPS and tasks != "1"
 
 
 def memory_B() -> int | None:

@@ -42,6 +42,10 @@ class Team(ABC):
         """
         return False
 
+    def end_within(self, seconds: float) -> None:
+        """Give the current job this long, also if a worker fails meanwhile. Ignored by workers inside this process."""
+        return
+
     @property
     def pids(self) -> list[int]:
         """Process ids of the workers; empty if they are threads."""

@@ -22,6 +22,7 @@ _FORWARDING_FILES = (
     "training/workers/in_process.py",
     "verbs/building.py",
     "verbs/deciding.py",
+    "own_loop/interpreter.py",
     "own_loop/script.py",
     "own_loop/torch_hooks.py",
     "calling.py",
@@ -48,7 +49,8 @@ def failure(rank: int, step: int | None, error: BaseException) -> list[Any]:
 
 def own_traceback(error: BaseException) -> str:
     """Return the traceback of ``error`` without frames of our files that only pass the call on."""
-    passing_files = {str(Path(__file__).parents[2] / name) for name in _FORWARDING_FILES} | {"<frozen runpy>"}
+    passing_files = {str(Path(__file__).parents[2] / name) for name in _FORWARDING_FILES}
+    passing_files |= {"<frozen importlib._bootstrap>", "<frozen importlib._bootstrap_external>"}
     frames = traceback.TracebackException.from_exception(error)
     frames.stack = traceback.StackSummary.from_list([f for f in frames.stack if f.filename not in passing_files])
     return "".join(frames.format())

@@ -47,6 +47,8 @@ class Member:
     report: Callable[[Any], None] = field(default=lambda _: None)  # send a value to the launcher at any time
     allocator: str = "plain"  # the one that this process really uses
     halt: Halt = field(default_factory=Halt)  # by which the launcher ends a run early
+    #: Report the error that the job is about to raise, before a clean-up that may be slow.
+    failing: Callable[[BaseException], None] = field(default=lambda _: None)
 
 
 @dataclass(frozen=True)
@@ -77,6 +79,7 @@ class LauncherLine:
         self._jobs: queue.SimpleQueue[bytes | None] = queue.SimpleQueue()
         self._sending = threading.Lock()  # a long message goes out in parts
         self._closed = False
+        os.register_at_fork(after_in_child=connection.close)  # a child would hide this process's death
         threading.Thread(target=self._read, daemon=True, name="launcher-watch").start()
 
     def next_job(self) -> Any:
@@ -112,6 +115,8 @@ class LauncherLine:
         time.sleep(1.0)
         if self._team_folder:
             shutil.rmtree(self._team_folder, ignore_errors=True)
+        if os.getpgrp() == os.getpid():  # a terminal that closes does not reach the children in this group
+            os.killpg(0, signal.SIGHUP)
         os._exit(ABANDONED)
 
 
@@ -128,6 +133,7 @@ def serve(setup: Setup, connection: Connection, memory_fd: int = -1, live: Any =
         seat = Seat(setup.rank, setup.size, setup.timeout_s, setup.team_folder, memory_fd)
         comm = transport_named(setup.transport).join(seat)
         member = Member(comm, live, lambda value: line.send("report", value), allocator, line.halt)
+        member.failing = lambda error: line.send("failing", failure(setup.rank, member.comm.step, error)[1])
         line.send("ready")
     except BaseException as e:
         with contextlib.suppress(OSError):

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import selectors
 import time
 from abc import abstractmethod
 from collections.abc import Collection
-from multiprocessing.connection import Connection, wait
+from multiprocessing.connection import Connection
 from typing import Any
 
 from manyhands import errors
@@ -36,6 +37,10 @@ class ProcessTeam(Team):
         self._connections: list[Connection] = []
         self._closed = False
         self._halting = False
+        self._end_at: float | None = None
+
+    def end_within(self, seconds: float) -> None:
+        self._end_at = time.monotonic() + seconds
 
     def halt(self) -> bool:
         """See `Team.halt`. `run` asks the workers, as the signal may have come in the middle of a message."""
@@ -83,6 +88,21 @@ class ProcessTeam(Team):
     def _collect(
         self, wanted: str, report: Report | None, deadline_s: float | None, *, may_lose: Collection[int] = ()
     ) -> list[Any]:
+        # One selector for the whole job: on Linux it lists connections in the order in which they became ready. When a
+        # worker is killed, mpiexec kills the others at once, and only that order tells which was first.
+        with selectors.DefaultSelector() as selector:
+            for rank, connection in enumerate(self._connections):
+                selector.register(connection, selectors.EVENT_READ, rank)
+            return self._receive(selector, wanted, report, deadline_s, may_lose)
+
+    def _receive(
+        self,
+        selector: selectors.BaseSelector,
+        wanted: str,
+        report: Report | None,
+        deadline_s: float | None,
+        may_lose: Collection[int],
+    ) -> list[Any]:
         results: dict[int, Any] = {}
         failures: list[dict[str, Any]] = []
         survived: list[dict[str, Any]] = []  # deaths after which the others go on
@@ -93,12 +113,12 @@ class ProcessTeam(Team):
             if self._halting and begun is None:
                 begun = {}
                 self._send_to_all(HALT)
-            waiting_for = {c: r for r, c in enumerate(self._connections) if r not in results and r not in ended}
-            ready = wait(list(waiting_for), timeout=0.2)
-            for connection in ready:
-                rank = waiting_for[connection]  # type: ignore[index]
+            for key in [key for key in selector.get_map().values() if key.data in results or key.data in ended]:
+                selector.unregister(key.fileobj)
+            ready = [key.data for key, _ in selector.select(0.2)]
+            for rank in ready:
                 try:
-                    kind, *rest = decode(connection.recv_bytes())  # type: ignore[union-attr]
+                    kind, *rest = decode(self._connections[rank].recv_bytes())
                 except (EOFError, ConnectionResetError):
                     ended.add(rank)
                     self._handle_death(rank, rank in may_lose, survived, failures)
@@ -109,12 +129,14 @@ class ProcessTeam(Team):
                     failures.append(rest[0])
                     ended.add(rank)
                     self._fail(rank)
+                elif kind == "failing":
+                    failures.append(rest[0])
                 elif kind == "begun" and begun is not None:
                     begun[rank] = rest[0]
                 elif kind == "report" and report is not None:
                     report(rank, rest[0])
             for rank in range(self.size):
-                if rank not in results and rank not in ended and self._connections[rank] not in ready:
+                if rank not in results and rank not in ended and rank not in ready:
                     ending = self._alive(rank)
                     if ending is not None and not self._connections[rank].poll(0):
                         ended.add(rank)
@@ -126,7 +148,9 @@ class ProcessTeam(Team):
                     raise KeyboardInterrupt  # nothing to save
                 self._send_to_all(HALT + str(NEVER if results else step).encode())
             now = time.monotonic()
-            if failures:
+            if self._end_at is not None:
+                end = self._end_at
+            elif failures:
                 end = now + GRACE_S if end is None else min(end, now + GRACE_S)
             if end is not None and now > end:
                 break

@@ -73,6 +73,11 @@ class GlooCommunicator(TorchCommunicator):
         like.copy_(buffer)
         return Received(peer, like)
 
+    def _check_peers(self) -> None:
+        for peer in set(range(self.size)) - {self.rank}:
+            with self._calling("a meeting", peer):  # starting a receive on a broken connection raises
+                self._backend.recv([torch.empty(1)], peer, FIRST_OWN_TAG)
+
     def close(self) -> None:
         if self._listener is not None:
             if self._listener.busy:

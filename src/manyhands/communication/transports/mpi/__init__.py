@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import importlib.util
+import os
 import shutil
 import sys
 from collections.abc import Iterator
@@ -22,7 +23,7 @@ class Mpi(Transport):
     name = "mpi"
     start = Start.MPIEXEC
     one_sided = True
-    launchers = ("mpi",)
+    launchers = ("mpi", "slurm")
     measurable = True
     start_s = 8.0
 
@@ -40,13 +41,21 @@ class Mpi(Transport):
 
     @classmethod
     def join(cls, seat: Seat) -> Communicator:
-        return cls.join_launcher(timeout_s=seat.timeout_s)
+        from manyhands.communication.transports.mpi.communicator import MpiCommunicator
+
+        return MpiCommunicator.join(timeout_s=seat.timeout_s)
 
     @classmethod
     def join_launcher(cls, *, timeout_s: float) -> Communicator:
         from manyhands.communication.transports.mpi.communicator import MpiCommunicator
 
-        return MpiCommunicator.join(timeout_s=timeout_s)
+        comm = MpiCommunicator.join(timeout_s=timeout_s)
+        if comm.size == 1 and (tasks := os.environ.get("SLURM_STEP_NUM_TASKS", "1")) != "1":
+            raise BadInput(
+                f"transport mpi under srun with {tasks} tasks: MPI sees only this one. Use transport=gloo, or the "
+                "cluster's own MPI with srun --mpi=pmix."
+            )
+        return comm
 
 
 def mpiexec(size: int) -> list[str]:

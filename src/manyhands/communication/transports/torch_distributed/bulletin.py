@@ -4,16 +4,21 @@ from __future__ import annotations
 
 import contextlib
 import threading
+import time
+from collections.abc import Callable
 from typing import Any
 
 #: A thread writes the counter at most this often: a store takes longer than a small step, and its file only grows.
 EVERY_S = 0.05
+#: A reader checks this often that the others are alive; the counter of a dead rank would only stand still.
+CHECK_S = 0.5
 
 
 class StoreBulletin:
-    """See `communicator.Bulletin`."""
+    """See `communicator.Bulletin`. ``check_peers`` raises if another rank has died."""
 
-    def __init__(self, store: Any, rank: int, size: int) -> None:
+    def __init__(self, store: Any, rank: int, size: int, check_peers: Callable[[], None]) -> None:
+        self._check_peers, self._checked_at = check_peers, time.monotonic()
         self._store, self._key, self._keys = store, str(rank), [str(p) for p in range(size)]
         self._value, self._written = 0, -1
         self._lock, self._closed = threading.Lock(), threading.Event()
@@ -25,8 +30,16 @@ class StoreBulletin:
         self._value = value
 
     def read(self) -> list[int]:
-        self._write()
-        return [int(value) for value in self._store.multi_get(self._keys)]
+        try:
+            self._write()
+            values = [int(value) for value in self._store.multi_get(self._keys)]
+        except RuntimeError:
+            self._check_peers()  # the store may have ended with the rank that held it
+            raise
+        if time.monotonic() - self._checked_at > CHECK_S:
+            self._checked_at = time.monotonic()
+            self._check_peers()
+        return values
 
     def close(self) -> None:
         """End the thread."""

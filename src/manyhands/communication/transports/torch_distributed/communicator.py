@@ -43,12 +43,12 @@ from torch import Tensor
 from manyhands.communication.communicator import Bulletin, Received, Work, wrong_length
 from manyhands.communication.reduction import coefficients, reduce_into, slices
 from manyhands.communication.transports.external import ExternalCommunicator, Pending
-from manyhands.communication.transports.torch_distributed import TorchTransport
+from manyhands.communication.transports.torch_distributed import TorchTransport, slurm
 from manyhands.communication.transports.torch_distributed.bulletin import StoreBulletin
 from manyhands.communication.transports.torch_distributed.framing import frame, unframe
 from manyhands.errors import BadInput, CommunicationError, DeadlineExceeded, Deadlock
 
-#: Tags from here on are reserved, one for each successive exchange; the user's are lower.
+#: Tags from here on are reserved, one for each successive exchange; the user's are lower. No message has the first.
 FIRST_OWN_TAG = 2**30
 
 #: The last reserved tag, which no exchange uses.
@@ -105,10 +105,13 @@ class TorchCommunicator(ExternalCommunicator):
 
     @classmethod
     def join_launcher(cls, *, timeout_s: float = 60.0) -> Self:
-        """Meet at the address set by torchrun (or in the same variables), or through an initialised group's store."""
+        """Meet where the variables of torchrun or srun say, or through an initialised group's store."""
         missing = [name for name in ("RANK", "WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT") if name not in os.environ]
+        task = slurm.this_task() if missing else None
         if dist.is_initialized():
             store, rank, size = dist.distributed_c10d._get_default_store(), dist.get_rank(), dist.get_world_size()
+        elif task is not None:
+            store, rank, size = slurm.store_of(task, timeout_s), task.rank, task.size
         elif missing:
             raise BadInput(
                 f"transport {cls.transport}: joining a launcher needs the variables that torchrun sets, and "
@@ -121,11 +124,11 @@ class TorchCommunicator(ExternalCommunicator):
             except RuntimeError as e:
                 rank = int(os.environ["RANK"])
                 raise DeadlineExceeded(rank, "the launcher's store", None, timeout_s, "join") from e
-        device = cls._place(int(os.environ.get("LOCAL_RANK", rank)))
+        device = cls._place(int(os.environ.get("LOCAL_RANK", task.local_rank if task else rank)))
         # A process may join again after it has closed: the ranks then meet under a new name.
         round_ = store.add(f"manyhands/{cls.transport}/{rank}", 1)
         store = dist.PrefixStore(f"manyhands/{cls.transport}/{round_}", store)
-        one_host = os.environ.get("LOCAL_WORLD_SIZE") == str(size)
+        one_host = task.one_host if task else os.environ.get("LOCAL_WORLD_SIZE") == str(size)
         return cls(store, rank, size, timeout_s=timeout_s, one_host=one_host, device=device)
 
     @classmethod
@@ -234,7 +237,7 @@ class TorchCommunicator(ExternalCommunicator):
     def _exchange(self, doing: str, outgoing: Sequence[Tensor], incoming: Sequence[Tensor]) -> list[Any]:
         """Start sending ``outgoing[p]`` to every other rank p, and receiving ``incoming[p]`` from it."""
         self._exchanges += 1
-        tag = FIRST_OWN_TAG + self._exchanges % (2**30 - 1)
+        tag = FIRST_OWN_TAG + 1 + self._exchanges % (2**30 - 2)
         # Every rank begins with the next rank, so that not all send to rank 0 first.
         others = [(self.rank + k) % self.size for k in range(1, self.size)]
         receive = [(incoming[p], p, tag) for p in others if incoming[p].numel()]
@@ -290,8 +293,11 @@ class TorchCommunicator(ExternalCommunicator):
     def bulletin(self) -> Iterator[Bulletin]:
         self._bulletins += 1
         store = dist.PrefixStore(f"bulletin/{self._bulletins}", self._store)
-        with closing(StoreBulletin(store, self.rank, self.size)) as bulletin:
+        with closing(StoreBulletin(store, self.rank, self.size, self._check_peers)) as bulletin:
             yield bulletin
+
+    def _check_peers(self) -> None:
+        """Raise `PeerLost` if a connection is broken, where the backend can tell without waiting."""
 
     # -- groups and ends -------------------------------------------------------------------------------------------
 
