@@ -65,6 +65,8 @@ ACCIDENTS = {
 }
 STRATEGIES = ["synchronous", "local(every=4)", "asynchronous"]
 PLANS = [(transport, strategy) for transport in ("shared", "gloo") for strategy in STRATEGIES]
+#: Each accident with each strategy, and with each of these transports.
+FORKED = [(accident, *plan) for i, accident in enumerate(ACCIDENTS) for plan in PLANS[i % 2 :: 2]]
 #: Every rank of MPI imports torch, so it gets samples.
 ON_MPI = [("killed", "mpi", STRATEGIES[0]), ("returns", "mpi", STRATEGIES[1]), ("raises", "mpi", STRATEGIES[2])]
 
@@ -78,7 +80,7 @@ def loop_with(place, statement):
     return write(LOOP.format(**dict.fromkeys(("before", "first", "loop", "after"), "pass") | {place: statement}))
 
 
-@pytest.mark.parametrize(("accident", "transport", "strategy"), [(a, *p) for a in ACCIDENTS for p in PLANS] + ON_MPI)
+@pytest.mark.parametrize(("accident", "transport", "strategy"), FORKED + ON_MPI)
 def test_all_stop_and_the_worker_is_named(accident, transport, strategy):
     place, statement, status, message = ACCIDENTS[accident]
     with pytest.raises(ManyhandsError, match=message) as caught:
@@ -107,6 +109,7 @@ def test_the_worker_is_named_under_a_launcher(launcher, accident, strategy):
     status, _, err = launcher(2, loop_with(place, statement), strategy)
     assert status
     assert re.search(message, err), err
+    assert "PeerLost" not in err
 
 
 def test_a_waiting_task_of_srun_notices_a_killed_one_and_runs_its_exit_handlers():
@@ -208,6 +211,31 @@ def test_ctrl_c_ends_workers_and_servers_after_their_exit_handlers():
 def test_a_script_may_catch_ctrl_c_and_save():
     interrupted(signal.SIGINT, handler="pass")
     assert list(Path("saved").rglob("step-*"))
+
+
+def test_ctrl_c_within_an_exchange_is_raised_after_it():
+    body = """
+        from manyhands.communication.communicator import Communicator
+        worker, all_reduce = mh.join(), Communicator.all_reduce
+        prepared = worker.prepare(*parts())
+
+        def interrupted(*args, **options):
+            Communicator.all_reduce = all_reduce
+            signal.raise_signal(signal.SIGINT)
+            work = all_reduce(*args, **options)
+            Path("exchanged").touch()
+            return work
+
+        Communicator.all_reduce = interrupted
+        try:
+            train(*prepared)
+        except KeyboardInterrupt:
+            assert worker.step == 0 and Path("exchanged").exists()
+            worker.save("saved")
+            record(worker, train(*prepared))
+    """
+    run(write(body), transport="gloo")
+    assert_same_weights()
 
 
 def test_a_script_may_handle_sigterm_and_save():

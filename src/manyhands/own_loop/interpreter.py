@@ -100,6 +100,7 @@ def as_new_process() -> Iterator[None]:
             if finalizer.atexit and finalizer not in inherited:
                 with contextlib.suppress(Exception):
                     finalizer()
+        atexit.register(finalize._exitfunc)  # for the inherited ones, if this process is not a forked one
         logging.shutdown()
         flush_files(last=True)
 

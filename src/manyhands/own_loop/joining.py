@@ -111,7 +111,7 @@ def join(
         raise SystemExit(0)  # this rank was a parameter server, and the workers are done
     _process.worker, _process.had_servers = worker, comm.size > worker.size
     if not _process.seated and comm.size > 1:
-        _process.end = _process.end or ScriptEnd(_leave_launcher)
+        _watch_the_end()
     elif not _process.seated:
         atexit.unregister(_close_at_exit)
         atexit.register(_close_at_exit, os.getpid())
@@ -245,6 +245,18 @@ def _fail(comm: Communicator, error: BaseException) -> None:
         cause = error if isinstance(error, PeerLost | OutOfStep) else WorkerFailed(comm.rank, step, reason_of(error))
         sys.stderr.write(f"manyhands: {cause}\n")
     comm.fail()
+
+
+def _watch_the_end() -> None:
+    """Leave the launcher's other ranks at exit. A rank that has lost another prints one line, to not bury the cause."""
+
+    def show(kind: type[BaseException], error: BaseException, traceback: Any) -> None:
+        if not (isinstance(error, PeerLost) and (_process.failed or joined())):
+            plain_show(kind, error, traceback)
+
+    if _process.end is None:
+        plain_show, sys.excepthook = sys.excepthook, show
+        _process.end = ScriptEnd(_leave_launcher)
 
 
 def _leave_launcher(error: BaseException | None) -> int | None:

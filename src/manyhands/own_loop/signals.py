@@ -16,6 +16,8 @@ from collections.abc import Callable, Iterator, Sequence
 from types import FrameType
 from typing import Any
 
+from greenlet import getcurrent
+
 from manyhands.training.workers.base import Team
 
 #: How long scripts may take to end after a signal, as under torchrun; a second signal ends them at once.
@@ -85,11 +87,13 @@ def listen() -> None:
 
 def collective_caller(frame: FrameType | None) -> FrameType | None:
     """The frame that has entered the call of ours in which ``frame`` runs; None if it runs in no such call."""
-    caller = None
+    caller, parent = None, getcurrent().parent
     while frame is not None:
         if frame.f_globals.get("__name__") in _COLLECTIVE:
             caller = frame.f_back
         frame = frame.f_back
+        if frame is None and parent is not None:  # a strategy's step has a stack of its own
+            frame, parent = parent.gr_frame, parent.parent
     return caller
 
 

@@ -14,7 +14,12 @@ from dataclasses import dataclass
 from datetime import timedelta
 from typing import Any
 
+import torch.distributed
+
 from manyhands.errors import BadInput, DeadlineExceeded
+
+#: Untyped, because its type hints leave out the stores.
+dist: Any = torch.distributed
 
 LOOPBACK = "127.0.0.1"
 #: Below torchrun's ports and those that Linux gives to outgoing connections. Their number is prime, so that jobs with
@@ -65,26 +70,22 @@ def first_host(nodes: str) -> str:
 
 def store_of(task: Task, timeout_s: float) -> Any:
     """A connection to the store of the task's step."""
-    from torch.distributed import PrefixStore, TCPStore
-
     if task.rank == 0:
         _serve(task)
     try:
-        store = TCPStore(task.host, task.port, timeout=timedelta(seconds=timeout_s))
+        store = dist.TCPStore(task.host, task.port, timeout=timedelta(seconds=timeout_s))
     except RuntimeError as e:
         raise DeadlineExceeded(task.rank, f"rank 0 at {task.host}:{task.port}", None, timeout_s, "join") from e
-    return PrefixStore(task.step, store)  # so that the tasks of two steps with the same port never mix
+    return dist.PrefixStore(task.step, store)  # so that the tasks of two steps with the same port never mix
 
 
 @functools.cache
 def _serve(task: Task) -> Any:
     """Start the store. It lasts as long as the process, because other tasks may join again before this one does."""
-    from torch.distributed import TCPStore
-
     try:
         # The store's own socket listens on all interfaces, whatever host it is given.
         fd = socket.create_server((LOOPBACK, task.port)).detach() if task.host == LOOPBACK else None
-        return TCPStore(task.host, task.port, is_master=True, wait_for_workers=False, master_listen_fd=fd)
+        return dist.TCPStore(task.host, task.port, is_master=True, wait_for_workers=False, master_listen_fd=fd)
     except (OSError, RuntimeError) as e:
         raise BadInput(
             f"The tasks of srun meet at {task.host}:{task.port}, but task 0 cannot listen there ({e}). Set MASTER_PORT "
