@@ -44,6 +44,10 @@ CASES = [
 ]
 
 
+def size_for(text):
+    return 4 if "torus" in text or "matching" in text else 3
+
+
 def optimizer_for(worker):
     strategy = getattr(worker, "plan", mh.Plan()).strategy
     return functools.partial(torch.optim.SGD, lr=0.1, momentum=0.5 if strategy.plain_alone else 0.0)
@@ -79,7 +83,7 @@ def both_loops(worker):
 
 @pytest.mark.parametrize(("text", "on"), CASES)
 def test_it_learns_and_sends_what_it_does_in_the_librarys_loop(text, on):
-    strategy, results = strategy_from(text), on_workers(both_loops, 3, text, on=on)
+    strategy, results = strategy_from(text), on_workers(both_loops, size_for(text), text, on=on)
     first = results[0]
     assert_all_equal([r["own"] for r in results], first["library's" if strategy.deterministic else "own"])
     assert strategy.deterministic or first["loss"] < 0.9 * first["loss before"]
@@ -123,8 +127,8 @@ def resumable(worker, folder, save_at=None, dropout=0.2):
 
 @pytest.mark.parametrize(("text", "on"), CASES)
 def test_a_resume_in_the_middle_of_an_epoch_is_exact(text, on, tmp_path):
-    whole = on_workers(resumable, 3, text, on=on, folder=str(tmp_path), save_at=7)[0]
-    resumed = on_workers(resumable, 3, text, on=on, folder=str(tmp_path))[0]
+    whole = on_workers(resumable, size_for(text), text, on=on, folder=str(tmp_path), save_at=7)[0]
+    resumed = on_workers(resumable, size_for(text), text, on=on, folder=str(tmp_path))[0]
     assert (resumed["steps"], resumed["values"]) == ([7, 15], {"best": 0.5})
     assert text.startswith("hogwild") or torch.equal(resumed["checkpoint"], whole["checkpoint"])
     assert not strategy_from(text).deterministic or torch.equal(resumed["end"], whole["end"])
@@ -172,7 +176,7 @@ def irregular(worker):
 
 @pytest.mark.parametrize(("text", "on"), [case for case in CASES if "sharded" not in case.values[0]])
 def test_workers_may_skip_batches_break_and_evaluate_alone(text, on):
-    results = on_workers(irregular, 3, text, on=on)
+    results = on_workers(irregular, size_for(text), text, on=on)
     assert_all_equal(results, results[0])
 
 

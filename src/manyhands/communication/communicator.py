@@ -13,7 +13,7 @@ import contextlib
 import itertools
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass
 from typing import ClassVar, Protocol
 
@@ -48,6 +48,10 @@ class Lock(Protocol):
     def __enter__(self) -> None: ...
 
     def __exit__(self, *_: object) -> None: ...
+
+
+#: Takes this rank's row, and returns the equally long rows of all ranks end to end. Collective.
+GatherRows = Callable[[bytes], bytes]
 
 
 class Bulletin(Protocol):
@@ -214,6 +218,10 @@ class Communicator(ABC):
     def bulletin(self) -> Iterator[Bulletin]:
         """New counters, all 0, also where there is no `board`. Collective."""
         yield self.board()
+
+    def short_rows(self) -> contextlib.AbstractContextManager[GatherRows | None]:
+        """A way to gather a few bytes that is quicker than `all_gather`; None if there is none. Collective."""
+        return contextlib.nullcontext()
 
     def access(self, operation: str, x: Tensor, *, at: int = 0) -> None:
         """Count ``x`` as payload read from (``pull``) or written to (``push``) memory that stands for a server.

@@ -6,6 +6,7 @@ without samples of its own. So workers may have different numbers of batches, an
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import time
 from abc import ABC, abstractmethod
@@ -63,7 +64,10 @@ class Coordinator(ABC):
             Event.AGREE: lambda *_: self.agree_now(),
             Event.SHUFFLE: lambda index, _: self._shuffle(index),
         }
-        self._roll_call = RollCall(comm)
+        #: Closed when the first optimizer is prepared.
+        self.until_prepared = contextlib.ExitStack()
+        self._channels = contextlib.ExitStack()
+        self._roll_call = RollCall(comm, self._channels.enter_context(comm.short_rows()))
         self._reduction = reduction
         self._window: list[float] = []  # the weights of the micro-batches so far
         self._passes = 0  # backward passes since the loop last called a step
@@ -295,6 +299,7 @@ class Coordinator(ABC):
 
     def leave(self, *, failed: bool) -> None:
         """Free what the coordinator holds."""
+        self._channels.close()
         for learner in self.learners:
             learner.close()
         for passes in self.loaders:

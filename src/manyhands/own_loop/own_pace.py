@@ -48,13 +48,12 @@ class OwnPace(Coordinator):
     def __init__(self, plan: Decided, comm: Communicator, reduction: str) -> None:
         super().__init__(plan, comm, reduction)
         self._paces: dict[Learner, _Pace] = {}
-        self._bulletins = contextlib.ExitStack()
-        self._arrivals, self._meetings = self._bulletins.enter_context(comm.bulletin()), 0
+        self._arrivals, self._meetings = self._channels.enter_context(comm.bulletin()), 0
         self._partners = plan.strategy.exchange.partners
 
     def add(self, learner: Learner) -> None:
         super().add(learner)
-        self._paces[learner] = _Pace(self._bulletins.enter_context(self.comm.bulletin()), shown=fingerprint(learner))
+        self._paces[learner] = _Pace(self._channels.enter_context(self.comm.bulletin()), shown=fingerprint(learner))
 
     def before_forward(self, learner: Learner) -> None:
         if learner.paused is Pause.BETWEEN_STEPS and not self.alone:
@@ -217,5 +216,4 @@ class OwnPace(Coordinator):
             with contextlib.suppress(Exception):  # the error that ended the loop matters more
                 self._arrivals.post(NEVER)
                 self._arrivals.read()
-        self._bulletins.close()
         super().leave(failed=failed)

@@ -155,6 +155,7 @@ class Prepared:
 
     def _add_optimizer(self, optimizer: Optimizer, example: Any) -> None:
         coordinator, enter = self._coordinator, self._hooks.enter_context
+        coordinator.until_prepared.close()
         parameters = {p for group in optimizer.param_groups for p in group["params"]}
         models = [model for model in coordinator.models if not parameters.isdisjoint(model.parameters())]
         self._check_optimizer(optimizer, parameters, models)

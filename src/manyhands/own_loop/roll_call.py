@@ -3,7 +3,7 @@
 A user's loop may take another branch on every worker. Collectives match by order alone, so that would hang or mix up
 data. After a roll call all workers know what the others want: they take part in it, or stop with the same message.
 
-Payload: `WIDTH` numbers for each worker, counted as ``control``.
+Payload: `WIDTH` numbers for each worker.
 """
 
 from __future__ import annotations
@@ -11,9 +11,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 from enum import IntEnum
 
+import numpy as np
 import torch
 
-from manyhands.communication.communicator import Communicator
+from manyhands.communication.communicator import Communicator, GatherRows
 
 #: Numbers in a row: the event, the model or optimizer that it concerns, and its arguments.
 WIDTH = 10
@@ -61,8 +62,8 @@ _DOING = {
 class RollCall:
     """Gathers one short row of numbers from every worker. Creating it is collective."""
 
-    def __init__(self, comm: Communicator) -> None:
-        self._comm = comm
+    def __init__(self, comm: Communicator, quicker: GatherRows | None) -> None:
+        self._comm, self._quicker = comm, quicker
         self._bounds = [(rank * WIDTH, (rank + 1) * WIDTH) for rank in range(comm.size)]
         # Two tables in turn: in common memory a worker may write its next row while another still reads.
         tables = [comm.allocate(comm.size * WIDTH, torch.float64, common=True).cpu() for _ in range(2)]
@@ -76,8 +77,11 @@ class RollCall:
         self._tables.reverse()
         table, numbers = self._tables[0]
         numbers[comm.rank, : len(row)] = row
-        with comm.counting("control"):
-            comm.all_gather(table, self._bounds).wait()
+        if self._quicker is not None:
+            numbers = np.frombuffer(self._quicker(numbers[comm.rank].tobytes())).reshape(comm.size, WIDTH)
+        else:
+            with comm.counting("control"):
+                comm.all_gather(table, self._bounds).wait()
         rows: list[list[float]] = numbers.tolist()
         return rows
 

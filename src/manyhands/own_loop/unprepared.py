@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import sys
 from collections.abc import Iterator
 
 from torch.optim import Optimizer
@@ -11,7 +10,6 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from manyhands.errors import BadInput
 from manyhands.own_loop.coordinator import Coordinator
-from manyhands.own_loop.signals import collective_caller
 
 PREPARE = "`model, optimizer, loader = worker.prepare(model, optimizer, loader)`"
 
@@ -27,14 +25,15 @@ def watched(coordinator: Coordinator) -> Iterator[None]:
             )
 
     def before_step(optimizer: Optimizer, *_: object) -> None:
-        if coordinator.learners or coordinator.alone or collective_caller(sys._getframe()):  # `prepare` tries steps
+        if coordinator.alone:
             return
         what = f"{type(optimizer).__name__}.step() is called, but no optimizer is prepared"
         if coordinator.loaders:
             raise BadInput(f"{what}: each worker would learn from its part of the data alone. Use {PREPARE}.")
         warn(what)
 
-    with register_optimizer_step_pre_hook(before_step):
+    with coordinator.until_prepared as hooks:  # no longer: with a hook, slices are not updated as flat vectors
+        hooks.enter_context(register_optimizer_step_pre_hook(before_step))
         yield
     if not coordinator.learners and any(p.grad is not None for model in coordinator.models for p in model.parameters()):
         warn("the script has computed gradients, but no optimizer is prepared")

@@ -31,7 +31,7 @@ import weakref
 from abc import abstractmethod
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import closing, contextmanager
+from contextlib import AbstractContextManager, closing, contextmanager
 from datetime import timedelta
 from pathlib import Path
 from typing import Any, ClassVar, Self
@@ -40,10 +40,10 @@ import torch
 import torch.distributed
 from torch import Tensor
 
-from manyhands.communication.communicator import Bulletin, Received, Work, wrong_length
+from manyhands.communication.communicator import Bulletin, GatherRows, Received, Work, wrong_length
 from manyhands.communication.reduction import coefficients, reduce_into, slices
 from manyhands.communication.transports.external import ExternalCommunicator, Pending
-from manyhands.communication.transports.torch_distributed import TorchTransport, slurm
+from manyhands.communication.transports.torch_distributed import TorchTransport, local_rows, slurm
 from manyhands.communication.transports.torch_distributed.bulletin import StoreBulletin
 from manyhands.communication.transports.torch_distributed.framing import frame, unframe
 from manyhands.errors import BadInput, CommunicationError, DeadlineExceeded, Deadlock
@@ -79,7 +79,7 @@ class TorchCommunicator(ExternalCommunicator):
     ) -> None:
         super().__init__(rank, size, timeout_s=timeout_s, within=within)
         self._store, self._one_host, self._device = store, one_host, device or torch.device("cpu")
-        self._exchanges = self._splits = self._gathers_aside = self._bulletins = 0
+        self._exchanges = self._splits = self._gathers_aside = self._side_channels = 0
         self._to_myself: dict[int, deque[Tensor]] = defaultdict(deque)
         # A backend that still exists when the interpreter ends sometimes kills the process ("terminate called without
         # an active exception", torch 2.13), so it must be deleted before.
@@ -291,13 +291,26 @@ class TorchCommunicator(ExternalCommunicator):
 
     @contextmanager
     def bulletin(self) -> Iterator[Bulletin]:
-        self._bulletins += 1
-        store = dist.PrefixStore(f"bulletin/{self._bulletins}", self._store)
+        self._side_channels += 1
+        store = dist.PrefixStore(f"bulletin/{self._side_channels}", self._store)
         with closing(StoreBulletin(store, self.rank, self.size, self._check_peers)) as bulletin:
             yield bulletin
 
     def _check_peers(self) -> None:
         """Raise `PeerLost` if a connection is broken, where the backend can tell without waiting."""
+
+    def short_rows(self) -> AbstractContextManager[GatherRows | None]:
+        def translate(error: OSError, peer: int) -> Exception:
+            self.usable = False
+            known = peer or self.size == 2  # rank 0 may only be waiting for another rank
+            if isinstance(error, TimeoutError):
+                return self._late("a roll call", self.timeout_s, [peer] if known else None)
+            return self._lost("a roll call", peer if known else None)
+
+        self._side_channels += 1
+        store = dist.PrefixStore(f"rows/{self._side_channels}", self._store)
+        self.barrier()  # which notices a rank that has died, as the store would not
+        return local_rows.connected(store, self.rank, self.size, self.timeout_s, translate)
 
     # -- groups and ends -------------------------------------------------------------------------------------------
 
