@@ -1,6 +1,7 @@
 """What a worker offers around the loop, and what it says when workers differ."""
 
 import json
+import socket
 from pathlib import Path
 
 import numpy as np
@@ -215,3 +216,18 @@ def test_clipping_parameters_that_are_not_trained_keeps_workers_alike():
 def test_an_optimizer_that_is_not_prepared_is_found():
     with pytest.raises(BadInput, match=r"0\.weight differs between workers: no prepared optimizer"):
         on_workers(training_the_head, then_all=True)
+
+
+def without_local_sockets(worker):
+    """Worker 1 cannot reach worker 0's socket, as if it were on another host."""
+    worker.close()
+    with pytest.MonkeyPatch.context() as patch:
+        if worker.rank == 1:
+            patch.setattr(socket.socket, "connect", lambda *_: Path("/no/such/socket").stat())
+        worker = mh.join()
+    before = worker.coordinator.comm.counters.messages("control")
+    return worker.any(worker.rank), worker.coordinator.comm.counters.messages("control") - before
+
+
+def test_workers_on_several_hosts_meet_through_their_transport():
+    assert on_workers(without_local_sockets, on="gloo") == [(True, 1)] * 2

@@ -327,6 +327,13 @@ def test_a_resume_on_another_number_of_workers_goes_on_to_rounding(tmp_path, bef
     assert difference(resumed, whole) <= 1e-12
 
 
+def test_workers_that_average_parameters_resume_with_their_own_momentum(tmp_path):
+    plan, optimizer = {"workers": 2, "strategy": "replica_average(what='parameters')"}, "adam"
+    train(task(optimizer=optimizer, steps=5), out=tmp_path, **plan)
+    resumed = train(task(optimizer=optimizer), out=tmp_path, resume=True, **plan)
+    assert difference(resumed, train(task(optimizer=optimizer), **plan)) == 0
+
+
 def test_a_resume_under_another_strategy_and_transport_goes_on_to_rounding(tmp_path):
     whole = train(task(), workers=1)
     stops = {5: ("synchronous(update='sharded')", 2, "shared"), 9: ("replica_average", 3, "threads")}

@@ -16,8 +16,9 @@ Adam, since each worker's state follows its own gradients, and with clipping, si
 from __future__ import annotations
 
 import math
+from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import ClassVar, Literal
+from typing import Any, ClassVar, Literal
 
 from torch import Tensor
 
@@ -33,7 +34,7 @@ from manyhands.consistency.agreement import (
 from manyhands.consistency.clipping import clip_and_update, clip_own_, update_all
 from manyhands.consistency.option_checks import check_choice
 from manyhands.consistency.slicing import Slicing
-from manyhands.contract import Batch, Reference, Replica, Setting, Strategy, Traffic, Worker
+from manyhands.contract import Batch, Reference, Replica, Setting, StateSlice, Strategy, Traffic, Worker
 
 
 @dataclass(frozen=True)
@@ -96,6 +97,15 @@ class ReplicaAverageWorker(Worker):
             self._average([piece.grad for piece in replica.pieces], weights)
             clip_and_update(replica, self.comm)
         return loss
+
+    def state_dict(self) -> dict[str, Any]:
+        """If parameters are averaged, this worker's optimizer state, which follows its own gradients."""
+        own = self.replica.optimizer_state() if self._averages_parameters else []
+        return {"optimizer": [[s.parameter, s.key, s.lo, s.hi, s.values] for s in own]} if own else {}
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        if state:  # older checkpoints have only worker 0's, which is loaded already
+            self.replica.load_optimizer_state([StateSlice(*entry) for entry in state["optimizer"]])
 
     def _average(self, vectors: list[Tensor], weights: list[float]) -> None:
         if self.comm.size == 1:
