@@ -25,7 +25,7 @@ LONGEST = (
     *("tests/studies/test_report_browser.py", "tests/partition/test_ampnet_runtime.py"),
     *("tests/partition/test_one_weird_trick.py", "tests/training/test_cut_models.py", "tests/cli/test_from_outside.py"),
     *("tests/cli/test_commands.py", "tests/consistency/test_rounds.py", "tests/training/test_train.py"),
-    *("tests/projects/test_projects.py", "tests/test_documentation.py"),
+    *("tests/projects/test_projects.py", "tests/test_documentation.py", "tests/own_loop/test_loops.py"),
 )
 
 

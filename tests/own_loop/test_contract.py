@@ -35,12 +35,21 @@ OFTEN = ["local(every=3)", "local(every=2, state='average')", "local(every=2, st
 OFTEN += ["elastic(every=2)", "downpour(fetch=2, push=3)", "ssp(staleness=0)", "local(every=3, compress='int8')"]
 EVERY = [str(s) for s in variants() if not s.needs_the_loop] + OFTEN + ["synchronous(aggregate='median')"]
 EVERY += [f"synchronous(compress='{name}')" for name in compressors]
-PER_COMMIT = {*strategies, *OFTEN, "synchronous(update='sharded')", "synchronous(compress='top_k')"}
+ON_ALL_TRANSPORTS = {
+    *strategies,
+    *OFTEN,
+    "synchronous(update='sharded')",
+    "synchronous(update='replicated')",
+    "synchronous(compress='top_k')",
+}
+PER_COMMIT = {"synchronous(update='sharded')", "synchronous(compress='top_k')", "diloco(inner=3)", "gossip", "ssp"}
+PER_COMMIT |= {"backup_workers", "hogwild"}
 CASES = [
     pytest.param(text, on, marks=[] if on == "shared" and text in PER_COMMIT else [pytest.mark.slow])
     for text in EVERY
     for on in ("shared", "gloo", "mpi")
-    if on == "shared" or (text in PER_COMMIT and text != "hogwild" and (text, on) != ("asynchronous_gossip", "gloo"))
+    if on == "shared"
+    or (text in ON_ALL_TRANSPORTS and text != "hogwild" and (text, on) != ("asynchronous_gossip", "gloo"))
 ]
 
 

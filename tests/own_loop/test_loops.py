@@ -34,7 +34,9 @@ def test_workers_equal_one_process(loop, size, on):
     assert_all_equal(on_workers(loop, size, on=on), plain(loop))
 
 
-@pytest.mark.parametrize(("loop", "engine"), halved(loops.ORDINARY, ("eager", "auto")))
+@pytest.mark.slow
+@pytest.mark.parametrize("engine", ["eager", "auto"])
+@pytest.mark.parametrize("loop", loops.ORDINARY)
 def test_in_float32_they_equal_it_but_for_rounding(loop, engine):
     """Float32 rounds at 2.4e-7 between 2 and 4, where the largest weights lie."""
     assert_all_equal(on_workers(loop, 2, {"engine": engine}, dtype="float32"), plain(loop, "float32"), 2e-6)
@@ -64,7 +66,9 @@ def test_exchanges_that_wait_for_the_step_equal_one_process(loop):
     assert_all_equal(on_workers(loop, 3, {"shard": 1}), plain(loop))
 
 
-@pytest.mark.parametrize(("loop", "strategy"), halved(loops.ORDINARY, ("local(every=3)", "gossip")))
+@pytest.mark.slow
+@pytest.mark.parametrize("strategy", ["local(every=3)", "gossip"])
+@pytest.mark.parametrize("loop", loops.ORDINARY)
 def test_every_loop_runs_on_workers_that_do_not_wait_for_each_other(loop, strategy):
     first, second = on_workers(loop, 2, strategy)
     assert first.isfinite().all()

@@ -126,7 +126,9 @@ class Run:
                 y = compute(inputs.clone())  # the first module may overwrite its inputs, which a leaf forbids
                 leaves = [inputs, *(p for p in self.parameters if p.requires_grad)]
                 results.append([y.detach(), *torch.autograd.grad(y.square().sum(), leaves)])
-        return all(float((a - b).norm()) <= ALIKE * float(a.norm()) + 1e-6 for a, b in zip(*results, strict=True))
+        # The gradient of a bias before a normalisation is nothing but rounding.
+        rounding = 1e-6 + 1e-5 * max(float(a.norm()) for a in results[0])
+        return all(float((a - b).norm()) <= ALIKE * float(a.norm()) + rounding for a, b in zip(*results, strict=True))
 
 
 class _Program:
