@@ -10,6 +10,7 @@ from tests import balance, guards
 
 guards.mark_session()
 os.environ["PYTHONFAULTHANDLER"] = "1"  # in the processes that tests start; pytest sees to its own
+os.environ["RES_OPTIONS"] = "attempts:0"  # torch's store asks a name server about its peers; tests stay on this machine
 
 # A shell starts background jobs with Ctrl-C ignored, and what a test starts would inherit that.
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:

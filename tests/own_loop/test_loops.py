@@ -39,7 +39,7 @@ def test_workers_equal_one_process(loop, size, on):
 @pytest.mark.parametrize("loop", loops.ORDINARY)
 def test_in_float32_they_equal_it_but_for_rounding(loop, engine):
     """Float32 rounds at 2.4e-7 between 2 and 4, where the largest weights lie."""
-    assert_all_equal(on_workers(loop, 2, {"engine": engine}, dtype="float32"), plain(loop, "float32"), 2e-6)
+    assert_all_equal(on_workers(loop, 2, {"engine": engine}, dtype="float32"), plain(loop, "float32"), 1e-6)
 
 
 @pytest.mark.parametrize("loop", loops.ORDINARY)
