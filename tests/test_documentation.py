@@ -40,7 +40,6 @@ ELSEWHERE = {
     "pip install": "installs",
     ".venv/bin/pre-commit install": "changes the repository",
     "make": "runs these tests, or takes much longer than they do",
-    "head=$(scontrol": "needs Slurm",
     "srun": "needs Slurm",
     "torchrun --nproc-per-node 4 --nnodes 2": "needs two machines",
 }

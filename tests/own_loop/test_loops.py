@@ -8,8 +8,9 @@ import pytest
 import torch
 from torch import nn
 from torch.nn import functional as F
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, TensorDataset
 
+from manyhands import models
 from tests.matrices import halved
 from tests.own_loop import loops
 from tests.own_loop.running import (
@@ -211,3 +212,28 @@ def through_state_dicts(worker):
 @pytest.mark.parametrize("plan", SPLIT, ids=str)
 def test_state_dicts_are_whole_where_workers_hold_parts(plan):
     assert_all_equal(on_workers(through_state_dicts, 2, plan), plain(through_state_dicts))
+
+
+def of_the_catalogue(worker, name):
+    model = models.build(name, inputs=(1, 8, 8), classes=4)
+    loader = DataLoader(TensorDataset(torch.randn(24, 1, 8, 8), torch.arange(24) % 4), 8, shuffle=True)
+    model, optimizer, loader = worker.prepare(model, torch.optim.SGD(model.parameters(), 0.1, 0.9), loader)
+    for x, y in epochs(loader, 2):
+        one_step(model, optimizer, x, y, clip=0.1)
+    return weights(model), copy.deepcopy(optimizer.state_dict()["state"])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("scheme", "size", "name"),
+    [
+        ("auto", 2, "cnn"),
+        ("spatial", 2, "cnn"),
+        ("cannon", 4, "perceptron(hidden=20)"),
+        ("rotate", 2, "perceptron(hidden=20)"),
+        ("redundant", 2, "perceptron(hidden=20)"),
+    ],
+)
+def test_every_tensor_scheme_equals_one_process(scheme, size, name):
+    results = on_workers(of_the_catalogue, size, {"mesh": f"tensor={size}", "tensor": scheme}, name=name)
+    assert_all_equal(results, plain(of_the_catalogue, name=name))

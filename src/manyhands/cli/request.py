@@ -8,6 +8,8 @@ The file is ``--config``, or with ``--resume`` the ``plan.toml`` in the run's fo
     [machine]        where the run was; ignored
 
 A resumed run also keeps its number of workers and its cuts, unless other workers are asked for.
+
+All else comes from what was asked, because what was decided for one mesh does not bind another.
 """
 
 from __future__ import annotations

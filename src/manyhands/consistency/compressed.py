@@ -15,6 +15,8 @@ Clipping and the L2 term come after the mean.
 
 Guarantee: all workers get the same bits of a mean. A resume is exact, because the state contains the residuals and all
 other state of the compressor. Meta tensors, which have no values, go through the same operations, see `rehearsal`.
+
+Compressing begins when backward is over: none of its time is hidden, but thresholds and top-k see the whole gradient.
 """
 
 from __future__ import annotations

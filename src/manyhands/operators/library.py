@@ -2,6 +2,8 @@
 
 There is one build for each instruction set; the best one that this processor can run is loaded. Without a build torch
 computes everything, and `missing` says why there is none.
+
+The interface is plain C, so one wheel serves all versions of Python and torch, and its users need no compiler.
 """
 
 from __future__ import annotations

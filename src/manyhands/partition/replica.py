@@ -3,6 +3,8 @@ parallelism) or one with cut layers (§V-B).
 
 Code that replaces a parameter's ``.grad`` is refused, because only the original view is exchanged. The first steps
 check all parameters; each later step checks one, in turn.
+
+Unused parameters are watched for only until all have been reached, so a model that uses all pays in its first step.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Find the best evaluation of a run so far, in the history that every checkpoint holds."""
+"""Find the best evaluation of a run so far, in the history that every checkpoint holds.
+
+It is a function of the history and has no state, so a resume on other workers has nothing more to agree on.
+"""
 
 from __future__ import annotations
 

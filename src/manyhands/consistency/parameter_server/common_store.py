@@ -7,6 +7,8 @@
 The pushing worker does the server's work under the shard's lock; in virtual time it holds the lock for as long as that
 takes. If a worker dies meanwhile, the next one takes its lock over. Guarantee: pushes to one shard happen one after the
 other, and none is lost. Payload is counted as ``push`` and ``pull``.
+
+A server process would cost a core, and two context switches a request.
 """
 
 from __future__ import annotations

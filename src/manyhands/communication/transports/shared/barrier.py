@@ -15,6 +15,8 @@ A rank's call also has its own word, on the same cache line. Two such words are 
 the next barrier while another still compares.
 
 Cost for 2 ranks on 2 cores: about 2 µs; for 8 ranks on 2 cores: three to five context switches per core.
+
+A word for each rank also tells who is missing.
 """
 
 from __future__ import annotations

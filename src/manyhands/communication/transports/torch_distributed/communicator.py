@@ -20,7 +20,7 @@ summed in float32 and rounded once.
 The weights of a mean are appended to the tensor, so that one collective is enough (`framing`).
 
 Every rank must start and await the operations of a group in the same order. A `Work` must be awaited; gloo forgets a
-message whose `Work` is dropped.
+message whose `Work` is dropped. The file is long because it implements the whole `Communicator`.
 """
 
 from __future__ import annotations
