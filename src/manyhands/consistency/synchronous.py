@@ -46,12 +46,12 @@ from manyhands.consistency.compressed import CompressedWorker, Compressing, prob
 from manyhands.consistency.option_checks import check_choice
 from manyhands.consistency.robust.aggregation import Aggregation, aggregation_from, too_few
 from manyhands.consistency.robust.lockstep import RobustWorker
-from manyhands.contract import Batch, Reference, Replica, Setting, Traffic, Worker
+from manyhands.contract import Batch, Reference, Replica, Setting, Strategy, Traffic, Worker
 from manyhands.errors import NonFiniteLoss, Problem, Vetoed
 
 
 @dataclass(frozen=True)
-class Synchronous(Compressing):
+class Synchronous(Compressing, Strategy):
     """All workers average their gradients in every step; options: ``update`` (who applies the mean), ``aggregate`` (the
     rule that joins gradients), ``compress`` (what is sent instead of gradients).
     """
