@@ -155,7 +155,8 @@ def test_what_a_table_lists_is_reached_through_it(table):
 
 
 def test_every_public_method_has_a_docstring_or_inherits_one():
-    classes = [node for path in FILES for node in ast.parse(path.read_text()).body if isinstance(node, ast.ClassDef)]
+    files = [path for path in FILES if path.parent.name != "integrations"]  # whose bases other libraries document
+    classes = [node for path in files for node in ast.parse(path.read_text()).body if isinstance(node, ast.ClassDef)]
 
     def methods(kind):
         return [node for node in kind.body if isinstance(node, ast.FunctionDef) and not node.name.startswith("_")]
