@@ -1,7 +1,9 @@
 """The catalogues are the registry: what they list exists, is described and bears its name, and nothing is left out."""
 
+import ast
 import importlib
 import importlib.metadata
+import importlib.util
 import inspect
 import pkgutil
 import subprocess
@@ -104,8 +106,8 @@ def test_all_names_what_can_be_imported(package):
 
 def test_every_package_and_module_says_what_it_is():
     for name in ("manyhands", *MODULES):
-        if not name.endswith("__main__"):
-            assert importlib.import_module(name).__doc__, name
+        spec = importlib.util.find_spec(name)  # not imported, since integrations need their extras
+        assert ast.get_docstring(ast.parse(spec.loader.get_source(name))), name
 
 
 def imports_torch(*modules: str) -> bool:

@@ -19,7 +19,11 @@ from manyhands.errors import BadInput, WorkerFailed
 from tests import guards
 from tests.own_loop.running import assert_all_equal, epochs, fresh, one_step, plain, usual, weights
 
-pytestmark = [pytest.mark.slow, pytest.mark.skipif(not importlib.util.find_spec("ray"), reason="needs the extra ray")]
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.timeout(240),
+    pytest.mark.skipif(not importlib.util.find_spec("ray"), reason="needs the extra ray"),
+]
 
 RESOURCES = {"CPU": 4, "GPU": 2}  # Ray only counts them
 _cluster = _driver = None
@@ -31,6 +35,7 @@ def start_cluster(folder):
     os.environ.update(
         RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER="0",  # on Linux, too: use loopback, and do not probe 8.8.8.8 for an address
         RAY_USAGE_STATS_ENABLED="0",
+        RAY_worker_niceness="0",  # at Ray's 15, ranks hardly run beside other tests
         RAY_TMPDIR=folder,
         RAY_memory_monitor_refresh_ms="0",
         GLOO_SOCKET_IFNAME="lo",
