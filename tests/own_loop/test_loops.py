@@ -237,3 +237,19 @@ def of_the_catalogue(worker, name):
 def test_every_tensor_scheme_equals_one_process(scheme, size, name):
     results = on_workers(of_the_catalogue, size, {"mesh": f"tensor={size}", "tensor": scheme}, name=name)
     assert_all_equal(results, plain(of_the_catalogue, name=name))
+
+
+def clipping_every_batch(worker):
+    model, optimizer, loader = usual(worker)
+    for i, (x, y) in enumerate(epochs(loader, 2), 1):
+        F.cross_entropy(model(x), y).backward()
+        nn.utils.clip_grad_norm_(model.parameters(), 0.3)
+        if i % 2 == 0:
+            optimizer.step()
+            optimizer.zero_grad()
+    return weights(model)
+
+
+@pytest.mark.parametrize("plan", [{}, {"shard": 1}, {"shard": 3}], ids=str)
+def test_a_loop_may_accumulate_further_after_clipping(plan):
+    assert_all_equal(on_workers(clipping_every_batch, 3, plan), plain(clipping_every_batch))

@@ -86,8 +86,8 @@ class InStep(Coordinator):
         self._weights = [1.0] * comm.size  # a_p, up to a common factor
         self._share = 1.0  # this worker's c_p in the last pass
         self._missed = [0] * comm.size  # backward passes of each worker, since the last step
-        self._own_steps = [0] * comm.size
-        self._clipped_apart = False
+        self._own_steps = [0] * comm.size  # of the uneven steps, those that each worker has called itself
+        self._clipped_apart = False  # the loop clips by a norm that differs between workers
         if self._whole:
             self.stand_ins |= {Event.BACKWARD: self._idle_pass, Event.CLIP: self._clip, Event.STEP: self._idle_step}
 

@@ -109,7 +109,7 @@ class Passes:
         self.shares: list[Share] = []  # of the newest pass
         self.checksum: int | None = None  # of its first batch's numbers
         self._skips = 0  # batches that were done before a resume
-        self._samples_taken = 0
+        self._unfinished_evaluations = 0
         self._loaders, self._looks_ahead = loaders, looks_ahead
         self._divider = Divider(0, 1) if is_divided(loader) else divider
         self._numbers: Iterator[Any] = iter(())
@@ -159,11 +159,11 @@ class Passes:
             self._loaders.meetings.agree()
 
     def _evaluation(self) -> Iterator[Any]:
-        """A pass without gradients, which is no epoch. One that is given up took a sample, so the next is another."""
-        checksum, self._samples_taken = self.checksum, self._samples_taken + 1
+        """A pass without gradients is no epoch. After one that the loop leaves early, the next has another order."""
+        checksum, self._unfinished_evaluations = self.checksum, self._unfinished_evaluations + 1
         try:
-            yield from self._batches(0, self._samples_taken - 1)
-            self._samples_taken -= 1
+            yield from self._batches(0, self._unfinished_evaluations - 1)
+            self._unfinished_evaluations -= 1
         finally:
             self.checksum = checksum
 
