@@ -1,5 +1,6 @@
-// Which library this is: Python asks before it calls anything else.
-#include "simd.h"
+// Which library this is, and what it is given once: Python calls these before anything else.
+#include "team.h"
 
-EXPORT int mh_abi() { return 1; }
+EXPORT int mh_abi() { return 2; }
 EXPORT int mh_width() { return W; }
+EXPORT void mh_use_openmp(const OpenMP *runtime) { openmp = *runtime; }

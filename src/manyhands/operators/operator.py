@@ -1,0 +1,79 @@
+"""What all operators share: each is one of torch's modules with a choice of algorithms.
+
+An operator is a subclass of the module that it replaces, with the same parameters and ``state_dict``. All that it adds
+has a default in the class, so a module becomes an operator when its ``__class__`` is set, and keeps its hooks and its
+place in an optimizer. Torch computes every call that no algorithm takes: other devices and dtypes, autocast, tracing.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Collection, Mapping
+from typing import Any, ClassVar
+
+from torch import nn
+
+from manyhands.catalogue import Reference
+from manyhands.errors import UnknownName
+
+#: Algorithms of every operator: torch's own, and the one that `Operator.by_rule` names.
+TORCH, AUTO = "torch", "auto"
+
+
+class Operator(nn.Module, ABC):
+    """Base of the drop-in modules, e.g. ``class Conv2d(Operator, nn.Conv2d)``.
+
+    The methods that take ``*inputs`` get the arguments of ``forward``, by position.
+    """
+
+    paper: ClassVar[Reference]
+    #: The module of torch's that it stands for.
+    replaces: ClassVar[type[nn.Module]]
+    #: The names of its own algorithms.
+    algorithms: ClassVar[Collection[str]]
+    #: Those among them that differ from torch by more than rounding. They are for inference, and only if asked for.
+    approximate: ClassVar[Collection[str]] = ()
+
+    algorithm: str = AUTO
+
+    def __init__(self, *args: Any, algorithm: str = AUTO, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        self.use(algorithm)
+
+    @abstractmethod
+    def takes(self, algorithm: str, *inputs: Any) -> bool:
+        """Whether one of its own algorithms can compute this call. False for wrong inputs: torch reports them."""
+
+    @abstractmethod
+    def workspace_B(self, algorithm: str, *inputs: Any) -> int:
+        """The most memory that an algorithm needs for a call that it takes, beside operands, results and gradients.
+
+        It includes backward if gradients are enabled.
+        """
+
+    @abstractmethod
+    def by_rule(self, *inputs: Any) -> str:
+        """The exact algorithm that is likely to be fastest, by sizes alone; `TORCH` unless the gain is clear."""
+
+    def traffic_B(self, algorithm: str, cache_B: int, *inputs: Any) -> tuple[float, float | None] | None:
+        """Bytes between a cache and memory in forward: the lower bound, and the algorithm's. None where unknown."""
+        return None
+
+    def use(self, algorithm: str) -> None:
+        """Compute by this algorithm from now on."""
+        names = (AUTO, TORCH, *self.algorithms)
+        if algorithm not in names:
+            raise UnknownName(f"algorithm of {type(self).__name__}", algorithm, names)
+        self.algorithm = algorithm
+
+    def algorithm_for(self, *inputs: Any) -> str:
+        """The algorithm that computes this call. ``forward`` begins with it."""
+        algorithm = self.by_rule(*inputs) if self.algorithm == AUTO else self.algorithm
+        return algorithm if algorithm == TORCH or self.takes(algorithm, *inputs) else TORCH
+
+    def workspaces(self, *inputs: Any) -> Mapping[str, int]:
+        """Its own algorithms that take this call, each with its workspace."""
+        return {name: self.workspace_B(name, *inputs) for name in self.algorithms if self.takes(name, *inputs)}
+
+    def extra_repr(self) -> str:
+        return f"{super().extra_repr()}, algorithm={self.algorithm}"
