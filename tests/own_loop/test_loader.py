@@ -57,6 +57,7 @@ class Subclass(DataLoader):
 LOADERS = {
     "shuffled": lambda: DataLoader(NUMBERS, 7, shuffle=True),
     "tensors": lambda: DataLoader(TensorDataset(NUMBERS, NUMBERS), 7, shuffle=True, drop_last=True),
+    "from the end": lambda: DataLoader(TensorDataset(NUMBERS), 7, sampler=range(-9, 5)),
     "generator": lambda: DataLoader(NUMBERS, 7, shuffle=True, generator=torch.Generator().manual_seed(3)),
     "subset": lambda: DataLoader(NUMBERS, 4, sampler=SubsetRandomSampler(range(0, 23, 2))),
     "batch sampler": lambda: DataLoader(NUMBERS, batch_sampler=Buckets(), collate_fn=torch.stack),

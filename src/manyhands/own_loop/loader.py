@@ -204,7 +204,7 @@ class Passes:
         with common:  # the loader draws the seed of its processes first, as in a plain loop
             batches: Iterator[Any] = iter(self._inner)
         if tensors := _tensors_of(self.loader):  # one index a batch, instead of one a sample
-            rows = (torch.from_numpy(np.array(own, dtype=np.int64)) for own in self._numbers)
+            rows = (_row_numbers(own, len(tensors[0])) for own in self._numbers)
             batches = ([tensor.index_select(0, own) for tensor in tensors] for own in rows)
         for batch in batches:
             yield batch, requested.popleft()
@@ -249,6 +249,12 @@ class _Lazily:
 
     def __len__(self) -> int:
         return len(self._loader)
+
+
+def _row_numbers(indices: Any, rows: int) -> Tensor:
+    """A sampler's indices for ``index_select``, which takes no negative ones."""
+    numbers = np.array(indices, dtype=np.int64)
+    return torch.from_numpy(np.where(numbers < 0, numbers + rows, numbers))
 
 
 def _tensors_of(loader: DataLoader[Any]) -> Sequence[torch.Tensor]:
