@@ -40,9 +40,11 @@ from manyhands.errors import BadInput, UnknownName
 from manyhands.operators.kernels import is_plain, is_watched
 
 GATES = {"LSTM": 4, "GRU": 3, "RNN_TANH": 1, "RNN_RELU": 1}
+#: The version that the tests compile with. An older torch brings an older one along, and computes by itself.
+OLDEST_TRITON = (3, 7)
 
 #: The most weights, with padding, that stay in a multiprocessor's 65,536 registers without spills.
-RESIDENT_WEIGHTS = 128 * 128
+RESIDENT_WEIGHTS = 3 * 128 * 128
 #: The most that one program, and all together, may stream in a step. Estimates, not measurements: at 64 B a cycle and
 #: 2 TB/s from the second-level cache these take 12 and 30 µs, and two launches from Python take about 30 µs.
 STREAMED_B, STREAMED_BY_ALL_B = 2**20, 2**26
@@ -67,6 +69,7 @@ def choose(mode: str, batch: int, hidden: int) -> Launch:
     weights_B = 4 * gates * hidden**2
     # One stage: Triton must not move a load to an earlier step, in front of the store that it depends on.
     options: dict[str, int | str] = {"MODE": mode, "G": gates, "H": hidden, "BLOCK": block, "num_stages": 1}
+    options["maxnreg"] = 255  # all that a thread can have; otherwise ptxas spills some to fit more programs
     if gates * block**2 <= RESIDENT_WEIGHTS:
         return Launch("resident", (batch, 1), options | {"CHUNK": 0, "num_warps": min(8, block**2 // 256)})
     if weights_B <= STREAMED_B and batch * weights_B <= STREAMED_BY_ALL_B:
@@ -287,10 +290,11 @@ def _is_supported(device: torch.device) -> bool:
 
 @functools.cache
 def _kernels() -> Any:
-    """The module of the kernels, or None without Triton."""
+    """The module of the kernels, or None without a recent Triton."""
     try:
-        return importlib.import_module("manyhands.operators.gpu.recurrent_kernels")
-    except ModuleNotFoundError as error:
-        if error.name != "triton":
-            raise
+        import triton
+    except ImportError:
         return None
+    if tuple(map(int, triton.__version__.split(".")[:2])) < OLDEST_TRITON:
+        return None
+    return importlib.import_module("manyhands.operators.gpu.recurrent_kernels")

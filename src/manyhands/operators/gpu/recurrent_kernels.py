@@ -117,15 +117,17 @@ def _cell_backward(dh, dc, hs, cs, kept, d_from_x, d_from_h, row, batch, units, 
 
 
 @triton.jit
-def _load_tile(matrix, rows, units, ROWS: tl.constexpr, H: tl.constexpr):
-    return tl.load(matrix + rows[:, None] * H + units[None, :], (rows[:, None] < ROWS) & (units[None, :] < H), 0.0)
-
-
-@triton.jit
 def _load_weights(weights, units, G: tl.constexpr, H: tl.constexpr):
+    """Each gate's square of weights, a column to a thread.
+
+    Their alignment is hidden from Triton. For wide loads it would give each thread four columns, and then every step
+    would compute four cells in each thread and need twice the barriers.
+    """
+    rows, columns = units[:, None], units[None, :]
     tiles = ()
     for gate in tl.static_range(G):
-        tiles += (_load_tile(weights + gate * H * H, units, units, H, H),)
+        addresses = tl.multiple_of(weights + ((gate * H + rows) * H + columns), (4, 4))
+        tiles += (tl.load(addresses, (rows < H) & (columns < H), 0.0),)
     return tiles
 
 
@@ -140,8 +142,9 @@ def _streamed_product(vector, matrix, units, ROWS: tl.constexpr, H: tl.constexpr
     """vector[ROWS] · matrix[ROWS, H], both in memory. Threads exchange their sums only once, at the end."""
     sums = tl.zeros((CHUNK, units.shape[0]), tl.float32)
     for first in range(0, ROWS, CHUNK):
-        rows = first + tl.arange(0, CHUNK)
-        sums += tl.load(vector + rows[:, None], rows[:, None] < ROWS, 0.0) * _load_tile(matrix, rows, units, ROWS, H)
+        rows, columns = first + tl.arange(0, CHUNK)[:, None], units[None, :]
+        tile = tl.load(matrix + rows * H + columns, (rows < ROWS) & (columns < H), 0.0)
+        sums += tl.load(vector + rows, rows < ROWS, 0.0) * tile
     return tl.sum(sums, 0)
 
 
@@ -191,10 +194,8 @@ def backward_all(
         dh += _load(dy, row, units, H)
         d_gates, dh, dc = _cell_backward(dh, dc, hs, cs, kept, d_from_x, d_from_h, row, batch, units, MODE, H)
         if CHUNK == 0:
-            terms = _column(d_gates[0], units, H) * tiles[0]
-            for gate in tl.static_range(1, G):
-                terms += _column(d_gates[gate], units, H) * tiles[gate]
-            dh += tl.sum(terms, 0)
+            for gate in tl.static_range(G):  # one sum over all gates would spill registers in a GRU of 128
+                dh += tl.sum(_column(d_gates[gate], units, H) * tiles[gate], 0)
         else:
             tl.debug_barrier()  # rule 3
             dh += _streamed_product(d_from_h + row * G * H, weights, units, G * H, H, CHUNK)
