@@ -19,7 +19,7 @@ SIDE_BY_SIDE ?= -n 3 --dist loadfile
 # Where compiled Python is not kept, every process that a test starts compiles the library anew, and pytest its tests.
 test test-all: export PYTHONDONTWRITEBYTECODE :=
 
-.PHONY: help study test test-all lint format native docs bench validate
+.PHONY: help study test test-all lint format native docs bench gpu validate
 .DEFAULT_GOAL := help
 
 help: ## this list
@@ -31,7 +31,7 @@ study: native ## the small default study of this machine; prints where its repor
 test: lint native ## every check, and every test but the slow ones
 	$(BIN)/pytest -m "not slow" $(SIDE_BY_SIDE) $(ARGS)
 
-test-all: .venv/.trainers lint native ## every check and every test
+test-all: .venv/.trainers .venv/.triton lint native ## every check and every test
 	$(BIN)/pytest $(SIDE_BY_SIDE) $(ARGS)
 
 lint: .venv/.stamp ## format, lint, types and layers, without the tests
@@ -55,6 +55,12 @@ docs: .venv/.docs ## the manual as a site: open site/index.html
 bench: native ## every benchmark of benchmarks/, one after the other
 	@set -e; for file in benchmarks/[!_]*.py; do echo "== $$file"; $(BIN)/python "$$file" $(ARGS); done
 
+# Without a device the benchmark says so, and nothing else runs. ARGS go to the benchmark.
+gpu: .venv/.stamp ## on a CUDA device: the tests marked gpu, then the operators against cuDNN
+	@if $(BIN)/python -c 'import sys, torch; sys.exit(not torch.cuda.is_available())'; then \
+		$(MAKE) --no-print-directory .venv/.triton native && $(BIN)/pytest -m gpu; fi
+	@$(BIN)/python benchmarks/gpu_operators.py $(ARGS)
+
 # Of a machine that does nothing else; half an hour. Published tables lie in the folder MANYHANDS_MEASURED.
 validate: native ## predictions against what was measured here and published
 	$(BIN)/manyhands calibrate
@@ -69,6 +75,10 @@ validate: native ## predictions against what was measured here and published
 
 .venv/.trainers: .venv/.stamp
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check -c constraints.txt -e ".[lightning,transformers,ray]"
+	@touch $@
+
+.venv/.triton: .venv/.stamp
+	$(BIN)/python -m pip install --quiet --disable-pip-version-check -c constraints.txt -e ".[triton]"
 	@touch $@
 
 .venv/.docs: .venv/.stamp

@@ -78,7 +78,8 @@ def test_a_class_bears_the_name_it_is_listed_under(package, attribute, name):
 def test_every_class_with_a_name_is_listed(base, title):
     """A new file without its line in the table of contents is found."""
     for name in MODULES:
-        if not name.endswith("__main__") and ".integrations." not in name:  # these need their extras
+        needs_extra = ".integrations." in name or (".gpu." in name and name.endswith("_kernels"))
+        if not name.endswith("__main__") and not needs_extra:
             importlib.import_module(name)
     listed = {load(*entry) for entry in ENTRIES}
     named = [c for c in _subclasses(base) if c.__module__.startswith("manyhands.") and title in vars(c)]
