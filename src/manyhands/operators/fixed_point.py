@@ -1,0 +1,128 @@
+"""A linear layer's forward in 8-bit fixed point: an approximation for inference, with a bound on its error.
+
+Weights are rounded once to signed bytes and samples in every call to unsigned ones; products are summed as integers.
+A quarter of the bytes is read, and an instruction multiplies four times as many numbers.
+
+    ŵ = t · round(w / t)                       t = max |w| / 127                       for each row w of the weight
+    x̂ = s · min(round(x / s), 127 − z)         s = (high − low) / 127, z = round(−low / s)        for each sample x
+    ŷ = x̂ · ŵ + b                              [low, high] is the smallest interval that holds x and 0
+
+Vanhoucke, Senior and Mao (2011), "Improving the speed of neural networks on CPUs". Their inputs come from sigmoids and
+use 0 … 255, so a pair of products can saturate the instruction's 16 bits. Here each sample has its own scale, and its
+bytes x̂ / s + z are at most 127: nothing saturates, and no sample depends on the rest of its batch.
+
+The error is at most `error_bound`, and typically 1 to 2 % of the outputs' root mean square. It is larger if a few
+inputs dwarf the others. A sample or a row of weights that is not finite gives NaN in all its outputs.
+
+Costs a byte for each weight, beside the floats, and a byte for each input during a call.
+"""
+
+from __future__ import annotations
+
+import torch
+from torch import Tensor
+from torch.nn import functional as F
+
+from manyhands.errors import BadInput
+from manyhands.operators.kernels import address, kernel
+
+#: 2 · 127 · 127 < 2¹⁵, so a pair of products fits a signed 16-bit word.
+LEVELS = 127
+#: The longest sum that cannot overflow 32 bits: 133,144 products.
+MOST_INPUTS = (2**31 - 1) // LEVELS**2
+#: A sample's scale and zero point, and up to three bytes that fill its last group (``native/fixed_point.cpp``).
+_SAMPLE_B = 16 + 3
+
+
+def reference(input: Tensor, weight: Tensor, bias: Tensor | None = None) -> Tensor:
+    """The formulas above in plain torch."""
+    x, w, b = _in_float64(input, weight, bias)
+    low, width = _interval(x)
+    top = w.abs().amax(-1, keepdim=True)
+    zero = _levels(-low, width)
+    sums = F.linear(torch.minimum(_levels(x, width), LEVELS - zero), _levels(w, top))
+    return (sums * (width / LEVELS) * (top[:, 0] / LEVELS) + b).to(input.dtype)
+
+
+def error_bound(input: Tensor, weight: Tensor, bias: Tensor | None = None) -> Tensor:
+    """The most by which each 8-bit output can differ from the exact one; float64, in the shape of the outputs.
+
+        |ŷ − y| ≤ s/2 · ‖w‖₁ + t/2 · ‖x‖₁ + K · s · t / 4            for K inputs, plus one rounding to float32
+
+    Proof: x̂ = x + d and ŵ = w + e, with |d| ≤ s/2 and |e| ≤ t/2 in each element. The limit 127 − z keeps this, as
+    x / s ≤ 127 + low / s ≤ 127 − z + ½. The integer sums are exact, so ŷ − y = d·w + x·e + d·e. It holds for all finite
+    operands, unless ŷ is too large for float32. Errors of random sign stay about √K times below it.
+    """
+    x, w, b = _in_float64(input, weight, bias)
+    d, e = _interval(x)[1] / (2 * LEVELS), w.abs().amax(-1) / (2 * LEVELS)
+    bound = d * w.abs().sum(-1) + e * x.abs().sum(-1, keepdim=True) + w.shape[1] * d * e
+    # Half of eps is the rounding to float32; the other half covers all roundings in float64.
+    float32 = torch.finfo(torch.float32)
+    return bound + float32.eps * (bound + F.linear(x, w).abs() + b.abs() + float32.tiny)
+
+
+def _in_float64(input: Tensor, weight: Tensor, bias: Tensor | None) -> tuple[Tensor, Tensor, Tensor]:
+    bias = weight.new_zeros(weight.shape[:1]) if bias is None else bias
+    if weight.dim() != 2 or not weight.shape[1] or (*bias.shape, *input.shape[-1:]) != weight.shape or not input.dim():
+        raise BadInput(
+            f"input {tuple(input.shape)}, weight {tuple(weight.shape)} and bias {tuple(bias.shape)} are not those of "
+            "a linear layer. Give input (…, K), weight (N, K) and bias (N,) or None, with K at least 1."
+        )
+    return input.detach().double(), weight.detach().double(), bias.detach().double()
+
+
+def _interval(x: Tensor) -> tuple[Tensor, Tensor]:
+    """Lower end and width of the smallest interval that holds a sample and 0."""
+    low = x.amin(-1, keepdim=True).clamp(max=0)
+    return low, x.amax(-1, keepdim=True).clamp(min=0) - low
+
+
+def _levels(x: Tensor, width: Tensor) -> Tensor:
+    # A number divided by a tensor would be rounded twice, which decides ties differently from the kernel.
+    return (x * torch.where(width == 0, 0, torch.full_like(width, LEVELS) / width)).round()
+
+
+def workspace_B(samples: int, weight: Tensor) -> int:
+    """The quantised weight, which is kept between calls, and the quantised samples."""
+    outputs, inputs = weight.shape
+    return int(kernel("mh_int8_bytes", "ll", "l")(inputs, outputs)) + samples * (inputs + _SAMPLE_B)
+
+
+class Quantised:
+    """A weight in 8 bits. It never changes, so threads may share it. All operands are contiguous, and `Linear` has
+    checked them."""
+
+    def __init__(self, weight: Tensor, threads: int) -> None:
+        self._source, self._stamp = weight, _stamp(weight)
+        self._outputs, self._inputs = weight.shape
+        self._memory = weight.new_zeros(workspace_B(0, weight), dtype=torch.int8)
+        quantise = kernel("mh_int8_quantise", "llppi")
+        quantise(self._inputs, self._outputs, weight.data_ptr(), self._memory.data_ptr(), threads)
+
+    def is_of(self, weight: Tensor) -> bool:
+        """Whether it was made from this tensor, torch knows of no change, and the watched numbers are the same.
+
+        Torch does not count writes through ``.data``, flat vectors or shared memory, and reading all floats would take
+        as long as multiplying by them. So some numbers of every row and every column are compared with a copy.
+        """
+        if weight is not self._source or _stamp(weight) != self._stamp:
+            return False
+        changed = kernel("mh_int8_changed", "llpp", "i")
+        return not changed(self._inputs, self._outputs, weight.data_ptr(), self._memory.data_ptr())
+
+    def forward(self, input: Tensor, bias: Tensor | None, threads: int) -> Tensor:
+        """The layer's outputs, without a graph."""
+        samples = input.numel() // self._inputs
+        output = input.new_empty((*input.shape[:-1], self._outputs))
+        workspace = self._memory.new_empty(samples * (self._inputs + _SAMPLE_B))
+        pointers = input.data_ptr(), self._memory.data_ptr(), address(bias), output.data_ptr(), workspace.data_ptr()
+        kernel("mh_int8_forward", "lllpppppi")(samples, self._inputs, self._outputs, *pointers, threads)
+        return output
+
+
+def _stamp(weight: Tensor) -> tuple[object, ...]:
+    try:
+        version = weight._version
+    except RuntimeError:  # tensors that were made in inference mode have none
+        version = None
+    return weight.data_ptr(), weight.shape, version

@@ -1,0 +1,196 @@
+"""A linear layer that is blocked, vectorised and batched, in float32 or, for inference, in 8-bit fixed point.
+
+    y = x · Wᵀ + b          dx = dy · W          dW = dyᵀ · x          db = Σ dy          x has a row for each sample
+
+A BLAS copies the weights into a layout of its own in every call, which few samples do not pay for. ``blocked`` reads
+them once where they lie, for all samples together, and packs only for large batches. It equals torch up to the order of
+sums. ``int8`` is an approximation; see `fixed_point`.
+
+Vanhoucke, Senior and Mao (2011), "Improving the speed of neural networks on CPUs".
+
+Each product costs 2 · samples · inputs · outputs operations. ``blocked`` needs 192 kB for each thread.
+"""
+
+from __future__ import annotations
+
+import functools
+from typing import Any, Self
+
+import torch
+from torch import Tensor, nn
+from torch.nn import functional as F
+
+from manyhands.catalogue import Reference
+from manyhands.operators import fixed_point
+from manyhands.operators.kernels import address, can_compute, kernel
+from manyhands.operators.operator import TORCH, Operator
+
+BLOCKED, INT8 = "blocked", "int8"
+#: The kernels count features in 32 bits, with room for a tile; samples and offsets have 64.
+_MOST_FEATURES = 2**30
+#: Multiply-adds that pay for waking one more thread: about 5 µs of work.
+_WORK_OF_A_THREAD = 2**17
+
+
+def reference(input: Tensor, weight: Tensor, bias: Tensor | None = None) -> Tensor:
+    """The formula in plain torch."""
+    output = input @ weight.T
+    return output if bias is None else output + bias
+
+
+class Linear(Operator, nn.Linear):
+    """A linear layer in blocked float32 or in 8-bit fixed point.
+
+        layer = Linear(2048, 2048, algorithm="int8").eval()
+        with torch.no_grad():
+            layer(torch.randn(8, 2048))
+
+    ``int8`` computes in evaluation mode when no gradient is needed, for up to 133,144 inputs. Torch computes all other
+    calls, and all with a weight that is not contiguous.
+
+    The 8-bit weights are kept between calls, but never saved or copied. They are made anew after ``train()``,
+    ``eval()``, ``load_state_dict``, ``.to()``, a call in floats, and when the weight is replaced or changed in place.
+    Writes that torch does not count (``.data``, flat vectors, other processes) are noticed if they change a whole row
+    or column, as a step of training does. After such a write to single numbers, call ``eval()`` again.
+    """
+
+    paper = Reference(
+        "V. Vanhoucke, A. Senior, M. Z. Mao",
+        "Improving the speed of neural networks on CPUs",
+        2011,
+        "NIPS Workshop on Deep Learning and Unsupervised Feature Learning",
+        survey="IV",
+    )
+    replaces = nn.Linear
+    algorithms = (BLOCKED, INT8)
+    approximate = (INT8,)
+
+    _quantised: fixed_point.Quantised | None = None
+
+    def forward(self, input: Tensor) -> Tensor:
+        """``(…, in_features) → (…, out_features)``."""
+        algorithm = self.algorithm_for(input)
+        weight, bias = self.weight, self.bias
+        if algorithm == INT8:
+            return self._quantise(weight).forward(input.contiguous(), bias, _threads(input, weight))
+        if self._quantised is not None:
+            self._forget()
+        if algorithm == TORCH:
+            return F.linear(input, weight, bias)
+        if _needs_gradient(input, weight, bias):
+            output: Tensor = _Blocked.apply(input, weight, bias)  # type: ignore[no-untyped-call]
+            return output
+        return _forward(input, weight, bias)
+
+    def takes(self, algorithm: str, *inputs: Any) -> bool:
+        (input,), weight, bias = inputs, self.weight, self.bias
+        if input is None or not can_compute(input, weight, bias) or weight.dim() != 2 or not weight.is_contiguous():
+            return False
+        outputs, features = weight.shape
+        if not input.dim() or input.shape[-1] != features:
+            return False
+        if bias is not None and (bias.shape != (outputs,) or not bias.is_contiguous()):
+            return False
+        if algorithm == INT8:
+            return features <= fixed_point.MOST_INPUTS and not (self.training or _needs_gradient(input, weight, bias))
+        return algorithm == BLOCKED and max(outputs, features) <= _MOST_FEATURES
+
+    def workspace_B(self, algorithm: str, *inputs: Any) -> int:
+        input: Tensor = inputs[0]
+        samples = input.numel() // self.weight.shape[1]
+        copied = 0 if input.is_contiguous() else input.numel()
+        if algorithm == INT8:
+            return 4 * copied + fixed_point.workspace_B(samples, self.weight)
+        if _needs_gradient(input, self.weight, self.bias):
+            copied += samples * len(self.weight)  # the outputs' gradient may arrive with any strides
+        return 4 * (copied + _workspace_floats(_threads(input, self.weight)))
+
+    def by_rule(self, *inputs: Any) -> str:
+        return TORCH
+
+    def use(self, algorithm: str) -> None:
+        super().use(algorithm)
+        self._forget()
+
+    def train(self, mode: bool = True) -> Self:
+        """Set the mode, and drop the 8-bit weights."""
+        self._forget()
+        return super().train(mode)
+
+    def _apply(self, *args: Any, **kwargs: Any) -> Any:
+        self._forget()
+        return super()._apply(*args, **kwargs)  # type: ignore[no-untyped-call]
+
+    def _load_from_state_dict(self, *args: Any, **kwargs: Any) -> None:
+        self._forget()
+        super()._load_from_state_dict(*args, **kwargs)
+
+    def __getstate__(self) -> dict[str, Any]:
+        state = super().__getstate__()  # type: ignore[no-untyped-call]
+        return {name: value for name, value in state.items() if name != "_quantised"}
+
+    def _forget(self) -> None:
+        vars(self).pop("_quantised", None)
+
+    def _quantise(self, weight: Tensor) -> fixed_point.Quantised:
+        quantised = self._quantised
+        if quantised is None or not quantised.is_of(weight):
+            self._quantised = quantised = None  # frees the old one first
+            self._quantised = quantised = fixed_point.Quantised(weight, torch.get_num_threads())
+        return quantised
+
+
+class _Blocked(torch.autograd.Function):
+    @staticmethod
+    def forward(ctx: Any, input: Tensor, weight: Tensor, bias: Tensor | None) -> Tensor:
+        """The outputs. As in torch, a factor is kept only if the other one needs a gradient."""
+        of_input, of_weight, _ = ctx.needs_input_grad
+        ctx.save_for_backward(input if of_weight else None, weight if of_input else None)
+        ctx.shapes, ctx.threads = (input.shape, weight.shape), _threads(input, weight)
+        return _forward(input, weight, bias)
+
+    @staticmethod
+    def backward(ctx: Any, dy: Tensor) -> tuple[Tensor | None, ...]:
+        """The gradients; by torch if they need a graph, or if an operand is no longer what it was in forward."""
+        input, weight = saved = ctx.saved_tensors
+        input_shape, (outputs, features) = ctx.shapes
+        rows = dy.reshape(-1, outputs)
+        db = rows.sum(0) if ctx.needs_input_grad[2] else None
+        same_shapes = all(x is None or x.shape == shape for x, shape in zip(saved, ctx.shapes, strict=True))
+        if torch.is_grad_enabled() or not same_shapes or not can_compute(dy, input, weight):
+            dx = None if weight is None else dy @ weight
+            return dx, None if input is None else rows.T @ input.reshape(-1, features), db
+        rows, dx, dw = rows.contiguous(), None, None
+        if weight is not None:
+            weight, dx = weight.contiguous(), dy.new_empty(input_shape)
+        if input is not None:
+            input, dw = input.contiguous(), dy.new_empty((outputs, features))
+        workspace = dy.new_empty(_workspace_floats(ctx.threads))
+        pointers = map(address, (input, weight, rows, dx, dw, workspace))
+        kernel("mh_blocked_backward", "liippppppi")(rows.shape[0], features, outputs, *pointers, ctx.threads)
+        return dx, dw, db
+
+
+def _forward(input: Tensor, weight: Tensor, bias: Tensor | None) -> Tensor:
+    outputs, features = weight.shape
+    input, threads = input.contiguous(), _threads(input, weight)
+    output, workspace = input.new_empty((*input.shape[:-1], outputs)), input.new_empty(_workspace_floats(threads))
+    pointers = input.data_ptr(), weight.data_ptr(), address(bias), output.data_ptr(), workspace.data_ptr()
+    kernel("mh_blocked_forward", "liipppppi")(input.numel() // features, features, outputs, *pointers, threads)
+    return output
+
+
+def _needs_gradient(input: Tensor, weight: Tensor, bias: Tensor | None) -> bool:
+    return torch.is_grad_enabled() and (
+        weight.requires_grad or input.requires_grad or (bias is not None and bias.requires_grad)
+    )
+
+
+def _threads(input: Tensor, weight: Tensor) -> int:
+    threads = torch.get_num_threads()
+    return 1 if threads == 1 else max(1, min(threads, input.numel() * weight.shape[0] // _WORK_OF_A_THREAD))
+
+
+@functools.cache
+def _workspace_floats(threads: int) -> int:
+    return int(kernel("mh_blocked_workspace", "i", "l")(threads))

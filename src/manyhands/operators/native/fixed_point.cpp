@@ -1,0 +1,184 @@
+// A linear layer's forward in 8-bit fixed point; fixed_point.py has the formulas and the bound on the error.
+//
+// Weights lie in panels [output / PANEL][input / 4][PANEL][4], so that they are read as one stream and every lane of a
+// vector sums for an output of its own. Scales are doubles: no float32 makes them, or their products, overflow.
+#include <algorithm>
+
+#include "team.h"
+
+namespace {
+
+constexpr int LEVELS = 127;
+constexpr int64_t ROWS = 4, PANEL = 2 * W;  // a tile of sums
+constexpr int64_t GROUP = 4;                // bytes in a lane
+constexpr int64_t BLOCK_B = 128 * 1024;     // samples that stay in the second cache while the weights pass
+constexpr int64_t AHEAD_B = 1024;           // how far ahead weights are fetched: the processor stops at each page's end
+
+INLINE int64_t round_up(int64_t n, int64_t unit) { return (n + unit - 1) / unit * unit; }
+
+// In each lane, the sum of the four products of the bytes of x (0 … 127) and w (−127 … 127).
+INLINE vi dot4(vi x, vi w) {
+#if defined(__AVX512BW__) && W == 16
+    return (vi)_mm512_madd_epi16(_mm512_maddubs_epi16((__m512i)x, (__m512i)w), _mm512_set1_epi16(1));
+#elif defined(__AVX2__) && W == 8
+    return (vi)_mm256_madd_epi16(_mm256_maddubs_epi16((__m256i)x, (__m256i)w), _mm256_set1_epi16(1));
+#else
+    typedef VECTOR(int16_t, 2 * W) halves;
+    const halves a = (halves)x, b = (halves)w;
+    const vi pairs = (vi)((a & 255) * (((b & 255) ^ 128) - 128) + (a >> 8) * (b >> 8));
+    return (((pairs & 65535) ^ 32768) - 32768) + (pairs >> 16);
+#endif
+}
+
+// The smallest interval that holds 0 and n numbers.
+struct Range {
+    double low = 0, high = 0;
+    bool finite;
+    Range(const float *x, int64_t n) {
+        v lows = {}, highs = {}, zeros = {};
+        const auto include = [&](v a) { lows = a < lows ? a : lows, highs = a > highs ? a : highs, zeros += a - a; };
+        int64_t k = 0;
+        for (; k + W <= n; k += W) include(load(x + k));
+        for (; k < n; k++) include(all(x[k]));
+        for (int i = 0; i < W; i++) low = std::min<double>(low, lows[i]), high = std::max<double>(high, highs[i]);
+        finite = sum(zeros) == 0;
+    }
+};
+
+// q = min(round(x · factor) + zero, LEVELS), filled up to whole groups. With factor 0 it is 0 whatever x holds.
+void to_levels(const float *__restrict x, int64_t n, double factor, int zero, int8_t *__restrict q) {
+    const int64_t known = factor ? n : 0;
+    for (int64_t k = 0; k < known; k++) q[k] = std::min((int)__builtin_nearbyint(x[k] * factor) + zero, LEVELS);
+    std::fill(q + known, q + round_up(n, GROUP), 0);
+}
+
+// The parts of the memory that holds a quantised weight.
+struct Weights {
+    int64_t in, out, depth, columns, run;
+    int8_t *levels;
+    double *scales;
+    int32_t *sums;
+    // A copy of `run` neighbouring floats of each row. The runs form a staircase, which meets every column, too.
+    float *watched;
+
+    Weights(int64_t in, int64_t out)
+        : in(in), out(out), depth(round_up(in, GROUP)), columns(round_up(out, PANEL)),
+          run(std::min(in, round_up((in + out - 1) / out, 4))) {}
+    Weights(int64_t in, int64_t out, int8_t *memory) : Weights(in, out) {
+        levels = memory, scales = (double *)(levels + columns * depth);
+        sums = (int32_t *)(scales + columns), watched = (float *)(sums + columns);
+    }
+    int64_t bytes() const { return columns * (depth + sizeof *scales + sizeof *sums) + out * run * sizeof *watched; }
+
+    template <class Visit> void for_watched(const float *weight, Visit visit) const {
+        for (int64_t n = 0, k = 0; n < out; n++, k = k + run < in ? k + run : 0)
+            visit(weight + n * in + std::min(k, in - run), watched + n * run);
+    }
+};
+
+void quantise_row(const float *row, int64_t n, const Weights &w) {
+    const Range range(row, w.in);
+    const double top = std::max(range.high, -range.low), factor = range.finite && top ? LEVELS / top : 0;
+    int8_t piece[1024], *lane = w.levels + n / PANEL * PANEL * w.depth + n % PANEL * GROUP;
+    int32_t total = 0;
+    for (int64_t first = 0; first < w.in; first += sizeof piece) {
+        const int64_t count = std::min<int64_t>(sizeof piece, w.in - first);
+        to_levels(row + first, count, factor, 0, piece);
+        for (int64_t k = 0; k < count; k++) total += piece[k];
+        for (int64_t k = 0; k < count; k += GROUP) memcpy(lane + (first + k) * PANEL, piece + k, GROUP);
+    }
+    w.scales[n] = range.finite ? top / LEVELS : NAN, w.sums[n] = total;
+}
+
+bool has_changed(const float *weight, const Weights &w) {
+    typedef uint32_t bits __attribute__((may_alias));  // a NaN equals itself
+    uint32_t difference = 0;
+    w.for_watched(weight, [&](const float *now, const float *before) {
+        __builtin_prefetch(now + 16 * (w.in + w.run));
+        for (int64_t k = 0; k < w.run; k++) difference |= ((const bits *)now)[k] ^ ((const bits *)before)[k];
+    });
+    return difference;
+}
+
+struct Sample {
+    double scale;
+    int32_t zero;
+};
+static_assert(sizeof(Sample) == 16, "as in fixed_point.py");
+
+Sample quantise_sample(const float *x, int64_t in, int8_t *levels) {
+    const Range range(x, in);
+    const double width = range.high - range.low, factor = range.finite && width ? LEVELS / width : 0;
+    const int zero = factor ? (int)__builtin_nearbyint(-range.low * factor) : 0;
+    to_levels(x, in, factor, zero, levels);
+    return {range.finite ? width / LEVELS : NAN, zero};
+}
+
+template <int R> KERNEL void tile(int64_t depth, const int8_t *x, const int8_t *panel, int32_t (*totals)[PANEL]) {
+    vi total[R][2] = {};
+    ONCE for (int64_t k = 0; k < depth; k += GROUP, panel += GROUP * PANEL) {
+        __builtin_prefetch(panel + AHEAD_B);
+        vi left = (vi)load((const float *)panel), right = (vi)load((const float *)panel + W);
+        HOLD(left);
+        HOLD(right);
+        UNROLL for (int r = 0; r < R; r++) {
+            int32_t group;
+            memcpy(&group, x + r * depth + k, GROUP);
+            total[r][0] += dot4(alli(group), left), total[r][1] += dot4(alli(group), right);
+        }
+    }
+    UNROLL for (int r = 0; r < R; r++)
+        UNROLL for (int n = 0; n < 2; n++) store((float *)totals[r] + n * W, (v)total[r][n]);
+}
+constexpr decltype(&tile<1>) TILES[ROWS] = {tile<1>, tile<2>, tile<3>, tile<4>};
+
+// One sample's outputs of the panel that begins at `first`. All tiles share it, so they all round alike.
+KERNEL void to_floats(const int32_t *totals, Sample sample, const Weights &w, int64_t first, const float *bias,
+                      float *__restrict y) {
+    for (int64_t n = first, end = std::min(w.out, first + PANEL); n < end; n++)
+        y[n] = (totals[n - first] - sample.zero * w.sums[n]) * sample.scale * w.scales[n] + (bias ? bias[n] : 0);
+}
+
+}  // namespace
+
+EXPORT int64_t mh_int8_bytes(int64_t in, int64_t out) { return Weights(in, out).bytes(); }
+
+// `memory` has mh_int8_bytes, all zero.
+EXPORT void mh_int8_quantise(int64_t in, int64_t out, const float *weight, int8_t *memory, int threads) {
+    const Weights w(in, out, memory);
+    // First, so that a change by another process during the rest is noticed later.
+    w.for_watched(weight, [&](const float *now, float *copy) { memcpy(copy, now, w.run * sizeof(float)); });
+    team(threads, [&](Member member) {
+        for (int64_t n = member.first(out); n < member.last(out); n++) quantise_row(weight + n * in, n, w);
+    });
+}
+
+// Whether a watched number of the weight differs from what it was when it was quantised.
+EXPORT int mh_int8_changed(int64_t in, int64_t out, const float *weight, int8_t *memory) {
+    return has_changed(weight, Weights(in, out, memory));
+}
+
+// `workspace` has a Sample and `in` bytes, rounded up to whole groups, for each sample. `bias` may be null.
+EXPORT void mh_int8_forward(int64_t count, int64_t in, int64_t out, const float *x, int8_t *memory, const float *bias,
+                            float *y, void *workspace, int threads) {
+    const Weights w(in, out, memory);
+    Sample *samples = (Sample *)workspace;
+    int8_t *levels = (int8_t *)(samples + count);
+    const int64_t blocks = std::min((count * w.depth + BLOCK_B - 1) / BLOCK_B, (count + ROWS - 1) / ROWS);
+    const int64_t block = round_up((count + blocks - 1) / blocks, ROWS), panels = w.columns / PANEL;
+    const int64_t jobs = (count + block - 1) / block * panels;
+    team(threads, [&](Member member) {
+        for (int64_t m = member.first(count); m < member.last(count); m++)
+            samples[m] = quantise_sample(x + m * in, in, levels + m * w.depth);
+        member.barrier();
+        for (int64_t job = member.first(jobs); job < member.last(jobs); job++) {
+            const int64_t n = job % panels * PANEL, first = job / panels * block, end = std::min(count, first + block);
+            for (int64_t m = first; m < end; m += ROWS) {
+                alignas(64) int32_t totals[ROWS][PANEL];
+                const int64_t rows = std::min(ROWS, end - m);
+                TILES[rows - 1](w.depth, levels + m * w.depth, w.levels + n * w.depth, totals);
+                for (int64_t r = 0; r < rows; r++) to_floats(totals[r], samples[m + r], w, n, bias, y + (m + r) * out);
+            }
+        }
+    });
+}
