@@ -100,24 +100,24 @@ class Quantised:
         quantise(self._inputs, self._outputs, weight.data_ptr(), self._memory.data_ptr(), threads)
 
     def is_of(self, weight: Tensor) -> bool:
-        """Whether it was made from this tensor, torch knows of no change, and the watched numbers are the same.
+        """Whether it was made from this tensor, and torch knows of no change since."""
+        return weight is self._source and _stamp(weight) == self._stamp
+
+    def forward(self, input: Tensor, bias: Tensor | None, threads: int) -> tuple[Tensor, bool]:
+        """The layer's outputs, and whether they are stale although `is_of` holds.
 
         Torch does not count writes through ``.data``, flat vectors or shared memory, and reading all floats would take
-        as long as multiplying by them. So some numbers of every row and every column are compared with a copy.
+        as long as multiplying by them. So the kernel compares a sample with a copy: some numbers of every column, in
+        up to 128 evenly spaced rows.
         """
-        if weight is not self._source or _stamp(weight) != self._stamp:
-            return False
-        changed = kernel("mh_int8_changed", "llpp", "i")
-        return not changed(self._inputs, self._outputs, weight.data_ptr(), self._memory.data_ptr())
-
-    def forward(self, input: Tensor, bias: Tensor | None, threads: int) -> Tensor:
-        """The layer's outputs, without a graph."""
         samples = input.numel() // self._inputs
         output = input.new_empty((*input.shape[:-1], self._outputs))
         workspace = self._memory.new_empty(samples * (self._inputs + _SAMPLE_B))
-        pointers = input.data_ptr(), self._memory.data_ptr(), address(bias), output.data_ptr(), workspace.data_ptr()
-        kernel("mh_int8_forward", "lllpppppi")(samples, self._inputs, self._outputs, *pointers, threads)
-        return output
+        operands = input.data_ptr(), self._source.data_ptr(), address(bias), self._memory.data_ptr()
+        stale = kernel("mh_int8_forward", "lllppppppi", "i")(
+            samples, self._inputs, self._outputs, *operands, output.data_ptr(), workspace.data_ptr(), threads
+        )
+        return output, bool(stale)
 
 
 def _stamp(weight: Tensor) -> tuple[object, ...]:

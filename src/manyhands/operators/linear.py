@@ -21,8 +21,8 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 from manyhands.catalogue import Reference
-from manyhands.operators import fixed_point
-from manyhands.operators.kernels import address, can_compute, kernel
+from manyhands.operators import fixed_point, library
+from manyhands.operators.kernels import address, can_compute, is_plain, is_watched, kernel
 from manyhands.operators.operator import TORCH, Operator
 
 BLOCKED, INT8 = "blocked", "int8"
@@ -30,6 +30,9 @@ BLOCKED, INT8 = "blocked", "int8"
 _MOST_FEATURES = 2**30
 #: Multiply-adds that pay for waking one more thread: about 5 µs of work.
 _WORK_OF_A_THREAD = 2**17
+#: Where ``blocked`` beat MKL on a Zen 3, also when MKL took its kernels for Intel's processors: samples, features on
+#: either side, and weights for each thread. MKL does not pack for one sample, and from about 16 on its packing pays.
+_FEW, _WIDE, _LARGE, _LARGE_WITH_BACKWARD = range(2, 9), 256, 2**19, 2**21
 
 
 def reference(input: Tensor, weight: Tensor, bias: Tensor | None = None) -> Tensor:
@@ -46,12 +49,13 @@ class Linear(Operator, nn.Linear):
             layer(torch.randn(8, 2048))
 
     ``int8`` computes in evaluation mode when no gradient is needed, for up to 133,144 inputs. Torch computes all other
-    calls, and all with a weight that is not contiguous.
+    calls, and all with a weight that is parametrized or not contiguous.
 
     The 8-bit weights are kept between calls, but never saved or copied. They are made anew after ``train()``,
     ``eval()``, ``load_state_dict``, ``.to()``, a call in floats, and when the weight is replaced or changed in place.
-    Writes that torch does not count (``.data``, flat vectors, other processes) are noticed if they change a whole row
-    or column, as a step of training does. After such a write to single numbers, call ``eval()`` again.
+    Writes that torch does not count (``.data``, flat vectors, other processes) are found by comparing about 2,000
+    weights in every call. That finds a step of training, and any change of a whole column or of a hundredth of the rows
+    in one piece. After such a write to single rows or numbers, call ``eval()`` again.
     """
 
     paper = Reference(
@@ -70,20 +74,22 @@ class Linear(Operator, nn.Linear):
     def forward(self, input: Tensor) -> Tensor:
         """``(…, in_features) → (…, out_features)``."""
         algorithm = self.algorithm_for(input)
-        weight, bias = self.weight, self.bias
         if algorithm == INT8:
-            return self._quantise(weight).forward(input.contiguous(), bias, _threads(input, weight))
+            return self._in_8_bits(input.contiguous(), *self._operands())
         if self._quantised is not None:
             self._forget()
         if algorithm == TORCH:
-            return F.linear(input, weight, bias)
+            return F.linear(input, self.weight, self.bias)
+        weight, bias = self._operands()
         if _needs_gradient(input, weight, bias):
             output: Tensor = _Blocked.apply(input, weight, bias)  # type: ignore[no-untyped-call]
             return output
         return _forward(input, weight, bias)
 
     def takes(self, algorithm: str, *inputs: Any) -> bool:
-        (input,), weight, bias = inputs, self.weight, self.bias
+        if "parametrizations" in self._modules:  # they compute the weight whenever it is read
+            return False
+        (input,), (weight, bias) = inputs, self._operands()
         if input is None or not can_compute(input, weight, bias) or weight.dim() != 2 or not weight.is_contiguous():
             return False
         outputs, features = weight.shape
@@ -106,7 +112,14 @@ class Linear(Operator, nn.Linear):
         return 4 * (copied + _workspace_floats(_threads(input, self.weight)))
 
     def by_rule(self, *inputs: Any) -> str:
-        return TORCH
+        input, weights = inputs[0], self.in_features * self.out_features
+        if weights < _LARGE or min(self.in_features, self.out_features) < _WIDE:
+            return TORCH
+        if is_watched() or not is_plain(input) or input.numel() // self.in_features not in _FEW:
+            return TORCH
+        large = _LARGE_WITH_BACKWARD if torch.is_grad_enabled() else _LARGE
+        # On Arm torch has another BLAS, which has not been measured.
+        return BLOCKED if weights >= large * torch.get_num_threads() and library.name().startswith("avx") else TORCH
 
     def use(self, algorithm: str) -> None:
         super().use(algorithm)
@@ -132,12 +145,23 @@ class Linear(Operator, nn.Linear):
     def _forget(self) -> None:
         vars(self).pop("_quantised", None)
 
-    def _quantise(self, weight: Tensor) -> fixed_point.Quantised:
-        quantised = self._quantised
-        if quantised is None or not quantised.is_of(weight):
-            self._quantised = quantised = None  # frees the old one first
-            self._quantised = quantised = fixed_point.Quantised(weight, torch.get_num_threads())
-        return quantised
+    def _operands(self) -> tuple[Any, Any]:
+        """Weight and bias, a few microseconds sooner than by ``Module.__getattr__``."""
+        parameters, attributes = self._parameters, self.__dict__
+        if "weight" in attributes or "bias" in attributes or len(parameters) != 2:  # pruned, for example
+            return self.weight, self.bias
+        return parameters["weight"], parameters["bias"]
+
+    def _in_8_bits(self, input: Tensor, weight: Tensor, bias: Tensor | None) -> Tensor:
+        quantised, threads = self._quantised, _threads(input, weight)
+        if quantised is not None and quantised.is_of(weight):
+            output, stale = quantised.forward(input, bias, threads)
+            if not stale:
+                return output
+            del output
+        self._quantised = quantised = None  # frees the old one first
+        self._quantised = quantised = fixed_point.Quantised(weight, torch.get_num_threads())
+        return quantised.forward(input, bias, threads)[0]
 
 
 class _Blocked(torch.autograd.Function):

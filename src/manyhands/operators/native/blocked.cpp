@@ -16,7 +16,7 @@ constexpr int64_t BLOCK = 48 * 1024;        // floats of a packed block: under h
 constexpr int64_t LINE = 16;                // floats in a cache line
 constexpr int64_t STREAMS = 8;              // rows that are read side by side: the ways of the first cache
 // Up to so many samples packing the weights costs more than it gains (measured on Zen 3).
-constexpr int64_t FEW_FORWARD = 48, FEW_BACKWARD = 12;
+constexpr int64_t FEW_FORWARD = 24, FEW_BACKWARD = 8;
 
 // A factor. One of its strides is 1.
 struct Matrix {
@@ -120,12 +120,59 @@ void packed_product(const Product &p, float *panels) {
         }
 }
 
-// Few rows of a against the columns of b, both along memory: forward.
+// The dot products of R rows of a from m on with N columns of b from n on. Unlike `dots`, it can FETCH the next columns
+// meanwhile: they come from far away, and the processor finds a new stream only after some misses.
+template <int R, int N, bool FETCH> KERNEL void dot_tile(const Product &p, int64_t m, int64_t n) {
+    const int64_t depth = p.depth, whole = depth / W * W;
+    const float *a = p.a.data + m * depth, *b = p.b.data + n * depth;
+    v total[4][N] = {};
+    const auto add = [&](int64_t k, auto read) __attribute__((always_inline)) {
+        v columns[N];
+        UNROLL for (int j = 0; j < N; j++) {
+            columns[j] = read(b + j * depth + k);
+            HOLD(columns[j]);
+        }
+        UNROLL for (int r = 0; r < R; r++) {
+            v row = read(a + r * depth + k);
+            HOLD(row);
+            UNROLL for (int j = 0; j < N; j++) total[r][j] += row * columns[j];
+        }
+    };
+    if (whole < depth) {  // the last vector of each row, without the lanes that the loop will see
+        vi lanes;
+        for (int i = 0; i < W; i++) lanes[i] = i;
+        const vi mask = lanes >= alli(whole + W - depth);
+        add(depth - W, [&](const float *at) { return (v)((vi)load(at) & mask); });
+    }
+    ONCE for (int64_t k = 0; k < whole; k += W) {
+        if (FETCH) UNROLL for (int i = 0; i < N * W; i += LINE) __builtin_prefetch(b + N * (depth + k) + i, 0, 2);
+        add(k, [](const float *at) { return load(at); });
+    }
+    UNROLL for (int j = 0; j < N; j++) {
+        float result[4];
+        sum4(total[0][j], total[1][j], total[2][j], total[3][j], result, 1);
+        UNROLL for (int r = 0; r < R; r++) p.c[(m + r) * p.c_stride + n + j] = result[r] + (p.bias ? p.bias[n + j] : 0);
+    }
+}
+
+template <int N> void dot_tiles(const Product &p, int64_t m, int64_t end, int64_t n) {
+    for (; end - m > 4; m += 4) dot_tile<4, N, false>(p, m, n);
+    switch (end - m) {
+    case 1: return dot_tile<1, N, true>(p, m, n);
+    case 2: return dot_tile<2, N, true>(p, m, n);
+    case 3: return dot_tile<3, N, true>(p, m, n);
+    case 4: return dot_tile<4, N, true>(p, m, n);
+    }
+}
+
+// Few rows of a against the columns of b, both contiguous and at least a vector long: forward.
 void product_by_dots(const Product &p) {
-    const int64_t most_rows = std::max<int64_t>(4, BLOCK / p.depth / 4 * 4);
-    for (int64_t m = 0; m < p.rows; m += most_rows)
-        dots(std::min(most_rows, p.rows - m), p.columns, p.depth, p.a.at(m, 0), p.a.row_stride, p.b.data,
-             p.b.column_stride, p.bias, p.c + m * p.c_stride, p.c_stride);
+    const int64_t most_rows = std::max<int64_t>(8, BLOCK / p.depth / 4 * 4);
+    for (int64_t m = 0; m < p.rows; m += most_rows) {
+        int64_t n = 0, end = std::min(p.rows, m + most_rows);
+        for (; n + 3 <= p.columns; n += 3) dot_tiles<3>(p, m, end, n);
+        for (; n < p.columns; n++) dot_tiles<1>(p, m, end, n);
+    }
 }
 
 // The few rows of c stay in a cache while the rows of b pass: the gradient of the inputs.

@@ -13,6 +13,9 @@ constexpr int64_t ROWS = 4, PANEL = 2 * W;  // a tile of sums
 constexpr int64_t GROUP = 4;                // bytes in a lane
 constexpr int64_t BLOCK_B = 128 * 1024;     // samples that stay in the second cache while the weights pass
 constexpr int64_t AHEAD_B = 1024;           // how far ahead weights are fetched: the processor stops at each page's end
+// The most rows that are watched for changes, and the fewest floats of each. A row costs a miss in the table of pages:
+// watching all of 2048 made a call for one sample 1.6 times as long.
+constexpr int64_t RUNS = 128, RUN = 16;
 
 INLINE int64_t round_up(int64_t n, int64_t unit) { return (n + unit - 1) / unit * unit; }
 
@@ -54,25 +57,28 @@ void to_levels(const float *__restrict x, int64_t n, double factor, int zero, in
 
 // The parts of the memory that holds a quantised weight.
 struct Weights {
-    int64_t in, out, depth, columns, run;
+    int64_t in, out, depth, columns, runs, run;
     int8_t *levels;
     double *scales;
     int32_t *sums;
-    // A copy of `run` neighbouring floats of each row. The runs form a staircase, which meets every column, too.
+    // A copy of `run` neighbouring floats in each of `runs` rows: a staircase that meets every column.
     float *watched;
 
     Weights(int64_t in, int64_t out)
-        : in(in), out(out), depth(round_up(in, GROUP)), columns(round_up(out, PANEL)),
-          run(std::min(in, round_up((in + out - 1) / out, 4))) {}
+        : in(in), out(out), depth(round_up(in, GROUP)), columns(round_up(out, PANEL)), runs(std::min(out, RUNS)),
+          run(std::min(in, round_up((in + runs - 1) / runs, RUN))) {}
     Weights(int64_t in, int64_t out, int8_t *memory) : Weights(in, out) {
         levels = memory, scales = (double *)(levels + columns * depth);
         sums = (int32_t *)(scales + columns), watched = (float *)(sums + columns);
     }
-    int64_t bytes() const { return columns * (depth + sizeof *scales + sizeof *sums) + out * run * sizeof *watched; }
+    int64_t bytes() const { return columns * (depth + sizeof *scales + sizeof *sums) + runs * run * sizeof *watched; }
 
+    // Calls visit(run in the weight, its copy) for the first row, the last one and those at even steps between.
     template <class Visit> void for_watched(const float *weight, Visit visit) const {
-        for (int64_t n = 0, k = 0; n < out; n++, k = k + run < in ? k + run : 0)
-            visit(weight + n * in + std::min(k, in - run), watched + n * run);
+        for (int64_t i = 0, k = 0; i < runs; i++, k = k + run < in ? k + run : 0) {
+            const int64_t row = out <= RUNS ? i : i * (out - 1) / (RUNS - 1);
+            visit(weight + row * in + std::min(k, in - run), watched + i * run);
+        }
     }
 };
 
@@ -91,13 +97,12 @@ void quantise_row(const float *row, int64_t n, const Weights &w) {
 }
 
 bool has_changed(const float *weight, const Weights &w) {
-    typedef uint32_t bits __attribute__((may_alias));  // a NaN equals itself
-    uint32_t difference = 0;
-    w.for_watched(weight, [&](const float *now, const float *before) {
-        __builtin_prefetch(now + 16 * (w.in + w.run));
-        for (int64_t k = 0; k < w.run; k++) difference |= ((const bits *)now)[k] ^ ((const bits *)before)[k];
+    bool changed = false;
+    w.for_watched(weight, [](const float *now, const float *) { __builtin_prefetch(now); });
+    w.for_watched(weight, [&](const float *now, const float *copy) {
+        changed |= memcmp(now, copy, w.run * sizeof(float)) != 0;
     });
-    return difference;
+    return changed;
 }
 
 struct Sample {
@@ -153,14 +158,10 @@ EXPORT void mh_int8_quantise(int64_t in, int64_t out, const float *weight, int8_
     });
 }
 
-// Whether a watched number of the weight differs from what it was when it was quantised.
-EXPORT int mh_int8_changed(int64_t in, int64_t out, const float *weight, int8_t *memory) {
-    return has_changed(weight, Weights(in, out, memory));
-}
-
 // `workspace` has a Sample and `in` bytes, rounded up to whole groups, for each sample. `bias` may be null.
-EXPORT void mh_int8_forward(int64_t count, int64_t in, int64_t out, const float *x, int8_t *memory, const float *bias,
-                            float *y, void *workspace, int threads) {
+// Returns whether a watched number of `weight` has changed since it was quantised; y is of the old weight then.
+EXPORT int mh_int8_forward(int64_t count, int64_t in, int64_t out, const float *x, const float *weight,
+                           const float *bias, int8_t *memory, float *y, void *workspace, int threads) {
     const Weights w(in, out, memory);
     Sample *samples = (Sample *)workspace;
     int8_t *levels = (int8_t *)(samples + count);
@@ -181,4 +182,5 @@ EXPORT void mh_int8_forward(int64_t count, int64_t in, int64_t out, const float 
             }
         }
     });
+    return has_changed(weight, w);
 }
