@@ -30,8 +30,8 @@ from manyhands.operators.kernels import address, kernel
 LEVELS = 127
 #: The longest sum that cannot overflow 32 bits: 133,144 products.
 MOST_INPUTS = (2**31 - 1) // LEVELS**2
-#: A sample's scale and zero point, and up to three bytes that fill its last group (``native/fixed_point.cpp``).
-_SAMPLE_B = 16 + 3
+#: A sample's scale and zero point, and up to 15 bytes that fill its last step (``native/fixed_point.cpp``).
+_SAMPLE_B = 16 + 15
 
 
 def reference(input: Tensor, weight: Tensor, bias: Tensor | None = None) -> Tensor:

@@ -1,7 +1,8 @@
 // A linear layer's forward in 8-bit fixed point; fixed_point.py has the formulas and the bound on the error.
 //
-// Weights lie in panels [output / PANEL][input / 4][PANEL][4], so that they are read as one stream and every lane of a
-// vector sums for an output of its own. Scales are doubles: no float32 makes them, or their products, overflow.
+// Weights lie as [stream][output / PANEL][input / STEP][PANEL][GROUP], so every lane of a vector sums for an output of
+// its own. Groups of inputs are dealt to the streams in turn. Scales are doubles: no float32 makes them, or their
+// products, overflow.
 #include <algorithm>
 
 #include "team.h"
@@ -12,7 +13,8 @@ constexpr int LEVELS = 127;
 constexpr int64_t ROWS = 4, PANEL = 2 * W;  // a tile of sums
 constexpr int64_t GROUP = 4;                // bytes in a lane
 constexpr int64_t BLOCK_B = 128 * 1024;     // samples that stay in the second cache while the weights pass
-constexpr int64_t AHEAD_B = 1024;           // how far ahead weights are fetched: the processor stops at each page's end
+// A Zen 3 reads four streams from its third cache up to 1.7 times as fast as one, with or without prefetches.
+constexpr int64_t STREAMS = 4, STEP = STREAMS * GROUP;
 // The most rows that are watched for changes, and the fewest floats of each. A row costs a miss in the table of pages:
 // watching all of 2048 made a call for one sample 1.6 times as long.
 constexpr int64_t RUNS = 128, RUN = 16;
@@ -48,11 +50,11 @@ struct Range {
     }
 };
 
-// q = min(round(x · factor) + zero, LEVELS), filled up to whole groups. With factor 0 it is 0 whatever x holds.
+// q = min(round(x · factor) + zero, LEVELS), filled up to whole steps. With factor 0 it is 0 whatever x holds.
 void to_levels(const float *__restrict x, int64_t n, double factor, int zero, int8_t *__restrict q) {
     const int64_t known = factor ? n : 0;
     for (int64_t k = 0; k < known; k++) q[k] = std::min((int)__builtin_nearbyint(x[k] * factor) + zero, LEVELS);
-    std::fill(q + known, q + round_up(n, GROUP), 0);
+    std::fill(q + known, q + round_up(n, STEP), 0);
 }
 
 // The parts of the memory that holds a quantised weight.
@@ -65,13 +67,19 @@ struct Weights {
     float *watched;
 
     Weights(int64_t in, int64_t out)
-        : in(in), out(out), depth(round_up(in, GROUP)), columns(round_up(out, PANEL)), runs(std::min(out, RUNS)),
+        : in(in), out(out), depth(round_up(in, STEP)), columns(round_up(out, PANEL)), runs(std::min(out, RUNS)),
           run(std::min(in, round_up((in + runs - 1) / runs, RUN))) {}
     Weights(int64_t in, int64_t out, int8_t *memory) : Weights(in, out) {
         levels = memory, scales = (double *)(levels + columns * depth);
         sums = (int32_t *)(scales + columns), watched = (float *)(sums + columns);
     }
     int64_t bytes() const { return columns * (depth + sizeof *scales + sizeof *sums) + runs * run * sizeof *watched; }
+    int64_t stream_B() const { return columns / STREAMS * depth; }
+    // The group of output n that begins at input k.
+    int8_t *at(uint64_t n, uint64_t k) const {
+        const int64_t step = n / PANEL * (depth / STEP) + k / STEP;
+        return levels + k / GROUP % STREAMS * stream_B() + (step * PANEL + n % PANEL) * GROUP;
+    }
 
     // Calls visit(run in the weight, its copy) for the first row, the last one and those at even steps between.
     template <class Visit> void for_watched(const float *weight, Visit visit) const {
@@ -82,16 +90,16 @@ struct Weights {
     }
 };
 
-void quantise_row(const float *row, int64_t n, const Weights &w) {
+void quantise_row(const float *row, int64_t n, const Weights w) {
     const Range range(row, w.in);
     const double top = std::max(range.high, -range.low), factor = range.finite && top ? LEVELS / top : 0;
-    int8_t piece[1024], *lane = w.levels + n / PANEL * PANEL * w.depth + n % PANEL * GROUP;
+    int8_t piece[1024];
     int32_t total = 0;
     for (int64_t first = 0; first < w.in; first += sizeof piece) {
         const int64_t count = std::min<int64_t>(sizeof piece, w.in - first);
         to_levels(row + first, count, factor, 0, piece);
         for (int64_t k = 0; k < count; k++) total += piece[k];
-        for (int64_t k = 0; k < count; k += GROUP) memcpy(lane + (first + k) * PANEL, piece + k, GROUP);
+        for (int64_t k = 0; k < count; k += GROUP) memcpy(w.at(n, first + k), piece + k, GROUP);
     }
     w.scales[n] = range.finite ? top / LEVELS : NAN, w.sums[n] = total;
 }
@@ -119,19 +127,26 @@ Sample quantise_sample(const float *x, int64_t in, int8_t *levels) {
     return {range.finite ? width / LEVELS : NAN, zero};
 }
 
-template <int R> KERNEL void tile(int64_t depth, const int8_t *x, const int8_t *panel, int32_t (*totals)[PANEL]) {
+// The integer sums of R samples for the panel that begins at output `first`.
+template <int R> KERNEL void tile(const int8_t *x, const Weights &w, int64_t first, int32_t (*totals)[PANEL]) {
+    const int8_t *panel = w.at(first, 0);
     vi total[R][2] = {};
-    ONCE for (int64_t k = 0; k < depth; k += GROUP, panel += GROUP * PANEL) {
-        __builtin_prefetch(panel + AHEAD_B);
-        vi left = (vi)load((const float *)panel), right = (vi)load((const float *)panel + W);
-        HOLD(left);
-        HOLD(right);
-        UNROLL for (int r = 0; r < R; r++) {
-            int32_t group;
-            memcpy(&group, x + r * depth + k, GROUP);
-            total[r][0] += dot4(alli(group), left), total[r][1] += dot4(alli(group), right);
+    ONCE for (int64_t k = 0; k < w.depth; k += STEP, panel += GROUP * PANEL)
+        UNROLL for (int s = 0; s < STREAMS; s++) {
+            const float *vectors = (const float *)(panel + s * w.stream_B());
+            vi left = (vi)load(vectors), right = (vi)load(vectors + W);
+            HOLD(left);
+            HOLD(right);
+            UNROLL for (int r = 0; r < R; r++) {
+                int32_t group;
+                memcpy(&group, x + r * w.depth + k + s * GROUP, GROUP);
+                UNROLL for (int n = 0; n < 2; n++) {
+                    vi next = total[r][n] + dot4(alli(group), n ? right : left);
+                    HOLD(next);  // or the compiler reorders these sums, and spills
+                    total[r][n] = next;
+                }
+            }
         }
-    }
     UNROLL for (int r = 0; r < R; r++)
         UNROLL for (int n = 0; n < 2; n++) store((float *)totals[r] + n * W, (v)total[r][n]);
 }
@@ -158,7 +173,7 @@ EXPORT void mh_int8_quantise(int64_t in, int64_t out, const float *weight, int8_
     });
 }
 
-// `workspace` has a Sample and `in` bytes, rounded up to whole groups, for each sample. `bias` may be null.
+// `workspace` has a Sample and `in` bytes, rounded up to whole steps, for each sample. `bias` may be null.
 // Returns whether a watched number of `weight` has changed since it was quantised; y is of the old weight then.
 EXPORT int mh_int8_forward(int64_t count, int64_t in, int64_t out, const float *x, const float *weight,
                            const float *bias, int8_t *memory, float *y, void *workspace, int threads) {
@@ -177,7 +192,7 @@ EXPORT int mh_int8_forward(int64_t count, int64_t in, int64_t out, const float *
             for (int64_t m = first; m < end; m += ROWS) {
                 alignas(64) int32_t totals[ROWS][PANEL];
                 const int64_t rows = std::min(ROWS, end - m);
-                TILES[rows - 1](w.depth, levels + m * w.depth, w.levels + n * w.depth, totals);
+                TILES[rows - 1](levels + m * w.depth, w, n, totals);
                 for (int64_t r = 0; r < rows; r++) to_floats(totals[r], samples[m + r], w, n, bias, y + (m + r) * out);
             }
         }
