@@ -13,6 +13,7 @@ from typing import Any
 
 from manyhands.catalogue import module_of
 from manyhands.errors import BadInput, InvalidPlan, Problem, UnknownName
+from manyhands.models import returns_loss
 from manyhands.number_checks import is_positive, is_whole
 
 #: Epochs of a task that gives neither epochs nor steps: quick, and enough to see the loss fall.
@@ -33,7 +34,8 @@ class Task:
     ``perceptron(hidden=50)``, ``my_pkg.module:factory``) or an importable callable; model and data may also be live
     objects.
 
-    loss             None: the model returns its own loss
+    loss             None: the model returns its own loss. For a model that declares ``returns_loss``, as ``rbm`` does,
+                     the default becomes None
     clip             the largest allowed norm of all gradients together
     batch_size       the global batch: samples that all workers together process in a step
     epochs, steps    the length of the run; give one of them
@@ -62,6 +64,10 @@ class Task:
     ema: float | None = None
     nonfinite: str = "stop"
 
+    def __post_init__(self) -> None:
+        if returns_loss(self.model) and self.loss == Task.loss:
+            object.__setattr__(self, "loss", None)
+
     def problems(self) -> list[Problem]:
         """Return what is wrong with the numbers; names are looked up when the task is resolved."""
         problems = []
@@ -84,6 +90,7 @@ class Task:
         if self.epochs is not None and self.steps is not None:
             asked = f"epochs={self.epochs} and steps={self.steps}"
             problems.append(Problem(asked, "a run has only one length.", "Give one of them."))
+        check("loss", not returns_loss(self.model), "this model returns its own loss.", "Leave loss out.")
         check("seconds", is_positive(self.seconds), "the training time is a positive number.", "E.g. seconds=60.")
         check(
             "target_accuracy",

@@ -6,6 +6,7 @@ an entry as text, ``cnn`` or ``perceptron(hidden=100)``, and your own as ``my_pk
 package does not import torch.
 """
 
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from manyhands.catalogue import Catalogue
@@ -20,6 +21,8 @@ models = Catalogue(
         "sparse_logistic": "manyhands.models.sparse_logistic:sparse_logistic",
         "factorisation": "manyhands.models.factorisation:factorisation",
         "perceptron": "manyhands.models.perceptron:perceptron",
+        "backpropagation": "manyhands.operators.backpropagation:Backpropagation",
+        "rbm": "manyhands.operators.boltzmann:RBM",
         "cnn": "manyhands.models.cnn:cnn",
         "alexnet": "manyhands.models.alexnet:alexnet",
         "gpt": "manyhands.models.gpt:gpt",
@@ -27,6 +30,8 @@ models = Catalogue(
         "tree_rnn": "manyhands.partition.ampnet.tree:tree_rnn",
     },
 )
+#: The models that declare ``returns_loss``. They are named here because a `Task` is made without importing torch.
+RETURN_LOSS = ("rbm",)
 
 loss_functions = Catalogue(
     "loss",
@@ -86,7 +91,22 @@ schedule_classes = Catalogue(
     },
 )
 
-__all__ = ["build", "loss_functions", "metric_functions", "models", "optimizer_classes", "schedule_classes"]
+__all__ = [
+    "build",
+    "loss_functions",
+    "metric_functions",
+    "models",
+    "optimizer_classes",
+    "returns_loss",
+    "schedule_classes",
+]
+
+
+def returns_loss(spec: object) -> bool:
+    """Whether a model, given as text, class or module, is known to return its own loss."""
+    if isinstance(spec, str):
+        return any(spec.partition("(")[0].strip() in (name, models[name]) for name in RETURN_LOSS)
+    return getattr(spec.func if isinstance(spec, partial) else spec, "returns_loss", False) is True
 
 
 def __getattr__(name: str) -> Any:

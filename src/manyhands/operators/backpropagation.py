@@ -1,0 +1,184 @@
+"""A perceptron whose backpropagation is written out: sample by sample, and the same as matrix products.
+
+For one sample each weight is read for a single multiplication. With a batch's samples as the rows of matrices, the same
+formulas become three matrix products a layer, which a BLAS or a GPU runs in parallel.
+
+                 one sample                            a batch
+    forward      a' = f(W a + b)                       A' = f(A Wᵀ + b)
+    gradients    dW += δ' aᵀ,  db += δ'                dW = Δ'ᵀ A,  db = Σ rows of Δ'
+    backward     δ = (Wᵀ δ') ∘ f′                      Δ = (Δ' W) ∘ f′
+
+a and a' are a layer's inputs and outputs; δ and δ' are the loss's gradients before the f that made them. The last layer
+has no f, and its δ' comes from the loss, so any loss will do.
+
+Sierra-Canto, Madera-Ramírez and Uc-Cetina (2010), "Parallel training of a back-propagation neural network using CUDA".
+
+Both forms cost up to 6 operations for each weight and sample, and keep every layer's inputs. Both equal autograd up to
+the order of sums: the weights do not change between the samples of a batch.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from itertools import pairwise
+from math import prod
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor, nn
+from torch.nn import functional as F
+
+from manyhands.catalogue import Reference
+from manyhands.errors import BadInput, UnknownName
+from manyhands.models.input_shape import as_rows, sample_shape
+from manyhands.number_checks import whole
+from manyhands.operators.kernels import is_watched
+
+Tensors = Sequence[Tensor]
+
+
+class Activation(NamedTuple):
+    """A function f, which works in place, and its slope f′ in terms of its output."""
+
+    apply_: Callable[[Tensor], Tensor]
+    slope: Callable[[Tensor], Tensor]
+
+
+ACTIVATIONS = {
+    "relu": Activation(torch.relu_, torch.sign),
+    "tanh": Activation(torch.tanh_, lambda a: 1 - a * a),
+    "sigmoid": Activation(torch.sigmoid_, lambda a: a * (1 - a)),
+}
+MATRICES, SAMPLES = FORMS = ("matrices", "samples")
+
+
+def reference(rows: Tensor, weights: Tensors, biases: Tensors, f: Activation) -> Tensor:
+    """The outputs in plain torch, for autograd to differentiate."""
+    return forward_pass(rows, weights, biases, f)[-1]
+
+
+def forward_pass(a: Tensor, weights: Tensors, biases: Tensors, f: Activation) -> list[Tensor]:
+    """The inputs of every layer, then the outputs; for one sample or for a batch."""
+    layers = [a]
+    for weight, bias in zip(weights[:-1], biases[:-1], strict=True):
+        layers.append(f.apply_(F.linear(layers[-1], weight, bias)))
+    return [*layers, F.linear(layers[-1], weights[-1], biases[-1])]
+
+
+def backward_by_samples(deltas: Tensor, inputs: Tensors, weights: Tensors, f: Activation) -> list[Tensor]:
+    """The first layer's Δ', every dW and every db, from the last layer's Δ' and the ``inputs`` of every layer."""
+    dw, db = [torch.zeros_like(w) for w in weights], [w.new_zeros(len(w)) for w in weights]
+    first = deltas.new_empty(len(deltas), len(weights[0]))
+    for sample in range(len(deltas)):
+        delta = deltas[sample]
+        for layer in reversed(range(len(weights))):
+            a = inputs[layer][sample]
+            dw[layer].addr_(delta, a)
+            db[layer].add_(delta)
+            if layer:
+                delta = (delta @ weights[layer]).mul_(f.slope(a))
+        first[sample] = delta
+    return [first, *dw, *db]
+
+
+def backward_by_matrices(deltas: Tensor, inputs: Tensors, weights: Tensors, f: Activation) -> list[Tensor]:
+    """The same as `backward_by_samples`, for all samples at once."""
+    dw, db = [], []
+    for layer in reversed(range(len(weights))):
+        dw.append(deltas.T @ inputs[layer])
+        db.append(deltas.sum(0))
+        if layer:
+            deltas = (deltas @ weights[layer]).mul_(f.slope(inputs[layer]))
+    return [deltas, *reversed(dw), *reversed(db)]
+
+
+class Backpropagation(nn.Module):
+    """A perceptron with its own backward pass, by matrix products or sample by sample; ``(n, *inputs) → (n, classes)``.
+
+    ``form`` is ``matrices`` or ``samples``. The other options are those of ``perceptron``, and so are the first weights
+    for the same seed. Under autocast and torch's transforms autograd differentiates it. No pipeline can cut it.
+    """
+
+    paper = Reference(
+        "X. Sierra-Canto, F. Madera-Ramírez, V. Uc-Cetina",
+        "Parallel training of a back-propagation neural network using CUDA",
+        2010,
+        "ICMLA",
+        survey="IV",
+    )
+
+    def __init__(
+        self,
+        inputs: tuple[int, ...],
+        classes: int,
+        *,
+        hidden: int | tuple[int, ...] = 50,
+        activation: str = "relu",
+        form: str = MATRICES,
+    ) -> None:
+        super().__init__()
+        if str(activation) not in ACTIVATIONS:
+            raise UnknownName("activation", str(activation), ACTIVATIONS)
+        if form not in FORMS:
+            raise UnknownName("form of backpropagation", str(form), FORMS)
+        sizes = hidden if isinstance(hidden, tuple | list) else (hidden,)
+        self.activation, self.form = activation, form
+        self.widths = (
+            prod(sample_shape("backpropagation", inputs)),
+            *(whole("model backpropagation: hidden", size) for size in sizes),
+            whole("model backpropagation: classes", classes),
+        )
+        for number, (n_in, n_out) in enumerate(pairwise(self.widths), 1):
+            for name, parameter in nn.Linear(n_in, n_out).named_parameters():
+                self.register_parameter(f"{name}{number}", parameter)
+
+    def layers(self) -> tuple[list[Tensor], list[Tensor]]:
+        """The weights and the biases, from the first layer to the last."""
+        numbers = range(1, len(self.widths))
+        return [getattr(self, f"weight{n}") for n in numbers], [getattr(self, f"bias{n}") for n in numbers]
+
+    def forward(self, input: Tensor) -> Tensor:
+        """The outputs, ``(n, classes)``."""
+        (weights, biases), f = self.layers(), ACTIVATIONS[self.activation]
+        if type(input).__module__.startswith("torch.fx"):
+            raise BadInput("its backward pass is one piece; model=perceptron is the same network, and can be cut")
+        rows = as_rows("backpropagation", input, self.widths[0])
+        # A dispatch mode, which `predict` counts with, sees every operator inside our function.
+        transformed = is_watched() and (torch.compiler.is_compiling() or not torch._C._len_torch_dispatch_stack())
+        if transformed or torch._C._is_any_autocast_enabled() or not len(rows):
+            return reference(rows, weights, biases, f)
+        output: Tensor = _Passes.apply(self.form, f, rows, *weights, *biases)  # type: ignore[no-untyped-call]
+        return output
+
+    def extra_repr(self) -> str:
+        """Widths and options."""
+        return f"{'-'.join(map(str, self.widths))}, activation={self.activation}, form={self.form}"
+
+
+class _Passes(torch.autograd.Function):
+    """The whole network as one node of autograd's graph."""
+
+    @staticmethod
+    def forward(ctx: Any, form: str, f: Activation, rows: Tensor, *parameters: Tensor) -> Tensor:
+        """The outputs."""
+        depth = len(parameters) // 2
+        weights, biases = parameters[:depth], parameters[depth:]
+        if form == SAMPLES:
+            samples = [forward_pass(row, weights, biases, f)[1:] for row in rows]
+            *hidden, output = (torch.stack(layer) for layer in zip(*samples, strict=True))
+        else:
+            _, *hidden, output = forward_pass(rows, weights, biases, f)
+        ctx.save_for_backward(*parameters, rows, *hidden)
+        ctx.form, ctx.f, ctx.depth = form, f, depth
+        return output
+
+    @staticmethod
+    def backward(ctx: Any, deltas: Tensor) -> tuple[Tensor | None, ...]:
+        """The gradients of the rows, the weights and the biases."""
+        saved, depth = ctx.saved_tensors, ctx.depth
+        weights, biases, inputs = saved[:depth], saved[depth : 2 * depth], saved[2 * depth :]
+        if torch.is_grad_enabled():  # a second derivative needs the graph of the hidden layers
+            inputs = forward_pass(inputs[0], weights, biases, ctx.f)
+        backward = backward_by_samples if ctx.form == SAMPLES else backward_by_matrices
+        first, *gradients = backward(deltas, inputs, weights, ctx.f)
+        return None, None, first @ weights[0] if ctx.needs_input_grad[2] else None, *gradients
