@@ -1,0 +1,184 @@
+"""The 8-bit linear layer follows its formulas, stays within its bound, and notices new weights."""
+
+import copy
+import pickle
+
+import pytest
+import torch
+from hypothesis import example, given, settings
+from hypothesis import strategies as st
+from torch import nn
+from torch.nn import functional as F
+from torch.nn.utils import parameters_to_vector, vector_to_parameters
+from torch.testing import assert_close
+
+from manyhands import data, models
+from manyhands.errors import BadInput
+from manyhands.operators.fixed_point import MOST_INPUTS, error_bound, reference
+from manyhands.operators.linear import Linear
+from tests.operators.linears import BUILDS, built, layer, needs_library, on_threads
+
+pytestmark = needs_library
+
+
+def int8(inputs, outputs, **options):
+    return layer(inputs, outputs, "int8", **options).eval().requires_grad_(False)
+
+
+@torch.no_grad()
+def check(module, x):
+    """Compare with the formulas and the bound; returns the largest share of the bound that an error has."""
+    assert module.algorithm_for(x) == "int8"
+    y, operands = module(x), (x, *module.parameters())
+    assert_close(y, reference(*operands), rtol=2e-7, atol=2e-45)  # a fused multiply-add may move the last bit
+    share = ((y - F.linear(*(t.double() for t in operands))).abs() / error_bound(*operands)).max()
+    assert share <= 1
+    return share
+
+
+@pytest.mark.parametrize("build", BUILDS)
+def test_it_follows_its_formulas_within_its_bound(build, tmp_path):
+    @settings(max_examples=40)
+    @given(st.integers(1, 11), st.integers(1, 150), st.integers(1, 70), st.integers(-4, 4), st.sampled_from([1, 1, 2]))
+    @example(131, 2101, 35, 0, 2)  # several blocks of samples
+    def holds(samples, inputs, outputs, mean, threads):
+        with on_threads(threads):
+            check(int8(inputs, outputs, bias=mean % 2 == 0), torch.randn(samples, inputs) + mean)
+
+    with built(build, "fixed_point.cpp", tmp_path):
+        holds()
+
+
+@pytest.mark.parametrize(
+    ("of_inputs", "of_weights"), [(3.4e38, 1e-42), (1e-44, 3.4e38), (1e-22, 1e-22), (3.4e38, 0.02), (0, 1), (1, 0)]
+)
+def test_any_magnitude_is_within_the_bound(of_inputs, of_weights):
+    module = int8(37, 9, bias=False)
+    module.weight.uniform_(-1, 1).mul_(of_weights)
+    check(module, torch.empty(5, 37).uniform_(-1, 1) * of_inputs)
+
+
+def test_the_longest_sums_of_the_largest_bytes_are_exact_and_longer_ones_are_torchs():
+    module, signs = int8(MOST_INPUTS, 2, bias=False), torch.tensor([[1.0], [-1.0]])
+    module.weight.copy_(signs)
+    assert module.algorithm_for(module.weight) == "int8"
+    assert torch.equal(module(module.weight), MOST_INPUTS * signs * signs.T)
+    assert int8(MOST_INPUTS + 1, 1).algorithm_for(torch.ones(MOST_INPUTS + 1)) == "torch"
+
+
+def test_a_sample_whose_ends_both_round_up_is_within_the_bound():
+    check(int8(2, 9), torch.tensor([-63.5, 63.5]))
+
+
+def test_the_bound_can_nearly_be_reached():
+    module, x = int8(1000, 1, bias=False), torch.full((1000,), 100.501)
+    x[0] = 127
+    module.weight.copy_(x)
+    assert check(module, x) > 0.99
+
+
+def test_the_typical_error_is_under_two_percent():
+    module, x = int8(512, 64), torch.randn(16, 512)
+    exact = F.linear(x, module.weight, module.bias)
+    assert (module(x) - exact).norm() < 0.02 * exact.norm()
+
+
+def test_the_bound_refuses_shapes_that_do_not_fit():
+    with pytest.raises(BadInput, match=r"input \(3, 4\), weight \(2, 5\)"):
+        error_bound(torch.ones(3, 4), torch.ones(2, 5))
+
+
+def test_a_sample_does_not_depend_on_its_batch_its_strides_or_the_threads():
+    module, x = int8(67, 35), (torch.randn(67, 14) * torch.logspace(-6, 6, 14)).T
+    alone = torch.stack([module(row) for row in x])
+    with on_threads(2):
+        assert torch.equal(module(x.view(2, 7, 67)), alone.view(2, 7, 35))
+
+
+@pytest.mark.parametrize("number", [torch.nan, torch.inf, -torch.inf])
+@pytest.mark.parametrize("place", [0, 34])
+def test_what_is_not_finite_stays_so_and_touches_nothing_else(number, place):
+    module, x = int8(35, 5), torch.randn(3, 35)
+    module.weight[0] = x[0] = 0
+    expected = module(x)
+    x[1, place] = module.weight[2, place] = number
+    expected[1] = expected[:, 2] = torch.nan
+    assert_close(module(x), expected, rtol=0, atol=0, equal_nan=True)
+
+
+def test_it_is_only_for_evaluation_without_gradients():
+    module, x = int8(8, 4), torch.randn(2, 8)
+    assert module.algorithm_for(x.clone().requires_grad_()) == module.train().algorithm_for(x) == "torch"
+    module.eval().bias.requires_grad_()
+    assert module(x).requires_grad
+    with torch.inference_mode():
+        check(module, x)
+        made_inside = int8(8, 4)
+    check(made_inside, x)
+    check(module, x)
+
+
+CHANGES = {
+    "one number in place": lambda m: m.weight[1, 77].add_(1),
+    "another parameter": lambda m: setattr(m, "weight", nn.Parameter(m.weight * 2)),
+    "other memory": lambda m: setattr(m.weight, "data", m.weight * 2),
+    "loaded": lambda m: m.load_state_dict(nn.Linear(100, 300).state_dict()),
+    "converted": lambda m: m.bfloat16().float(),
+    "through data": lambda m: m.weight.data.mul_(1.01),
+    "the bias through data": lambda m: m.bias.data.add_(1),
+    "one number through data, then eval": lambda m: (m.weight.data[1, 77].add_(1), m.eval()),
+}
+
+
+@pytest.mark.parametrize("change", CHANGES)
+def test_changed_weights_are_quantised_again(change):
+    module, x = int8(100, 300), torch.randn(2, 100)
+    module(x)
+    CHANGES[change](module)
+    check(module, x)
+
+
+@pytest.mark.parametrize(("inputs", "outputs"), [(101, 3), (35, 300)])
+def test_a_write_to_a_flat_vector_is_found_in_any_column_or_hundredth_of_the_rows(inputs, outputs):
+    module, x = int8(inputs, outputs, bias=False), torch.ones(inputs)
+    flat = parameters_to_vector(module.parameters())
+    vector_to_parameters(flat, module.parameters())
+    weight, version = flat.view(outputs, inputs), module.weight._version
+    for part in (*weight.T, *weight.unfold(0, -(-outputs // 100), 1)):
+        before = module(x)
+        part.add_(1)
+        assert not torch.equal(module(x), before)
+    assert module.weight._version == version
+
+
+def test_quantised_weights_are_kept_and_counted_but_not_saved():
+    module, x = int8(512, 256), torch.randn(2, 512)
+    module(x)
+    kept = module._quantised
+    module(x)
+    assert module._quantised is kept
+    assert kept._memory.nbytes + x.numel() <= module.workspace_B("int8", x) < 1.1 * module.weight.numel()
+    assert list(module.state_dict()) == ["weight", "bias"]
+    for other in (copy.deepcopy(module), pickle.loads(pickle.dumps(module))):
+        assert other._quantised is None
+        assert torch.equal(other(x), module(x))
+    assert module.train()._quantised is None
+
+
+@pytest.mark.slow
+def test_a_trained_perceptron_gives_the_same_answers():
+    torch.manual_seed(0)
+    splits = data.load("digits")
+    model = models.build("perceptron", inputs=splits.inputs, classes=10)
+    x, labels = splits.train.rows(torch.arange(len(splits.train)))
+    optimizer = torch.optim.Adam(model.parameters(), 0.01)
+    for _ in range(100):
+        optimizer.zero_grad()
+        F.cross_entropy(model(x), labels).backward()
+        optimizer.step()
+    exact = model.eval().requires_grad_(False)(x)
+    for module in (model.hidden1, model.output):
+        module.__class__ = Linear
+        module.use("int8")
+    assert not torch.equal(model(x), exact)
+    assert (model(x).argmax(1) == exact.argmax(1)).float().mean() >= 0.995
