@@ -1,0 +1,65 @@
+"""Convolution by its definition: for one tap after the other, a product of the shifted images with that tap's weights.
+
+    y = Σ_r Σ_s shift(x, r, s) · w[:, :, r, s]ᵀ
+
+The loops are blocked for registers and caches, as Zhang et al. 2018 describe. The images are read where they lie, so it
+needs no workspace, whatever the number of threads. It is slower than `implicit_gemm`, which copies them first.
+"""
+
+from __future__ import annotations
+
+import itertools
+
+import torch
+from torch import Tensor
+from torch.nn import functional
+
+from manyhands.catalogue import Reference
+from manyhands.operators.convolution.native import Blocks, Native, lanes
+from manyhands.operators.convolution.problem import Box, Pass, Problem, ceil_div
+from manyhands.operators.convolution.traffic import misses, used_inputs
+
+#: The sizes of the arrays in ``native/conv2d_direct.cpp``.
+PIXELS, SOURCES = 256, 64
+
+
+def reference(problem: Problem, input: Tensor, weight: Tensor) -> Tensor:
+    """The formula in plain torch."""
+    y, x, groups = problem.y, problem.x, (problem.groups, -1)
+    padded = functional.pad(input, (x.padding, x.padding, y.padding, y.padding)).unflatten(1, groups)
+    output = input.new_zeros(())
+    for r, s in itertools.product(range(y.kernel), range(x.kernel)):
+        shifted = padded[..., r * y.dilation :: y.stride, s * x.dilation :: x.stride][..., : y.output, : x.output]
+        output = output + torch.einsum("ngcij,gkc->ngkij", shifted, weight[..., r, s].unflatten(0, groups))
+    return output.flatten(1, 2)
+
+
+class Direct(Native):
+    """The definition's loops, blocked, without any workspace."""
+
+    name = "direct"
+    paper = Reference(
+        "Zhang, Franchetti and Low",
+        "High Performance Zero-Memory Overhead Direct Convolutions",
+        2018,
+        "arXiv 1809.10170",
+        survey="IV",
+    )
+    sums_in_parts = False
+
+    def blocks(self, problem: Problem, which: Pass, pixels: Box) -> Blocks:
+        return Blocks(pixels.cut(PIXELS), SOURCES)
+
+    def traffic(self, problem: Problem, cache: int) -> float:
+        box, depth = self.blocks(problem, Pass.FORWARD, problem.output_pixels)
+        boxes, panels = problem.output_pixels.pieces(box), ceil_div(problem.outputs, lanes())
+        window = min(problem.window(box).size, box.size * problem.taps) * problem.inputs
+        sums, depth = box.size * lanes(), min(depth, problem.inputs)
+        a_tap = (box.size + 2 * lanes()) * depth + sums
+        a_panel = window + problem.patch * lanes() + 2 * sums
+        a_box = problem.groups * (window + box.size * problem.outputs) + problem.weight_size + sums
+        if a_tap > cache:
+            images = boxes * problem.groups * panels * problem.patch / depth * (a_tap - depth * lanes())
+        else:
+            images = misses(cache, used_inputs(problem), (panels, a_panel)) + sums
+        return images + misses(cache, problem.weight_size, (boxes, a_box)) + problem.output_size

@@ -1,0 +1,73 @@
+"""Joins the three passes of an algorithm to autograd."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from manyhands.operators import kernels
+from manyhands.operators.convolution.algorithm import Algorithm, Tensors
+from manyhands.operators.convolution.problem import Pass, Problem
+
+#: By whether channels are last.
+FORMATS = (torch.contiguous_format, torch.channels_last)
+
+
+def convolve(algorithm: Algorithm, problem: Problem, input: Tensor, weight: Tensor, bias: Tensor | None) -> Tensor:
+    """The outputs for a batch of images with any strides."""
+    input, weight = _dense(input, problem.channels_last), _dense(weight, problem.weight_channels_last)
+    compute = _Convolution.apply if torch.is_grad_enabled() else _forward
+    output: Tensor = compute(input, weight, None if bias is None else bias.contiguous(), algorithm, problem)
+    return output
+
+
+def _dense(tensor: Tensor, channels_last: bool) -> Tensor:
+    return tensor.contiguous(memory_format=FORMATS[channels_last])
+
+
+def _empty(shape: Sequence[int], channels_last: bool) -> Tensor:
+    return torch.empty(shape, dtype=torch.float32, device="cpu", memory_format=FORMATS[channels_last])
+
+
+def _forward(input: Tensor, weight: Tensor, bias: Tensor | None, algorithm: Algorithm, problem: Problem) -> Tensor:
+    shape = problem.batch, problem.groups * problem.outputs, problem.y.output, problem.x.output
+    output = _empty(shape, problem.channels_last)
+    algorithm.compute_(problem, Pass.FORWARD, Tensors(input, weight, output, bias))
+    return output
+
+
+class _Convolution(torch.autograd.Function):
+    @staticmethod
+    def forward(
+        ctx: Any, input: Tensor, weight: Tensor, bias: Tensor | None, algorithm: Algorithm, problem: Problem
+    ) -> Tensor:
+        ctx.save_for_backward(input, weight)
+        ctx.call = algorithm, problem, (input.shape, weight.shape)
+        return _forward(input, weight, bias, algorithm, problem)
+
+    @staticmethod
+    def backward(ctx: Any, gradient: Tensor) -> tuple[Tensor | None, ...]:
+        input, weight = ctx.saved_tensors
+        algorithm, problem, shapes = ctx.call
+        needed = ctx.needs_input_grad[:3]
+        # Hooks on saved tensors and assignments to `.data` may have changed dtypes, shapes and strides since forward.
+        usable = kernels.can_compute(gradient, input, weight) and (input.shape, weight.shape) == shapes
+        if torch.is_grad_enabled() or not usable:
+            _, _, _, stride, padding, dilation = zip(problem.y, problem.x, strict=True)
+            settings = weight.shape[:1], stride, padding, dilation, False, (0, 0), problem.groups
+            results = torch.ops.aten.convolution_backward(gradient, input, weight, *settings, needed)
+            return *(result if need else None for result, need in zip(results, needed, strict=True)), None, None
+        input, weight = _dense(input, problem.channels_last), _dense(weight, problem.weight_channels_last)
+        gradient = _dense(gradient, problem.channels_last)
+        of_bias = gradient.sum((0, 2, 3)) if needed[2] else None
+        of_input = of_weight = None
+        if needed[1]:
+            of_weight = _empty(weight.shape, problem.weight_channels_last)
+            algorithm.compute_(problem, Pass.WEIGHT_GRADIENT, Tensors(input, of_weight, gradient))
+        if needed[0]:  # last, so that the layer before finds it in the cache
+            of_input = _empty(input.shape, problem.channels_last)
+            algorithm.compute_(problem, Pass.INPUT_GRADIENT, Tensors(of_input, weight, gradient))
+        return of_input, of_weight, of_bias, None, None

@@ -1,0 +1,129 @@
+"""Convolution as one product of matrices: each patch is copied into a column (Chellapilla et al. 2006).
+
+    y = w · columns        ∂w = ∂y · columnsᵀ        ∂x = the columns of wᵀ · ∂y, added to where they came from
+
+It takes every convolution and is plain torch; BLAS multiplies. The columns are R·S / σ² times as large as the inputs,
+and the workspace also holds a padded copy of the inputs and a reordered copy of the outputs.
+"""
+
+from __future__ import annotations
+
+import itertools
+from abc import abstractmethod
+
+import torch
+from torch import Tensor
+
+from manyhands.catalogue import Reference
+from manyhands.operators.convolution.algorithm import Algorithm, Tensors
+from manyhands.operators.convolution.problem import FLOAT_B, Axis, Box, Pass, Problem
+from manyhands.operators.convolution.traffic import misses, product_rereads
+
+
+class Unrolled(Algorithm):
+    """Builds the columns of one box of outputs after the other."""
+
+    @abstractmethod
+    def box(self, problem: Problem) -> Box:
+        """The outputs whose columns exist at the same time."""
+
+    def workspace_B(self, problem: Problem, which: Pass) -> int:
+        return FLOAT_B * sum(_sizes(problem, self.box(problem)))
+
+    def compute_(self, problem: Problem, which: Pass, tensors: Tensors) -> None:
+        input, weight, output, bias = tensors
+        box = self.box(problem)
+        workspace = input.new_empty(sum(_sizes(problem, box)))
+        if which is not Pass.FORWARD:
+            (input if which is Pass.INPUT_GRADIENT else weight).zero_()
+        for n, top, left in itertools.product(*map(range, (0, 0, 0), problem.output_pixels, box)):
+            outputs = output[n : n + box.images, :, top : top + box.height, left : left + box.width]
+            _compute_box_(
+                problem, which, Tensors(input[n : n + box.images], weight, outputs, bias), top, left, workspace
+            )
+
+    def traffic(self, problem: Problem, cache: int) -> float:
+        box = self.box(problem)
+        boxes = problem.output_pixels.pieces(box)
+        window, columns, products = _sizes(problem, box)
+        a_product = columns + products + problem.weight_size
+        each_box = boxes, a_product + 2 * window + products
+        return (
+            problem.input_size
+            + problem.output_size
+            + misses(cache, problem.weight_size, each_box)
+            + misses(cache, window, each_box, (2, columns / 2), (1.5, window))
+            + misses(cache, columns + products, each_box, (2, a_product))
+            + boxes * problem.groups * product_rereads(cache, problem.outputs, box.size, problem.patch)
+        )
+
+
+class Im2col(Unrolled):
+    """The patches of the whole batch as one matrix."""
+
+    name = "im2col"
+    paper = Reference(
+        "Chellapilla, Puri and Simard",
+        "High Performance Convolutional Neural Networks for Document Processing",
+        2006,
+        survey="IV",
+    )
+
+    def box(self, problem: Problem) -> Box:
+        return problem.output_pixels
+
+
+def _sizes(problem: Problem, box: Box) -> tuple[int, ...]:
+    """Numbers in the padded inputs, the columns and the products of one box."""
+    a_group = problem.window(box).size * problem.inputs, box.size * problem.patch, box.size * problem.outputs
+    return tuple(problem.groups * size for size in a_group)
+
+
+def _overlap(axis: Axis, first: int, outputs: int) -> tuple[slice, slice]:
+    """Where the images and the window of some outputs overlap: in the images, and in the window."""
+    corner = first * axis.stride - axis.padding
+    start = max(corner, 0)
+    stop = max(start, min(corner + axis.window(outputs), axis.input))
+    return slice(start, stop), slice(start - corner, stop - corner)
+
+
+def _compute_box_(problem: Problem, which: Pass, tensors: Tensors, top: int, left: int, workspace: Tensor) -> None:
+    """One box: ``tensors`` has its images and its outputs, which begin at (top, left)."""
+    input, weight, output, bias = tensors
+    y, x, groups = problem.y, problem.x, problem.groups
+    input, output = input.transpose(0, 1), output.transpose(0, 1)
+    box = Box(*output.shape[1:])
+    sizes = _sizes(problem, box)
+    window, columns, products = workspace[: sum(sizes)].split_with_sizes(sizes)
+    window = window.view(-1, *problem.window(box)).zero_()
+    columns, products = columns.view(groups, -1, box.size), products.view(groups, -1, box.size)
+    (rows, window_rows), (places, window_places) = _overlap(y, top, box.height), _overlap(x, left, box.width)
+    input, inside = input[..., rows, places], window[..., window_rows, window_places]
+
+    patches = window.unfold(2, y.window(1), y.stride).unfold(3, x.window(1), x.stride)
+    patches = patches[..., :: y.dilation, :: x.dilation].permute(0, 4, 5, 1, 2, 3)
+    patches = patches.view(groups, -1, y.kernel, x.kernel, *box)
+    if problem.weight_channels_last:  # the columns follow the weights' order, which saves a copy of those
+        weight, unrolled = weight.movedim(1, 3), columns.view(groups, y.kernel, x.kernel, -1, *box).movedim(3, 1)
+    else:
+        unrolled = columns.view(patches.shape)
+    weight = weight.view(-1).view(groups, problem.outputs, problem.patch)
+
+    if which is not Pass.FORWARD:
+        products.view(output.shape).copy_(output)
+    if which is Pass.INPUT_GRADIENT:
+        torch.bmm(weight.mT, products, out=columns)
+        for r, s in itertools.product(range(y.kernel), range(x.kernel)):
+            patches[:, :, r, s].add_(unrolled[:, :, r, s])
+        input.add_(inside)
+        return
+    inside.copy_(input)
+    unrolled.copy_(patches)
+    if which is Pass.WEIGHT_GRADIENT:
+        weight.baddbmm_(products, columns.mT)
+        return
+    products = torch.bmm(weight, columns, out=products).view(output.shape)
+    if bias is None:
+        output.copy_(products)
+    else:
+        torch.add(products, bias.view(-1, 1, 1, 1), out=output)

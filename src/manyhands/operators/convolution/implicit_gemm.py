@@ -1,0 +1,70 @@
+"""Convolution as a product with the matrix of patches, which is never built (Chetlur et al. 2014).
+
+    patches[pixel, (c, r, s)] = x[pixel_offset[pixel] + tap_offset[c, r, s]]
+    y = patches · wᵀ        ∂w = ∂yᵀ · patches
+
+The gradient of the inputs is the same product over ∂y, once for each remainder of a pixel's place by the stride, so
+that no inserted zeros are multiplied. It takes every convolution. The workspace is a padded copy of the inputs under
+one box of pixels and one panel of weights for each thread, about a megabyte whatever the batch.
+"""
+
+from __future__ import annotations
+
+import torch
+from torch import Tensor
+from torch.nn import functional
+
+from manyhands.catalogue import Reference
+from manyhands.operators.convolution.native import Blocks, Native, Sides, lanes
+from manyhands.operators.convolution.problem import Box, Pass, Problem, ceil_div
+from manyhands.operators.convolution.traffic import misses, used_inputs
+
+#: Numbers in the copy of the sources: half of a second cache of 512 kB.
+STAGED = 65_536
+#: Pixels in a box. Each box reorders the weights again, which costs as much as about ten pixels.
+FEWEST, MOST = 400, 1024
+#: Numbers in the piece of a panel that stays in the first cache: half of 32 kB.
+PIECE = 4096
+
+
+def reference(problem: Problem, input: Tensor, weight: Tensor) -> Tensor:
+    """The formula in plain torch: the patches are a view."""
+    y, x, groups = problem.y, problem.x, (problem.groups, -1)
+    padded = functional.pad(input, (x.padding, x.padding, y.padding, y.padding))
+    patches = padded.unfold(2, y.window(1), y.stride).unfold(3, x.window(1), x.stride)
+    patches = patches[..., :: y.dilation, :: x.dilation].unflatten(1, groups)
+    return torch.einsum("ngcijrs,gkcrs->ngkij", patches, weight.unflatten(0, groups)).flatten(1, 2)
+
+
+class ImplicitGemm(Native):
+    """A product of matrices that reads the patches through tables of offsets."""
+
+    name = "implicit_gemm"
+    paper = Reference(
+        "Chetlur et al.", "cuDNN: Efficient Primitives for Deep Learning", 2014, "arXiv 1410.0759", survey="IV"
+    )
+
+    def blocks(self, problem: Problem, which: Pass, pixels: Box) -> Blocks:
+        strides = problem.y.stride * problem.x.stride
+        back = which is Pass.INPUT_GRADIENT
+        fitting = STAGED // (Sides.of(problem, which).sources * (1 if back else min(strides, problem.taps)))
+        most = min(max(fitting, FEWEST), MOST) * (min(strides, 4) if back else 1)
+        return Blocks(pixels.cut(most), PIECE // lanes())
+
+    def traffic(self, problem: Problem, cache: int) -> float:
+        box, depth = self.blocks(problem, Pass.FORWARD, problem.output_pixels)
+        boxes, panels = problem.output_pixels.pieces(box), ceil_div(problem.outputs, lanes())
+        window = (box if problem.taps == 1 else problem.window(box)).size * problem.inputs
+        weights, sums, pieces = problem.patch * lanes(), box.size * lanes(), ceil_div(problem.patch, depth)
+        a_piece = (window + weights) / pieces + sums
+        a_panel = window + 2 * (weights + sums)
+        a_box = window + problem.groups * (window + box.size * problem.outputs) + problem.weight_size
+        all_panels = boxes * problem.groups * panels, a_panel
+        return (
+            used_inputs(problem)
+            + problem.output_size
+            + misses(cache, problem.weight_size, (boxes, a_box))
+            + misses(cache, window, (boxes * problem.groups, window + a_panel), (panels + 1, a_panel))
+            + misses(cache, weights, all_panels, (2, weights + a_piece))
+            + misses(cache, sums, all_panels, (pieces + 1, a_piece))
+        )

@@ -1,0 +1,173 @@
+"""`torch.nn.Conv2d` with a choice of algorithms, each with its workspace and its traffic."""
+
+from __future__ import annotations
+
+import functools
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor, nn
+from torch.nn import functional
+
+from manyhands.catalogue import Reference
+from manyhands.errors import BadInput
+from manyhands.operators import convolution, kernels
+from manyhands.operators.convolution.algorithm import named
+from manyhands.operators.convolution.function import FORMATS, convolve
+from manyhands.operators.convolution.problem import FLOAT_B, Axis, Pass, Problem
+from manyhands.operators.convolution.rule import likely_fastest
+from manyhands.operators.convolution.traffic import lower_bound
+from manyhands.operators.operator import AUTO, TORCH, Operator
+
+Sizes = tuple[int, ...]
+
+
+class _Call(NamedTuple):
+    problem: Problem
+    #: What `pad` adds first, since the algorithms pad only with zeros and equally on both sides. Empty if nothing.
+    edges: Sizes
+
+
+class Conv2d(Operator, nn.Conv2d):
+    """Convolution of images: direct, as a product of matrices, by FFT or by Winograd's algorithm.
+
+    ``Conv2d(64, 64, 3, padding=1, algorithm="winograd4")`` takes torch's arguments and gives torch's results up to
+    rounding, in the same layout. Torch computes the calls that the algorithm does not take.
+    """
+
+    paper = Reference(
+        "Chetlur et al.", "cuDNN: Efficient Primitives for Deep Learning", 2014, "arXiv 1410.0759", survey="IV"
+    )
+    replaces = nn.Conv2d
+    algorithms = convolution.algorithms
+
+    def forward(self, input: Tensor) -> Tensor:
+        # This decides as `algorithm_for` does, but reads the parameters and examines the call only once.
+        weight, bias, name = self.weight, self.bias, self.algorithm
+        call = None if name == TORCH else self._examine(input, weight, bias)
+        if call is not None and name == AUTO:
+            name = likely_fastest(call.problem)
+        if call is None or name == TORCH or not named(name).takes(call.problem):
+            return self._conv_forward(input, weight, bias)
+        batch = input if input.dim() == 4 else input.unsqueeze(0)
+        if call.edges:
+            batch = functional.pad(batch, call.edges, "constant" if self.padding_mode == "zeros" else self.padding_mode)
+        output = convolve(named(name), call.problem, batch, weight, bias)
+        return output if input.dim() == 4 else output.squeeze(0)
+
+    def problem(self, *inputs: Any) -> Problem | None:
+        """The sizes of this call; None if only torch can compute it."""
+        call = self._examine(inputs[0], self.weight, self.bias) if len(inputs) == 1 else None
+        return None if call is None else call.problem
+
+    def takes(self, algorithm: str, *inputs: Any) -> bool:
+        problem = self.problem(*inputs)
+        return problem is not None and algorithm in self.algorithms and named(algorithm).takes(problem)
+
+    def by_rule(self, *inputs: Any) -> str:
+        problem = self.problem(*inputs)
+        return TORCH if problem is None else likely_fastest(problem)
+
+    def workspace_B(self, algorithm: str, *inputs: Any) -> int:
+        """As `Operator.workspace_B`. It assumes that the outputs' gradient comes in the outputs' layout."""
+        if not self.takes(algorithm, *inputs):
+            able = ", ".join(name for name in self.algorithms if self.takes(name, *inputs)) or "none"
+            raise BadInput(
+                f"The workspace of {algorithm!r} in {self}: it is known only for an algorithm that takes the call. "
+                f"Those that take it: {able}."
+            )
+        input, weight = inputs[0], self.weight
+        call = self._examine(input, weight, self.bias)
+        assert call is not None
+        problem = call.problem
+        learning = torch.is_grad_enabled()
+        needed = True, learning and input.requires_grad, learning and weight.requires_grad
+        batch = input if input.dim() == 4 else input.unsqueeze(0)
+        copies = int(not batch.is_contiguous(memory_format=FORMATS[problem.channels_last]))
+        if call.edges:  # the padded images, and their gradient or a copy in the other layout
+            copies = 2 if needed[Pass.INPUT_GRADIENT] or copies or problem.channels_last else 1
+        weight_copies = int(not weight.is_contiguous(memory_format=FORMATS[problem.weight_channels_last]))
+        copies_B = FLOAT_B * (copies * problem.input_size + weight_copies * problem.weight_size)
+        return copies_B + max(named(algorithm).workspace_B(problem, which) for which in Pass if needed[which])
+
+    def traffic_B(self, algorithm: str, cache_B: int, *inputs: Any) -> tuple[float, float | None] | None:
+        if cache_B < 3 * FLOAT_B:
+            raise BadInput(
+                f"Traffic for a cache of {cache_B} bytes: a cache holds at least the three numbers of one product. "
+                "Give its size in bytes, e.g. 524288."
+            )
+        problem, cache = self.problem(*inputs), cache_B // FLOAT_B
+        if problem is None:
+            return None
+        own_B = FLOAT_B * named(algorithm).traffic(problem, cache) if self.takes(algorithm, *inputs) else None
+        return FLOAT_B * lower_bound(problem, cache), own_B
+
+    def _examine(self, input: Any, weight: Any, bias: Tensor | None) -> _Call | None:
+        if input is None or weight is None or not kernels.can_compute(input, weight, bias):
+            return None
+        if input.dim() == 3:
+            input = input.unsqueeze(0)
+        if input.dim() != 4 or weight.dim() != 4 or (bias is not None and bias.shape != weight.shape[:1]):
+            return None
+        # With another mode than zeros, torch ignores later changes of `padding`.
+        padding = self.padding if self.padding_mode == "zeros" else tuple(self._reversed_padding_repeated_twice)
+        settings = self.stride, padding, self.dilation, self.groups, self.padding_mode, torch.get_num_threads()
+        try:
+            return _call(input.shape, input.stride(), weight.shape, weight.stride(), *settings)
+        except (TypeError, ValueError):  # a setting is no pair of integers; torch accepts some of those
+            return None
+
+
+@functools.lru_cache(maxsize=4096)
+def _call(
+    shape: Sizes,
+    strides: Sizes,
+    weight_shape: Sizes,
+    weight_strides: Sizes,
+    stride: Sizes,
+    padding: str | Sizes,
+    dilation: Sizes,
+    groups: int,
+    mode: str,
+    threads: int,
+) -> _Call | None:
+    """The problem, or None if the sizes do not fit together."""
+    outputs, inputs, *kernel = weight_shape
+    reaches = [(size - 1) * step for size, step in zip(kernel, dilation, strict=True)]
+    if not isinstance(padding, str):
+        sides = [(p, p) for p in padding] if mode == "zeros" else [padding[2:], padding[:2]]
+    elif padding == "valid" or (padding == "same" and stride == (1, 1)):
+        sides = [(reach // 2, reach - reach // 2) if padding == "same" else (0, 0) for reach in reaches]
+    else:
+        return None
+    (top, bottom), (left, right) = sides
+    edges = left, right, top, bottom
+    if any(type(n) is not int or not 0 <= n < 2**24 for n in (*edges, *stride, *dilation, groups)):
+        return None
+    if min(*stride, *dilation, groups) < 1 or shape[1] != groups * inputs or outputs % groups:
+        return None
+    pads_first = mode != "zeros" or top != bottom or left != right
+    y, x = (
+        Axis(
+            size + sum(side) * pads_first,
+            (size + sum(side) - reach - 1) // s + 1,
+            k,
+            s,
+            0 if pads_first else side[0],
+            d,
+        )
+        for size, side, reach, k, s, d in zip(shape[2:], sides, reaches, kernel, stride, dilation, strict=True)
+    )
+    if min(y.output, x.output) < 1:
+        return None
+    weight_last = _is_channels_last(weight_shape, weight_strides)
+    last = weight_last or (_is_channels_last(shape, strides) and mode != "circular")  # which pads into a new tensor
+    problem = Problem(shape[0], groups, inputs, outputs // groups, y, x, last, weight_last, threads)
+    return _Call(problem, edges if pads_first else ())
+
+
+def _is_channels_last(shape: Sizes, strides: Sizes) -> bool:
+    """Whether torch takes these strides for channels_last. They need not be dense, and in doubt it does not."""
+    image, channel, row, column = strides
+    ordered = column >= channel * shape[1] and row >= column * shape[3] and image >= row * shape[2]
+    return ordered and channel > 0 and row * shape[2] != channel

@@ -1,0 +1,128 @@
+"""What the algorithms in the native library share: how a pass is cut into blocks and jobs, and how it is called.
+
+A pass reads *sources* and writes *targets*: the inputs and the outputs, or the reverse for the gradient of the inputs.
+The targets' pixels are cut into boxes, their channels into panels of `lanes` channels. See ``native/conv2d_job.h``.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import functools
+from abc import abstractmethod
+from typing import ClassVar, NamedTuple
+
+import torch
+
+from manyhands.operators import kernels
+from manyhands.operators.convolution.algorithm import Algorithm, Tensors
+from manyhands.operators.convolution.problem import FLOAT_B, Box, Pass, Problem, ceil_div
+
+#: A thread is worth waking for this many products, about 10 µs of work.
+PRODUCTS_A_THREAD = 400_000
+
+
+class Sides(NamedTuple):
+    """A pass's source and target channels in one group, and the targets' pixels."""
+
+    sources: int
+    targets: int
+    pixels: Box
+
+    @classmethod
+    def of(cls, problem: Problem, which: Pass) -> Sides:
+        """Of one pass."""
+        if which is Pass.INPUT_GRADIENT:
+            return cls(problem.outputs, problem.inputs, problem.input_pixels)
+        return cls(problem.inputs, problem.outputs, problem.output_pixels)
+
+
+class Blocks(NamedTuple):
+    """The pixels that are computed together, and how many terms of a sum are added in registers."""
+
+    box: Box
+    depth: int
+
+
+class Native(Algorithm):
+    """An algorithm whose passes are one function of the native library."""
+
+    #: Whether threads may divide the pixels for the weights' gradient, which takes a copy of it for each.
+    sums_in_parts: ClassVar[bool] = True
+
+    @abstractmethod
+    def blocks(self, problem: Problem, which: Pass, pixels: Box) -> Blocks:
+        """The blocks in which one thread computes these pixels."""
+
+    def function(self, problem: Problem) -> str:
+        """The name that the library exports."""
+        return f"mh_conv2d_{self.name}"
+
+    def panels(self, problem: Problem, which: Pass) -> int:
+        """Into how many pieces the target channels can be divided."""
+        return problem.groups * ceil_div(Sides.of(problem, which).targets, lanes())
+
+    def workspace_B(self, problem: Problem, which: Pass) -> int:
+        plan = _plan(self, problem, which)
+        return plan.workspace_B + plan.partial_sums * problem.weight_size * FLOAT_B
+
+    def compute_(self, problem: Problem, which: Pass, tensors: Tensors) -> None:
+        plan = _plan(self, problem, which)
+        input, weight, output, bias = tensors
+        workspace = input.new_empty(plan.workspace_B // FLOAT_B)
+        if plan.partial_sums:
+            weight = input.new_empty(plan.partial_sums, problem.weight_size)
+        addresses = input.data_ptr(), weight.data_ptr(), output.data_ptr(), kernels.address(bias)
+        kernels.kernel(plan.function, "pppppp", "l")(plan.numbers, *addresses, workspace.data_ptr())
+        if plan.partial_sums:
+            flat = tensors.weight.as_strided((problem.weight_size,), (1,))
+            torch.add(weight[0], weight[1], out=flat)
+            for part in range(2, plan.partial_sums):
+                flat += weight[part]
+
+
+def lanes() -> int:
+    """The channels in a panel: two vectors of this processor."""
+    return int(kernels.kernel("mh_conv2d_lanes", "", "i")())
+
+
+class _Plan(NamedTuple):
+    function: str
+    numbers: ctypes.Array[ctypes.c_int64]
+    workspace_B: int
+    partial_sums: int
+
+
+@functools.lru_cache(maxsize=4096)
+def _plan(algorithm: Native, problem: Problem, which: Pass) -> _Plan:
+    pixels = Sides.of(problem, which).pixels
+    parts, slices = _jobs(algorithm, problem, which)
+    box, depth = algorithm.blocks(problem, which, pixels.cut(ceil_div(pixels.size, parts)))
+    parts = min(parts, pixels.pieces(box))
+    layouts = problem.channels_last, problem.weight_channels_last
+    sizes = problem.batch, problem.groups, problem.inputs, problem.outputs
+    fields = which, *sizes, *layouts, *problem.y, *problem.x, *box, depth, parts, slices
+    numbers, function = (ctypes.c_int64 * len(fields))(*fields), algorithm.function(problem)
+    workspace_B = kernels.kernel(function, "pppppp", "l")(numbers, None, None, None, None, None)
+    return _Plan(function, numbers, workspace_B, parts if which is Pass.WEIGHT_GRADIENT and parts > 1 else 0)
+
+
+def _jobs(algorithm: Native, problem: Problem, which: Pass) -> tuple[int, int]:
+    """Into how many parts the pixels are divided, and into how many slices the panels."""
+    sources, _, pixels = Sides.of(problem, which)
+    products = problem.output_size * max(problem.patch, 32)  # storing an output takes as long as 32 products
+    threads = max(1, min(problem.threads, products // PRODUCTS_A_THREAD))
+    panels = algorithm.panels(problem, which)
+    if which is Pass.WEIGHT_GRADIENT and not algorithm.sums_in_parts:
+        return 1, min(threads, panels)
+
+    def longest_job(jobs: tuple[int, int]) -> float:
+        """In the time of one product. Each part moves the weights again, and each slice its groups' sources."""
+        parts, slices = jobs
+        piece = pixels.cut(ceil_div(pixels.size, parts))
+        of_pixels = ceil_div(pixels.pieces(piece), parts) * piece.size / pixels.size
+        of_panels = ceil_div(panels, slices) / panels
+        weights = problem.weight_size * of_panels * (3 if which is Pass.WEIGHT_GRADIENT and parts > 1 else 1)
+        moved = weights + pixels.size * of_pixels * sources * ceil_div(problem.groups, slices)
+        return products * of_pixels * of_panels + 32 * moved
+
+    return min(((threads // slices, slices) for slices in range(1, min(threads, panels) + 1)), key=longest_job)

@@ -1,0 +1,122 @@
+"""The sizes of one call of a convolution, from which algorithms decide and count.
+
+    y[n, k, i, j] = bias[k] + Σ_c Σ_r Σ_s x[n, c, σ·i + δ·r − p, σ·j + δ·s − p] · w[k, c, r, s]
+
+σ is the stride, δ the dilation and p the padding; x is zero beyond its edges, and c runs over the group of k. A place
+(r, s) in the kernel is a *tap*, and the inputs that one output needs are its *patch*.
+"""
+
+from __future__ import annotations
+
+from enum import IntEnum
+from typing import NamedTuple
+
+FLOAT_B = 4
+
+
+class Pass(IntEnum):
+    """What is computed. The numbers are those of ``native/conv2d_job.h``."""
+
+    FORWARD = 0
+    INPUT_GRADIENT = 1
+    WEIGHT_GRADIENT = 2
+
+
+class Axis(NamedTuple):
+    """Sizes along the height or the width."""
+
+    input: int
+    output: int
+    kernel: int
+    stride: int
+    padding: int
+    dilation: int
+
+    def window(self, outputs: int) -> int:
+        """How many padded inputs lie under this many neighbouring outputs."""
+        return (outputs - 1) * self.stride + (self.kernel - 1) * self.dilation + 1
+
+
+class Box(NamedTuple):
+    """The size of a block of pixels."""
+
+    images: int
+    height: int
+    width: int
+
+    @property
+    def size(self) -> int:
+        """The number of pixels."""
+        return self.images * self.height * self.width
+
+    def cut(self, most: int) -> Box:
+        """The size of nearly equal pieces of at most ``most`` pixels: whole images if they fit, else whole rows."""
+        width = _even(self.width, most)
+        height = _even(self.height, most // self.width)
+        return Box(_even(self.images, most // (self.height * self.width)), height, width)
+
+    def pieces(self, piece: Box) -> int:
+        """How many pieces of this size cover it."""
+        return Box(*map(ceil_div, self, piece)).size
+
+
+class Problem(NamedTuple):
+    """One call. ``inputs`` and ``outputs`` are the channels of one group."""
+
+    batch: int
+    groups: int
+    inputs: int
+    outputs: int
+    y: Axis
+    x: Axis
+    channels_last: bool
+    weight_channels_last: bool
+    threads: int
+
+    @property
+    def taps(self) -> int:
+        """Places in the kernel."""
+        return self.y.kernel * self.x.kernel
+
+    @property
+    def patch(self) -> int:
+        """Products in one output."""
+        return self.inputs * self.taps
+
+    @property
+    def input_pixels(self) -> Box:
+        """All pixels of the inputs."""
+        return Box(self.batch, self.y.input, self.x.input)
+
+    @property
+    def output_pixels(self) -> Box:
+        """All pixels of the outputs."""
+        return Box(self.batch, self.y.output, self.x.output)
+
+    @property
+    def input_size(self) -> int:
+        """Numbers in the inputs."""
+        return self.input_pixels.size * self.groups * self.inputs
+
+    @property
+    def output_size(self) -> int:
+        """Numbers in the outputs."""
+        return self.output_pixels.size * self.groups * self.outputs
+
+    @property
+    def weight_size(self) -> int:
+        """Numbers in the weights."""
+        return self.groups * self.outputs * self.patch
+
+    def window(self, outputs: Box) -> Box:
+        """The padded inputs under a box of outputs."""
+        return Box(outputs.images, self.y.window(outputs.height), self.x.window(outputs.width))
+
+
+def ceil_div(n: int, by: int) -> int:
+    """The quotient, rounded up."""
+    return -(-n // by)
+
+
+def _even(n: int, most: int) -> int:
+    return ceil_div(n, ceil_div(n, max(1, most)))

@@ -1,0 +1,28 @@
+"""`im2col` for one tile of the outputs at a time (Coates et al. 2013).
+
+    y[tile] = w · columns(x[tile and its halo])
+
+The columns of a tile stay in the last cache between being written and multiplied, and the workspace is a few megabytes
+whatever the batch. The halo, R − σ rows that neighbouring tiles share, is copied twice.
+"""
+
+from __future__ import annotations
+
+from manyhands.catalogue import Reference
+from manyhands.operators.convolution.im2col import Unrolled
+from manyhands.operators.convolution.problem import Box, Problem
+
+#: Numbers in a tile's columns and products: 4 MB, a core's share of a usual last cache.
+NUMBERS = 2**20
+#: BLAS reorders the weights for each tile, which must have enough pixels to pay for that.
+FEWEST = 128
+
+
+class Tiled(Unrolled):
+    """The matrix of patches, built for a few megabytes at a time."""
+
+    name = "tiled"
+    paper = Reference("Coates et al.", "Deep Learning with COTS HPC Systems", 2013, "ICML", survey="IV")
+
+    def box(self, problem: Problem) -> Box:
+        return problem.output_pixels.cut(max(FEWEST, NUMBERS // (problem.groups * (problem.patch + problem.outputs))))

@@ -1,0 +1,75 @@
+"""How many numbers a convolution must move between memory and a cache of M numbers, and how algorithms count theirs.
+
+    moved ≥ max(|x| + |w| + |y|,  9·G / (4·M) − M,  2·G / √(q·M) − 2·M)
+
+G is the number of products, and q = ⌈R / σ⌉·⌈S / σ⌉ the most taps through which one input is used. A product of
+matrices has q = 1, so a convolution may move √q times less.
+
+Demmel and Dinh 2018, arXiv 1802.06905, give the bound up to constant factors; Chen et al. 2022, arXiv 2204.08279, add
+constants. The formula was not compared with the theorems in either text, so here is its derivation. While T numbers
+move, at most M + T are at hand: a inputs, b weights and c outputs.
+
+- Any two of its operands determine a product, so there are at most ((M + T) / 3)². T = M gives the second term.
+- The taps fall into q classes, each a product of matrices with weights of its own. By Loomis and Whitney's inequality
+  there are at most √(q·a·b·c) products. T = 2·M gives the third term.
+
+It holds for every order of the definition's products. Winograd's algorithm and the FFT form others; only the first
+term binds them.
+
+An algorithm's own figure is a model of its loops: the reads and writes that miss a cache which drops the least
+recently used number. It ignores cache lines and sets, and assumes that a cache holds the innermost block (32 kB).
+"""
+
+from __future__ import annotations
+
+import math
+
+from manyhands.operators.convolution.problem import Axis, Problem, ceil_div
+
+
+def lower_bound(problem: Problem, cache: int) -> float:
+    """The bound above. Products with the padding, and numbers that no other product uses, do not count."""
+    rows, columns = _pairs(problem.y), _pairs(problem.x)
+    filters = problem.groups * problem.inputs * problem.outputs
+    weights = filters * len({tap for _, tap in rows}) * len({tap for _, tap in columns})
+    products = problem.batch * filters * len(rows) * len(columns)
+    classes = math.prod(ceil_div(a.kernel, a.stride) if a.dilation == 1 else a.kernel for a in (problem.y, problem.x))
+    return max(
+        used_inputs(problem) + weights + problem.output_size,
+        9 * products / (4 * cache) - cache,
+        2 * products / math.sqrt(classes * cache) - 2 * cache,
+    )
+
+
+def used_inputs(problem: Problem) -> int:
+    """The inputs that some output depends on; a stride may skip others."""
+    height, width = (len({place for place, _ in _pairs(axis)}) for axis in (problem.y, problem.x))
+    return problem.batch * problem.groups * problem.inputs * height * width
+
+
+def misses(cache: int, size: float, *loops: tuple[float, float]) -> float:
+    """The misses of an array that nested loops use again and again.
+
+    Each loop, the outermost first, is a pair: its rounds, and how many numbers one round touches. The array stays in
+    the cache from the first loop whose round fits.
+    """
+    for rounds, touched in loops:
+        if touched <= cache:
+            break
+        size *= rounds
+    return size
+
+
+def product_rereads(cache: int, rows: int, columns: int, depth: int) -> float:
+    """What a product of matrices moves beyond its operands. BLAS hides its blocks; three squares are assumed."""
+    side = max(1, math.isqrt(cache // 3))
+    if min(rows * depth, columns * depth, rows * columns) <= side * side:
+        return 0
+    return depth * (rows * (ceil_div(columns, side) - 1) + columns * (ceil_div(rows, side) - 1))
+
+
+def _pairs(axis: Axis) -> list[tuple[int, int]]:
+    """The input and the tap of every product along an axis."""
+    starts = range(-axis.padding, axis.output * axis.stride - axis.padding, axis.stride)
+    pairs = ((start + tap * axis.dilation, tap) for start in starts for tap in range(axis.kernel))
+    return [(place, tap) for place, tap in pairs if 0 <= place < axis.input]

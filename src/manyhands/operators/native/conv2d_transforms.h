@@ -1,0 +1,111 @@
+// The transforms of Winograd's convolution for tiles of N = 4 or 6 points, on vectors of channels.
+//
+// They evaluate and interpolate polynomials at 0, ±p (, ±q) and infinity. Opposite points share the sums of their even
+// and odd powers. With fused multiply-adds any points cost the same, and ±5/8, ±3/2 round less than the usual ±1, ±2.
+#pragma once
+#include "conv2d_panel.h"
+
+namespace conv2d {
+
+// Point i is 0, p, −p (, q, −q), infinity. This is the size of the points 2·pair + 1 and 2·pair + 2.
+template <int N> constexpr float point(int pair) { return N == 4 ? 1.f : pair ? 1.5f : 0.625f; }
+
+// point^power for pair ≥ 0, and 1 for the point 0 (pair −1). SCALED divides by the distances to the other points.
+template <int N, bool SCALED> constexpr float factor(int pair, int power) {
+    double result = 1;
+    for (int i = 0; i < power; i++) result *= point<N>(pair);
+    if (!SCALED) return result;
+    const double square = pair < 0 ? 0 : point<N>(pair) * point<N>(pair);
+    for (int other = 0; other < N / 2 - 1; other++)
+        result /= other == pair ? 2 * square : square - point<N>(other) * point<N>(other);
+    return result;
+}
+
+template <int N, bool SCALED> struct Factors {
+    float zero = factor<N, SCALED>(-1, 0), of[N / 2 - 1][N] = {};
+    constexpr Factors() {
+        for (int pair = 0; pair < N / 2 - 1; pair++)
+            for (int power = 0; power < N; power++) of[pair][power] = factor<N, SCALED>(pair, power);
+    }
+};
+
+// Bᵀ: for a tile of inputs.
+template <int N> struct Spread {
+    static constexpr int FROM = N, TO = N;
+    INLINE void apply(const v *d, v *to) {
+        if constexpr (N == 4) to[0] = d[2] - d[0], to[1] = d[2] + d[1], to[2] = d[2] - d[1], to[3] = d[3] - d[1];
+        else {
+            constexpr float p = point<N>(0), q = point<N>(1), pp = p * p, qq = q * q;
+            const v even_p = d[4] - qq * d[2], odd_p = d[3] - qq * d[1];
+            const v even_q = d[4] - pp * d[2], odd_q = d[3] - pp * d[1];
+            to[0] = even_p - pp * (d[2] - qq * d[0]), to[5] = d[5] - qq * d[3] - pp * odd_p;
+            to[1] = even_p + p * odd_p, to[2] = even_p - p * odd_p;
+            to[3] = even_q + q * odd_q, to[4] = even_q - q * odd_q;
+        }
+    }
+};
+
+// G (SCALED) for a filter, A for a tile of the outputs' gradient.
+template <int SIZE, int N, bool SCALED> struct Evaluate {
+    static constexpr int FROM = SIZE, TO = N;
+    INLINE void apply(const v *g, v *to) {
+        constexpr Factors<N, SCALED> f;
+        to[0] = f.zero * g[0], to[N - 1] = g[SIZE - 1];
+        UNROLL for (int pair = 0; pair < N / 2 - 1; pair++) {
+            v sums[2] = {f.of[pair][0] * g[0], f.of[pair][1] * g[1]};
+            UNROLL for (int i = 2; i < SIZE; i++) sums[i % 2] += f.of[pair][i] * g[i];
+            to[2 * pair + 1] = sums[0] + sums[1], to[2 * pair + 2] = sums[0] - sums[1];
+        }
+    }
+};
+
+// Their transposes: Gᵀ (SCALED) for a filter's gradient, Aᵀ for a tile of outputs.
+template <int SIZE, int N, bool SCALED> struct Combine {
+    static constexpr int FROM = N, TO = SIZE;
+    INLINE void apply(const v *m, v *to) {
+        constexpr Factors<N, SCALED> f;
+        UNROLL for (int i = 0; i < SIZE; i++) {
+            to[i] = i == 0 ? f.zero * m[0] : i == SIZE - 1 ? m[N - 1] : all(-0.f);  // the compiler drops −0 + x
+            UNROLL for (int pair = 0; pair < N / 2 - 1; pair++) {
+                const v plus = m[2 * pair + 1], minus = m[2 * pair + 2];
+                to[i] += f.of[pair][i] * (i % 2 ? plus - minus : plus + minus);
+            }
+        }
+    }
+};
+
+// A square of positions with PANEL lanes each.
+struct Tile {
+    float *data;
+    Index row, column;  // strides
+};
+
+enum Ending { STORE, ADD, ADD_BIAS };
+
+// to = T · from · Tᵀ
+template <class T, Ending ENDING = STORE> INLINE void transform(Tile from, Tile to, const float *bias = nullptr) {
+    v half[T::TO][T::FROM][2];
+    ONCE for (int j = 0; j < T::FROM; j++, from.data += from.column)
+        UNROLL for (int h = 0; h < 2; h++) {
+            v in[T::FROM], out[T::TO];
+            UNROLL for (int i = 0; i < T::FROM; i++) {
+                v x = load(from.data + i * from.row + h * W);
+                HOLD(x);
+                in[i] = x;
+            }
+            T::apply(in, out);
+            UNROLL for (int i = 0; i < T::TO; i++) half[i][j][h] = out[i];
+        }
+    ONCE for (int i = 0; i < T::TO; i++, to.data += to.row)
+        UNROLL for (int h = 0; h < 2; h++) {
+            v in[T::FROM], out[T::TO];
+            UNROLL for (int j = 0; j < T::FROM; j++) in[j] = half[i][j][h];
+            T::apply(in, out);
+            UNROLL for (int j = 0; j < T::TO; j++) {
+                float *at = to.data + j * to.column + h * W;
+                store(at, ENDING == STORE ? out[j] : out[j] + load(ENDING == ADD ? at : bias + h * W));
+            }
+        }
+}
+
+}  // namespace conv2d
