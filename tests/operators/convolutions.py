@@ -22,8 +22,7 @@ def layer_for(name, inputs=20, outputs=24, **settings):
     torch.manual_seed(0)
     if name == "depthwise":
         return Conv2d(inputs, inputs, 3, padding=1, groups=inputs, algorithm=name, **settings)
-    kernel = 1 if name == "pointwise" else 3
-    return Conv2d(inputs, outputs, kernel, padding=kernel // 2, algorithm=name, **settings)
+    return Conv2d(inputs, outputs, 3, padding=1, algorithm=name, **settings)
 
 
 def plain(layer):

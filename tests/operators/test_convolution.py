@@ -28,10 +28,6 @@ def random_call(name, random):
         kernel, stride, dilation = (random.choice(algorithms.load(name).kernels),) * 2, (1, 1), (1, 1)
     elif name == "depthwise":
         inputs, outputs, groups = 1, 1, inputs
-        if random.random() < 0.5:
-            kernel, stride, dilation = (random.choice([3, 5, 7]),) * 2, (random.choice([1, 2]),) * 2, (1, 1)
-    elif name == "pointwise":
-        kernel, stride, padding, groups = (1, 1), (1, 1), (0, 0), 1
     size = [max(1, (k - 1) * d - p + random.randint(1, 19)) for k, d, p in zip(kernel, dilation, padding, strict=True)]
     sizes = inputs * groups, outputs * groups, kernel, stride, padding, dilation, groups
     layer = Conv2d(*sizes, bias=random.random() < 0.5, algorithm=name)
@@ -104,3 +100,12 @@ def test_each_algorithm_has_its_name_paper_and_description(name):
     assert algorithm.name == name
     assert algorithm.paper.title
     assert algorithm.__doc__
+
+
+@pytest.mark.parametrize("layout", FORMATS, ids=str)
+@pytest.mark.parametrize("stride", [1, 2])
+def test_depthwise_strips_of_every_length_give_torchs_results(stride, layout):
+    layer = layer_for("depthwise", 24, stride=stride)
+    for place, size in enumerate([(1, 1), (2, 3), (3, 2), (7, 7), (4, 8), (5, 9), (6, 16), (1, 17), (9, 34)]):
+        with threads(1 + place % 2):
+            assert_as_torch(layer, torch.randn(1 + place % 3, 24, *size).to(memory_format=layout))

@@ -2,9 +2,9 @@
 
     y[n, c] = Σ_r Σ_s shift(x[n, c], r, s) · w[c, 0, r, s]
 
-There is no sum over channels, so memory limits it and not arithmetic. The lanes of a vector are channels, which wastes
-none on small images. The workspace is one panel of one box of pixels for each thread, about 100 kB. Its reference in
-plain torch is `direct.reference`.
+There is no sum over channels, so memory limits it and not arithmetic. Kernels of 3×3 with padding 1 and stride 1 or 2
+walk over the images in strips, where they lie. All others are computed as in `implicit_gemm`, in panels whose lanes are
+groups. The workspace is about 100 kB for each thread. Its reference in plain torch is `direct.reference`.
 """
 
 from __future__ import annotations
@@ -14,12 +14,18 @@ from manyhands.operators.convolution.native import Blocks, Native, lanes
 from manyhands.operators.convolution.problem import Box, Pass, Problem, ceil_div
 from manyhands.operators.convolution.traffic import misses, used_inputs
 
-PIXELS = 800
-DEPTH = 128
+#: For panels: the pixels of a box (200 were a fifth slower, 3,200 no faster), and the terms summed in registers.
+PIXELS, DEPTH = 800, 128
+
+
+def in_strips(problem: Problem) -> bool:
+    """Whether the faster kernels of ``native/conv2d_depthwise.cpp`` take it. They count places in 32 bits."""
+    usual = all((a.kernel, a.padding, a.dilation) == (3, 1, 1) and a.input < 2**30 for a in (problem.y, problem.x))
+    return usual and problem.y.stride == problem.x.stride <= 2 and not (problem.channels_last and problem.groups % 8)
 
 
 class Depthwise(Native):
-    """For layers with as many groups as channels: vectors run across the groups."""
+    """For layers with as many groups as channels, in one sweep over the images."""
 
     name = "depthwise"
     paper = Reference(
@@ -32,6 +38,9 @@ class Depthwise(Native):
     def takes(self, problem: Problem) -> bool:
         return problem.inputs == problem.outputs == 1
 
+    def function(self, problem: Problem) -> str:
+        return f"mh_conv2d_depthwise_stride_{problem.y.stride}" if in_strips(problem) else "mh_conv2d_depthwise"
+
     def panels(self, problem: Problem, which: Pass) -> int:
         return ceil_div(problem.groups, lanes())
 
@@ -39,6 +48,8 @@ class Depthwise(Native):
         return Blocks(pixels.cut(PIXELS), DEPTH)
 
     def traffic(self, problem: Problem, cache: int) -> float:
+        if in_strips(problem):
+            return problem.input_size + problem.output_size + problem.weight_size
         box = self.blocks(problem, Pass.FORWARD, problem.output_pixels).box
         boxes, panels = problem.output_pixels.pieces(box), self.panels(problem, Pass.FORWARD)
         copies = (problem.window(box).size + box.size + problem.taps) * lanes()

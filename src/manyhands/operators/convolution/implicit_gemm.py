@@ -23,8 +23,8 @@ from manyhands.operators.convolution.traffic import misses, used_inputs
 STAGED = 65_536
 #: Pixels in a box. Each box reorders the weights again, which costs as much as about ten pixels.
 FEWEST, MOST = 400, 1024
-#: Numbers in the piece of a panel that stays in the first cache: half of 32 kB.
-PIECE = 4096
+#: Numbers in the piece of a panel that stays in the first cache: a third of 32 kB was fastest.
+PIECE = 2560
 
 
 def reference(problem: Problem, input: Tensor, weight: Tensor) -> Tensor:
@@ -49,7 +49,9 @@ class ImplicitGemm(Native):
         back = which is Pass.INPUT_GRADIENT
         fitting = STAGED // (Sides.of(problem, which).sources * (1 if back else min(strides, problem.taps)))
         most = min(max(fitting, FEWEST), MOST) * (min(strides, 4) if back else 1)
-        return Blocks(pixels.cut(most), PIECE // lanes())
+        # A sum over every second pixel uses only every second set of the first cache.
+        sparse = which is Pass.WEIGHT_GRADIENT and min(problem.x.stride, problem.x.kernel) > 1 and problem.inputs >= 8
+        return Blocks(pixels.cut(most), PIECE // lanes() // (2 if sparse else 1))
 
     def traffic(self, problem: Problem, cache: int) -> float:
         box, depth = self.blocks(problem, Pass.FORWARD, problem.output_pixels)

@@ -27,7 +27,9 @@ from manyhands.operators.convolution.traffic import misses
 
 #: Those of ``native/conv2d_transforms.h``, by their number with infinity.
 POINTS = {4: (0, 1, -1), 6: (0, 0.625, -0.625, 1.5, -1.5)}
+#: Tiles in a box: they share the cost of transforming the filters. 64 were 4 % slower, and 256 no faster.
 TILES = 128
+#: Source channels whose transformed filters exist at a time; with the sums they fit a second cache of 512 kB.
 DEPTH = 64
 
 

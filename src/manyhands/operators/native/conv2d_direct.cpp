@@ -34,12 +34,13 @@ struct Direct : Job {
         const Channels lanes = target.panel(panel);
         const Table rows = list_pixels(box, tap), depths = {channels, sources.count};
         const float *a = source.data + (group_of(panel) * source.channels + sources.first) * source.channel;
+        Ahead nothing;
         Filters one = filters;
         one.data += tap * filters.tap, one.taps = 1;
         if (pass != WEIGHT_GRADIENT || !first) one.read(lanes, sources, weights);
-        if (pass != WEIGHT_GRADIENT) return multiply({a, rows, depths, weights, results, nullptr, places});
+        if (pass != WEIGHT_GRADIENT) return multiply({a, rows, depths, weights, results, nullptr, places}, nothing);
         for (Index i = 0; i < rows.count; i++) copy_lanes(results + places[i], gradients + i * PANEL);
-        multiply({a, depths, rows, gradients, weights, first ? ZEROS : nullptr});
+        multiply({a, depths, rows, gradients, weights, first ? ZEROS : nullptr}, nothing);
         one.write(lanes, sources, weights);
     }
 

@@ -27,11 +27,12 @@ template <bool DEPTHWISE> struct Implicit : Job {
             skip_unused(y, source.height, source.row);
             skip_unused(x, source.width, source.column);
         }
-        pitch = DEPTHWISE ? PANEL : min(PANEL, sources);
+        // Too few planes to transpose them in registers stay planes: panels of one lane.
+        pitch = DEPTHWISE ? PANEL : sources < 8 && !channels_last ? 1 : min(PANEL, sources);
         const Index size = largest_box().size(), patch = sources * filters.taps, back = pass == INPUT_GRADIENT;
         panel_size = (window_of(largest_box()).size() | 1) * pitch;  // odd, so that panels use different cache sets
         phase_count = back ? min(y.stride, box_height) * min(x.stride, box_width) : 0;
-        staged = workspace.take(ceil_div(sources, PANEL) * panel_size);
+        staged = workspace.take(ceil_div(sources, pitch) * panel_size);
         weights = workspace.take(patch * PANEL);
         sorted = workspace.take(y.stride * x.stride > 1 ? back * patch * PANEL : 0);
         results = workspace.take(size * PANEL);
@@ -56,7 +57,7 @@ template <bool DEPTHWISE> struct Implicit : Job {
         return {box.image, first(y, box.y), first(x, box.x), box.images, size(y, box.height), size(x, box.width)};
     }
 
-    Index channel_at(Index c) const { return c / PANEL * panel_size + c % PANEL; }
+    Index channel_at(Index c) const { return pitch == 1 ? c * panel_size : c / PANEL * panel_size + c % PANEL; }
 
     void list_patches(const Box &box, const Box &window) {
         box.each([&](Index i, Index n, Index row, Index column) {
@@ -94,48 +95,57 @@ template <bool DEPTHWISE> struct Implicit : Job {
         }
     }
 
-    void multiply_phases(Ahead ahead) {
+    void multiply_phases(Ahead &ahead) {
         const bool strided = y.stride * x.stride > 1;
         for (Index f = 0, pixel = 0, k = 0; f < phase_count; pixel += phases[f].pixels, k += phases[f++].depths) {
             for (Index i = 0; strided && i < phases[f].depths; i++)
                 copy_lanes(weights + order[k + i] * PANEL, sorted + i * PANEL);
             const Table rows = {pixels + pixel, phases[f].pixels}, taps = {depths + k, phases[f].depths};
             const float *b = strided ? sorted : weights;
-            multiply_in_pieces<DEPTHWISE>({staged, rows, taps, b, results, ZEROS, places + pixel, ahead}, depth);
+            multiply_in_pieces<DEPTHWISE>({staged, rows, taps, b, results, ZEROS, places + pixel}, depth, ahead);
         }
     }
 
     void stage(const Box &window, Index panel) {
         if (DEPTHWISE) return source.read(window, source.panel(panel), staged);
-        for (Index p = 0; begins_group(panel) && p < source.panels(); p++)
-            source.read(window, source.panel(group_of(panel) * source.panels() + p), staged + p * panel_size, pitch);
+        for (Index c = 0; begins_group(panel) && c < sources; c += pitch)
+            source.read(window, {group_of(panel) * sources + c, min(pitch, sources - c)}, staged + channel_at(c), pitch);
+    }
+
+    // While a panel is computed: the targets that are moved next, and a share of the next box's sources.
+    Ahead ahead_of(const Box &box, const Box &next, Index panel) const {
+        const Index panels = last_panel() - first_panel(), done = panel - first_panel();
+        const Index every = groups * source.channels, first = every * done / panels;
+        const Span later = memory_of(source, window_of(next), {first, every * (done + 1) / panels - first});
+        const Index moved = done + (pass == WEIGHT_GRADIENT && !channels_last);
+        const Channels lanes = target.panel(first_panel() + moved % panels);
+        const Span soon = memory_of(target, channels_last || moved == panels ? next : box, lanes);
+        return Ahead(box.size(), ceil_div(sources * filters.taps, max<Index>(phase_count, 1)), soon, later);
     }
 
     void run() {
         for (Index b = first_box(); b < last_box(); b++) {
-            const Box box = box_at(b), window = window_of(box);
+            const Box box = box_at(b), next = box_at(b + 1), window = window_of(box);
             if (pass == INPUT_GRADIENT) list_phases(box, window);
             else list_patches(box, window);
             const Table rows = {pixels, box.size()}, patch = {depths, sources * filters.taps};
             for (Index p = first_panel(); p < last_panel(); p++) {
                 const Channels lanes = target.panel(p), every = {0, sources};
                 stage(window, p);
+                Ahead ahead = ahead_of(box, next, p);
                 if (pass == WEIGHT_GRADIENT) {
                     const float *start = b == first_box() ? ZEROS : nullptr;
-                    const Ahead next = p + 1 < last_panel() ? memory_of(target, box, target.panel(p + 1))
-                                                            : memory_of(target, box_at(b + 1), target.panel(0));
                     if (!start) filters.read(lanes, every, weights);
                     target.read(box, lanes, results);
-                    multiply_in_pieces<DEPTHWISE>({staged, patch, rows, results, weights, start, nullptr, next}, depth);
+                    multiply_in_pieces<DEPTHWISE>({staged, patch, rows, results, weights, start}, depth, ahead);
                     filters.write(lanes, every, weights);
                     continue;
                 }
                 float start[PANEL];
-                const Ahead next = memory_of(target, box, lanes);
                 read_bias(lanes, start);
                 filters.read(lanes, every, weights);
-                if (pass == INPUT_GRADIENT) multiply_phases(next);
-                else multiply_in_pieces<DEPTHWISE>({staged, rows, patch, weights, results, start, nullptr, next}, depth);
+                if (pass == INPUT_GRADIENT) multiply_phases(ahead);
+                else multiply_in_pieces<DEPTHWISE>({staged, rows, patch, weights, results, start}, depth, ahead);
                 target.write(box, lanes, results);
             }
         }

@@ -68,6 +68,10 @@ template <Direction D> KERNEL void move(float *tensor, Index lanes, Index lane, 
             }
             continue;
         }
+        if ((lane == 1 || lanes == 1) && step == lanes && pitch == lanes) {
+            memcpy(D == READ ? panel : tensor, D == READ ? tensor : panel, count * lanes * sizeof(float));
+            continue;
+        }
         for (; lane == 1 && l + 8 <= lanes; l += 8)
             for (Index i = 0; i < count; i++) {
                 if (D == READ) store8(panel + i * pitch + l, load8(tensor + i * step + l));

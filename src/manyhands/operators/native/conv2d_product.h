@@ -18,10 +18,32 @@ struct Table {
     Index count;
 };
 
-// Memory that is needed next, and is fetched while a product computes: runs of equal length. Sizes count floats.
-struct Ahead {
+// Runs of equal length in memory. Sizes count floats.
+struct Span {
     const float *data = ZEROS;
     Index length = 0, runs = 0, stride = 0;
+};
+
+// Memory that is needed next. It is fetched at an even pace while products of this many rows and depths compute.
+class Ahead {
+    Span now, later;
+    Index done = 0;
+
+  public:
+    Index pace = 0;  // floats in a round of the innermost loop
+    Ahead() = default;
+    Ahead(Index rows, Index depths, Span first, Span second = {}) : now(first), later(second) {
+        const Index size = first.length * first.runs + second.length * second.runs;
+        pace = min(LINE, ceil_div(size, ceil_div(rows, ROWS) * depths));
+    }
+    // Where the next `rounds` rounds begin to fetch.
+    const float *next(Index rounds) {
+        if (!now.runs) now = later, later = {};
+        if (!now.runs) pace = 0;
+        const float *first = now.data + done;
+        if (pace && (done += pace * rounds) >= now.length) done = 0, now.data += now.stride, now.runs--;
+        return first;
+    }
 };
 
 struct Product {
@@ -31,7 +53,6 @@ struct Product {
     float *c;
     const float *start;             // null: add to c
     const Index *places = nullptr;  // of the rows in c; null: c is a panel
-    Ahead ahead = {};
 };
 
 // With LANEWISE each lane has its own a, as in a depthwise convolution: a[rows[row] + depths[k] + lane].
@@ -64,14 +85,10 @@ template <int R, bool LANEWISE> INLINE void multiply_rows(const Product &p, Inde
     }
 }
 
-template <bool LANEWISE = false> KERNEL void multiply(const Product &p) {
-    const Index count = p.rows.count, depth = p.depths.count, blocks = ceil_div(count, ROWS);
-    // Each run gets the same number of blocks of rows, and each round of a block fetches at most one line.
-    const Index blocks_a_run = p.ahead.runs > 1 ? max<Index>(blocks / p.ahead.runs, 1) : blocks;
-    const Index pace = count && depth ? min(LINE, ceil_div(p.ahead.length, blocks_a_run * depth)) : 0;
-    for (Index row = 0, run = 0, block = 0; row < count;) {
-        const float *ahead = p.ahead.data + run * p.ahead.stride + block * pace * depth;
-        if (++block == blocks_a_run) block = 0, run += run + 1 < p.ahead.runs;
+template <bool LANEWISE = false> KERNEL void multiply(const Product &p, Ahead &fetching) {
+    for (Index row = 0, count = p.rows.count; row < count;) {
+        const float *ahead = fetching.next(p.depths.count);
+        const Index pace = fetching.pace;
         // Fewer than four rows wait for their own sums: 14 are 5, 5 and 4, not 6, 6 and 2.
         const Index left = count - row;
         const Index r = left > 15 ? ROWS : left > 12 ? 5 : left > ROWS ? (left + 1) / 2 : left;
@@ -86,23 +103,22 @@ template <bool LANEWISE = false> KERNEL void multiply(const Product &p) {
 }
 
 // The same in equal pieces of at most `most` depths, so that a piece of b stays in the first cache.
-template <bool LANEWISE = false> static void multiply_in_pieces(Product p, Index most) {
-    Index left = p.depths.count, runs = p.ahead.runs;
+template <bool LANEWISE = false> static void multiply_in_pieces(Product p, Index most, Ahead &ahead) {
+    Index left = p.depths.count;
     for (Index pieces = max<Index>(ceil_div(left, most), 1); pieces; pieces--) {
         const Index depth = p.depths.count = ceil_div(left, pieces);
-        p.ahead.runs = ceil_div(runs, pieces);
-        if (!runs) p.ahead = {};
-        multiply<LANEWISE>(p);
+        multiply<LANEWISE>(p, ahead);
         left -= depth, p.depths.offsets += depth, p.b += depth * PANEL, p.start = nullptr;
-        runs -= p.ahead.runs, p.ahead.data += p.ahead.runs * p.ahead.stride;
     }
 }
 
-// The memory of some channels in a box, as far as it lies in long runs.
-static Ahead memory_of(const Images &images, const Box &box, Channels channels) {
+// The memory of some channels in a box; with channels last, a share of the box's memory that is as large.
+static Span memory_of(const Images &images, const Box &box, Channels channels) {
     const Box part = images.inside(box);
-    if (!part.size() || images.channel == 1 || part.width < images.width / 2) return {};
-    const float *first = images.data + images.at(part.image, part.y, 0) + channels.first * images.channel;
+    if (!part.size() || !channels.count || part.width < images.width / 2) return {};
+    const float *first = images.data + images.at(part.image, part.y, 0);
+    if (images.channel == 1) return {first + channels.first * part.size(), channels.count * part.size(), 1};
+    first += channels.first * images.channel;
     if (part.height == images.height) return {first, channels.count * images.channel, part.images, images.image};
     return {first, part.height * images.row, channels.count, images.channel};
 }

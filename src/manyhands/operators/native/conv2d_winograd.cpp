@@ -117,10 +117,10 @@ template <int M, int R> struct Winograd : Job {
         for (Index i = 0; i < POINTS; i++) {
             const float *a = sources.at(i, first), *start = piece.first ? nullptr : ZEROS;
             const Index following = piece.first + piece.count < source.channels ? first + size : 0;
-            const Ahead next = {i + 1 < POINTS ? sources.at(i + 1, first) : sources.at(0, following), size * PANEL, 1};
-            if (pass == WEIGHT_GRADIENT)
-                multiply({a, channels, tiles, targets.at(i), kernels.at(i), ZEROS, nullptr, next});
-            else multiply({a, tiles, channels, kernels.at(i), targets.at(i), start, nullptr, next});
+            const float *next = i + 1 < POINTS ? sources.at(i + 1, first) : sources.at(0, following);
+            Ahead ahead(tile_count, piece.count, {next, size * PANEL, 1});
+            if (pass == WEIGHT_GRADIENT) multiply({a, channels, tiles, targets.at(i), kernels.at(i), ZEROS}, ahead);
+            else multiply({a, tiles, channels, kernels.at(i), targets.at(i), start}, ahead);
         }
     }
 
