@@ -1,0 +1,279 @@
+// Stacked LSTM, GRU and plain recurrent layers in one direction, forward and backward (Appleyard et al. 2016).
+//
+// The unit of work is a chunk: a few steps of one layer. All that does not depend on the step before is one product for
+// the chunk (x forward; the gradients of x and of the weights), while its rows are in the second cache. That leaves one
+// product a step, for all gates, with weights that were transposed beforehand. recurrence/fused.py says how threads
+// divide the chunks. The order of every sum is fixed by the `Call`, whichever threads turn up.
+#include <new>
+
+#include "recurrent_stack.h"
+
+namespace recurrent {
+namespace {
+
+void copy(Index n, const float *from, float *to) { memcpy(to, from, n * sizeof(float)); }
+void clear(Index n, float *to) { memset(to, 0, n * sizeof(float)); }
+KERNEL void add(Index n, const float *from, Index stride, float *to) {
+    Index j = 0;
+    if (stride == 1)
+        for (; j + W <= n; j += W) store(to + j, load(to + j) + load(from + j));
+    for (; j < n; j++) to[j] += from[j * stride];
+}
+KERNEL void multiply(Index n, const float *mask, float *to) {
+    for (Index j = 0; j < n; j++) to[j] *= mask[j];
+}
+
+// A thread's share of n columns, in whole vectors. `real` leaves out the padding, which never enters a sum: it may hold
+// 0 · ∞.
+struct Share {
+    Index first, size, real;
+    Share(Member member, Index n) {
+        const Index vectors = whole(n, W) / W;
+        first = member.first(vectors) * W, size = member.last(vectors) * W - first;
+        real = std::min(size, n - first);
+    }
+};
+
+// ---- weights in, gradients out --------------------------------------------------------------------------------------
+
+void pack(const Stack &s, Index layer, Member member) {
+    const Weights w = s.weights(layer);
+    const Share units(member, s.hidden);
+    for (Index block = 0; block < s.blocks; block++) clear(units.size, w.bias + block * s.P + units.first);
+    for (int side : {INPUT, HIDDEN})
+        for (Index g = 0; g < s.gates; g++) {
+            const Index width = s.width(layer, side), first_row = s.gate(side, g) * s.hidden;
+            if (const float *bias = s.parameters[layer].bias[side])
+                add(units.real, bias + first_row + units.first, 1,
+                    w.bias + (s.first_block(side) + g) * s.P + units.first);
+            for (Index j = units.first; j < units.first + units.size; j += W) {
+                const Index rows = std::min<Index>(W, s.hidden - j);
+                const float *from = s.parameters[layer].weight[side] + (first_row + j) * width;
+                if (s.runs_forward) {
+                    float *panel = w.forward[side].data + (g * s.P + j) / W * w.forward[side].stride;
+                    if (rows < W) clear(width * W, panel);
+                    transpose(rows, width, from, width, panel, W);
+                }
+                if (!s.runs_backward) continue;
+                for (Index k = 0; k < width; k += W) {
+                    float *to = w.backward[side].data + k / W * w.backward[side].stride + (g * s.hidden + j) * W;
+                    for (Index r = 0; r < rows; r++, to += W) {
+                        if (k + W <= width) store(to, load(from + r * width + k));
+                        else store(to, all(0)), copy(width - k, from + r * width + k, to);
+                    }
+                }
+            }
+        }
+    for (Index part = 0; s.runs_backward && part < s.parts; part++) {
+        const Totals totals = s.totals(layer, part);
+        const Index n = totals.end - totals.weight[INPUT];
+        if (s.parts == 1) clear(member.last(n) - member.first(n), totals.weight[INPUT] + member.first(n));
+        else if (part % member.threads == member.thread) clear(n, totals.weight[INPUT]);
+    }
+}
+
+void unpack(const Stack &s, Index layer, Member member) {
+    const Share units(member, s.hidden);
+    for (int side : {INPUT, HIDDEN})
+        for (Index g = 0; g < s.gates; g++)
+            for (Index part = 0; part < s.parts; part++) {
+                const Totals totals = s.totals(layer, part);
+                const Index width = s.width(layer, side), first_row = s.gate(side, g) * s.hidden;
+                const auto collect = [&](Index n, const float *from, float *to) {
+                    part ? add(n, from, 1, to) : copy(n, from, to);
+                };
+                if (float *bias = s.gradients[layer].bias[side])
+                    collect(units.real, totals.bias + (s.first_block(side) + g) * s.P + units.first,
+                            bias + first_row + units.first);
+                if (float *weight = s.gradients[layer].weight[side])
+                    for (Index j = units.first; j < units.first + units.real; j++)
+                        collect(width, totals.weight[side] + (g * s.hidden + j) * whole(width, W),
+                                weight + (first_row + j) * width);
+            }
+}
+
+// Each thread takes what it is likely to compute with: whole layers in a wavefront, else its units of every layer.
+void for_layers(const Stack &s, void (*work)(const Stack &, Index, Member)) {
+    team(s.threads, [&](Member member) {
+        for (Index stage = 0; stage < s.layers; stage++) {
+            const Index layer = s.runs_backward ? s.layers - 1 - stage : stage;
+            if (!s.is_wavefront || s.layers % member.threads) work(s, layer, member);
+            else if (stage % member.threads == member.thread) work(s, layer, Member{0, 1});
+        }
+    });
+}
+
+// ---- a few steps of one layer, for one part of the batch ------------------------------------------------------------
+
+struct Chunk {
+    const Stack &s;
+    Sharer &sharer;
+    const Buffers buffers;
+    const Index layer, part, number;
+
+    const Index begin = number * s.chunk, end = std::min(begin + s.chunk, s.last - s.first);  // positions
+    const Weights w = s.weights(layer);
+    const Share units{sharer.member, s.hidden};
+
+    // Parts take the samples in turn, which balances packed sequences: those are sorted by length.
+    Index samples(Index position) const { return (s.samples(s.time(position)) - part + s.parts - 1) / s.parts; }
+    Index sample(Index i) const { return part + i * s.parts; }
+    float *sums(Index row) const { return buffers.sums + row * s.sums_row; }
+    float *operand(int side, Index row) const { return buffers.operand[side] + row * s.operand_row[side]; }
+
+    // Calls visit(row, position, sample) and returns the number of rows.
+    template <class Visit> Index for_rows(Visit visit) const {
+        Index row = 0;
+        for (Index position = begin; position < end; position++)
+            for (Index i = 0, n = samples(position); i < n; i++) visit(row++, position, sample(i));
+        return row;
+    }
+
+    Index gather_inputs() const {
+        const Share own(sharer.member, s.width(layer, INPUT));
+        return for_rows([&](Index row, Index position, Index b) {
+            const Index t = s.time(position), stride = layer ? 1 : s.x.feature;
+            const float *from = !layer ? s.at(s.x, t, b) : s.tape ? s.output(layer - 1, t, b) : s.at(s.y, t, b);
+            float *to = operand(INPUT, row) + own.first;
+            if (own.real < own.size) store(to + own.size - W, all(0));
+            if (stride == 1) copy(own.real, from + own.first, to);
+            else
+                for (Index j = 0; j < own.real; j++) to[j] = from[(own.first + j) * stride];
+            if (const float *mask = s.mask(layer, t, b)) multiply(own.real, mask + own.first, to);
+        });
+    }
+
+    // sums = bias + x·Wᵀ, or sums += h·Uᵀ, for its own units.
+    void multiply_forward(int side, Index row, Index rows) const {
+        const Index together = units.size == s.P ? s.gates : 1;
+        for (Index g = 0; g < s.gates; g += together) {
+            const Index column = g * s.P + units.first;
+            float *to = sums(row) + s.first_block(side) * s.P + column;
+            product(rows, together * units.size / W, s.width(layer, side), {operand(side, row), s.operand_row[side], 1},
+                    w.forward[side].from(0, column / W),
+                    side == INPUT ? Result{to, s.sums_row, w.bias + column, 0} : added_to(to, s.sums_row));
+        }
+    }
+
+    // to (+)= gradients of the sums · weights, for the columns `own`.
+    void multiply_backward(int side, Index row, Index rows, Share own, Result to) const {
+        const Index together = s.hidden == s.P ? s.gates : 1;
+        for (Index g = 0; g < s.gates; g += together, to = added_to(to.data, to.row))
+            product(rows, own.size / W, together * s.hidden,
+                    {sums(row) + (s.first_block(side) + g) * s.P, s.sums_row, 1},
+                    w.backward[side].from(g * s.hidden, own.first / W), to.from(0, own.first / W));
+    }
+
+    void forward() const {
+        const Index rows = gather_inputs(), j = units.first;
+        sharer.barrier();
+        multiply_forward(INPUT, 0, rows);
+        for (Index position = begin, row = 0; position < end; position++) {
+            const Index t = s.time(position), n = samples(position);
+            for (Index i = 0; i < n; i++) {
+                copy(units.size, s.h(layer, sample(i)) + j, operand(HIDDEN, row + i) + j);
+                if (s.mode == GRU) copy(units.size, w.bias + 3 * s.P + j, sums(row + i) + 3 * s.P + j);
+            }
+            sharer.barrier();
+            multiply_forward(HIDDEN, row, n);
+            for (Index i = 0; i < n; i++, row++) {
+                const Index b = sample(i);
+                float *h = s.h(layer, b) + j, *kept = s.keeps ? s.kept(layer, t, b) + j : nullptr;
+                cell_forward(s.mode, units.size, s.P, sums(row) + j, kept, h, s.c(layer, b) + j);
+                if (s.tape) copy(units.size, h, s.output(layer, t, b) + j);
+                // Without a tape every layer writes to y, over the inputs that it has gathered.
+                if (s.y.data && (!s.tape || layer == s.layers - 1)) copy(units.real, h, s.at(s.y, t, b) + j);
+            }
+        }
+        sharer.barrier();
+    }
+
+    void backward() const {
+        const Index j = units.first;
+        const Index rows = for_rows([&](Index row, Index position, Index b) {
+            copy(units.size, s.before(layer, position, b) + j, operand(HIDDEN, row) + j);
+        });
+        if (s.gradients[layer].weight[INPUT]) gather_inputs();
+        for (Index position = end - 1, row = rows; position >= begin; position--) {
+            const Index t = s.time(position), n = samples(position);
+            row -= n;
+            for (Index i = 0; i < n; i++) {
+                const Index b = sample(i);
+                float *dh = s.h(layer, b) + j;
+                if (layer < s.layers - 1) add(units.real, s.between + s.row(t, b) * s.P + j, 1, dh);
+                else if (s.y.data) add(units.real, s.at(s.y, t, b) + j * s.y.feature, s.y.feature, dh);
+                cell_backward(s.mode, units.size, s.P, s.kept(layer, t, b) + j, operand(HIDDEN, row + i) + j,
+                              s.output(layer, t, b) + j, sums(row + i) + j, dh, s.c(layer, b) + j);
+            }
+            sharer.barrier();
+            multiply_backward(HIDDEN, row, n, units, added_to(s.h(layer, part), s.parts * s.P));
+        }
+        add_to_totals(rows);
+        sharer.barrier();
+        if (layer || s.dx.data) pass_down(rows);
+        sharer.barrier();
+    }
+
+    void add_to_totals(Index rows) const {
+        const Totals totals = s.totals(layer, part);
+        for (Index row = 0; row < rows; row++)
+            for (Index j = units.first; j < s.blocks * s.P; j += s.P)
+                add(units.size, sums(row) + j, 1, totals.bias + j);
+        for (int side : {INPUT, HIDDEN}) {
+            if (!s.gradients[layer].weight[side]) continue;
+            const Index width = whole(s.width(layer, side), W);
+            for (Index g = 0; g < s.gates; g++)
+                product(units.real, width / W, rows,
+                        {sums(0) + (s.first_block(side) + g) * s.P + units.first, 1, s.sums_row},
+                        {operand(side, 0), s.operand_row[side], W},
+                        added_to(totals.weight[side] + (g * s.hidden + units.first) * width, width));
+        }
+    }
+
+    // The gradient of the layer's input. The reverse direction runs second, and adds to what the other has written.
+    void pass_down(Index rows) const {
+        const Share own(sharer.member, s.width(layer, INPUT));
+        multiply_backward(INPUT, 0, rows, own, {operand(INPUT, 0), s.operand_row[INPUT], nullptr, 0});
+        for_rows([&](Index row, Index position, Index b) {
+            const Index t = s.time(position);
+            float *from = operand(INPUT, row) + own.first;
+            float *to = (layer ? s.between + s.row(t, b) * s.P : s.at(s.dx, t, b)) + own.first;
+            if (const float *mask = s.mask(layer, t, b)) multiply(own.real, mask + own.first, from);
+            !layer && s.reverse ? add(own.real, from, 1, to) : copy(own.real, from, to);
+        });
+    }
+};
+
+enum Pass { FORWARD, BACKWARD };
+
+void run(const Stack &s, Pass pass) {
+    const Index chunks = (s.last - s.first + s.chunk - 1) / s.chunk;
+    for (Index i = 0; i < s.parts * s.layers; i++) new (s.progress() + i) Counter;
+    team(s.threads, [&](Member member) {
+        Sharer sharer = s.shares_units ? Sharer{member, s.progress()} : Sharer{};
+        const Buffers buffers = s.buffers(s.shares_units ? 0 : member.thread);
+        const auto work = [&](Index part, Index stage, Index chunk) {
+            if (pass == FORWARD) Chunk{s, sharer, buffers, stage, part, chunk}.forward();
+            else Chunk{s, sharer, buffers, s.layers - 1 - stage, part, chunks - 1 - chunk}.backward();
+        };
+        if (s.is_wavefront) return wavefront(member, s.progress(), s.parts, s.layers, chunks, work);
+        for (Index part = s.shares_units ? 0 : member.thread; part < s.parts; part += member.threads)
+            for (Index stage = 0; stage < s.layers; stage++)
+                for (Index chunk = 0; chunk < chunks; chunk++) work(part, stage, chunk);
+    });
+}
+
+}  // namespace
+
+EXPORT int mh_recurrent_lanes() { return W; }
+EXPORT Index mh_recurrent_scratch(const Call *call) { return Stack(*call).scratch_floats; }
+EXPORT void mh_recurrent_pack(const Call *call) { for_layers(Stack(*call), pack); }
+EXPORT void mh_recurrent_unpack(const Call *call) { for_layers(Stack(*call), unpack); }
+EXPORT void mh_recurrent_backward(const Call *call) { run(Stack(*call), BACKWARD); }
+EXPORT void mh_recurrent_forward(const Call *call) {
+    const Stack s(*call);
+    if (s.keeps) copy(s.layers * s.batch * s.P, s.state, s.tape);
+    run(s, FORWARD);
+}
+
+}  // namespace recurrent

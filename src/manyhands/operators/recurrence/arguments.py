@@ -1,0 +1,100 @@
+"""Brings the many forms of a recurrent module's arguments into one, and the results back into the caller's form."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from itertools import accumulate
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.nn.utils.rnn import PackedSequence
+
+from manyhands.operators.recurrence.stack import Stack
+
+
+def stack_of(module: nn.RNNBase, sequence: Any) -> Stack | None:
+    """The sizes of a call; None if the sequence is empty or wrong, or the module has projections."""
+    is_packed, offsets = isinstance(sequence, PackedSequence), None
+    x = sequence.data if is_packed else sequence
+    if module.proj_size or not isinstance(x, Tensor) or x.is_nested or x.dim() not in (2, 3):
+        return None
+    if x.shape[-1] != module.input_size or x.numel() == 0 or not 0 <= module.dropout <= 1:
+        return None
+    if is_packed:
+        sizes = sequence.batch_sizes.tolist()
+        offsets = (0, *accumulate(sizes))
+        if x.shape[:-1] != offsets[-1:] or sizes[-1] < 1 or sizes != sorted(sizes, reverse=True):
+            return None
+        steps, batch = len(sizes), sizes[0]
+        if sequence.sorted_indices is not None and sequence.sorted_indices.shape != (batch,):
+            return None
+    elif x.dim() == 2:
+        steps, batch = len(x), 1
+    else:
+        steps, batch = x.shape[1::-1] if module.batch_first else x.shape[:2]
+    dropout = module.dropout if module.training and module.num_layers > 1 else 0.0
+    layers = (module.num_layers, 2 if module.bidirectional else 1, module.input_size, module.hidden_size)
+    return Stack(module.mode, *layers, module.bias, dropout, steps, batch, offsets)
+
+
+@dataclass(frozen=True)
+class Arguments:
+    """A call whose shapes have all been checked."""
+
+    stack: Stack
+    sequence: Tensor | PackedSequence
+    states: Sequence[Tensor]  # empty if none were given
+    weights: Sequence[Tensor]
+    batch_first: bool
+
+    @classmethod
+    def of(cls, module: nn.RNNBase, sequence: Any, hx: Any = None) -> Arguments | None:
+        """None where `stack_of` is, and if states or parameters have wrong shapes."""
+        stack = stack_of(module, sequence)
+        if stack is None:
+            return None
+        states = () if hx is None else hx if stack.states == 2 else (hx,)
+        if hx is not None and not (isinstance(states, tuple | list) and len(states) == stack.states):
+            return None
+        batch = (stack.batch,) if stack.packed or sequence.dim() == 3 else ()
+        shapes = [(stack.layers * stack.directions, *batch, stack.hidden)] * len(states) + stack.shapes()
+        weights: list[Any] = [getattr(module, name, None) for name in module._flat_weights_names]
+        if [isinstance(x, Tensor) and x.shape for x in (*states, *weights)] != shapes:
+            return None
+        return cls(stack, sequence, states, weights, module.batch_first)
+
+    @property
+    def tensors(self) -> list[Tensor]:
+        """All operands as they were given."""
+        x = self.sequence.data if isinstance(self.sequence, PackedSequence) else self.sequence
+        return [x, *self.states, *self.weights]
+
+    def operands(self) -> tuple[Tensor, Sequence[Tensor], Sequence[Tensor]]:
+        """The sequence with time first, the initial states in the order of its samples, and the weights."""
+        stack, x, states = self.stack, self.sequence, self.states
+        if isinstance(x, PackedSequence):
+            x, states = x.data, _permuted(states, x.sorted_indices)
+        elif x.dim() == 2:
+            x, states = x.unsqueeze(1), [state.unsqueeze(1) for state in states]
+        elif self.batch_first:
+            x = x.transpose(0, 1)
+        shape = (stack.layers * stack.directions, stack.batch, stack.hidden)
+        return x, states or [self.weights[0].new_zeros(shape)] * stack.states, self.weights
+
+    def result(self, y: Tensor, *states: Tensor) -> tuple[Any, Any]:
+        """What torch's module returns."""
+        x = self.sequence
+        output: Tensor | PackedSequence
+        if isinstance(x, PackedSequence):
+            output, states = x._replace(data=y), _permuted(states, x.unsorted_indices)
+        elif x.dim() == 2:
+            output, states = y.squeeze(1), tuple(state.squeeze(1) for state in states)
+        else:
+            output = y.transpose(0, 1) if self.batch_first else y
+        return output, states if len(states) == 2 else states[0]
+
+
+def _permuted(states: Sequence[Tensor], order: Tensor | None) -> tuple[Tensor, ...]:
+    return tuple(state if order is None else torch.index_select(state, 1, order) for state in states)

@@ -1,0 +1,175 @@
+"""What a call of recurrent layers allocates, and the plan that fits it into a budget.
+
+A budget counts the tensors that one call allocates from the start of its forward to the end of its backward:
+
+- the tape, the stored states and the masks of dropout;
+- working memory: transposed weights, the sums of their gradients, the rows in work, copies of the state;
+- the whole sequences between bidirectional layers, with their gradients. These are not computed again.
+
+It does not count what the caller sees (input, output, initial and final states, parameters, and the gradients of all
+these), the allocator's rounding, or buffers inside a matrix product of torch's. A packed sequence counts as if every
+sample had the full length. A module that is called twice before backward takes its budget twice.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+from dataclasses import dataclass
+from fractions import Fraction
+
+from manyhands.cluster.figure import UNITS
+from manyhands.errors import BadInput
+from manyhands.number_checks import is_positive
+from manyhands.operators.operator import TORCH
+from manyhands.operators.recurrence.fused import Fused
+from manyhands.operators.recurrence.schedule import Schedule, best, least_for_two_passes
+from manyhands.operators.recurrence.stack import Stack, Sweep
+from manyhands.operators.recurrence.stepwise import Stepwise
+
+
+def to_bytes(memory: str | float) -> int:
+    """``"64MB"``, ``"1.5 GiB"`` or a number of bytes."""
+    units = {unit: int(factor) for unit, (measures, factor) in UNITS.items() if measures == "size"}
+    match = re.fullmatch(r"\s*(\d+\.?\d*|\.\d+)\s*(\w+)\s*", memory) if isinstance(memory, str) else None
+    size = int(Fraction(match[1]) * units[match[2]]) if match and match[2] in units else memory
+    if not is_positive(size) or size < 1:
+        raise BadInput(
+            f"memory={memory!r} is not a size. Give a positive number of bytes, or text with one of the units "
+            f"{', '.join(units)}, e.g. '64MB'."
+        )
+    return int(size)
+
+
+@dataclass(frozen=True)
+class Method:
+    """Who computes: one of the native algorithms on so many threads, or torch step by step."""
+
+    algorithm: str
+    threads: int
+
+    def sweep(self, group: Stack) -> Sweep:
+        """A new sweep, which holds no memory yet."""
+        return Stepwise(group) if self.algorithm == TORCH else Fused(group, self.algorithm, self.threads)
+
+
+@dataclass(frozen=True)
+class Plan:
+    """What a call with its backward will take. A *cell* is one step of one layer in one direction."""
+
+    method: Method
+    schedule: Schedule
+    recomputed_cells: int
+    peak_B: int
+    #: The part of the peak that is an upper bound, for tensors that torch allocates on our behalf. The rest is exact.
+    reserved_B: int
+    #: The peak without a budget.
+    keeping_all_B: int
+
+    @property
+    def recomputation(self) -> float:
+        """Additional forward passes. One of them adds about a third to the time."""
+        return self.schedule.forward_steps / self.schedule.steps - 1
+
+    def __str__(self) -> str:
+        return (
+            f"{self.peak_B / 1e6:.4g} MB instead of {self.keeping_all_B / 1e6:.4g} MB, for {self.recomputation:.2f} "
+            f"more forward passes (keeps {self.schedule.tape_steps} of {self.schedule.steps} steps and "
+            f"{self.schedule.slots} states)"
+        )
+
+
+@dataclass
+class Usage:
+    """What a call has taken so far, counted as it runs. After one backward, cells and peak equal the `Plan`'s."""
+
+    reserved_B: int = 0
+    kept_B: int = 0
+    working_B: int = 0
+    recomputed_cells: int = 0
+
+    @property
+    def peak_B(self) -> int:
+        """All that was kept for backward, the largest working memory, and the plan's reserve."""
+        return self.reserved_B + self.kept_B + self.working_B
+
+
+class Footprint:
+    """The bytes of a call as a function of its schedule."""
+
+    def __init__(self, stack: Stack, method: Method, itemsize: int) -> None:
+        self.stack, self.method, self._itemsize = stack, method, itemsize
+        self._sweeps = [method.sweep(group) for group in stack.groups()]
+        self.state_B = stack.states * stack.layers * stack.directions * stack.batch * self._sweeps[0].width * itemsize
+
+    def peak_B(self, tape_steps: int, *, recomputes: bool) -> int:
+        """All but the slots. It grows by the same amount with every step."""
+        rows, directions = tape_steps * self.stack.batch, self.stack.directions
+        tapes = directions * sum(sweep.tape_size(rows) for sweep in self._sweeps)
+        passes = [(True, False), (recomputes, True)]
+        scratch = max(s.scratch_size(rows, forward=f, backward=b) for s in self._sweeps for f, b in passes)
+        return (tapes + scratch + self._masks(rows)) * self._itemsize + self._reserved_B(rows)
+
+    def inference_B(self) -> int:
+        """The peak of a native call without gradients."""
+        rows = self.stack.offsets[-1]
+        scratch = max(sweep.scratch_size(rows, forward=True, backward=False) for sweep in self._sweeps)
+        return (scratch + self._masks(rows)) * self._itemsize + self._reserved_B(rows)
+
+    def plan(self, schedule: Schedule) -> Plan:
+        """The figures of a schedule."""
+        stack = self.stack
+        return Plan(
+            self.method,
+            schedule,
+            recomputed_cells=(schedule.forward_steps - stack.steps) * stack.layers * stack.directions,
+            peak_B=self.peak_B(schedule.tape_steps, recomputes=schedule.blocks > 1) + schedule.slots * self.state_B,
+            reserved_B=self._reserved_B(schedule.tape_steps * stack.batch),
+            keeping_all_B=self.peak_B(stack.steps, recomputes=False),
+        )
+
+    def _masks(self, rows: int) -> int:
+        group = self._sweeps[0].stack
+        return (group.layers - 1) * rows * group.hidden if group.dropout else 0
+
+    def _reserved_B(self, rows: int) -> int:
+        stack = self.stack
+        # The state in work, the initial one (zeros, or sorted by length), the final one before it is joined or
+        # unsorted, and their gradients.
+        size_B = 6 * self.state_B
+        if len(self._sweeps) > 1:
+            sequences = (stack.layers - 1) * (2 if stack.dropout else 1) + 2  # inputs and masks, and two gradients
+            size_B += sequences * stack.steps * stack.batch * stack.width(1) * self._itemsize
+        elif stack.dropout:
+            size_B += 4 * rows * stack.hidden  # torch draws a mask as int32 first
+        return size_B
+
+
+def fit(stack: Stack, method: Method, itemsize: int, memory_B: int | None, share: Fraction) -> Plan:
+    """The plan with the least recomputation within ``share`` of ``memory_B``."""
+    footprint = Footprint(stack, method, itemsize)
+    keeping_all = footprint.plan(Schedule.keeping_all(stack.steps))
+    if memory_B is None or keeping_all.peak_B <= (own_B := int(memory_B * share)):
+        return keeping_all
+    fixed_B, least_B = (footprint.peak_B(steps, recomputes=True) for steps in (0, 1))
+    sizes = {"step_size": least_B - fixed_B, "state_size": footprint.state_B}
+    plan = footprint.plan(best(stack.steps, own_B - fixed_B, **sizes)) if least_B <= own_B else None
+    if method.threads > 1 and (plan is None or plan.recomputation > 1):  # fewer threads may leave more for the tape
+        fewer = fit(stack, Method(method.algorithm, method.threads // 2), itemsize, memory_B, share)
+        return fewer if plan is None or _duration(fewer) < _duration(plan) else plan
+    if plan is not None:
+        return plan
+    least, good = (
+        math.ceil(min(size_B, keeping_all.peak_B) / share)
+        for size_B in (least_B, fixed_B + least_for_two_passes(stack.steps, **sizes))
+    )
+    raise BadInput(
+        f"memory={memory_B} (bytes) is too little for this {stack.mode} with {stack.steps} steps of {stack.batch} "
+        f"samples{'' if share == 1 else f', which gets {float(share):.0%} of it'}: one step and the working memory "
+        f"must fit. The least that works is memory={least}; from memory={good} on, it costs under one more pass."
+    )
+
+
+def _duration(plan: Plan) -> float:
+    """In forward passes on one thread; backward takes two."""
+    return (3 + plan.recomputation) / plan.method.threads

@@ -1,0 +1,139 @@
+"""Recurrent layers by ``native/recurrent.cpp``, and three ways to divide them among threads.
+
+    by samples   Each thread takes a part of the batch through all layers. Nobody waits, but each reads all weights and
+                 has its own copy of their gradients.
+    by units     Each thread takes some hidden units of every layer, and all meet at a barrier in every step.
+    wavefront    Each thread takes layers. Chunk c of layer l starts when (l − 1, c) and (l, c − 1) are done, so L
+                 layers of C chunks take L + C − 1 turns on L cores. Backward runs the same way from the other corner.
+
+The algorithm ``fused`` takes one of the first two. For each row and layer, the tape has 6 H numbers of an LSTM with H
+units, 5 H of a GRU and H of a plain layer. Appleyard, Kočiský and Blunsom 2016, arXiv:1604.01946.
+"""
+
+from __future__ import annotations
+
+import ctypes
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from torch import Tensor
+
+from manyhands.operators.kernels import address, kernel
+from manyhands.operators.recurrence.stack import GATES, Operands, Stack, Sweep
+
+#: Rows in a chunk: enough to pay for reading the weights' gradients, few enough for the second cache.
+CHUNK_ROWS = 64
+#: Rows in a full tile of the product.
+TILE_ROWS = 4
+#: Multiply-adds that a thread needs between two barriers (about 1 µs), and in the whole call, to be worth having.
+STEP_WORK, CALL_WORK = 2**15, 2**19
+#: Hidden units that a thread needs to fill the tiles of the product.
+LEAST_UNITS = 32
+
+
+class Division(NamedTuple):
+    """How threads share a call. With one part and no wavefront, they share the units."""
+
+    threads: int
+    parts: int  # of the batch
+    is_wavefront: bool
+    chunk: int  # steps
+
+
+def divide(stack: Stack, algorithm: str, threads: int) -> Division:
+    """The division among at most ``threads``, by sizes alone."""
+    sums = GATES[stack.mode] * stack.hidden
+    work = stack.offsets[-1] * stack.layers * sums * (stack.inputs + stack.hidden)
+    threads = max(1, min(threads, work // CALL_WORK))
+    if algorithm == "wavefront" and min(threads, stack.layers) > 1:
+        parts = max(1, min(threads // stack.layers, stack.batch // TILE_ROWS))
+        rows = -(-stack.batch // parts)
+        # Threads idle while the wave builds up and runs out, so a short sequence gets short chunks.
+        chunk = min(CHUNK_ROWS // rows, max(stack.steps // 8, CHUNK_ROWS // 4 // rows))
+        return Division(min(threads, parts * stack.layers), parts, True, max(1, min(chunk, stack.steps)))
+    by_samples = min(threads, stack.batch)
+    by_units = min(threads, stack.hidden // LEAST_UNITS, stack.batch * sums * stack.hidden // STEP_WORK)
+    # By units, threads exchange every step's rows; by samples, each reads all weights. The smaller traffic wins.
+    if by_units > by_samples or (by_units == by_samples and stack.batch // by_samples * LEAST_UNITS < stack.hidden):
+        threads, parts = by_units, 1
+    else:
+        threads = parts = by_samples
+    return Division(threads, parts, False, max(1, min(CHUNK_ROWS * parts // stack.batch, stack.steps)))
+
+
+class _Sequence(ctypes.Structure):
+    _fields_ = [("data", ctypes.c_void_p), *((name, ctypes.c_int64) for name in ("step", "row", "feature"))]
+
+
+class _Call(ctypes.Structure):
+    """``Call`` of ``native/recurrent_stack.h``."""
+
+    _fields_ = [
+        *((name, ctypes.c_int64) for name in ("mode", "layers", "inputs", "hidden", "batch", *Division._fields)),
+        *((name, ctypes.c_int64) for name in ("runs_forward", "runs_backward", "reverse", "first", "last")),
+        *((name, ctypes.c_int64) for name in ("keeps", "tape_rows")),
+        *((name, ctypes.POINTER(ctypes.c_int64)) for name in ("offsets", "parameters", "gradients")),
+        *((name, ctypes.c_void_p) for name in ("scratch", "tape", "masks", "state", "between")),
+        *((name, _Sequence) for name in ("x", "y", "dx")),
+    ]
+
+
+class Fused(Sweep):
+    """The native kernels."""
+
+    def __init__(self, stack: Stack, algorithm: str, threads: int) -> None:
+        lanes = kernel("mh_recurrent_lanes", "", "i")()
+        self.stack, self.width = stack, -(-stack.hidden // lanes) * lanes
+        sizes = (list(GATES).index(stack.mode), stack.layers, stack.inputs, stack.hidden, stack.batch)
+        self._fields = (*sizes, *divide(stack, algorithm, threads))
+
+    def tape_size(self, rows: int) -> int:
+        stack = self.stack
+        return stack.layers * self.width * (stack.batch + rows * {"LSTM": 6, "GRU": 5}.get(stack.mode, 1))
+
+    def scratch_size(self, rows: int, *, forward: bool, backward: bool) -> int:
+        size: int = kernel("mh_recurrent_scratch", "p", "l")(ctypes.byref(_Call(*self._fields, forward, backward)))
+        return size + (rows * self.width if backward and self.stack.layers > 1 else 0)
+
+    def begin(self, operands: Operands, scratch: Tensor, *, forward: bool, backward: bool) -> None:
+        weights = [weight.contiguous() for weight in operands.weights]
+        self._alive = operands, scratch
+        call = self._call = _Call(*self._fields, forward, backward, operands.reverse)
+        call.tape_rows, call.x, call.parameters = operands.rows, _sequence(operands.x), self._table(weights)
+        call.scratch, call.tape, call.masks = address(scratch), address(operands.tape), address(operands.masks)
+        if self.stack.packed:
+            call.offsets = _array(self.stack.packed)
+        if backward:
+            call.gradients = self._table(operands.gradients)
+            call.between = call.scratch + scratch.itemsize * self.scratch_size(0, forward=forward, backward=True)
+        kernel("mh_recurrent_pack", "p")(ctypes.byref(call))
+
+    def forward(self, steps: range, state: Tensor, y: Tensor | None, *, record: bool) -> None:
+        self._call.keeps = record
+        self._run("mh_recurrent_forward", steps, state, y)
+
+    def backward(self, steps: range, dstate: Tensor, dy: Tensor | None, dx: Tensor | None) -> None:
+        self._call.dx = _sequence(dx)
+        self._run("mh_recurrent_backward", steps, dstate, dy)
+
+    def finish(self) -> None:
+        kernel("mh_recurrent_unpack", "p")(ctypes.byref(self._call))
+
+    def _run(self, name: str, steps: range, state: Tensor, y: Tensor | None) -> None:
+        call = self._call
+        call.first, call.last, call.state, call.y = steps.start, steps.stop, state.data_ptr(), _sequence(y)
+        kernel(name, "p")(ctypes.byref(call))
+
+    def _table(self, tensors: Sequence[Tensor | None]) -> ctypes.Array[ctypes.c_int64]:
+        """``Parameters`` for each layer."""
+        if not self.stack.bias:
+            tensors = [x for i in range(0, len(tensors), 2) for x in (*tensors[i : i + 2], None, None)]
+        return _array([address(x) or 0 for x in tensors])
+
+
+def _array(numbers: Sequence[int]) -> ctypes.Array[ctypes.c_int64]:
+    return (ctypes.c_int64 * len(numbers))(*numbers)
+
+
+def _sequence(x: Tensor | None) -> _Sequence:
+    return _Sequence() if x is None else _Sequence(x.data_ptr(), *(0, *x.stride())[-3:])

@@ -1,0 +1,239 @@
+"""Drop-in `LSTM`, `GRU` and `RNN`, with a choice of algorithms and an optional memory budget.
+
+    fused       Layer by layer: one product a step for all gates, with weights transposed beforehand.
+    wavefront   The same, with the layers on different cores. It needs two layers or more, in one direction.
+    triton      On a GPU, and only if asked for. It takes neither packed sequences nor a budget.
+
+All equal torch up to rounding; torch computes an LSTM with ``proj_size``. The formulas are in `reference`, the use of
+threads in `fused` (Appleyard et al. 2016), and what a budget counts in `budget` (Gruslys et al. 2016).
+
+    lstm = LSTM(128, 128, 2, memory="10MB")
+    plan = lstm.plan(x)
+    lstm(x)[0].sum().backward()
+    assert lstm.usage.peak_B == plan.peak_B <= 10_000_000
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from fractions import Fraction
+from typing import Any, TypeVar
+
+import torch
+from torch import Tensor, nn
+from torch.autograd import forward_ad
+
+from manyhands.catalogue import Reference
+from manyhands.errors import BadInput
+from manyhands.operators.gpu import recurrent as gpu
+from manyhands.operators.kernels import can_compute, is_watched
+from manyhands.operators.operator import TORCH, Operator
+from manyhands.operators.recurrence.arguments import Arguments, stack_of
+from manyhands.operators.recurrence.budget import Footprint, Method, Plan, Usage, fit, to_bytes
+from manyhands.operators.recurrence.rule import fastest_native, gains
+from manyhands.operators.recurrence.stack import GATES, Stack
+from manyhands.operators.recurrence.through_time import needs_gradients, through_time
+
+Model = TypeVar("Model", bound=nn.Module)
+
+
+class Recurrent(Operator, nn.RNNBase):
+    """What the three share. ``memory`` limits backpropagation: a call without gradients keeps nothing anyway."""
+
+    paper = Reference(
+        "Appleyard, Kočiský & Blunsom",
+        "Optimizing performance of recurrent neural networks on GPUs",
+        2016,
+        "arXiv:1604.01946",
+        survey="IV",
+    )
+    algorithms = ("fused", "wavefront", "triton")
+
+    #: The budget, and this module's share of it. `recurrent` sets both.
+    memory_B: int | None = None
+    memory_share = Fraction(1)
+    #: What the latest call under a budget has taken.
+    usage: Usage | None = None
+
+    def __init__(self, *args: Any, memory: str | float | None = None, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        if memory is not None:
+            recurrent(self, memory=memory)
+
+    def forward(self, input: Any, hx: Any = None) -> Any:
+        """As torch's."""
+        if self.memory_B is not None:
+            eager = torch.compiler.disable(self._within_budget) if torch.compiler.is_compiling() else None
+            return (eager or self._within_budget)(input, hx)
+        return self._keeping_all(input, hx)
+
+    def plan(self, *inputs: Any) -> Plan:
+        """The recomputation and peak memory that this call and its backward will have. Nothing is computed.
+
+        Without a budget, the figures are those under one that is large enough.
+        """
+        arguments = self._for_budget(*inputs)
+        if arguments is None:
+            raise BadInput(
+                f"The memory of this call of {self} cannot be planned. That needs a dense floating-point sequence "
+                f"with {self.input_size} features that is not empty, states that fit it (an LSTM's as a tuple), the "
+                "parameters' dtype and device, and no proj_size."
+            )
+        algorithm = self.algorithm_for(*inputs)
+        method = Method(TORCH, 1) if algorithm in (TORCH, "triton") else Method(algorithm, torch.get_num_threads())
+        return fit(arguments.stack, method, arguments.weights[0].itemsize, self.memory_B, self.memory_share)
+
+    def takes(self, algorithm: str, *inputs: Any) -> bool:
+        arguments = None if is_watched() else Arguments.of(self, *inputs)
+        if arguments is None:
+            return False
+        if algorithm == "triton":
+            return self.memory_B is None and not arguments.stack.packed and gpu.takes(*arguments.tensors)
+        if algorithm == "wavefront" and (self.bidirectional or self.num_layers == 1):
+            return False
+        # The kernels would copy scattered weights, which a plan does not count.
+        return can_compute(*arguments.tensors) and all(weight.is_contiguous() for weight in arguments.weights)
+
+    def workspace_B(self, algorithm: str, *inputs: Any) -> int:
+        stack = stack_of(self, inputs[0])
+        assert stack is not None
+        if algorithm == "triton":
+            return _triton_B(stack)
+        method = Method(algorithm, torch.get_num_threads())
+        if not torch.is_grad_enabled():
+            return Footprint(stack, method, 4).inference_B()
+        return fit(stack, method, 4, self.memory_B, self.memory_share).peak_B
+
+    def by_rule(self, *inputs: Any) -> str:
+        stack, threads = (None, 1) if is_watched() else (stack_of(self, inputs[0]), torch.get_num_threads())
+        if stack is None:
+            return TORCH
+        # Under a budget the alternative is torch step by step, not its fused kernels.
+        is_budgeted = self.memory_B is not None and (torch.is_grad_enabled() or stack.dropout > 0)
+        if is_budgeted or gains(stack, threads, backward=torch.is_grad_enabled()):
+            return fastest_native(stack, threads)
+        return TORCH
+
+    def extra_repr(self) -> str:
+        budget = "" if self.memory_B is None else f", memory={int(self.memory_B * self.memory_share)}"
+        return super().extra_repr() + budget
+
+    def _keeping_all(self, sequence: Any, hx: Any) -> Any:
+        algorithm = self.algorithm_for(sequence, hx)
+        if algorithm == TORCH:
+            return super().forward(sequence, hx)
+        arguments = Arguments.of(self, sequence, hx)
+        assert arguments is not None
+        if algorithm == "triton":
+            return arguments.result(*_by_triton(arguments.stack, *arguments.operands()))
+        method = Method(algorithm, torch.get_num_threads())
+        return arguments.result(*through_time(arguments.stack, *arguments.operands(), method=method))
+
+    def _within_budget(self, sequence: Any, hx: Any) -> Any:
+        # Reentrant checkpointing runs without gradients first, and dropout must draw the same masks both times.
+        drops = self.training and self.dropout > 0
+        if not (torch.is_grad_enabled() or drops):
+            return self._keeping_all(sequence, hx)
+        is_traced = torch._C._get_tracing_state() is not None
+        if is_traced or torch._C._are_functorch_transforms_active() or forward_ad._current_level >= 0:
+            raise BadInput(
+                f"{self} was called under torch.func, forward-mode AD or torch.jit.trace, where its memory budget "
+                "cannot hold. Lift it with recurrent(model, memory=None)."
+            )
+        arguments = self._for_budget(sequence, hx)
+        if arguments is None:
+            result = super().forward(sequence, hx)  # torch reports wrong arguments; `plan` refuses the others
+            if result[0].data.numel() == 0:
+                return result
+        elif not (needs_gradients(arguments.tensors) or drops):
+            return self._keeping_all(sequence, hx)
+        plan = self.plan(sequence, hx)
+        assert arguments is not None
+        usage = self.usage = Usage(plan.reserved_B)
+        operands = arguments.operands()
+        return arguments.result(
+            *through_time(arguments.stack, *operands, method=plan.method, schedule=plan.schedule, usage=usage)
+        )
+
+    def _for_budget(self, *inputs: Any) -> Arguments | None:
+        """The arguments if a sweep can take them. Under autocast, it computes in the dtype of the parameters."""
+        arguments = Arguments.of(self, *inputs)
+        if arguments is None:
+            return None
+        tensors = arguments.tensors
+        dtypes = {x.dtype for x in (arguments.weights if torch._C._is_any_autocast_enabled() else tensors)}
+        is_dense = all(x.is_floating_point() and x.layout is torch.strided for x in tensors)
+        return arguments if is_dense and len(dtypes) == len({x.device for x in tensors}) == 1 else None
+
+
+class LSTM(Recurrent, nn.LSTM):
+    """Long short-term memory: fused, as a wavefront over cores, or within a memory budget."""
+
+    replaces = nn.LSTM
+
+
+class GRU(Recurrent, nn.GRU):
+    """Gated recurrent units: fused, as a wavefront over cores, or within a memory budget."""
+
+    replaces = nn.GRU
+
+
+class RNN(Recurrent, nn.RNN):
+    """Plain recurrent layers with tanh or ReLU: fused, as a wavefront over cores, or within a memory budget."""
+
+    replaces = nn.RNN
+
+
+def recurrent(model: Model, memory: str | float | None) -> Model:
+    """Make a model's LSTM, GRU and RNN modules backpropagate within ``memory`` together, in place. None lifts it.
+
+    They share the budget in proportion to their gates. For another division, call this on each of them.
+    """
+    memory_B = None if memory is None else to_bytes(memory)
+    if not isinstance(model, nn.Module):
+        raise BadInput(f"recurrent() got a {type(model).__name__}. It takes a module: recurrent(model, memory='64MB').")
+    operators: dict[type, type] = {kind.replaces: kind for kind in (LSTM, GRU, RNN)}
+    wanted = Recurrent if memory is None else nn.RNNBase
+    modules: dict[str, Any] = {name: module for name, module in model.named_modules() if isinstance(module, wanted)}
+    if memory is not None:
+        asked = f"memory={memory!r} was asked for {type(model).__name__}"
+        if not modules:
+            raise BadInput(f"{asked}, which has no nn.LSTM, nn.GRU or nn.RNN. A budget applies only to those.")
+        for name, module in modules.items():
+            if module.proj_size:
+                raise BadInput(f"{asked}, but {name or 'it'} has a proj_size. A budget needs proj_size=0.")
+            if not isinstance(module, Recurrent) and type(module) not in operators:
+                raise BadInput(
+                    f"{asked}, but {name or 'it'} is a {type(module).__name__}, whose own behaviour would be lost. "
+                    "Derive that class from the LSTM, GRU or RNN of manyhands.operators."
+                )
+    gates = [GATES[m.mode] * m.hidden_size * m.num_layers * (1 + m.bidirectional) for m in modules.values()]
+    for module, own in zip(modules.values(), gates, strict=True):
+        module.__class__ = operators.get(type(module), type(module))
+        module.memory_B, module.memory_share, module.usage = memory_B, Fraction(own, sum(gates)), None
+    return model
+
+
+def _by_triton(stack: Stack, x: Tensor, initial: Sequence[Tensor], weights: Sequence[Tensor]) -> list[Tensor]:
+    finals = []
+    for layer in range(stack.layers):
+        if layer and stack.dropout:
+            x = torch.dropout(x, stack.dropout, True)
+        halves = []
+        for reverse in range(stack.directions):
+            index = layer * stack.directions + reverse
+            w_ih, w_hh, *biases = weights[index * stack.per_layer : (index + 1) * stack.per_layer]
+            b_ih, b_hh = biases or (None, None)
+            h, c = initial[0][index], initial[1][index] if stack.states == 2 else None
+            y, h, c = gpu.layer(stack.mode, x.flip(0) if reverse else x, h, c, w_ih, w_hh, b_ih, b_hh)
+            halves.append(y.flip(0) if reverse else y)
+            finals.append([h] if c is None else [h, c])
+        x = halves[0] if stack.directions == 1 else torch.cat(halves, 2)
+    return [x, *map(torch.stack, zip(*finals, strict=True))]
+
+
+def _triton_B(stack: Stack) -> int:
+    """An estimate from above: each layer's gates, states, output, mask and input, and two more such sets in work."""
+    row = (GATES[stack.mode] + 5) * stack.hidden + max(stack.inputs, stack.width(1))
+    sets = 2 + (stack.layers * stack.directions if torch.is_grad_enabled() else 0)
+    return 4 * (sets * (stack.steps + 1) * stack.batch * row + GATES[stack.mode] * stack.hidden**2)

@@ -1,0 +1,121 @@
+"""What to keep and what to compute again, so that backpropagation through time fits a memory budget.
+
+Backward needs the gates of every step, last step first. The memory is divided into a *tape* for the gates of k steps
+and m *slots* for hidden states, from which other steps are computed again. The fewest forward steps for t steps are
+
+    C(t, m) = t                                           if t ≤ k
+    C(t, m) = min over y of  y + C(t − y, m − 1) + C(y, m)    otherwise, and ∞ if m < 0
+
+(run y steps, store the state, finish the right part, then the left). C is convex in t, so the programme tabulates only
+its corners: k·N(m, r) steps can be done with none computed more than r times, where
+
+    N(m, r) = N(m − 1, r) + N(m, r − 1),   N(−1, r) = 1,   N(m, 0) = 0,   C(t, m) = Σ_r max(0, t − k·N(m, r)).
+
+`best` tries every division between k and m, in about O(t) time. It is optimal among schedules with one fixed division,
+which need no allocation during the run. The paper's mixed strategy divides anew at each split, in O(t² m) time.
+
+Gruslys, Munos, Danihelka, Lanctot and Graves 2016, "Memory-efficient backpropagation through time", arXiv:1606.03401.
+"""
+
+from __future__ import annotations
+
+import functools
+from bisect import bisect_left
+from collections.abc import Iterator
+from dataclasses import dataclass
+from enum import Enum, auto
+from itertools import accumulate, islice
+
+
+class Action(Enum):
+    """What a schedule does with a slot or a block of steps."""
+
+    LOAD = auto()  # the state from a slot; slot −1 is the initial state
+    STORE = auto()  # the state into a slot
+    ADVANCE = auto()  # forward through a block
+    RECORD = auto()  # the same, filling the tape
+    REVERSE = auto()  # backward through the block on the tape
+
+
+@dataclass(frozen=True)
+class Schedule:
+    """A sequence of ``steps``, cut into blocks that fit the tape. ``forward_steps`` includes the first pass."""
+
+    steps: int
+    tape_steps: int
+    slots: int
+    forward_steps: int
+
+    @classmethod
+    def keeping_all(cls, steps: int) -> Schedule:
+        """Ordinary backpropagation through time."""
+        return cls(steps, steps, 0, steps)
+
+    @property
+    def blocks(self) -> int:
+        """The number of blocks."""
+        return -(-self.steps // self.tape_steps)
+
+    def block(self, number: int) -> range:
+        """The steps of a block. The first block is the short one, because it is computed most often."""
+        stop = self.steps - (self.blocks - 1 - number) * self.tape_steps
+        return range(max(0, stop - self.tape_steps), stop)
+
+    def actions(self) -> Iterator[tuple[Action, int]]:
+        """Each action with its slot or block. Those before the first `Action.REVERSE` visit every block once."""
+        reach = list(islice(_reaches(self.blocks), self.slots + 1))
+        stored = [0]  # the blocks whose starting states are at hand
+        for end in range(self.blocks, 0, -1):
+            if stored[-1] == end:
+                stored.pop()
+            at = stored[-1]
+            yield Action.LOAD, len(stored) - 2
+            while end - at > 1:
+                ahead = _split(end - at, self.slots + 1 - len(stored), reach)
+                yield from ((Action.ADVANCE, block) for block in range(at, at + ahead))
+                at += ahead
+                if end - at > 1:
+                    stored.append(at)
+                    yield Action.STORE, len(stored) - 2
+            yield Action.RECORD, at
+            yield Action.REVERSE, at
+
+
+@functools.lru_cache(maxsize=1024)
+def best(steps: int, memory: int, *, step_size: int, state_size: int) -> Schedule:
+    """The schedule with the fewest forward steps whose tape and slots fit. One step has to fit."""
+    assert memory >= step_size
+    if steps * step_size <= memory:
+        return Schedule.keeping_all(steps)
+    candidates = []
+    for slots, reach in enumerate(_reaches(steps)):
+        tape = (memory - slots * state_size) // step_size
+        if tape < 1:
+            break
+        repeats = bisect_left(reach, -(-steps // tape))
+        candidates.append(Schedule(steps, tape, slots, repeats * steps - tape * sum(reach[:repeats])))
+        if repeats <= 2:  # further slots would only shorten the tape
+            break
+    return min(candidates, key=lambda schedule: schedule.forward_steps)
+
+
+def least_for_two_passes(steps: int, *, step_size: int, state_size: int) -> int:
+    """The least memory with which no step is computed more than twice."""
+    return min(tape * step_size + max(0, -(-steps // tape) - 2) * state_size for tape in range(1, steps + 1))
+
+
+def _reaches(blocks: int) -> Iterator[list[int]]:
+    """The rows N(0, ·), N(1, ·), …, each up to its first entry that covers ``blocks``."""
+    row = list(range(blocks + 1))
+    while True:
+        yield row
+        row = list(accumulate(row))
+        del row[bisect_left(row, blocks) + 1 :]
+
+
+def _split(blocks: int, slots: int, reach: list[list[int]]) -> int:
+    """The largest y that attains the minimum, in blocks."""
+    if slots == 0:
+        return blocks - 1
+    repeats = bisect_left(reach[slots], blocks)
+    return min(reach[slots][repeats - 1], blocks - reach[slots - 1][repeats - 1])

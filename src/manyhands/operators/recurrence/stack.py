@@ -1,0 +1,113 @@
+"""The sizes of a call, and the interface between the schedule and the code that computes blocks of steps.
+
+A sequence is a tensor [steps, batch, features], or [rows, features] if it is packed. A *row* is one sample in one step.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+
+from torch import Tensor
+
+#: By ``nn.RNNBase.mode``, in the order of ``Mode`` in ``native/recurrent_cells.h``.
+GATES = {"LSTM": 4, "GRU": 3, "RNN_TANH": 1, "RNN_RELU": 1}
+
+
+@dataclass(frozen=True)
+class Stack:
+    """Layers above each other, and the sequence that passes through them."""
+
+    mode: str
+    layers: int
+    directions: int
+    inputs: int
+    hidden: int
+    bias: bool
+    dropout: float  # zero unless it acts in this call
+    steps: int
+    batch: int
+    packed: tuple[int, ...] | None = None  # `offsets` of a packed sequence
+
+    @property
+    def offsets(self) -> Sequence[int]:
+        """The first row of each step, and then the number of rows."""
+        return self.packed or range(0, (self.steps + 1) * self.batch, self.batch)
+
+    @property
+    def states(self) -> int:
+        """Tensors in a state: h, and an LSTM's c."""
+        return 2 if self.mode == "LSTM" else 1
+
+    @property
+    def per_layer(self) -> int:
+        """Parameters of one layer in one direction."""
+        return 4 if self.bias else 2
+
+    def width(self, layer: int) -> int:
+        """The features of a layer's input."""
+        return self.directions * self.hidden if layer else self.inputs
+
+    def shapes(self) -> list[tuple[int, ...]]:
+        """The shapes of all parameters, in torch's order."""
+        sums = GATES[self.mode] * self.hidden
+        rest = [(sums, self.hidden), (sums,), (sums,)][: self.per_layer - 1]
+        return [shape for i in range(self.layers) for shape in [(sums, self.width(i)), *rest] * self.directions]
+
+    def groups(self) -> list[Stack]:
+        """The layers that can pass through time together. A bidirectional layer needs all steps of the one below."""
+        if self.directions == 1:
+            return [self]
+        return [replace(self, layers=1, inputs=self.width(layer), dropout=0.0) for layer in range(self.layers)]
+
+
+@dataclass(frozen=True)
+class Operands:
+    """The tensors of one direction of one of `Stack.groups`."""
+
+    reverse: bool
+    rows: int  # the most in a block
+    weights: Sequence[Tensor]
+    x: Tensor
+    tape: Tensor | None  # None if no backward follows
+    masks: Tensor | None  # of dropout: [layers − 1, rows, hidden]
+    #: Where backward writes the gradients of ``weights``; None for a frozen one. Empty in forward.
+    gradients: Sequence[Tensor | None] = ()
+
+
+class Sweep(ABC):
+    """Computes blocks of steps in one direction, in memory that it is given. Sizes count numbers, not bytes.
+
+    A state, and its gradient, is a tensor [h and c, layers, batch, `width`] that is updated in place.
+    """
+
+    stack: Stack
+    #: The hidden size with padding.
+    width: int
+    #: Whether forward works on the tape even if no backward follows.
+    needs_tape = False
+
+    @abstractmethod
+    def tape_size(self, rows: int) -> int:
+        """What backward needs to know of a block."""
+
+    @abstractmethod
+    def scratch_size(self, rows: int, *, forward: bool, backward: bool) -> int:
+        """The working memory for these passes."""
+
+    @abstractmethod
+    def begin(self, operands: Operands, scratch: Tensor, *, forward: bool, backward: bool) -> None:
+        """Prepare for these passes."""
+
+    @abstractmethod
+    def forward(self, steps: range, state: Tensor, y: Tensor | None, *, record: bool) -> None:
+        """Advance the state, and write these steps of ``y``."""
+
+    @abstractmethod
+    def backward(self, steps: range, dstate: Tensor, dy: Tensor | None, dx: Tensor | None) -> None:
+        """Go back through the steps on the tape. The first direction writes ``dx``, the reverse one adds to it."""
+
+    @abstractmethod
+    def finish(self) -> None:
+        """Complete `Operands.gradients` after the last block."""

@@ -1,0 +1,247 @@
+"""Backpropagation through time as a function of autograd, which carries out a `Schedule` with a `Sweep`.
+
+Without a budget the schedule has a single block. All that backward needs is saved through autograd, so it is freed
+with the graph, and activation checkpointing and offloading see it.
+
+Dropout draws the same masks as torch on the CPU. The exception is a schedule of several blocks in one direction: a part
+of torch's mask cannot be drawn again by itself, so each block has its own seed, derived from torch's generator.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from itertools import dropwhile, takewhile
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from manyhands.errors import BadInput
+from manyhands.operators.kernels import is_plain
+from manyhands.operators.operator import TORCH
+from manyhands.operators.recurrence.budget import Method, Usage
+from manyhands.operators.recurrence.reference import reference
+from manyhands.operators.recurrence.schedule import Action, Schedule
+from manyhands.operators.recurrence.stack import Operands, Stack
+
+
+def through_time(
+    stack: Stack,
+    x: Tensor,
+    initial: Sequence[Tensor],
+    weights: Sequence[Tensor],
+    *,
+    method: Method,
+    schedule: Schedule | None = None,
+    usage: Usage | None = None,
+) -> Sequence[Tensor]:
+    """The output and the final states. ``schedule`` is that of a budget."""
+    groups, finals = stack.groups(), []
+    count = len(weights) // len(groups)
+    for index, group in enumerate(groups):
+        if index and stack.dropout:
+            x = torch.dropout(x, stack.dropout, True)
+        states = initial if len(groups) == 1 else [part[2 * index : 2 * index + 2] for part in initial]
+        inputs = (x, *states, *weights[index * count : (index + 1) * count])
+        run = _Run(group, method, schedule, usage or Usage())
+        if needs_gradients(inputs):
+            x, *final = _ThroughTime.apply(run, *inputs)  # type: ignore[no-untyped-call]
+        else:
+            x, *final = run.forward(inputs, keep=False)[0]
+        finals.append(final)
+    return [x, *(finals[0] if len(groups) == 1 else map(torch.cat, zip(*finals, strict=True)))]
+
+
+def needs_gradients(tensors: Iterable[Tensor]) -> bool:
+    """Whether autograd would record an operator on these."""
+    return torch.is_grad_enabled() and any(x.requires_grad for x in tensors)
+
+
+@dataclass(frozen=True)
+class _Kept:
+    """What forward leaves for backward."""
+
+    tapes: Tensor | None  # by direction
+    slots: Tensor | None  # by direction
+    masks: Tensor | None
+
+
+class _Run:
+    """One group of layers in one call. It holds no tensors.
+
+    ``inputs`` are x, the initial states and the weights; ``outputs`` are y and the final states.
+    """
+
+    def __init__(self, stack: Stack, method: Method, schedule: Schedule | None, usage: Usage) -> None:
+        self.stack, self.method, self.usage = stack, method, usage
+        self.has_budget = schedule is not None
+        self.schedule = schedule or Schedule.keeping_all(stack.steps)
+        self.rows = schedule.tape_steps * stack.batch if schedule else stack.offsets[-1]
+        self.recomputes = self.schedule.blocks > 1
+        self.seed = int(torch.randint(2**62, (), device="cpu")) if stack.dropout and self.recomputes else None
+        #: Recomputing overwrites tape and slots, so a second backward waits, and starts from the first step.
+        self.is_spent, self.lock = False, threading.Lock()
+
+    def forward(self, inputs: Sequence[Tensor], *, keep: bool) -> tuple[list[Tensor], _Kept]:
+        """The outputs, and with ``keep`` what backward needs."""
+        stack, new, sweep = self.stack, inputs[-1].new_empty, self.method.sweep(self.stack)
+        state = (stack.states, stack.layers, stack.batch, sweep.width)
+        kept = _Kept(
+            new(stack.directions, sweep.tape_size(self.rows)) if keep or sweep.needs_tape else None,
+            new(stack.directions, self.schedule.slots, *state) if self.schedule.slots else None,
+            new(stack.layers - 1, self.rows, stack.hidden) if stack.dropout else None,
+        )
+        self.usage.kept_B += sum(x.nbytes for x in (kept.tapes, kept.slots, kept.masks) if x is not None)
+        outputs = [new(*inputs[0].shape[:-1], stack.width(1)), *(new(inputs[1].shape) for _ in range(stack.states))]
+        for direction in range(stack.directions):
+            _Direction(self, direction, inputs, kept).forward(outputs)
+        return outputs, kept
+
+    def backward(
+        self, inputs: Sequence[Tensor], kept: _Kept, doutputs: Sequence[Tensor | None], wanted: Sequence[bool]
+    ) -> list[Tensor | None]:
+        """The gradients of the inputs."""
+        gradients = [inputs[-1].new_empty(x.shape) if want else None for x, want in zip(inputs, wanted, strict=True)]
+        with self.lock:
+            from_start, self.is_spent = self.is_spent, self.recomputes
+            for direction in range(self.stack.directions):
+                actions = self.schedule.actions() if from_start else dropwhile(_is_forward, self.schedule.actions())
+                _Direction(self, direction, inputs, kept, gradients).backward(actions, doutputs)
+        return gradients
+
+
+class _Direction:
+    """The working memory of one direction in forward, or in backward if there are ``gradients`` to fill."""
+
+    def __init__(
+        self, run: _Run, direction: int, inputs: Sequence[Tensor], kept: _Kept, gradients: Sequence[Tensor | None] = ()
+    ) -> None:
+        stack = self.stack = run.stack
+        self.run, self.direction, self.kept, self.gradients = run, direction, kept, gradients
+        self.initial = inputs[1 : 1 + stack.states]
+        self.sweep = run.method.sweep(stack)
+        self.state = inputs[-1].new_zeros(stack.states, stack.layers, stack.batch, self.sweep.width)
+        passes = {"forward": not gradients or run.recomputes, "backward": bool(gradients)}
+        scratch = self.state.new_empty(self.sweep.scratch_size(run.rows, **passes))
+        run.usage.working_B = max(run.usage.working_B, scratch.nbytes)
+        first = 1 + stack.states + direction * stack.per_layer
+        own = slice(first, first + stack.layers * stack.per_layer)
+        tape = None if kept.tapes is None else kept.tapes[direction]
+        operands = Operands(bool(direction), run.rows, inputs[own], inputs[0], tape, kept.masks, gradients[own])
+        self.sweep.begin(operands, scratch, **passes)
+
+    def forward(self, outputs: Sequence[Tensor]) -> None:
+        """Fill its half of the outputs."""
+        y = self._half(outputs[0], -1)
+        for action, number in takewhile(_is_forward, self.run.schedule.actions()):
+            self._do(action, number, y)
+        for own, final in self._pairs(self.state, outputs[1:]):
+            final.copy_(own)
+
+    def backward(self, actions: Iterable[tuple[Action, int]], doutputs: Sequence[Tensor | None]) -> None:
+        """Fill its part of the gradients."""
+        dy = None if doutputs[0] is None else self._half(doutputs[0], -1)
+        dstate = torch.zeros_like(self.state)
+        for own, dfinal in self._pairs(dstate, doutputs[1:]):
+            own.copy_(dfinal)
+        for action, number in actions:
+            if action is Action.REVERSE:
+                self.sweep.backward(self._steps(number), dstate, dy, self.gradients[0])
+            else:
+                self._do(action, number, None)
+        self.sweep.finish()
+        for own, dinitial in self._pairs(dstate, self.gradients[1 : 1 + self.stack.states]):
+            dinitial.copy_(own)
+
+    def _do(self, action: Action, number: int, y: Tensor | None) -> None:
+        if action in (Action.ADVANCE, Action.RECORD):
+            steps = self._steps(number)
+            if self.kept.masks is not None:
+                self._draw(self.kept.masks, steps)
+            self.sweep.forward(steps, self.state, y, record=action is Action.RECORD and self.kept.tapes is not None)
+            if self.gradients:
+                self.run.usage.recomputed_cells += len(steps) * self.stack.layers
+        elif number < 0:
+            for own, initial in self._pairs(self.state, self.initial):
+                own.copy_(initial)
+        else:
+            assert self.kept.slots is not None
+            slot = self.kept.slots[self.direction, number]
+            target, source = (slot, self.state) if action is Action.STORE else (self.state, slot)
+            target.copy_(source)
+
+    def _draw(self, masks: Tensor, steps: range) -> None:
+        survival, offsets, seed = 1 - self.stack.dropout, self.stack.offsets, self.run.seed
+        if survival == 0 or masks.is_meta:
+            masks.zero_()
+            return
+        generator = None if seed is None else torch.Generator(masks.device).manual_seed(seed + steps.start)
+        for mask in masks[:, : offsets[steps.stop] - offsets[steps.start]]:
+            mask.bernoulli_(survival, generator=generator).div_(survival)
+
+    def _steps(self, number: int) -> range:
+        block = self.run.schedule.block(number)
+        return range(self.stack.steps - block.stop, self.stack.steps - block.start) if self.direction else block
+
+    def _half(self, x: Tensor, dim: int) -> Tensor:
+        return x if self.stack.directions == 1 else x.chunk(2, dim)[self.direction]
+
+    def _pairs(self, state: Tensor, outer: Sequence[Tensor | None]) -> list[tuple[Tensor, Tensor]]:
+        """The h and c of a sweep without padding, each beside its place in a tensor of the caller's."""
+        return [(state[i, ..., : self.stack.hidden], self._half(x, 0)) for i, x in enumerate(outer) if x is not None]
+
+
+def _is_forward(step: tuple[Action, int]) -> bool:
+    return step[0] is not Action.REVERSE
+
+
+class _ThroughTime(torch.autograd.Function):
+    @staticmethod
+    def forward(ctx: Any, run: _Run, *inputs: Tensor) -> tuple[Tensor, ...]:
+        outputs, kept = run.forward(inputs, keep=True)
+        ctx.run = run
+        ctx.set_materialize_grads(False)
+        ctx.save_for_backward(*inputs, kept.tapes, kept.slots, kept.masks)
+        return tuple(outputs)
+
+    @staticmethod
+    def backward(ctx: Any, *doutputs: Tensor | None) -> tuple[Tensor | None, ...]:
+        run, saved, wanted = ctx.run, ctx.saved_tensors, ctx.needs_input_grad[1:]
+        # Through .data, so that autograd does not take recomputation for a user's change of a saved tensor.
+        inputs, kept = saved[:-3], _Kept(*(x if x is None else x.data.contiguous() for x in saved[-3:]))
+        doutputs = tuple(x if x is None else x.to_dense().resolve_neg() for x in doutputs)
+        is_readable = torch._C._has_storage if run.method.algorithm == TORCH else is_plain
+        if not torch.is_grad_enabled() and all(x is None or is_readable(x) for x in doutputs):
+            return None, *run.backward(inputs, kept, doutputs, wanted)
+        if run.has_budget:
+            raise BadInput(
+                "create_graph=True or batched gradients were asked of a recurrent layer with a memory budget. They "
+                "keep every step, so the budget cannot hold. Lift it with recurrent(model, memory=None)."
+            )
+        return None, *_by_reference(run.stack, inputs, kept.masks, doutputs, wanted)
+
+
+def _by_reference(
+    stack: Stack,
+    inputs: Sequence[Tensor],
+    masks: Tensor | None,
+    doutputs: Sequence[Tensor | None],
+    wanted: Sequence[bool],
+) -> list[Tensor | None]:
+    """The gradients by autograd, which can differentiate them again."""
+    with torch.enable_grad():
+        # Views keep inputs apart that are the same tensor, or were computed from each other.
+        inputs = [x.view_as(x) for x in inputs]
+        outputs = reference(stack, inputs[0], inputs[1 : 1 + stack.states], inputs[1 + stack.states :], masks)
+    gradients = iter(
+        torch.autograd.grad(
+            [y for y, dy in zip(outputs, doutputs, strict=True) if dy is not None],
+            [x for x, want in zip(inputs, wanted, strict=True) if want],
+            [dy for dy in doutputs if dy is not None],
+            create_graph=torch.is_grad_enabled(),
+            allow_unused=True,
+        )
+    )
+    return [next(gradients) if want else None for want in wanted]
