@@ -46,9 +46,11 @@ def on_page_markdown(markdown: str, **_: Any) -> str:
 
 def library() -> str:
     """The public names, as their docstrings tell them."""
-    names = [*FIRST, *(name for name in manyhands.__all__ if name not in FIRST and not name.startswith("_"))]
+    names = [*FIRST, *(name for name in manyhands.__all__ if name not in (*FIRST, "operators") and not name.startswith("_"))]
     parts = ["# Library", "## manyhands"]
     parts += [f"::: manyhands.{name}" + "\n    options: {members: false}" * (name != "LoopWorker") for name in names]
+    parts += ["## manyhands.operators"]
+    parts += [f"::: {path.replace(':', '.')}" for path in manyhands.operators.operators.values()]
     for module in MODULES:
         parts += [f"## manyhands.{module}", f"::: manyhands.{module}\n    options: {{show_root_heading: false}}"]
     return "\n\n".join(parts) + "\n"

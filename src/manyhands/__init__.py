@@ -11,6 +11,7 @@ Importing this package sets nothing, starts nothing and does not import torch: n
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
+    from manyhands import operators as operators
     from manyhands.communication.topology import Mesh as Mesh
     from manyhands.consistency.replica_average import ReplicaAverage as ReplicaAverage
     from manyhands.consistency.slice_own_batch import SliceOwnBatch as SliceOwnBatch
@@ -66,6 +67,7 @@ __all__ = [
     "__version__",
     "gather",
     "join",
+    "operators",
     "predict",
     "search",
     "simulate",
@@ -80,6 +82,8 @@ def __getattr__(name: str) -> Any:
         import importlib.metadata
 
         return importlib.metadata.version("manyhands")
+    if name == "operators":
+        return importlib.import_module("manyhands.operators")
     if name not in _WHERE:
         raise AttributeError(f"module 'manyhands' has no attribute {name!r}")
     return getattr(importlib.import_module(_WHERE[name]), name)

@@ -8,33 +8,18 @@ printed. Nothing here imports torch before a command needs it.
 from __future__ import annotations
 
 import argparse
-import contextlib
-import logging
 import os
-import shlex
 import sys
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Mapping, Sequence
 from typing import Any
 
-from manyhands.cli import options
+from manyhands.cli import options, output
+from manyhands.cli.output import Answer as Answer
 from manyhands.cli.request import RUN, requested
-from manyhands.errors import BadInput, FactoryFailed, InvalidPlan, ManyhandsError, UnknownName, WorkerFailed
+from manyhands.errors import BadInput, ManyhandsError
 from manyhands.importing import importing
 from manyhands.training import environment
 from manyhands.training.workers.interruption import terminating
-
-
-@dataclass(frozen=True)
-class Answer:
-    """A command's result: a document for ``--json``, lines for a person, and the exit status.
-
-    Without a document nothing is printed.
-    """
-
-    document: Mapping[str, Any] | None
-    lines: Callable[[], Sequence[str]] = tuple
-    status: int = 0
 
 
 def train(args: argparse.Namespace) -> Answer:
@@ -50,7 +35,7 @@ def train(args: argparse.Namespace) -> Answer:
     try:
         result = verbs.train(task, plan, progress="no_progress" not in args, **run)
     except verbs.LastCheckpointNotWritten as e:
-        _complain(e)
+        output.complain(e)
         result, status = e.result, e.exit_code
     if result.summary is None:  # a rank beside rank 0, under a launcher
         return Answer(None, status=status)
@@ -77,7 +62,7 @@ def advise(args: argparse.Namespace) -> Answer:
 
     settings = _given(args, "workers", "seconds", "timeout_s")
     if "no_progress" not in args:
-        settings["progress"] = lambda text: _to_stderr(f"manyhands: {text}")
+        settings["progress"] = output.note
     advice = advising.advise(args.script, args.arguments, **settings)
     return Answer(advice.as_dict(), lambda: advice_table.lines(advice))
 
@@ -157,6 +142,21 @@ def calibrate(args: argparse.Namespace) -> Answer:
     return Answer(calibrated.as_dict(), lambda: calibration.lines(calibrated))
 
 
+def tune_operators(args: argparse.Namespace) -> Answer:
+    """Measure the algorithms of a model's layers and choose among them."""
+    with importing():
+        from manyhands.cli import operator_table, operators
+        from manyhands.operators.tuning.choosing import Tuning
+
+    result = operators.measure(args, None if "no_progress" in args else output.note)
+    if isinstance(result, Tuning):
+        lines, status = operator_table.tuned(args.model, result), 0
+    else:
+        lines = operator_table.within_deadline(args.model, result, has_weights="weights" in args)
+        status = 1 if result.missing else 0
+    return Answer(result.as_dict(), lambda: lines, status)
+
+
 def plan(args: argparse.Namespace) -> Answer:
     """Show what each worker would hold and send; nothing is started."""
     with importing():
@@ -167,7 +167,7 @@ def plan(args: argparse.Namespace) -> Answer:
     outline = verbs.outlined(task, split, **_given(args, "data_dir"))
     if "draw" in args:
         plan_table.draw(outline, args.draw)
-        _to_stderr(f"manyhands: the drawing is in {args.draw}")
+        output.to_stderr(f"manyhands: the drawing is in {args.draw}")
     return Answer(outline.as_dict(), lambda: plan_table.lines(task, outline))
 
 
@@ -251,6 +251,7 @@ COMMANDS = {
     "search": search,
     "simulate": simulate,
     "calibrate": calibrate,
+    "operators": tune_operators,
     "plan": plan,
     "study": study,
     "report": report,
@@ -272,16 +273,16 @@ def main(arguments: Sequence[str] | None = None) -> int:
         args = None
         with terminating():
             args = options.parse(sys.argv[1:] if arguments is None else arguments)
-            with _logging(verbose="verbose" in args), _only_result_on_stdout("json" in args):
+            with output.logging_to_stderr(verbose="verbose" in args), output.only_result_on_stdout("json" in args):
                 answer = COMMANDS[args.command](args)
-            _print(answer, as_json="json" in args)
+            output.print_answer(answer, as_json="json" in args)
             return answer.status
     except ManyhandsError as error:
-        _complain(error)
+        output.complain(error)
         return error.exit_code
     except KeyboardInterrupt:
-        _to_stderr("manyhands: interrupted")
-        _print_how_to_continue(args)
+        output.to_stderr("manyhands: interrupted")
+        output.print_how_to_continue(args)
         return 130
     except BrokenPipeError:  # the reader closed the pipe; the flush at exit must not fail
         os.dup2(os.open(os.devnull, os.O_WRONLY), 1)
@@ -291,107 +292,3 @@ def main(arguments: Sequence[str] | None = None) -> int:
 def _given(args: argparse.Namespace, *names: str) -> dict[str, Any]:
     """The options among ``names`` that were given, as keywords; the library has the defaults of the others."""
     return {name: getattr(args, name) for name in names if getattr(args, name, None) is not None}
-
-
-# -- output -----------------------------------------------------------------------------------------------------------
-
-
-def _print(answer: Answer, *, as_json: bool) -> None:
-    from manyhands.training.run_log import json_text
-
-    if answer.document is None:
-        return
-    text = json_text(answer.document, indent=2) if as_json else "\n".join(answer.lines())
-    sys.stdout.write(text + "\n")
-    sys.stdout.flush()
-
-
-def _print_how_to_continue(args: argparse.Namespace | None) -> None:
-    """After an interrupted training: print its last checkpoint and the command that resumes it."""
-    out = getattr(args, "out", None)
-    if args is None or args.command != "train" or out is None:
-        return
-    checkpoints = sorted(out.glob("checkpoints/step-*"))
-    if checkpoints:
-        command = shlex.join(["manyhands", "train", "--resume", "--out", str(out)])
-        _to_stderr(f"manyhands: the last checkpoint is {checkpoints[-1]}. To continue: {command}")
-
-
-def _to_stderr(text: str) -> None:
-    with contextlib.suppress(OSError):
-        sys.stderr.write(text + "\n")
-        sys.stderr.flush()
-
-
-def _complain(error: ManyhandsError) -> None:
-    """Print the error. Every rank of a launched run finds the same bad input, so that only rank 0 reports it."""
-    launched = environment.launched()
-    if launched is not None and launched.rank > 0:
-        if isinstance(error, InvalidPlan | UnknownName):
-            return
-        _to_stderr(f"manyhands (rank {launched.rank}): {error}")
-    else:
-        _to_stderr(f"manyhands: {error}")
-    if isinstance(error, WorkerFailed) and error.traceback:
-        title = "Where it failed" if isinstance(error, FactoryFailed) else f"Where worker {error.rank} failed"
-        _to_stderr(f"\n{title}:\n{error.traceback.rstrip()}")
-
-
-@contextlib.contextmanager
-def _logging(*, verbose: bool) -> Iterator[None]:
-    """Send the library's log to standard error, without repeats; in a launched run only rank 0's warnings."""
-    launched = environment.launched()
-    handler = logging.StreamHandler(sys.stderr)
-    handler.setFormatter(logging.Formatter("manyhands: %(message)s"))
-    handler.addFilter(_Once())
-    logger, data = logging.getLogger("manyhands"), logging.getLogger("manyhands.data")
-    before = logger.level, data.level, logger.propagate
-    logger.addHandler(handler)
-    logger.setLevel(logging.DEBUG if verbose else logging.WARNING)
-    data.setLevel(logging.DEBUG if verbose else logging.INFO)  # one line tells which data set is used
-    if launched is not None and launched.rank > 0:
-        handler.setLevel(logging.ERROR)
-    logger.propagate = False
-    try:
-        yield
-    finally:
-        logger.removeHandler(handler)
-        logger.setLevel(before[0])
-        data.setLevel(before[1])
-        logger.propagate = before[2]
-
-
-class _Once(logging.Filter):
-    """Drops repeated messages: workers that are threads all log the same."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self._logged: set[str] = set()
-
-    def filter(self, record: logging.LogRecord) -> bool:
-        text = record.getMessage()
-        is_new = text not in self._logged
-        self._logged.add(text)
-        return is_new
-
-
-@contextlib.contextmanager
-def _only_result_on_stdout(wanted: bool) -> Iterator[None]:
-    """Redirect to standard error what this process and its children write to standard output inside the block."""
-    if not wanted:
-        yield
-        return
-    sys.stdout.flush()
-    try:
-        saved_stdout = os.dup(1) if sys.stdout.fileno() == 1 else -1
-    except (OSError, ValueError):  # standard output is not a file: closed, or replaced by a test
-        saved_stdout = -1
-    if saved_stdout >= 0:
-        os.dup2(2, 1)
-    try:
-        with contextlib.redirect_stdout(sys.stderr):
-            yield
-    finally:
-        if saved_stdout >= 0:
-            os.dup2(saved_stdout, 1)
-            os.close(saved_stdout)

@@ -13,15 +13,17 @@ import argparse
 import sys
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Any, NoReturn
+from typing import Any
 
+from manyhands.cli.parser import Parser, Version
 from manyhands.cli.values import integer, integers, name_list, number, when
 from manyhands.errors import BadInput, UnknownName
 
 #: The kinds that ``manyhands list`` can list.
 KINDS = (
     *("strategies", "aggregations", "compressors", "transports", "models", "data", "losses", "metrics", "optimizers"),
-    *("schedules", "engines", "partitions", "schemes", "pipelines", "clusters", "formulas", "stragglers", "failures"),
+    *("schedules", "engines", "operators", "partitions", "schemes", "pipelines", "clusters", "formulas"),
+    *("stragglers", "failures"),
 )
 #: The task options that a study accepts.
 STUDY_TASK = (
@@ -36,22 +38,6 @@ A value such as perceptron(hidden=50) is a name with options; manyhands list pri
 data, loss, optimizer or strategy as my_pkg.module:name. Under torchrun or mpirun a command joins the ranks that they
 started.
 Exit status: 0 done, 1 the run failed, 2 bad input found before any work, 130 interrupted."""
-
-
-class Parser(argparse.ArgumentParser):
-    """Raises `BadInput` for mistakes, so that every error is printed in the same way."""
-
-    def __init__(self, **settings: Any) -> None:
-        super().__init__(
-            allow_abbrev=False,  # an abbreviation could change its meaning when an option is added
-            argument_default=argparse.SUPPRESS,
-            formatter_class=lambda prog: argparse.RawDescriptionHelpFormatter(prog, max_help_position=30),
-            **settings,
-        )
-
-    def error(self, message: str) -> NoReturn:
-        """Raise `BadInput` with one plain message."""
-        raise BadInput(f"{message.removeprefix('argument ')}. All options: {self.prog} --help")
 
 
 def parse(arguments: Sequence[str]) -> argparse.Namespace:
@@ -82,7 +68,7 @@ def declare() -> tuple[Parser, dict[str, Parser]]:
         description="Train a PyTorch model with many workers under every parallel-training scheme, and know the cost.",
         epilog=EPILOG,
     )
-    parser.add_argument("--version", action=_Version, nargs=0, help="print the version")
+    parser.add_argument("--version", action=Version, nargs=0, help="print the version")
     commands = parser.add_subparsers(dest="command", metavar="COMMAND", parser_class=Parser, title="commands")
     known = {}
     for name, add_options, about in (
@@ -93,6 +79,7 @@ def declare() -> tuple[Parser, dict[str, Parser]]:
         ("search", _search, "find the fastest of many plans, and how many workers are worth it"),
         ("simulate", _simulate, "simulate a plan on a cluster that you do not have"),
         ("calibrate", _calibrate, "measure this machine for predictions, in two minutes"),
+        ("operators", _operators, "choose the fastest algorithm for each layer, within a workspace or a deadline"),
         ("plan", _plan, "show what each worker would hold and send, without training"),
         ("study", _study, "run many plans and compare them in a report; without a name, a small default study"),
         ("report", _report, "write the report of a study again"),
@@ -108,14 +95,6 @@ def declare() -> tuple[Parser, dict[str, Parser]]:
             known[name].add_argument("--json", action="store_true", help="print the result as one JSON document")
         known[name].add_argument("--verbose", action="store_true", help="log details to standard error")
     return parser, known
-
-
-class _Version(argparse.Action):
-    def __call__(self, *_: Any) -> NoReturn:
-        import importlib.metadata
-
-        sys.stdout.write(f"manyhands {importlib.metadata.version('manyhands')}\n")
-        raise SystemExit(0)
 
 
 # -- each command ------------------------------------------------------------------------------------------------------
@@ -263,6 +242,24 @@ def _calibrate(parser: Parser) -> None:
     _switch(parser, "--quick", "take only 20 s: fewer sizes, two workers, no operators")
     _transport_option(parser, "those of shared,threads,gloo,mpi that work here")
     _progress_option(parser)
+
+
+def _operators(parser: Parser) -> None:
+    parser.add_argument("model", metavar="MODEL", help="a name, name(option=value, …) or my_pkg.module:name")
+    samples = parser.add_mutually_exclusive_group()
+    _option(samples, "--data", "DATA", "data set; auto is MNIST if its files are found, else digits (default: auto)")
+    _option(samples, "--shape", "N,…", "take random samples of this shape instead, e.g. 3,224,224", integers)
+    _option(parser, "--data-dir", "DIR", "folder of the data (default: $MANYHANDS_DATA)", Path)
+    _option(parser, "--batch-size", "N", "samples at once (default: 32); for a deadline, the most (256)", integer)
+    _option(parser, "--threads", "N", "threads that compute (default: 1)", integer)
+    _option(parser, "--workspace", "SIZE", "most extra memory of all layers together, e.g. 64MB (default: no limit)")
+    _switch(parser, "--fresh", "measure again what these versions have measured on this machine")
+    _progress_option(parser)
+    inference = parser.add_argument_group("inference")
+    _switch(inference, "--inference", "measure forward only")
+    _option(inference, "--deadline", "TIME", "also choose the batch size, so that a batch takes at most e.g. 5ms")
+    _option(inference, "--accuracy-loss", "POINTS", "percentage points that 8-bit layers may cost, e.g. 0.5", number)
+    _option(inference, "--weights", "PATH", "trained weights: the folder of a run, or a .safetensors file", Path)
 
 
 def _plan(parser: Parser) -> None:

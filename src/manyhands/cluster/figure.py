@@ -7,8 +7,11 @@ A figure keeps the unit in which it was written, so that a file can be compared 
 from __future__ import annotations
 
 import math
+import re
 from dataclasses import dataclass
 from typing import Any
+
+from manyhands.errors import BadInput
 
 #: Unit → (what it measures, factor to SI). Network links are sold in bits, so both bits and bytes are here, and neither
 #: is guessed.
@@ -95,6 +98,20 @@ class Plausible:
         if not self.least <= value * UNITS[unit][1] <= self.most:
             return f"{value:g} {unit} cannot be right: {self.about} lies between {self.range()}. Is the unit right?"
         return None
+
+
+def quantity(what: str, value: object, example: str) -> float:
+    """Read text such as ``64MB`` or ``5 ms``, or a number in SI units. ``example`` shows the kind of unit."""
+    measures = UNITS[example.lstrip("0123456789.")][0]
+    units = {unit: factor for unit, (kind, factor) in UNITS.items() if kind == measures}
+    if isinstance(value, int | float) and not isinstance(value, bool) and 0 <= value < math.inf:
+        return float(value)
+    if isinstance(value, str) and (match := re.fullmatch(r"(\d+\.?\d*|\.\d+)\s*(\D*)", value.strip())):
+        number, written = float(match[1]), match[2].casefold().replace("μ", "u")
+        for unit, factor in units.items():
+            if math.isfinite(number * factor) and (written == unit.lower() or not (number or written)):
+                return number * factor
+    raise BadInput(f"{what}={value!r}: it must be a number from 0 with a unit ({', '.join(units)}), e.g. {example}.")
 
 
 def _readable(si: float, measures: str) -> str:

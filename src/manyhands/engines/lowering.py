@@ -10,7 +10,6 @@ an attribute, which must happen in every step. So the code is inspected, too.
 
 from __future__ import annotations
 
-import contextlib
 import dataclasses
 import dis
 import inspect
@@ -26,6 +25,9 @@ from torch.utils._pytree import tree_leaves
 
 from manyhands.engines.torch_functions import HANDLERS, Unfit
 from manyhands.operators.chain import Layer
+from manyhands.operators.layer_calls import restoring
+from manyhands.operators.operator import AUTO, Operator
+from manyhands.operators.swapping import as_torch, torch_class
 
 
 @dataclass(frozen=True)
@@ -58,7 +60,7 @@ def lower(model: nn.Module, inputs: Any, *, part: bool = False) -> Lowered:
         model = model[1:]  # this module only helps torch's kernels
     check_modules(model)
     record = _Record(inputs)
-    with restoring(model), torch.no_grad(), record:
+    with restoring(model), as_torch(model), torch.no_grad(), record:
         outputs = model(inputs)
     if outputs is not record.newest:
         raise Unfit("it returns something other than its last layer's output")
@@ -82,18 +84,6 @@ def lower(model: nn.Module, inputs: Any, *, part: bool = False) -> Lowered:
     if not part and not any(p is not None and p.requires_grad for layer in layers for p in (layer.weight, layer.bias)):
         raise Unfit("no layer that it uses has a trainable parameter")
     return Lowered(layers, shape, tuple(outputs.shape[1:]), logarithms)
-
-
-@contextlib.contextmanager
-def restoring(model: nn.Module) -> Iterator[None]:
-    """After ``with``, torch's generator and the model's buffers are as before."""
-    generator, buffers = torch.get_rng_state(), [(b, b.clone()) for b in model.buffers()]
-    try:
-        yield
-    finally:
-        torch.set_rng_state(generator)
-        for buffer, before in buffers:
-            buffer.data.copy_(before)
 
 
 class _Record(TorchFunctionMode):
@@ -193,6 +183,8 @@ def check_modules(model: nn.Module) -> None:
             raise Unfit(f"{type(module).__name__} averages over all batches")
         if isinstance(module, nn.SyncBatchNorm):
             raise Unfit(f"{type(module).__name__} looks at all workers' samples")
+        if isinstance(module, Operator) and module.algorithm != AUTO:
+            raise Unfit(f"{type(module).__name__} was given the algorithm {module.algorithm}")
         if has_hooks(module):
             raise Unfit(f"{type(module).__name__} has hooks")
         if decides(module) and not getattr(module, "changes_layout_alone", False):
@@ -209,7 +201,7 @@ def decides(module: nn.Module) -> bool:
 
     Always false for torch's own modules.
     """
-    return not type(module).__module__.startswith("torch.nn.") and _varies_by_call(module, type(module).forward)
+    return not torch_class(module).__module__.startswith("torch.nn.") and _varies_by_call(module, type(module).forward)
 
 
 def has_hooks(module: nn.Module) -> bool:

@@ -25,6 +25,7 @@ from manyhands.engines.lowering import lower
 from manyhands.engines.native_loss import NativeLoss, native_loss
 from manyhands.engines.native_outputs import NativeOutputs
 from manyhands.engines.partly_native import Parts
+from manyhands.engines.single_operators import has_layers_that_gain, use_operators
 from manyhands.engines.torch_functions import Unfit
 from manyhands.operators import library
 from manyhands.operators.chain import Chain, Layer, addresses, draw_dropout
@@ -35,6 +36,7 @@ class Native(Engine):
 
     - Layers: linear, convolution, pooling, activations, dropout, batch normalisation.
     - Losses: cross-entropy and squared errors; torch computes others.
+    - Outside chains, linear, convolutional and recurrent layers become `operators`.
     """
 
     name: ClassVar[str] = "native"
@@ -48,7 +50,7 @@ class Native(Engine):
         try:
             native_loss(loss, logarithms=lower(model, inputs).logarithms)
         except Unfit as e:
-            return "" if Parts(model).prepare(inputs) else str(e)
+            return "" if Parts(model).prepare(inputs) or has_layers_that_gain(model) else str(e)
         return ""
 
     def start(self, model: nn.Module, loss: Any) -> Program:
@@ -83,7 +85,9 @@ class NativeStep:
             self._chain = Chain(lowered.layers, lowered.shape)
         except (Unfit, ValueError) as e:
             modules = self._parts.prepare(inputs)
-            return f"{e}; {modules} of its modules are native all the same" if modules else str(e)
+            reason = f"{e}; {modules} of its modules are native all the same" if modules else str(e)
+            operators = use_operators(self._model, self._parts.covered)
+            return f"{reason}; single layers are native where that gains" if operators else reason
         self._shape, self._outputs = tuple(inputs.shape[1:]), lowered.outputs[0]
         self._evaluated.prepare(lowered, self._shape)
         self._dropouts = [layer for layer in lowered.layers if layer.kind == "dropout"]

@@ -13,9 +13,10 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from manyhands.engines.lowering import Lowered, has_hooks, lower, restoring
+from manyhands.engines.lowering import Lowered, has_hooks, lower
 from manyhands.engines.torch_functions import Unfit
 from manyhands.operators.chain import Chain, addresses, draw_dropout
+from manyhands.operators.layer_calls import restoring
 
 #: Greatest difference that near-ties and rounding may make, as a part of the norm of a run's outputs or gradients.
 ALIKE = 0.05
@@ -27,6 +28,8 @@ class Parts:
     def __init__(self, model: nn.Module) -> None:
         self._model = model
         self._parts: Sequence[Callable[[Any], Any]] = ()
+        #: The modules in native runs.
+        self.covered: set[nn.Module] = set()
 
     def __call__(self, *inputs: Any) -> Any:
         """The model's outputs."""
@@ -57,6 +60,7 @@ class Parts:
                 if native and (run := _run(modules, their_inputs[0])):
                     parts.append(run)
                     covered += len(modules)
+                    self.covered.update(inner for module in modules for inner in module.modules())
                 else:
                     parts += modules
         if covered:

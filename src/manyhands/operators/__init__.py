@@ -1,1 +1,63 @@
-"""The native library that computes on one worker, and its callers."""
+"""Parallelism inside an operator (survey §IV): modules that stand in for torch's, each with several algorithms.
+
+    mh.operators.replace(model)                              # algorithms by rule
+    mh.operators.replace(model, inputs, workspace="64MB")    # by measurement
+
+`drop_ins` is the table of contents: a new operator is one file and one line there. `tuning` measures and chooses
+algorithms; `library`, `kernels`, `chain` and `updates` call the native library. Importing this package does not import
+torch.
+"""
+
+from typing import TYPE_CHECKING, Any
+
+from manyhands.catalogue import Catalogue
+
+if TYPE_CHECKING:
+    from manyhands.operators.backpropagation import Backpropagation as Backpropagation
+    from manyhands.operators.boltzmann import RBM as RBM
+    from manyhands.operators.convolution.module import Conv2d as Conv2d
+    from manyhands.operators.linear import Linear as Linear
+    from manyhands.operators.recurrence.modules import GRU as GRU
+    from manyhands.operators.recurrence.modules import LSTM as LSTM
+    from manyhands.operators.recurrence.modules import RNN as RNN
+    from manyhands.operators.recurrence.modules import recurrent as recurrent
+    from manyhands.operators.replacing import replace as replace
+    from manyhands.operators.swapping import restore as restore
+    from manyhands.operators.tuning.choosing import tune as tune
+    from manyhands.operators.tuning.deadline import meet_deadline as meet_deadline
+
+drop_ins = Catalogue(
+    "operator",
+    {
+        "Linear": "manyhands.operators.linear:Linear",
+        "Conv2d": "manyhands.operators.convolution.module:Conv2d",
+        "LSTM": "manyhands.operators.recurrence.modules:LSTM",
+        "GRU": "manyhands.operators.recurrence.modules:GRU",
+        "RNN": "manyhands.operators.recurrence.modules:RNN",
+    },
+)
+
+#: What ``manyhands list operators`` shows, by the names in this package.
+operators = Catalogue(
+    "operator",
+    {
+        **drop_ins,
+        "recurrent": "manyhands.operators.recurrence.modules:recurrent",
+        "RBM": "manyhands.operators.boltzmann:RBM",
+        "Backpropagation": "manyhands.operators.backpropagation:Backpropagation",
+        "tune": "manyhands.operators.tuning.choosing:tune",
+        "meet_deadline": "manyhands.operators.tuning.deadline:meet_deadline",
+        "replace": "manyhands.operators.replacing:replace",
+        "restore": "manyhands.operators.swapping:restore",
+    },
+)
+
+
+def __getattr__(name: str) -> Any:
+    if name not in operators:
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    return operators.load(name)
+
+
+def __dir__() -> list[str]:
+    return sorted({*globals(), *operators})

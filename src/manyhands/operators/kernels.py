@@ -14,7 +14,7 @@ from torch.autograd import forward_ad
 
 from manyhands.operators import library
 
-_TYPES = {"p": ctypes.c_void_p, "i": ctypes.c_int, "l": ctypes.c_int64, "f": ctypes.c_float, "": None}
+_TYPES: dict[str, Any] = {"p": ctypes.c_void_p, "i": ctypes.c_int, "l": ctypes.c_int64, "f": ctypes.c_float, "": None}
 #: The fields of ``OpenMP`` in ``native/team.h``. The runtimes of LLVM and Intel export GNU's names, too.
 _OPENMP = ("GOMP_parallel", "omp_get_thread_num", "omp_get_num_threads", "GOMP_barrier")
 
@@ -58,7 +58,7 @@ def is_watched() -> bool:
     """Whether torch traces, compiles, counts or transforms its operators now; it would not see a kernel of ours."""
     return (
         torch.compiler.is_compiling()
-        or torch._C._is_tracing()  # type: ignore[attr-defined]
+        or torch._C._is_tracing()
         or torch._C._len_torch_dispatch_stack() > 0
         or torch._C._are_functorch_transforms_active()
         or forward_ad._current_level >= 0

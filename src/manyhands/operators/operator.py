@@ -35,6 +35,8 @@ class Operator(nn.Module, ABC):
     approximate: ClassVar[Collection[str]] = ()
 
     algorithm: str = AUTO
+    #: Whether an engine has made it, for the length of a run.
+    is_temporary = False
 
     def __init__(self, *args: Any, algorithm: str = AUTO, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
@@ -59,11 +61,15 @@ class Operator(nn.Module, ABC):
         """Bytes between a cache and memory in forward: the lower bound, and the algorithm's. None where unknown."""
         return None
 
+    @classmethod
+    def check_name(cls, algorithm: str) -> None:
+        """Raise `UnknownName` unless it has this algorithm."""
+        if algorithm not in (names := (AUTO, TORCH, *cls.algorithms)):
+            raise UnknownName(f"algorithm of {cls.__name__}", str(algorithm), names)
+
     def use(self, algorithm: str) -> None:
         """Compute by this algorithm from now on."""
-        names = (AUTO, TORCH, *self.algorithms)
-        if algorithm not in names:
-            raise UnknownName(f"algorithm of {type(self).__name__}", algorithm, names)
+        self.check_name(algorithm)
         self.algorithm = algorithm
 
     def algorithm_for(self, *inputs: Any) -> str:

@@ -251,7 +251,7 @@ class _Lazily:
         return len(self._loader)
 
 
-def _row_numbers(indices: Any, rows: int) -> Tensor:
+def _row_numbers(indices: Any, rows: int) -> torch.Tensor:
     """A sampler's indices for ``index_select``, which takes no negative ones."""
     numbers = np.array(indices, dtype=np.int64)
     return torch.from_numpy(np.where(numbers < 0, numbers + rows, numbers))

@@ -17,10 +17,13 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from manyhands.engines.lowering import check_modules, lower, restoring
+from manyhands.engines.lowering import check_modules, lower
 from manyhands.engines.partly_native import Run
 from manyhands.engines.torch_functions import Unfit
 from manyhands.operators.chain import addresses, draw_dropout
+from manyhands.operators.kernels import is_watched
+from manyhands.operators.layer_calls import restoring
+from manyhands.operators.swapping import torch_class
 
 #: A model that has changed this often is left to torch: reading it takes longer than a step.
 MOST_READINGS = 8
@@ -31,7 +34,7 @@ class Snapshot:
 
     def __init__(self, model: nn.Module) -> None:
         attributes = [vars(module) for module in model.modules()]
-        self._globals = [name for kind in set(map(type, model.modules())) for name in _globals_of(kind)]
+        self._globals = [name for kind in set(map(torch_class, model.modules())) for name in _globals_of(kind)]
         values = [*(x for of in attributes for x in of.values()), *(of[name] for of, name in self._globals)]
         settings = [vars(x) for x in values if hasattr(x, "__dict__") and not callable(x) and not _is_library(x)]
         self._live = [*attributes, *settings, *(x for x in values if isinstance(x, dict | list))]
@@ -97,11 +100,8 @@ class NativeForward:
             return False
         watched = (
             torch.is_autocast_enabled("cpu")
-            or torch._C._are_functorch_transforms_active()
+            or is_watched()
             or torch._C._autograd._top_saved_tensors_default_hooks(True) is not None
-            or torch._C._len_torch_dispatch_stack()
-            or torch._C._is_tracing()
-            or torch.autograd.forward_ad._current_level >= 0
             or nn.modules.module._has_any_global_hook()  # type: ignore[no-untyped-call]
         )
         return self._model.training and torch.is_grad_enabled() and x.dim() > 1 and len(x) > 1 and not watched

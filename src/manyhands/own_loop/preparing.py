@@ -19,6 +19,7 @@ from torch.utils.data import Subset, SubsetRandomSampler
 
 from manyhands.consistency.agreement import values_of_all
 from manyhands.contract import Partners, carried, put_down
+from manyhands.engines.single_operators import end_operators, use_operators
 from manyhands.errors import BadInput, OutOfStep
 from manyhands.models import optimizers
 from manyhands.models.update_rules import served
@@ -115,6 +116,9 @@ class Prepared:
         engine = self._plan.engine
 
         def refused(reason: str) -> None:
+            if engine == "native" and library.load() and use_operators(model):
+                reason += "; single layers are native where that gains"
+                self._hooks.callback(end_operators, model)
             level = logging.WARNING if engine == "native" and not self._comm.rank else logging.DEBUG
             log.log(level, "engine=%s: torch computes %s, since %s", engine, type(model).__name__, reason)
 

@@ -43,6 +43,7 @@ from manyhands.communication.communicator import Communicator
 from manyhands.communication.topology import shares
 from manyhands.errors import BadInput
 from manyhands.models.cnn import ChannelsLast
+from manyhands.operators.swapping import computes_as
 from manyhands.partition.conjugate import (
     TAG,
     conjugate,
@@ -276,7 +277,7 @@ def _padding(conv: nn.Conv2d) -> tuple[int, int]:
 def window_of(module: nn.Module) -> Window:
     """The window of a convolution or a pooling over rows; raises `ValueError` if it cannot work on tiles."""
     dilation = 1
-    if type(module) is nn.Conv2d:
+    if computes_as(module, nn.Conv2d):
         if module.padding_mode != "zeros":
             raise ValueError(f"has padding_mode={module.padding_mode!r}, and tiles can only be padded with zeros")
         padding, dilation = _padding(module)[0], module.dilation[0]

@@ -24,6 +24,7 @@ from manyhands.engines import engines
 from manyhands.errors import UnknownName
 from manyhands.grammar import format_value
 from manyhands.models import loss_functions, metric_functions, models, optimizer_classes, schedule_classes
+from manyhands.operators import operators
 from manyhands.partition import cut_strategies, partitions
 from manyhands.partition.pipeline import schedules as pipelines
 from manyhands.partition.tensor import schemes
@@ -41,6 +42,7 @@ KINDS: Mapping[str, Catalogue] = {
     "optimizers": optimizer_classes,
     "schedules": schedule_classes,
     "engines": engines,
+    "operators": operators,
     "partitions": partitions,
     "schemes": schemes,
     "pipelines": pipelines,
@@ -60,6 +62,8 @@ NOTES = {
     "aggregations": "An option of synchronous and backup_workers, e.g. aggregate=krum(f=1). n: workers waited for.",
     "engines": "How one worker computes its gradients, e.g. --engine native. By default a short trial before a run "
     "chooses the faster of eager and native.",
+    "operators": "These are names in mh.operators. A module that stands for one of torch's takes its arguments, too. "
+    "manyhands operators MODEL measures the algorithms.",
     "partitions": "The axes of --mesh, e.g. --mesh data=2,tensor=2.",
     "pipelines": "The order of micro-batches, e.g. --mesh pipeline=2 --pipeline \"gpipe(cut='block2')\". The option "
     "cut= names the modules with which stages begin. pipedream needs --strategy pipedream.",
@@ -183,6 +187,8 @@ def _facts(kind: str, name: str, loaded: Any) -> dict[str, Any]:
             "results": "repeat bit for bit" if strategy.deterministic else "differ from run to run",
             "sends": "what passes between its nodes or stages" if strategy.updates_within else _sends(strategy),
         }
+    if kind == "operators":
+        return _algorithms(getattr(loaded, "algorithms", ()))
     if kind == "pipelines":
         return _pipeline(name, loaded)
     if kind == "aggregations":
@@ -209,6 +215,17 @@ def _facts(kind: str, name: str, loaded: Any) -> dict[str, Any]:
     if kind == "losses":
         return {"over workers": "added" if loaded.reduction == "sum" else "averaged"}
     return {}
+
+
+def _algorithms(algorithms: Catalogue | Sequence[str]) -> dict[str, Any]:
+    """An operator's algorithms; a line for each if they have a table of their own."""
+    if not isinstance(algorithms, Catalogue):
+        return {"algorithms": ", ".join(algorithms)} if algorithms else {}
+    classes = {name: algorithms.load(name) for name in algorithms}
+    return {
+        f"algorithm {name}": f"{_about('algorithms', name, cls)} {cls.paper.authors} ({cls.paper.year})"
+        for name, cls in classes.items()
+    }
 
 
 def _compression(name: str, compressor: Any) -> dict[str, Any]:

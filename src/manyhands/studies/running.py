@@ -21,7 +21,7 @@ from pathlib import Path
 from rich.console import Console
 
 from manyhands import verbs
-from manyhands.costs.calibration.calibration_cache import processor
+from manyhands.cluster.this_processor import processor
 from manyhands.errors import BadInput
 from manyhands.studies import simulating
 from manyhands.studies.grid import Cell, Study, Value

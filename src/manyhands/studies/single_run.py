@@ -18,8 +18,8 @@ from pathlib import Path
 from typing import Any
 
 from manyhands import verbs
+from manyhands.cluster.this_processor import processor
 from manyhands.communication import futex
-from manyhands.costs.calibration.calibration_cache import processor
 from manyhands.errors import BadInput, WorkerFailed
 from manyhands.plan import Plan
 from manyhands.plan.engines import AUTO

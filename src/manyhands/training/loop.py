@@ -20,6 +20,7 @@ from manyhands.communication import transport_named
 from manyhands.consistency.parameter_server.server import serving
 from manyhands.consistency.running_state import running_state
 from manyhands.contract import Batch, Kept
+from manyhands.engines.single_operators import end_operators
 from manyhands.errors import NonFiniteLoss
 from manyhands.plan import Decided
 from manyhands.task import Task, from_table
@@ -62,8 +63,11 @@ def work(member: Member, options: dict[str, Any], tables: dict[str, Any] | None)
             run.callbacks = Callbacks(callbacks[0], run.options.out, rank=comm.rank, lockstep=lockstep)
         if not (run.options.resume and run.finished):
             keep_plan(run)
-        with logged(run) as metrics:
-            return Loop(run, metrics, member).train()
+        try:
+            with logged(run) as metrics:
+                return Loop(run, metrics, member).train()
+        finally:
+            end_operators(run.model)  # it may be the user's own
 
 
 @contextlib.contextmanager

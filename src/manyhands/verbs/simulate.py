@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from manyhands.data.stream import Stream
+from manyhands.engines.single_operators import end_operators
 from manyhands.errors import BadInput
 from manyhands.plan import Plan
 from manyhands.task import Task
@@ -94,7 +95,10 @@ def simulate(
         raise BadInput(
             "sizes with seconds or target_accuracy: a run without values needs a fixed length. Give steps or epochs."
         )
-    simulation = simulator.simulated(task, decision.plan, target, options, decision.model, splits)
+    try:
+        simulation = simulator.simulated(task, decision.plan, target, options, decision.model, splits)
+    finally:
+        end_operators(decision.model)
     if trace is not None:
         assert simulation.trace is not None
         simulation.trace.write(Path(trace))

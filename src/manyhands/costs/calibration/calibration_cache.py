@@ -7,7 +7,6 @@ share a calibration.
 
 from __future__ import annotations
 
-import functools
 import hashlib
 import os
 import platform
@@ -18,6 +17,7 @@ from typing import Any
 
 from manyhands.cluster import Cluster, read, write
 from manyhands.cluster.file import dumps, parse
+from manyhands.cluster.this_processor import processor
 from manyhands.communication import futex
 from manyhands.data.places import cache
 from manyhands.errors import BadInput, ManyhandsError
@@ -26,16 +26,6 @@ from manyhands.training.conclusion import versions
 
 #: Entries of the host table that identify a machine.
 _MACHINE = ("processor", "cores", "memory_GB", "kernel")
-
-
-@functools.cache
-def processor() -> str:
-    """The processor's name, as the system reports it."""
-    try:
-        match = re.search(r"^model name\s*:\s*(.+)$", Path("/proc/cpuinfo").read_text(), re.MULTILINE)
-    except OSError:
-        match = None
-    return match.group(1).strip() if match else platform.processor() or platform.machine()
 
 
 def machine() -> dict[str, Any]:

@@ -25,8 +25,8 @@ import torch
 
 from manyhands.cluster import Cluster, Device, Figure, Link, Node
 from manyhands.cluster.measured import Curve, Measured
+from manyhands.cluster.this_processor import processor
 from manyhands.communication.transports import measurable
-from manyhands.costs.calibration import calibration_cache
 from manyhands.costs.calibration.repeating import WIDEST, digits
 from manyhands.costs.calibration.stamps import median_and_spread
 from manyhands.costs.measuring import measure
@@ -142,7 +142,7 @@ class Host:
         A core's peak is measured with all cores busy, its bandwidth alone.
         """
         source = f"measured {measured.when[:10]}"
-        name, cores, memory_B = calibration_cache.processor(), self.cores, environment.memory_B() or 8 * 10**9
+        name, cores, memory_B = processor(), self.cores, environment.memory_B() or 8 * 10**9
 
         def rate(value: Rate, unit: str, factor: float) -> Figure:
             return Figure(digits(value[0] / factor), unit, source, min(round(value[1], 4), WIDEST))

@@ -31,6 +31,7 @@ from manyhands.costs.profile_cache import Profile
 from manyhands.data import Dataset
 from manyhands.errors import BadInput
 from manyhands.models import losses, optimizers
+from manyhands.operators.operator import Operator
 from manyhands.partition.pipeline.schedule import Action, makespan
 from manyhands.plan import Decided
 from manyhands.plan.cuts import cut_of
@@ -159,6 +160,8 @@ def _calculate(given: Given, plan: Decided, compute: Source) -> Computed:
             update_s = specification.operator_s(update, cluster.device)
     if plan.engine not in (AUTO, EAGER):
         notes.append(f"compute={compute} prices engine=eager, not engine={plan.engine}; use compute=measured")
+    elif any(isinstance(module, Operator) for module in model.modules()):
+        notes.append(f"compute={compute} prices torch's algorithms, not those of mh.operators; use compute=measured")
     elements = sum(p.numel() for p in model.parameters() if p.requires_grad)
     cost = StepCost(points[-1][1], update_s, share, elements, points=tuple(points) if len(points) > 1 else ())
     return Computed(cost, Delays((), plan.workers, task.seed), compute, spread, notes=tuple(notes))

@@ -12,6 +12,7 @@ from manyhands.communication.communicator import Communicator
 from manyhands.communication.topology import shares
 from manyhands.contract import Block
 from manyhands.errors import BadInput, UnknownName
+from manyhands.operators.swapping import computes_as
 from manyhands.partition.conjugate import (
     gather_parts,
     part_lengths,
@@ -90,7 +91,7 @@ def split_network(
 def dense_layers(model: nn.Module, dense: str, size: int) -> list[tuple[str, nn.Linear]]:
     """The dense layers to be cut, with their paths, in the order of the forward pass; raises `BadInput`."""
     chain = _chain(model, dense)
-    linear = [k for k, (_, module) in enumerate(chain) if type(module) is nn.Linear]
+    linear = [k for k, (_, module) in enumerate(chain) if computes_as(module, nn.Linear)]
     if not linear:
         raise BadInput(f"{_OPTION}: there is no Linear layer {f'from {dense} on' if dense else 'in the model'}.")
     start = linear[-1]
@@ -131,7 +132,7 @@ def _chain(model: nn.Module, dense: str) -> list[tuple[str, nn.Module]]:
     if dense not in modules:
         raise UnknownName("module for dense=", dense, [path for path in modules if path])
     named = modules[dense]
-    if type(named) is nn.Linear:
+    if computes_as(named, nn.Linear):
         return [(dense, named)]
     return [(f"{dense}.{path}", module) for path, module in sequence(named, "one_weird_trick")]
 

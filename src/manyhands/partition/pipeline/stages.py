@@ -130,7 +130,7 @@ def _parts_from(model: nn.Module, names: Sequence[str]) -> Parts:
 
 def _may_be_opened(module: nn.Module) -> bool:
     """Whether it is the user's own container, with a forward of its own."""
-    from_library = type(module).__module__.startswith(("torch.", "manyhands.partition."))
+    from_library = type(module).__module__.startswith(("torch.", "manyhands.partition.", "manyhands.operators."))
     return not from_library and next(module.children(), None) is not None
 
 

@@ -23,6 +23,7 @@ from typing import Any
 from torch import fx, nn
 
 from manyhands.errors import BadInput
+from manyhands.operators.operator import Operator
 from manyhands.partition.inspection import parents_and_self
 from manyhands.partition.pipeline.divisible import Parts, in_mode
 from manyhands.partition.pipeline.restoring import undo_changes
@@ -87,7 +88,8 @@ class _Tracer(fx.Tracer):
             return True
         if module_qualified_name in self._whole or type(m) in OPENED:
             return module_qualified_name in self._whole
-        return type(m).__module__.startswith("manyhands.partition.") or super().is_leaf_module(m, module_qualified_name)
+        ours = isinstance(m, Operator) or type(m).__module__.startswith("manyhands.partition.")
+        return ours or super().is_leaf_module(m, module_qualified_name)
 
     def call_module(self, m: nn.Module, forward: Any, args: Any, kwargs: Any) -> Any:
         """Trace a module as torch does, but open torch's containers; notes the innermost module that fails."""

@@ -25,6 +25,7 @@ from torch import Tensor, nn
 
 from manyhands.communication.communicator import Communicator
 from manyhands.contract import Block
+from manyhands.operators.swapping import torch_class
 from manyhands.partition.conjugate import (
     copy_to_ranks,
     join_parts,
@@ -142,7 +143,7 @@ class CutConvolution(CutLayer):
 
     def __init__(self, *arguments: Any, conv: nn.Module, column: bool) -> None:
         super().__init__(*arguments)
-        self._apply_to: Callable[..., Tensor] = CONVOLUTIONS[type(conv)]  # type: ignore[index]
+        self._apply_to: Callable[..., Tensor] = CONVOLUTIONS[torch_class(conv)]  # type: ignore[index]
         self._options = {"stride": conv.stride, "padding": conv.padding, "dilation": conv.dilation}
         self._column = column
         self.out_channels, self.in_channels = self.weight.shape[:2]

@@ -20,6 +20,7 @@ from manyhands.communication.communicator import Communicator
 from manyhands.communication.topology import shares
 from manyhands.contract import OWN_STREAM, Block
 from manyhands.errors import BadInput
+from manyhands.operators.swapping import computes_as, torch_class
 from manyhands.partition.inspection import parameter_names
 from manyhands.partition.tensor import attention, layers
 from manyhands.partition.tensor.layers import CONVOLUTIONS, NORMS
@@ -100,7 +101,7 @@ def _cut_module(module: nn.Module, rule: Rule, group: Communicator) -> CutModule
         return _heads(module, group)
     if rule.kind == "channels":
         return _channels(module, group)
-    if type(module) is nn.Linear or type(module) in CONVOLUTIONS:
+    if computes_as(module, nn.Linear) or torch_class(module) in CONVOLUTIONS:
         return _linear_or_convolution(module, rule, group)
     if type(module) is nn.Embedding:
         return _embedding(module, rule, group)
@@ -122,7 +123,7 @@ def _ranges(count: int, rule: Rule, group: Communicator) -> tuple[list[tuple[int
 
 
 def _linear_or_convolution(module: Any, rule: Rule, group: Communicator) -> CutModule:
-    linear, column = type(module) is nn.Linear, rule.kind == "column"
+    linear, column = computes_as(module, nn.Linear), rule.kind == "column"
     if not linear and (module.groups != 1 or module.padding_mode != "zeros"):
         raise ValueError("only convolutions with one group and zero padding can be cut")
     if rule.groups > 1 and (not column or rule.gathered):

@@ -29,6 +29,7 @@ from torch import nn
 from manyhands.errors import BadInput, UnknownName
 from manyhands.grammar import format_call, parse_call, parts
 from manyhands.number_checks import is_whole
+from manyhands.operators.swapping import computes_as, torch_class
 from manyhands.partition.tensor.layers import CONVOLUTIONS, NORMS
 
 KINDS = ("column", "row", "channels", "heads", "whole")
@@ -158,7 +159,7 @@ def _within_attention(model: nn.Module, path: str) -> bool:
 
 
 def _linear_layers(module: nn.Module) -> dict[str, nn.Linear]:
-    return {name: child for name, child in module.named_children() if type(child) is nn.Linear}
+    return {name: child for name, child in module.named_children() if computes_as(child, nn.Linear)}
 
 
 def _attention(module: nn.Module, size: int) -> dict[str, Rule]:
@@ -221,9 +222,9 @@ def _pairs(chain: nn.Sequential, size: int) -> dict[str, Rule]:
 
 def _sizes(module: nn.Module) -> tuple[int | None, int | None]:
     """The numbers of inputs and outputs of a layer that can be cut; (None, None) for any other module."""
-    if type(module) is nn.Linear:
+    if computes_as(module, nn.Linear):
         return module.in_features, module.out_features
-    if type(module) in CONVOLUTIONS and module.groups == 1 and module.padding_mode == "zeros":
+    if torch_class(module) in CONVOLUTIONS and module.groups == 1 and module.padding_mode == "zeros":
         return module.in_channels, module.out_channels  # type: ignore[return-value]
     return None, None
 

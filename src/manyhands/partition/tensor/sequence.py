@@ -6,6 +6,7 @@ from torch import Tensor, nn
 
 from manyhands.contract import Block
 from manyhands.errors import BadInput
+from manyhands.operators.swapping import computes_as
 from manyhands.partition.tensor.modules import tied_parameters
 from manyhands.partition.tensor.rules import ELEMENTWISE
 
@@ -48,7 +49,7 @@ def perceptron(model: nn.Module, scheme: str, most: int, *, draws: bool = True) 
     between: list[str] = []
     tied = tied_parameters(model)
     for path, module in sequence(model, scheme):
-        if type(module) is nn.Linear:
+        if computes_as(module, nn.Linear):
             if module.out_features < most:
                 refuse(f"{path} has {module.out_features} outputs, too few for {most} parts. Use fewer ranks.")
             shared = next((name for name in tied if name.rpartition(".")[0] == path), None)

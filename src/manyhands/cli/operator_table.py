@@ -1,0 +1,93 @@
+"""Prints what ``manyhands operators`` measured and chose."""
+
+from __future__ import annotations
+
+from manyhands.cli.summary import align
+from manyhands.operators.tuning.choosing import TunedLayer, Tuning
+from manyhands.operators.tuning.deadline import Inference
+from manyhands.studies.words import counted, in_bytes, seconds
+
+
+def tuned(model: str, tuning: Tuning) -> list[str]:
+    """Every algorithm of every layer, and the totals."""
+    if not tuning.layers:
+        return [f"{model} calls no layer that has a choice of algorithms; manyhands list operators names those."]
+    passes = "forward and backward" if tuning.backward else "forward"
+    ours, torchs = tuning.chosen, tuning.by_torch
+    limit = "" if tuning.limit_B is None else f" of {in_bytes(tuning.limit_B)}"
+    workspace = "" if tuning.limit_B is None else f", workspace={tuning.limit_B:_}"
+    return [
+        f"{model}: {passes} on {counted(tuning.threads, 'thread')}; {tuning.versions}",
+        *_layers(tuning),
+        "",
+        f"These layers take {seconds(ours.seconds)} and a workspace of {in_bytes(ours.workspace_B)}{limit}. "
+        f"Torch takes {torchs.seconds / ours.seconds:.2f} times as long, and {in_bytes(torchs.workspace_B)}.",
+        *(["Stored measurements were used; --fresh measures again."] if tuning.from_cache else []),
+        f"To use the choice: mh.operators.replace(model, inputs{workspace})",
+    ]
+
+
+def within_deadline(model: str, result: Inference, *, has_weights: bool) -> list[str]:
+    """The batch sizes that were tried, the layers at the best one, and the answer."""
+    best = result.best
+    rows = [("", "batch", "median", "95 % within", "samples/s", "8-bit layers", "")]
+    for setting in result.tried:
+        rows.append(
+            (
+                "*" if setting is best and not result.missing else "",
+                str(setting.batch_size),
+                seconds(setting.median_s),
+                seconds(setting.p95_s),
+                f"{setting.samples_per_s:,.0f}",
+                str(sum(layer.is_approximate for layer in setting.tuning.layers)),
+                "late" if setting.p95_s > result.deadline_s else "",
+            )
+        )
+    lines = [f"{model}: inference within {seconds(result.deadline_s)} on {counted(best.tuning.threads, 'thread')}"]
+    lines += [*_layers(best.tuning), "", *align(rows, "  "), "", *(f"Note: {note}." for note in best.tuning.notes)]
+    if best.accuracy is not None:
+        lines.append(f"The test accuracy is {best.accuracy:.2%}, and {result.full_accuracy:.2%} in full precision.")
+        if not has_weights:
+            lines.append("That is with the weights that the model was built with; --weights loads trained ones.")
+    if result.missing:
+        return [*lines, f"The deadline is not met. {result.missing}"]
+    return [
+        *lines,
+        f"Take batches of {best.batch_size}, and mh.operators.replace(model, algorithms={result.algorithms}).eval()",
+    ]
+
+
+def _layers(tuning: Tuning) -> list[str]:
+    """A row for each algorithm. A layer with the figures of an earlier one shows only its choice."""
+    rows = [("layer", "input", "  algorithm", "time", "workspace", "traffic")]
+    for number, layer in enumerate(tuning.layers):
+        others = sorted(set(layer.costs) - {layer.algorithm}, key=layer.costs.__getitem__)
+        title = f"{layer.name} ({layer.kind})".strip()
+        rows.append(
+            (
+                title,
+                "×".join(map(str, layer.shape)),
+                f"* {layer.algorithm}",
+                *_cost(layer, layer.algorithm),
+                _traffic(layer),
+            )
+        )
+        if all(layer.costs != earlier.costs for earlier in tuning.layers[:number]):
+            rows += [("", "", f"  {name}", *_cost(layer, name), "") for name in others]
+    if not any(layer.least_traffic_B for layer in tuning.layers):
+        return align([row[:-1] for row in rows], "  ")
+    legend = "  Traffic between the second-level cache and memory in forward is calculated, not measured."
+    return [*align(rows, "  "), legend]
+
+
+def _cost(layer: TunedLayer, algorithm: str) -> tuple[str, str]:
+    return seconds(layer.costs[algorithm].seconds), in_bytes(layer.costs[algorithm].workspace_B)
+
+
+def _traffic(layer: TunedLayer) -> str:
+    if not layer.least_traffic_B:
+        return ""
+    bound = in_bytes(layer.least_traffic_B)
+    if layer.traffic_B is None:
+        return f"unknown; the bound is {bound}"
+    return f"{layer.traffic_B / layer.least_traffic_B:.1f} × the bound of {bound}"

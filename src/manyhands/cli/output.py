@@ -1,0 +1,136 @@
+"""Writes a command's result to standard output, and its log and errors to standard error."""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import logging
+import os
+import shlex
+import sys
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from manyhands.errors import FactoryFailed, InvalidPlan, ManyhandsError, UnknownName, WorkerFailed
+from manyhands.training import environment
+
+
+@dataclass(frozen=True)
+class Answer:
+    """A command's result: a document for ``--json``, lines for a person, and the exit status.
+
+    Without a document nothing is printed.
+    """
+
+    document: Mapping[str, Any] | None
+    lines: Callable[[], Sequence[str]] = tuple
+    status: int = 0
+
+
+def print_answer(answer: Answer, *, as_json: bool) -> None:
+    """Write a result to standard output."""
+    from manyhands.training.run_log import json_text
+
+    if answer.document is None:
+        return
+    text = json_text(answer.document, indent=2) if as_json else "\n".join(answer.lines())
+    sys.stdout.write(text + "\n")
+    sys.stdout.flush()
+
+
+def print_how_to_continue(args: argparse.Namespace | None) -> None:
+    """After an interrupted training: print its last checkpoint and the command that resumes it."""
+    out = getattr(args, "out", None)
+    if args is None or args.command != "train" or out is None:
+        return
+    checkpoints = sorted(out.glob("checkpoints/step-*"))
+    if checkpoints:
+        command = shlex.join(["manyhands", "train", "--resume", "--out", str(out)])
+        to_stderr(f"manyhands: the last checkpoint is {checkpoints[-1]}. To continue: {command}")
+
+
+def to_stderr(text: str) -> None:
+    """Write a line to standard error, if that is open."""
+    with contextlib.suppress(OSError):
+        sys.stderr.write(text + "\n")
+        sys.stderr.flush()
+
+
+def note(text: str) -> None:
+    """Tell the user something beside the result."""
+    to_stderr(f"manyhands: {text}")
+
+
+def complain(error: ManyhandsError) -> None:
+    """Print the error. Every rank of a launched run finds the same bad input, so that only rank 0 reports it."""
+    launched = environment.launched()
+    if launched is not None and launched.rank > 0:
+        if isinstance(error, InvalidPlan | UnknownName):
+            return
+        to_stderr(f"manyhands (rank {launched.rank}): {error}")
+    else:
+        to_stderr(f"manyhands: {error}")
+    if isinstance(error, WorkerFailed) and error.traceback:
+        title = "Where it failed" if isinstance(error, FactoryFailed) else f"Where worker {error.rank} failed"
+        to_stderr(f"\n{title}:\n{error.traceback.rstrip()}")
+
+
+@contextlib.contextmanager
+def logging_to_stderr(*, verbose: bool) -> Iterator[None]:
+    """Send the library's log to standard error, without repeats; in a launched run only rank 0's warnings."""
+    launched = environment.launched()
+    handler = logging.StreamHandler(sys.stderr)
+    handler.setFormatter(logging.Formatter("manyhands: %(message)s"))
+    handler.addFilter(_Once())
+    logger, data = logging.getLogger("manyhands"), logging.getLogger("manyhands.data")
+    before = logger.level, data.level, logger.propagate
+    logger.addHandler(handler)
+    logger.setLevel(logging.DEBUG if verbose else logging.WARNING)
+    data.setLevel(logging.DEBUG if verbose else logging.INFO)  # one line tells which data set is used
+    if launched is not None and launched.rank > 0:
+        handler.setLevel(logging.ERROR)
+    logger.propagate = False
+    try:
+        yield
+    finally:
+        logger.removeHandler(handler)
+        logger.setLevel(before[0])
+        data.setLevel(before[1])
+        logger.propagate = before[2]
+
+
+class _Once(logging.Filter):
+    """Drops repeated messages: workers that are threads all log the same."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._logged: set[str] = set()
+
+    def filter(self, record: logging.LogRecord) -> bool:
+        text = record.getMessage()
+        is_new = text not in self._logged
+        self._logged.add(text)
+        return is_new
+
+
+@contextlib.contextmanager
+def only_result_on_stdout(wanted: bool) -> Iterator[None]:
+    """Redirect to standard error what this process and its children write to standard output inside the block."""
+    if not wanted:
+        yield
+        return
+    sys.stdout.flush()
+    try:
+        saved_stdout = os.dup(1) if sys.stdout.fileno() == 1 else -1
+    except (OSError, ValueError):  # standard output is not a file: closed, or replaced by a test
+        saved_stdout = -1
+    if saved_stdout >= 0:
+        os.dup2(2, 1)
+    try:
+        with contextlib.redirect_stdout(sys.stderr):
+            yield
+    finally:
+        if saved_stdout >= 0:
+            os.dup2(saved_stdout, 1)
+            os.close(saved_stdout)

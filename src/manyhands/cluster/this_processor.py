@@ -1,0 +1,30 @@
+"""What the system reports about this machine's processor."""
+
+from __future__ import annotations
+
+import functools
+import platform
+import re
+from pathlib import Path
+
+#: Assumed where the system does not say: the second-level cache of most server cores since 2017.
+USUAL_CACHE_B = 2**20
+
+
+@functools.cache
+def processor() -> str:
+    """The processor's name."""
+    try:
+        match = re.search(r"^model name\s*:\s*(.+)$", Path("/proc/cpuinfo").read_text(), re.MULTILINE)
+    except OSError:
+        match = None
+    return match.group(1).strip() if match else platform.processor() or platform.machine()
+
+
+@functools.cache
+def cache_B() -> int:
+    """The size of a core's second-level cache."""
+    try:
+        return 1024 * int(Path("/sys/devices/system/cpu/cpu0/cache/index2/size").read_text().strip().removesuffix("K"))
+    except (OSError, ValueError):
+        return USUAL_CACHE_B

@@ -1,0 +1,66 @@
+"""Lets `operators` compute the layers that no native chain covers, in a model of any structure.
+
+Each takes its algorithm by rule, so a run repeats bit for bit. The first time that a layer is called for training, its
+algorithm is compared with torch's on those inputs.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Collection
+from typing import Any
+
+import torch
+from torch import nn
+
+from manyhands.operators.kernels import is_plain
+from manyhands.operators.layer_calls import LayerCall, by_position
+from manyhands.operators.operator import TORCH, Operator
+from manyhands.operators.swapping import make_operator, replaceable, restore
+
+log = logging.getLogger(__name__)
+
+
+def has_layers_that_gain(model: nn.Module) -> bool:
+    """Whether operators are worth a try. Linear layers do not count: outside a chain they gain only at a few sizes."""
+    return any(
+        not isinstance(layer, nn.Linear) and all(map(is_plain, layer.parameters()))
+        for layer in replaceable(model).values()
+    )
+
+
+def use_operators(model: nn.Module, covered: Collection[nn.Module] = ()) -> bool:
+    """Turn the layers of ``model`` that are not ``covered`` into operators; returns whether there were any."""
+    layers = [m for m in replaceable(model).values() if m not in covered and not isinstance(m, Operator)]
+    for layer in layers:
+        layer.register_forward_pre_hook(_check_once, with_kwargs=True)
+        make_operator(layer).is_temporary = True
+    return bool(layers)
+
+
+def end_operators(model: nn.Module) -> None:
+    """Undo `use_operators`; the user's own operators stay."""
+    for layer in model.modules():
+        if isinstance(layer, Operator) and layer.is_temporary:
+            _end_check(restore(layer))
+
+
+def _end_check(layer: nn.Module) -> None:
+    """Remove the hook that waits for the first call of ``layer``."""
+    for number, hook in list(layer._forward_pre_hooks.items()):
+        if hook is _check_once:
+            del layer._forward_pre_hooks[number], layer._forward_pre_hooks_with_kwargs[number]
+
+
+def _check_once(layer: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+    if not torch.is_grad_enabled() or not isinstance(layer, Operator):
+        return
+    _end_check(layer)
+    inputs = by_position(layer, args, kwargs)
+    if (algorithm := layer.algorithm_for(*inputs)) == TORCH:
+        return
+    # Activation checkpointing counts saved tensors by such hooks, and must not see those of the check.
+    with torch.autograd.graph.saved_tensors_hooks(torch.Tensor.detach, lambda x: x):
+        if not LayerCall(layer, inputs).agrees(algorithm):
+            log.warning("engine=native: torch computes %s, since the results of %s differ", layer, algorithm)
+            layer.use(TORCH)

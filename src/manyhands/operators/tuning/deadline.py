@@ -1,0 +1,242 @@
+"""Chooses precision, algorithms and batch size so that inference answers within a time.
+
+    maximise batch / median time    subject to    95th percentile of the time ≤ deadline,  loss of accuracy ≤ allowed
+
+Batch sizes double until one is late; then the gap to it is halved twice. At each size the layers' algorithms are chosen
+by `choosing`, and the whole model is timed with them. Layers lose precision where that is faster; while the accuracy is
+too low, the one that harms it most alone gets its precision back.
+
+The idea is that of Song et al. 2017, who trade accuracy by leaving out outputs of convolutions; here it is by 8 bits.
+The time is that of one batch, without the wait until the batch is full.
+"""
+
+from __future__ import annotations
+
+import copy
+import dataclasses
+import math
+import statistics
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.utils._pytree import tree_leaves, tree_map_only
+
+from manyhands.catalogue import Reference
+from manyhands.cluster.figure import quantity
+from manyhands.errors import BadInput
+from manyhands.models.factory import forget_graphs
+from manyhands.number_checks import is_positive
+from manyhands.operators.swapping import check_model, restore, set_algorithms
+from manyhands.operators.tuning import measuring
+from manyhands.operators.tuning.choosing import Measurements, TooLittleWorkspace, Tuning, limit_of
+
+#: The part of all batches that must be in time.
+IN_TIME = 0.95
+#: A model is timed `RUNS` times, but only `FEWEST_RUNS` times if it is always twice too slow.
+RUNS, FEWEST_RUNS = 40, 5
+
+
+@dataclass(frozen=True)
+class Setting:
+    """A batch size with its algorithms, and what was measured with them."""
+
+    batch_size: int
+    tuning: Tuning
+    median_s: float
+    p95_s: float
+    #: From 0 to 1; None if it was not asked for.
+    accuracy: float | None
+
+    @property
+    def samples_per_s(self) -> float:
+        """The throughput."""
+        return self.batch_size / self.median_s
+
+    def as_dict(self) -> dict[str, Any]:
+        """Plain values."""
+        return dataclasses.asdict(self) | {"tuning": self.tuning.as_dict(), "samples_per_s": self.samples_per_s}
+
+
+@dataclass(frozen=True)
+class Inference:
+    """The best setting within a deadline. If none is, ``best`` is the nearest, and ``missing`` says what it lacks."""
+
+    deadline_s: float
+    best: Setting
+    tried: Sequence[Setting]
+    #: Of the model in its own precision.
+    full_accuracy: float | None
+    missing: str
+
+    @property
+    def algorithms(self) -> dict[str, str]:
+        """The algorithm of each layer, as `replace` takes them."""
+        return self.best.tuning.algorithms
+
+    def as_dict(self) -> dict[str, Any]:
+        """Plain values."""
+        settings = {"best": self.best.as_dict(), "tried": [setting.as_dict() for setting in self.tried]}
+        return {"algorithms": self.algorithms, **vars(self), **settings}
+
+
+def meet_deadline(
+    model: nn.Module,
+    *inputs: Any,
+    deadline: str | float,
+    accuracy_loss: float | None = None,
+    accuracy: Callable[[nn.Module], float] | None = None,
+    workspace: str | int | None = None,
+    fresh: bool = False,
+    progress: Callable[[str], None] | None = None,
+) -> Inference:
+    """Choose precision, algorithms and batch size for the most samples a second within a deadline.
+
+    - ``inputs``: the largest batch to consider, with its samples along the first dim.
+    - ``deadline``: e.g. ``"5ms"``, or seconds.
+    - ``accuracy_loss``: percentage points that 8-bit layers may cost; without it, no layer loses precision.
+    - ``accuracy``: returns the accuracy of a model, from 0 to 1.
+
+    ``model`` is not changed; ``replace(model, algorithms=result.algorithms).eval()`` applies the result.
+    """
+    check_model(model)
+    deadline_s, most = check_request(deadline, accuracy_loss), _samples(inputs)
+    if accuracy_loss is not None and accuracy is None:
+        raise BadInput("accuracy_loss needs a way to measure the accuracy. Give accuracy=, a function of the model.")
+    with torch.no_grad(), torch.random.fork_rng(devices=[]):
+        trials = _Trials(model, inputs, limit_of(workspace), accuracy, fresh)
+        tried: list[Setting] = []
+
+        def is_in_time(batch_size: int) -> bool:
+            if progress is not None:
+                progress(f"measuring batch size {batch_size}")
+            try:
+                tried.append(trials.setting(batch_size, accuracy_loss, deadline_s))
+            except TooLittleWorkspace:
+                if not tried:
+                    raise
+                return False
+            # Far below the deadline, a late batch is a disturbance and no reason to stop.
+            return min(tried[-1].p95_s, 2 * tried[-1].median_s) <= deadline_s
+
+        search_sizes(is_in_time, most)
+        in_time = [setting for setting in tried if setting.p95_s <= deadline_s]
+        best = max(in_time, key=lambda setting: setting.samples_per_s, default=tried[0])
+        missing = "" if in_time else _missing(trials, best, deadline_s)
+        return Inference(deadline_s, best, sorted(tried, key=lambda s: s.batch_size), trials.accuracy({}), missing)
+
+
+vars(meet_deadline)["paper"] = Reference(
+    "M. Song, Y. Hu, H. Chen, T. Li",
+    "Towards Pervasive and User Satisfactory CNN across GPU Microarchitectures",
+    2017,
+    "HPCA",
+    "IV",
+)
+
+
+def check_request(deadline: str | float, accuracy_loss: float | None) -> float:
+    """The deadline in seconds; raises `BadInput` if it or the loss is out of range."""
+    if accuracy_loss not in (None, 0) and not (is_positive(accuracy_loss) and accuracy_loss <= 100):
+        raise BadInput(f"an accuracy loss of {accuracy_loss!r}: it is in percentage points, from 0 to 100, e.g. 0.5.")
+    if not (deadline_s := quantity("deadline", deadline, "5ms")):
+        raise BadInput(f"deadline={deadline!r}: it must be above 0, e.g. 5ms.")
+    return deadline_s
+
+
+def search_sizes(is_in_time: Callable[[int], bool], most: int) -> None:
+    """Try batch sizes from 1 to ``most``, until the largest that is in time is known to within a quarter."""
+    good, size = 0, 1
+    while is_in_time(size):
+        if size == most:
+            return
+        good, size = size, min(2 * size, most)
+    while size - good > max(1, good // 4):
+        middle = (good + size) // 2
+        good, size = (middle, size) if is_in_time(middle) else (good, middle)
+
+
+def _samples(inputs: Sequence[Any]) -> int:
+    sizes = {len(x) if x.dim() else 0 for x in tree_leaves(inputs) if isinstance(x, Tensor)}
+    if len(sizes) != 1 or 0 in sizes:
+        raise BadInput("the inputs must be tensors with the same number of samples along their first dim, at least 1.")
+    return sizes.pop()
+
+
+class _Trials:
+    """Tries settings on a copy of the model that shares its parameters."""
+
+    def __init__(
+        self,
+        model: nn.Module,
+        inputs: Sequence[Any],
+        limit_B: int | None,
+        accuracy: Callable[[nn.Module], float] | None,
+        fresh: bool,
+    ) -> None:
+        forget_graphs(model)
+        self._model = copy.deepcopy(model, {id(p): p for p in model.parameters()})
+        self._inputs, self._limit_B, self._measure_accuracy, self._fresh = inputs, limit_B, accuracy, fresh
+        self._accuracies: dict[frozenset[tuple[str, str]], float] = {}
+
+    def setting(self, batch_size: int, allowed_loss: float | None, deadline_s: float) -> Setting:
+        inputs = tree_map_only(Tensor, lambda x: x[:batch_size].clone(), self._inputs)
+        measurements = Measurements(self._with({}), inputs, fresh=self._fresh)
+        tuning = (
+            measurements.choose(self._limit_B) if allowed_loss is None else self._within(measurements, allowed_loss)
+        )
+        model = self._with(tuning.algorithms)
+        model(*inputs)  # the first call rounds the weights
+        times: list[float] = []
+        while len(times) < FEWEST_RUNS or (len(times) < RUNS and min(times) < 2 * deadline_s):
+            times.append(measuring.seconds_of(lambda: model(*inputs)))
+        p95_s = sorted(times)[math.ceil(IN_TIME * len(times)) - 1]
+        return Setting(batch_size, tuning, statistics.median(times), p95_s, self.accuracy(_approximations(tuning)))
+
+    def _within(self, measurements: Measurements, allowed_loss: float) -> Tuning:
+        allowed = set(measurements.calls)
+        while True:
+            tuning = measurements.choose(self._limit_B, allowed)
+            used = _approximations(tuning)
+            if self.loss(used) <= allowed_loss:
+                return tuning
+            allowed.remove(max(used, key=lambda name: self.loss({name: used[name]})))
+
+    def loss(self, algorithms: Mapping[str, str]) -> float:
+        """Percentage points of accuracy that these algorithms cost; 0 if that is not measured."""
+        return round(100 * ((self.accuracy({}) or 0.0) - (self.accuracy(algorithms) or 0.0)), 4)
+
+    def accuracy(self, algorithms: Mapping[str, str]) -> float | None:
+        key = frozenset(algorithms.items())
+        if self._measure_accuracy is not None and key not in self._accuracies:
+            accuracy = self._accuracies[key] = float(self._measure_accuracy(self._with(algorithms)))
+            if not 0 <= accuracy <= 1:
+                raise BadInput(f"the function accuracy returned {accuracy}; it must return a number from 0 to 1.")
+        return self._accuracies.get(key)
+
+    def _with(self, algorithms: Mapping[str, str]) -> nn.Module:
+        set_algorithms(restore(self._model).eval(), algorithms)
+        return self._model
+
+
+def _approximations(tuning: Tuning) -> dict[str, str]:
+    return {layer.name: layer.algorithm for layer in tuning.layers if layer.is_approximate}
+
+
+def _missing(trials: _Trials, nearest: Setting, deadline_s: float) -> str:
+    """By how much one sample is late, and what would help."""
+    text = f"One sample takes {1e3 * nearest.p95_s:.3g} ms, {nearest.p95_s / deadline_s:.3g} times the deadline."
+    coarsest = trials.setting(1, math.inf, deadline_s)
+    used = _approximations(coarsest.tuning)
+    if used != _approximations(nearest.tuning):
+        text += f" With 8 bits wherever they are faster it takes {1e3 * coarsest.p95_s:.3g} ms"
+        text += "." if coarsest.accuracy is None else f" and loses {max(trials.loss(used), 0):g} points of accuracy."
+        if coarsest.p95_s <= deadline_s:
+            return f"{text} Allow that with accuracy_loss (--accuracy-loss)."
+    seconds = {layer.name: layer.costs[layer.algorithm].seconds for layer in coarsest.tuning.layers}
+    if seconds:
+        slowest = max(seconds, key=seconds.__getitem__)
+        text += f" Of the measured layers, {slowest!r} is the slowest, with {1e3 * seconds[slowest]:.3g} ms."
+    return f"{text} It needs a longer deadline, a smaller model, or more or faster cores."

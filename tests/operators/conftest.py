@@ -1,0 +1,25 @@
+"""Measurements go to a folder of the test, and times can be dictated."""
+
+import pytest
+
+from manyhands.operators.tuning import measuring, stored
+from manyhands.operators.tuning.knapsack import Cost
+
+
+@pytest.fixture
+def cache(tmp_path, monkeypatch):
+    monkeypatch.setattr(stored, "cache", lambda name: tmp_path / name)
+    monkeypatch.setattr(measuring, "TURNS", 1)
+    return tmp_path / "operators"
+
+
+@pytest.fixture
+def costs(cache, monkeypatch):
+    """What measuring finds for every linear layer."""
+    table = {"torch": Cost(4.0, 10), "blocked": Cost(2.0, 1000), "int8": Cost(1.0, 100)}
+
+    def measure(call):
+        return {name: table[name] for name in ("torch", *call.workspaces())}
+
+    monkeypatch.setattr(measuring, "measure", measure)
+    return table

@@ -1,0 +1,159 @@
+"""A model with operators is the same model: for its optimizer, for torch's tools, for engines and for cuts."""
+
+import copy
+import functools
+
+import pytest
+import torch
+from torch import nn
+from torch.nn.utils import prune
+
+import manyhands as mh
+from manyhands.engines.lowering import lower
+from manyhands.engines.single_operators import use_operators
+from manyhands.errors import BadInput
+from manyhands.operators import library
+from manyhands.operators.layer_calls import LayerCall
+from manyhands.operators.operator import Operator
+from tests.operators.models import Residual, RowReader, images
+
+pytestmark = pytest.mark.skipif(library.load() is None, reason="needs the native library")
+
+MODELS = [Residual, functools.partial(Residual, recompute=True), RowReader, functools.partial(RowReader, kind="LSTM")]
+
+
+@pytest.fixture
+def used(monkeypatch):
+    """The algorithms that computed a call."""
+    torch.manual_seed(0)
+    names = []
+
+    def call(operator, *args, **kwargs):
+        outputs = nn.Module.__call__(operator, *args, **kwargs)
+        names.append(operator.algorithm_for(*args))
+        return outputs
+
+    monkeypatch.setattr(Operator, "__call__", call)
+    return names
+
+
+@pytest.mark.parametrize("factory", MODELS)
+def test_an_optimizer_from_before_trains_the_replaced_model_alike(factory, used):
+    theirs = factory()
+    ours = copy.deepcopy(theirs)
+    optimizer = torch.optim.SGD([*ours.parameters(), *theirs.parameters()], lr=0.1)
+    assert mh.operators.replace(ours) is ours
+    for _ in range(3):
+        optimizer.zero_grad()
+        (ours(images()).square().mean() + theirs(images()).square().mean()).backward()
+        optimizer.step()
+    assert set(used) - {"torch"}
+    torch.testing.assert_close(ours.state_dict(), theirs.state_dict())
+    mh.operators.restore(ours)
+    assert [(type(m), set(vars(m))) for m in ours.modules()] == [(type(m), set(vars(m))) for m in theirs.modules()]
+
+
+def test_subclasses_are_left_alone():
+    class Doubled(nn.Linear):
+        pass
+
+    assert type(mh.operators.replace(Doubled(2, 2))) is Doubled
+
+
+def test_a_pruned_layer_is_measured_and_stays_pruned(costs):
+    layer = prune.l1_unstructured(nn.Linear(8, 8), "weight", 0.5)
+    mh.operators.replace(layer, torch.ones(2, 8))(torch.ones(2, 8)).sum().backward()
+    assert layer.algorithm == "blocked"
+    assert torch.equal(layer.weight_orig.grad, 2 * layer.weight_mask)
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [
+        {"workspace": "1MB"},
+        {"algorithms": {"first": "fft", "iner": "fft"}},
+        {"algorithms": {"first": "fft", "last": "fft"}},
+    ],
+)
+def test_a_wrong_request_changes_nothing(settings):
+    with pytest.raises(BadInput):
+        mh.operators.replace(model := Residual(), **settings)
+    assert type(model.first) is nn.Conv2d
+
+
+def test_torch_can_trace_a_replaced_model():
+    model = mh.operators.replace(Residual())
+    torch.testing.assert_close(torch.fx.symbolic_trace(model)(images()), model(images()))
+
+
+def trained(model, **plan):
+    task = mh.Task(model=model, data=(images(32), torch.arange(32) % 10), batch_size=16, steps=3)
+    return mh.train(task, mh.Plan(**plan)).model
+
+
+@pytest.mark.parametrize("factory", MODELS)
+def test_the_native_engine_uses_operators_where_there_is_no_chain(factory, used):
+    model = factory()
+    eager = trained(copy.deepcopy(model), engine="eager", workers=1)
+    assert not used
+    native = trained(model, engine="native", workers=1)
+    assert set(used) - {"torch"}
+    torch.testing.assert_close(native.state_dict(), eager.state_dict())
+    assert not any(isinstance(m, Operator) or m._forward_pre_hooks for m in (*model.modules(), *native.modules()))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("factory", [Residual, RowReader])
+@pytest.mark.parametrize("by_user", [False, True])
+def test_operators_are_predicted_and_simulated(factory, by_user):
+    model = mh.operators.replace(factory()) if by_user else factory()
+    task, plan = mh.Task(model=model, data="digits", batch_size=16, steps=3), mh.Plan(workers=1, engine="native")
+    assert mh.predict(task, plan).step_s > 0
+    assert mh.simulate(task, plan).summary.steps == 3
+    notes = mh.predict(task, mh.Plan(workers=1, engine="eager"), compute="roofline").notes
+    assert any("prices torch's algorithms" in note for note in notes) == by_user
+    assert isinstance(model.last, Operator) == by_user
+
+
+def test_the_engine_drops_an_algorithm_that_disagrees_with_torch(monkeypatch):
+    monkeypatch.setattr(LayerCall, "agrees", lambda call, algorithm: False)
+    use_operators(model := RowReader())
+    model(images())
+    assert model.cells.algorithm == "torch"
+
+
+def test_an_own_loop_has_operators_until_it_ends(used):
+    model = RowReader()
+    with mh.join(mh.Plan(engine="native")) as worker:
+        worker.prepare(model, torch.optim.SGD(model.parameters(), lr=0.1))
+        model(images())
+    assert set(used) - {"torch"}
+    assert type(model.cells) is nn.GRU
+
+
+def chain():
+    torch.manual_seed(0)
+    return nn.Sequential(
+        nn.Conv2d(1, 4, 3, padding=1), nn.Tanh(), nn.Flatten(), nn.Linear(256, 8), nn.Tanh(), nn.Linear(8, 10)
+    )
+
+
+def test_a_replaced_chain_is_still_one_native_program():
+    assert len(lower(mh.operators.replace(chain()), images()).layers) == len(lower(chain(), images()).layers)
+
+
+@pytest.mark.parametrize(
+    "cut",
+    [
+        {"mesh": "tensor=2"},
+        {"mesh": "tensor=2", "tensor": "spatial"},
+        {"workers": 2, "tensor": "one_weird_trick"},
+        {"mesh": "pipeline=2"},
+        {"workers": 2, "shard": 3},
+    ],
+    ids=str,
+)
+def test_a_replaced_model_can_be_cut(cut):
+    model = mh.operators.replace(chain(), algorithms={"0": "direct", "3": "blocked", "5": "blocked"})
+    expected = trained(chain(), workers=1).state_dict()
+    torch.testing.assert_close(trained(model, transport="threads", **cut).state_dict(), expected)
