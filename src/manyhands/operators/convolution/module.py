@@ -46,7 +46,7 @@ class Conv2d(Operator, nn.Conv2d):
         weight, bias, name = self.weight, self.bias, self.algorithm
         call = None if name == TORCH else self._examine(input, weight, bias)
         if call is not None and name == AUTO:
-            name = likely_fastest(call.problem)
+            name = likely_fastest(call.problem, input.requires_grad)
         if call is None or name == TORCH or not named(name).takes(call.problem):
             return self._conv_forward(input, weight, bias)
         batch = input if input.dim() == 4 else input.unsqueeze(0)
@@ -66,7 +66,7 @@ class Conv2d(Operator, nn.Conv2d):
 
     def by_rule(self, *inputs: Any) -> str:
         problem = self.problem(*inputs)
-        return TORCH if problem is None else likely_fastest(problem)
+        return TORCH if problem is None else likely_fastest(problem, inputs[0].requires_grad)
 
     def workspace_B(self, algorithm: str, *inputs: Any) -> int:
         """As `Operator.workspace_B`. It assumes that the outputs' gradient comes in the outputs' layout."""

@@ -1,17 +1,82 @@
-"""Which algorithm is likely to be fastest, by sizes alone."""
+"""Which algorithm is likely to be fastest, by sizes alone.
+
+The limits come from timing 1,300 random layers against torch 2.13 in the same layout, forward alone and with backward,
+on one core with AVX2 (Zen 3). On other processors, where nothing was measured, only the large gains are taken.
+"""
 
 from __future__ import annotations
 
 import functools
 
+from manyhands.operators import library
 from manyhands.operators.convolution.algorithm import named
-from manyhands.operators.convolution.problem import Problem
+from manyhands.operators.convolution.depthwise import in_strips
+from manyhands.operators.convolution.native import lanes
+from manyhands.operators.convolution.problem import Problem, ceil_div
+from manyhands.operators.convolution.winograd import TILES, Winograd2, Winograd4
 from manyhands.operators.operator import TORCH
+
+#: With fewer products, torch's lower cost of a call decides.
+FEWEST_PRODUCTS = 4_000_000
 
 
 @functools.lru_cache(maxsize=4096)
-def likely_fastest(problem: Problem) -> str:
+def likely_fastest(problem: Problem, input_requires_grad: bool) -> str:
     """The name of an algorithm that takes the problem, or `TORCH`."""
-    if min(problem.inputs, problem.outputs) >= 32 and problem.output_pixels.size >= 256:
-        return next((name for name in ("winograd4", "winograd2") if named(name).takes(problem)), TORCH)
-    return TORCH
+    measured = library.name() == "avx2"
+    if named("depthwise").takes(problem):
+        gains = _strips_gain(problem) if in_strips(problem) else measured and _depthwise_panels_gain(problem)
+        return "depthwise" if gains else TORCH
+    products = problem.output_size * problem.patch
+    if products < FEWEST_PRODUCTS:
+        return TORCH
+    costs = {w.name: _winograd_cost(problem, w.tile) for w in (Winograd2, Winograd4) if named(w.name).takes(problem)}
+    if costs and min(costs.values()) < (1.1 if measured else 0.7) * products * _inside(problem):
+        return min(costs, key=costs.__getitem__)
+    return "implicit_gemm" if measured and _implicit_gemm_gains(problem, input_requires_grad) else TORCH
+
+
+def _strips_gain(problem: Problem) -> bool:
+    return problem.input_size >= 30_000 and min(problem.y.output, problem.x.output) >= 4
+
+
+def _depthwise_panels_gain(problem: Problem) -> bool:
+    suits = _fills_panels(problem.groups) and _inside(problem) >= 0.5 and problem.taps >= 9
+    return suits and not problem.channels_last and problem.input_size >= 30_000
+
+
+def _implicit_gemm_gains(problem: Problem, input_requires_grad: bool) -> bool:
+    """It forms the same products as torch, so it gains where torch spends much of its time on reordering."""
+    if not _fills_panels(problem.outputs) or _inside(problem) < 0.8 or problem.channels_last:
+        return False
+    if problem.inputs <= 4:  # a first layer; the gradient of its inputs would leave most lanes empty
+        return problem.taps > 1 and problem.groups == 1 and not input_requires_grad
+    if not _fills_panels(problem.inputs):
+        return False
+    if problem.y.stride * problem.x.stride > 1:
+        return True
+    if problem.taps > 1 or problem.output_size * problem.patch < 4 * FEWEST_PRODUCTS:
+        return False
+    # Below 16 images on one thread, torch multiplies image by image without reordering, which suits large images.
+    return problem.batch >= 16 or (problem.batch >= 4 and problem.y.output * problem.x.output <= 64)
+
+
+def _fills_panels(channels: int) -> bool:
+    return channels >= 0.9 * ceil_div(channels, lanes()) * lanes()
+
+
+def _inside(problem: Problem) -> float:
+    """Roughly the share of the products that are not with the padding. Torch skips the others."""
+    y, x = (
+        max(0.0, 1 - a.padding * (a.padding / a.dilation + 1) / (a.kernel * a.output * a.stride))
+        for a in (problem.y, problem.x)
+    )
+    return y * x
+
+
+def _winograd_cost(problem: Problem, tile: int) -> float:
+    """In products: transforming a number of a tile takes as long as 16, and one of a filter as long as 10."""
+    tiles = problem.batch * ceil_div(problem.y.output, tile) * ceil_div(problem.x.output, tile)
+    inputs, outputs = (ceil_div(n, lanes()) * lanes() for n in (problem.inputs, problem.outputs))
+    a_point = inputs * outputs * (tiles + 10 * ceil_div(tiles, TILES)) + 16 * tiles * (inputs + outputs)
+    return problem.groups * (tile + problem.y.kernel - 1) ** 2 * a_point
