@@ -8,6 +8,9 @@ Every candidate is a process with one thread on the last core and the allocator 
 layer again and again, so weights stay in the caches that they fit. MKL takes slower kernels on AMD's processors than on
 Intel's, where ``blocked`` will gain less.
 
+The target at batch 1 is met only while torch's 16 MB of floats do not stay in the third cache. When they do, torch
+takes 420 µs on a Zen 3, and we take 96: 60 to read 4 MB from that cache, 10 for the rest of the kernel, 26 in Python.
+
     python benchmarks/linear.py [--quick] [--json FILE] [--rounds N]
 """
 
@@ -72,9 +75,9 @@ def race(args: argparse.Namespace, names: Sequence[str], *case: Any) -> tuple[Ro
 
 def answers(report: Report, source: str) -> None:
     """Train a perceptron, and compare its answers on the test set."""
-    task, splits = mh.Task(model="perceptron(hidden=(256, 256))", data=source, epochs=3), data.load(source)
+    task, splits = mh.Task(model="perceptron(hidden=(256, 256))", data=source, steps=1800), data.load(source)
     model = models.build(task.model, inputs=splits.inputs, classes=splits.classes).eval().requires_grad_(False)
-    model.load_state_dict(mh.train(task, mh.Plan(workers=1), evaluate="never", progress=False).state)
+    model.load_state_dict(mh.train(task, mh.Plan(workers=1, threads=1), evaluate="never", progress=False).state)
     assert splits.test is not None
     x, labels = splits.test.rows(torch.arange(len(splits.test)))
     exact, rounded = model(x).argmax(1), converted(model, INT8)(x).argmax(1)

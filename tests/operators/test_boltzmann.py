@@ -76,6 +76,7 @@ def test_a_long_sampled_chain_gives_the_exact_gradient():
     assert_close(mean_gradient(machine, 500), gradient(machine, exact_loss(machine)), rtol=0, atol=0.015)
 
 
+@pytest.mark.slow
 def test_learning_lowers_the_reconstruction_error_and_raises_the_likelihood():
     machine = small()
     error, loss = machine(DATA), exact_loss(machine)

@@ -109,7 +109,8 @@ def test_what_is_not_finite_stays_so_and_touches_nothing_else(number, place):
 def test_it_is_only_for_evaluation_without_gradients():
     module, x = int8(8, 4), torch.randn(2, 8)
     assert module.algorithm_for(x.clone().requires_grad_()) == module.train().algorithm_for(x) == "torch"
-    module.eval().bias.requires_grad_()
+    module.eval()(x)
+    module.bias.requires_grad_()
     assert module(x).requires_grad
     with torch.inference_mode():
         check(module, x)
@@ -122,6 +123,8 @@ CHANGES = {
     "one number in place": lambda m: m.weight[1, 77].add_(1),
     "another parameter": lambda m: setattr(m, "weight", nn.Parameter(m.weight * 2)),
     "other memory": lambda m: setattr(m.weight, "data", m.weight * 2),
+    "other memory for the bias": lambda m: setattr(m.bias, "data", m.bias + 1),
+    "no bias": lambda m: setattr(m, "bias", None),
     "loaded": lambda m: m.load_state_dict(nn.Linear(100, 300).state_dict()),
     "converted": lambda m: m.bfloat16().float(),
     "through data": lambda m: m.weight.data.mul_(1.01),

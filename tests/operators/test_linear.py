@@ -85,6 +85,9 @@ def test_it_may_be_recomputed_traced_and_compiled():
     module, x = layer(2048, 1024, "auto"), torch.randn(3, 2048, requires_grad=True)
     for other in (torch.fx.symbolic_trace(module), torch.compile(module, backend="eager", fullgraph=True)):
         assert_close(other(x), module(x))
+    module.eval().use("int8")
+    with torch.no_grad():
+        assert_close(module(x), torch.compile(module, backend="eager", fullgraph=True)(x), rtol=0, atol=0.05)
     module.use("blocked")
     assert_close(torch.vmap(module)(x), module(x))
     check(module, x, lambda x: checkpoint(module, x, use_reentrant=False))
@@ -129,6 +132,7 @@ def test_torch_computes_and_reports_the_rest(algorithm, monkeypatch):
     with torch.autocast("cpu"):
         assert module(x).dtype == torch.bfloat16
     for wrong in (x.T, x[0, 0], x.long(), None, [1.0]):
+        module(x)  # kept 8-bit weights take a shorter way
         with pytest.raises((RuntimeError, TypeError), match=r"mat1|linear"):
             module(wrong)
     transposed = copy.deepcopy(module)

@@ -138,7 +138,7 @@ class RBM(nn.Module):
         """The noise that the next call will use, ``(n, k, units)``: for the hidden units, then any visible ones."""
         units = self.hidden + (self.features if self.visible == SAMPLED else 0)
         draw = self.draw if self.training or torch.is_grad_enabled() else torch.zeros_like(self.draw)
-        return noise(self._rows(input), draw, self.k * units).unflatten(1, (self.k, units))
+        return noise(self._rows(input), draw, self.k * units).view(len(input), self.k, units)
 
     def extra_repr(self) -> str:
         """Sizes and options."""

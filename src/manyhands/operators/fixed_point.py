@@ -19,12 +19,14 @@ Costs a byte for each weight, beside the floats, and a byte for each input durin
 
 from __future__ import annotations
 
+import struct
+
 import torch
 from torch import Tensor
 from torch.nn import functional as F
 
 from manyhands.errors import BadInput
-from manyhands.operators.kernels import address, kernel
+from manyhands.operators.kernels import address, can_compute, kernel
 
 #: 2 · 127 · 127 < 2¹⁵, so a pair of products fits a signed 16-bit word.
 LEVELS = 127
@@ -32,6 +34,8 @@ LEVELS = 127
 MOST_INPUTS = (2**31 - 1) // LEVELS**2
 #: A sample's scale and zero point, and up to 15 bytes that fill its last step (``native/fixed_point.cpp``).
 _SAMPLE_B = 16 + 15
+#: Samples of up to this size lie on the kernel's stack (``STACK_B`` there), which saves an allocation.
+_STACK_B = 16 * 1024
 
 
 def reference(input: Tensor, weight: Tensor, bias: Tensor | None = None) -> Tensor:
@@ -89,40 +93,48 @@ def workspace_B(samples: int, weight: Tensor) -> int:
 
 
 class Quantised:
-    """A weight in 8 bits. It never changes, so threads may share it. All operands are contiguous, and `Linear` has
-    checked them."""
+    """A weight in 8 bits, and its bias. It never changes, so threads may share it. `Linear` has checked both."""
 
-    def __init__(self, weight: Tensor, threads: int) -> None:
-        self._source, self._stamp = weight, _stamp(weight)
+    def __init__(self, weight: Tensor, bias: Tensor | None, threads: int) -> None:
+        self._weight, self._bias, self._stamp = weight, bias, _stamp(weight, bias)
         self._outputs, self._inputs = weight.shape
         self._memory = weight.new_zeros(workspace_B(0, weight), dtype=torch.int8)
-        quantise = kernel("mh_int8_quantise", "llppi")
-        quantise(self._inputs, self._outputs, weight.data_ptr(), self._memory.data_ptr(), threads)
+        sizes, memory = (self._inputs, self._outputs), self._memory.data_ptr()
+        kernel("mh_int8_quantise", "llppi")(*sizes, weight.data_ptr(), memory, threads)
+        # ``QuantisedLayer`` in the C++: ctypes takes its time for every argument.
+        self._layer = struct.pack("qqPPP", *sizes, weight.data_ptr(), address(bias) or 0, memory)
 
-    def is_of(self, weight: Tensor) -> bool:
-        """Whether it was made from this tensor, and torch knows of no change since."""
-        return weight is self._source and _stamp(weight) == self._stamp
+    def fits(self, input: Tensor | None, weight: Tensor, bias: Tensor | None) -> bool:
+        """Whether it takes this input, was made from these tensors, and torch knows of no change to them."""
+        return (
+            input is not None
+            and can_compute(input)
+            and input.dim() > 0
+            and input.shape[-1] == self._inputs
+            and weight is self._weight
+            and bias is self._bias
+            and _stamp(weight, bias) == self._stamp
+        )
 
-    def forward(self, input: Tensor, bias: Tensor | None, threads: int) -> tuple[Tensor, bool]:
-        """The layer's outputs, and whether they are stale although `is_of` holds.
+    def forward(self, input: Tensor, threads: int) -> tuple[Tensor, int]:
+        """The layer's outputs for a call that `fits`, and whether they are stale nevertheless.
 
         Torch does not count writes through ``.data``, flat vectors or shared memory, and reading all floats would take
         as long as multiplying by them. So the kernel compares a sample with a copy: some numbers of every column, in
         up to 128 evenly spaced rows.
         """
-        samples = input.numel() // self._inputs
-        output = input.new_empty((*input.shape[:-1], self._outputs))
-        workspace = self._memory.new_empty(samples * (self._inputs + _SAMPLE_B))
-        operands = input.data_ptr(), self._source.data_ptr(), address(bias), self._memory.data_ptr()
-        stale = kernel("mh_int8_forward", "lllppppppi", "i")(
-            samples, self._inputs, self._outputs, *operands, output.data_ptr(), workspace.data_ptr(), threads
-        )
-        return output, bool(stale)
+        input, samples = input.contiguous(), input.numel() // self._inputs
+        *leading, _ = input.shape
+        output, samples_B = input.new_empty((*leading, self._outputs)), samples * (self._inputs + _SAMPLE_B)
+        workspace = self._memory.new_empty(samples_B) if samples_B > _STACK_B else None
+        forward = kernel("mh_int8_forward", "plpppi", "i")
+        return output, forward(self._layer, samples, input.data_ptr(), output.data_ptr(), address(workspace), threads)
 
 
-def _stamp(weight: Tensor) -> tuple[object, ...]:
+def _stamp(weight: Tensor, bias: Tensor | None) -> tuple[object, ...]:
     try:
         version = weight._version
     except RuntimeError:  # tensors that were made in inference mode have none
         version = None
-    return weight.data_ptr(), weight.shape, version
+    of_bias = None if bias is None else (bias.data_ptr(), bias.shape, bias.dtype, bias.is_contiguous())
+    return weight.data_ptr(), weight.shape, weight.dtype, weight.is_contiguous(), version, of_bias

@@ -73,17 +73,20 @@ class Linear(Operator, nn.Linear):
 
     def forward(self, input: Tensor) -> Tensor:
         """``(…, in_features) → (…, out_features)``."""
-        algorithm = self.algorithm_for(input)
-        if algorithm == INT8:
-            return self._in_8_bits(input.contiguous(), *self._operands())
         if self._quantised is not None:
+            if (output := self._by_kept_weights(input)) is not None:
+                return output
             self._forget()
+        algorithm = self.algorithm_for(input)
         if algorithm == TORCH:
             return F.linear(input, self.weight, self.bias)
         weight, bias = self._operands()
+        if algorithm == INT8:
+            self._quantised = quantised = fixed_point.Quantised(weight, bias, torch.get_num_threads())
+            return quantised.forward(input, _threads(input, weight))[0]
         if _needs_gradient(input, weight, bias):
-            output: Tensor = _Blocked.apply(input, weight, bias)  # type: ignore[no-untyped-call]
-            return output
+            with_graph: Tensor = _Blocked.apply(input, weight, bias)  # type: ignore[no-untyped-call]
+            return with_graph
         return _forward(input, weight, bias)
 
     def takes(self, algorithm: str, *inputs: Any) -> bool:
@@ -152,16 +155,18 @@ class Linear(Operator, nn.Linear):
             return self.weight, self.bias
         return parameters["weight"], parameters["bias"]
 
-    def _in_8_bits(self, input: Tensor, weight: Tensor, bias: Tensor | None) -> Tensor:
-        quantised, threads = self._quantised, _threads(input, weight)
-        if quantised is not None and quantised.is_of(weight):
-            output, stale = quantised.forward(input, bias, threads)
-            if not stale:
-                return output
-            del output
-        self._quantised = quantised = None  # frees the old one first
-        self._quantised = quantised = fixed_point.Quantised(weight, torch.get_num_threads())
-        return quantised.forward(input, bias, threads)[0]
+    def _by_kept_weights(self, input: Tensor) -> Tensor | None:
+        """The outputs in 8 bits, or None if the kept weights will not do.
+
+        It leaves out what `takes` has checked before: for one sample Python is a third of the time.
+        """
+        quantised, (weight, bias) = self._quantised, self._operands()
+        if quantised is None or self.algorithm != INT8 or self.training:
+            return None
+        if not quantised.fits(input, weight, bias) or _needs_gradient(input, weight, bias):
+            return None
+        output, stale = quantised.forward(input, _threads(input, weight))
+        return None if stale else output
 
 
 class _Blocked(torch.autograd.Function):

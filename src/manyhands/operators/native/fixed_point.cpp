@@ -13,6 +13,7 @@ constexpr int LEVELS = 127;
 constexpr int64_t ROWS = 4, PANEL = 2 * W;  // a tile of sums
 constexpr int64_t GROUP = 4;                // bytes in a lane
 constexpr int64_t BLOCK_B = 128 * 1024;     // samples that stay in the second cache while the weights pass
+constexpr int64_t STACK_B = 16 * 1024;      // as in fixed_point.py
 // A Zen 3 reads four streams from its third cache up to 1.7 times as fast as one, with or without prefetches.
 constexpr int64_t STREAMS = 4, STEP = STREAMS * GROUP;
 // The most rows that are watched for changes, and the fewest floats of each. A row costs a miss in the table of pages:
@@ -173,12 +174,21 @@ EXPORT void mh_int8_quantise(int64_t in, int64_t out, const float *weight, int8_
     });
 }
 
-// `workspace` has a Sample and `in` bytes, rounded up to whole steps, for each sample. `bias` may be null.
-// Returns whether a watched number of `weight` has changed since it was quantised; y is of the old weight then.
-EXPORT int mh_int8_forward(int64_t count, int64_t in, int64_t out, const float *x, const float *weight,
-                           const float *bias, int8_t *memory, float *y, void *workspace, int threads) {
-    const Weights w(in, out, memory);
-    Sample *samples = (Sample *)workspace;
+struct QuantisedLayer {
+    int64_t in, out;
+    const float *weight, *bias;  // the bias may be null
+    int8_t *memory;
+};
+
+// `workspace` has a Sample and `in` bytes, rounded up to whole steps, for each sample; null if that is at most STACK_B.
+// Returns whether a watched number of the weight has changed since it was quantised; y is of the old weight then.
+EXPORT int mh_int8_forward(const QuantisedLayer *layer, int64_t count, const float *x, float *y, void *workspace,
+                           int threads) {
+    Sample on_stack[STACK_B / sizeof(Sample)];
+    const int64_t in = layer->in, out = layer->out;
+    const float *bias = layer->bias;
+    const Weights w(in, out, layer->memory);
+    Sample *samples = workspace ? (Sample *)workspace : on_stack;
     int8_t *levels = (int8_t *)(samples + count);
     const int64_t blocks = std::min((count * w.depth + BLOCK_B - 1) / BLOCK_B, (count + ROWS - 1) / ROWS);
     const int64_t block = round_up((count + blocks - 1) / blocks, ROWS), panels = w.columns / PANEL;
@@ -197,5 +207,5 @@ EXPORT int mh_int8_forward(int64_t count, int64_t in, int64_t out, const float *
             }
         }
     });
-    return has_changed(weight, w);
+    return has_changed(layer->weight, w);
 }
