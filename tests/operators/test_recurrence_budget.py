@@ -201,3 +201,11 @@ def test_a_budget_that_cannot_hold_is_refused():
         with pytest.raises(BadInput, match=words):
             call()
     assert type(model[0]) is nn.GRU
+
+
+@native
+def test_a_budget_below_the_size_of_the_weights_is_left_to_torch():
+    module, x = GRU(128, 128, memory="100kB"), torch.ones(30, 2, 128)
+    module(x)[0].sum().backward()
+    assert module.plan(x).method.algorithm == "torch"
+    assert module.usage.peak_B <= 100_000 < module.workspace_B("fused", x)

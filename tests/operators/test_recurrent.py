@@ -248,3 +248,15 @@ def test_offsets_beyond_two_to_the_31_are_reached(tmp_path):
     far = torch.from_file(str(path), shared=True, size=2**31 + 64).as_strided(x.shape, (2**31 + 8, 5, 1))
     path.unlink()
     assert torch.equal(module(far.copy_(x.detach()))[0], module(x)[0])
+
+
+@pytest.mark.parametrize(
+    ("count", "steps", "expected"), [(1, 1, "torch"), (1, 200, "fused"), (2, 200, "wavefront"), (2, 8, "fused")]
+)
+def test_the_rule_goes_by_length_and_threads(count, steps, expected):
+    module, x = GRU(64, 64, 2), torch.empty(steps, 8, 64)
+    with threads(count):
+        assert module.by_rule(x) == expected
+        training_B = module.workspace_B("fused", x)
+        with torch.no_grad():
+            assert 0 < module.workspace_B("fused", x) < training_B

@@ -115,9 +115,13 @@ struct Chunk {
     const Weights w = s.weights(layer);
     const Share units{sharer.member, s.hidden};
 
-    // Parts take the samples in turn, which balances packed sequences: those are sorted by length.
-    Index samples(Index position) const { return (s.samples(s.time(position)) - part + s.parts - 1) / s.parts; }
-    Index sample(Index i) const { return part + i * s.parts; }
+    // A part is a range of samples. Packed ones are sorted by length, so there the parts take them in turn.
+    const Index first_sample = s.offsets ? part : s.batch * part / s.parts, sample_stride = s.offsets ? s.parts : 1;
+    Index sample(Index i) const { return first_sample + i * sample_stride; }
+    Index samples(Index position) const {
+        if (s.offsets) return (s.samples(s.time(position)) - part + s.parts - 1) / s.parts;
+        return s.batch * (part + 1) / s.parts - first_sample;
+    }
     float *sums(Index row) const { return buffers.sums + row * s.sums_row; }
     float *operand(int side, Index row) const { return buffers.operand[side] + row * s.operand_row[side]; }
 
@@ -206,7 +210,7 @@ struct Chunk {
                               s.output(layer, t, b) + j, sums(row + i) + j, dh, s.c(layer, b) + j);
             }
             sharer.barrier();
-            multiply_backward(HIDDEN, row, n, units, added_to(s.h(layer, part), s.parts * s.P));
+            multiply_backward(HIDDEN, row, n, units, added_to(s.h(layer, first_sample), sample_stride * s.P));
         }
         add_to_totals(rows);
         sharer.barrier();
@@ -216,9 +220,9 @@ struct Chunk {
 
     void add_to_totals(Index rows) const {
         const Totals totals = s.totals(layer, part);
-        for (Index row = 0; row < rows; row++)
-            for (Index j = units.first; j < s.blocks * s.P; j += s.P)
-                add(units.size, sums(row) + j, 1, totals.bias + j);
+        const float one = 1;
+        for (Index j = units.first; j < s.blocks * s.P; j += s.P)
+            product(1, units.size / W, rows, {&one, 0, 0}, {sums(0) + j, s.sums_row, W}, added_to(totals.bias + j, 0));
         for (int side : {INPUT, HIDDEN}) {
             if (!s.gradients[layer].weight[side]) continue;
             const Index width = whole(s.width(layer, side), W);

@@ -16,9 +16,27 @@ namespace recurrent {
 
 enum Mode : Index { LSTM, GRU, TANH, RELU };
 
-INLINE v logistic(v x) { return all(1) / (all(1) + exponential(-x)); }
+// As `exponential_parts` of simd.h in half the instructions, which is 2 % of a training step. It gives up the last
+// digits for large |x|, where a gate is saturated. The polynomial is a least-squares fit at Chebyshev's nodes.
+INLINE Exponential gate_exponential(v x) {
+#if defined(__AVX2__) && W == 8
+    x = _mm256_max_ps(all(-87), _mm256_min_ps(all(87), x));  // in this order, NaN passes
+#else
+    x = x > all(87) ? all(87) : x < all(-87) ? all(-87) : x;
+#endif
+    const v rounder = all(0x1.8p23f + 127);  // adding it leaves the biased exponent in the low bits
+    const v rounded = x * all(1.44269504f) + rounder, r = x - (rounded - rounder) * all(0.693147181f), square = r * r;
+    const v high = all(4.16663529e-02f) + r * all(8.36676082e-03f) + square * all(1.39411109e-03f);
+    const v series = all(5.00000005e-01f) + r * all(1.66665411e-01f) + square * high;
+    typedef VECTOR(uint32_t, W) bits;
+    return {r + square * series, (v)((bits)rounded << 23)};
+}
+INLINE v logistic(v x) {
+    const Exponential e = gate_exponential(-x);
+    return all(1) / (e.rest * e.power + (e.power + all(1)));
+}
 INLINE v hyperbolic(v x) {  // by e^2x − 1, which keeps the digits of small x
-    const Exponential e = exponential_parts(x + x);
+    const Exponential e = gate_exponential(x + x);
     const v less_one = e.rest * e.power + (e.power - all(1));
     return less_one / (less_one + all(2));
 }

@@ -41,8 +41,7 @@ template <int R, int N> KERNEL void tiles(Index count, Index K, const Left &A, c
         const float *a = A.data + m * row, *b = B.data;
         UNROLL for (int r = 0; r < R; r++)
             UNROLL for (int n = 0; n < N; n += 16 / W) __builtin_prefetch(C.data + (m + r) * C.row + n * W, 1);
-        Index left = K;
-        do {
+        _Pragma("GCC unroll 2") for (Index left = K; left; left--) {
             if constexpr (R < N) {  // the registers hold the sums, the fewer of the factors, and one of the others
                 v numbers[R];
                 UNROLL for (int r = 0; r < R; r++) numbers[r] = all(a[r * row]);
@@ -63,7 +62,7 @@ template <int R, int N> KERNEL void tiles(Index count, Index K, const Left &A, c
                 }
             }
             a += a_depth, b += b_depth;
-        } while (--left);
+        }
         const Result c = C.from(m, 0);
         if (c.start)
             UNROLL for (int r = 0; r < R; r++)
@@ -86,8 +85,8 @@ template <int R, int N> static void strips(Index count, Index vectors, Index K, 
 
 // M rows, `vectors` vectors of columns, K ≥ 1 terms in each sum.
 KERNEL void product(Index M, Index vectors, Index K, Left A, Right B, Result C) {
-    // Three panels of this depth take 24 kB of the first cache, and so many rows of A 128 kB of the second.
-    constexpr Index DEPTH = 2048 / W, ROWS = 128;
+    // Such a block of A fills half of the second cache. Shallower ones, for the first cache, were up to 5 % slower.
+    constexpr Index DEPTH = 4096 / W, ROWS = 128;
     for (Index k = 0; k < K; k += DEPTH, C = added_to(C.data, C.row)) {
         const Index depth = std::min(DEPTH, K - k);
         const Right b = B.from(k, 0);

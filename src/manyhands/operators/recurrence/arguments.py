@@ -60,7 +60,8 @@ class Arguments:
             return None
         batch = (stack.batch,) if stack.packed or sequence.dim() == 3 else ()
         shapes = [(stack.layers * stack.directions, *batch, stack.hidden)] * len(states) + stack.shapes()
-        weights: list[Any] = [getattr(module, name, None) for name in module._flat_weights_names]
+        known = module._parameters  # ten times as fast as getattr, which finds pruned and parametrized weights too
+        weights: list[Any] = [known[n] if n in known else getattr(module, n, None) for n in module._flat_weights_names]
         if [isinstance(x, Tensor) and x.shape for x in (*states, *weights)] != shapes:
             return None
         return cls(stack, sequence, states, weights, module.batch_first)

@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import math
 import re
+from collections.abc import Sequence
 from dataclasses import dataclass
 from fractions import Fraction
 
@@ -51,6 +52,10 @@ class Method:
     def sweep(self, group: Stack) -> Sweep:
         """A new sweep, which holds no memory yet."""
         return Stepwise(group) if self.algorithm == TORCH else Fused(group, self.algorithm, self.threads)
+
+    def and_fewer_threads(self) -> list[Method]:
+        """Itself, then with half the threads, and so on down to one."""
+        return [Method(self.algorithm, self.threads >> halvings) for halvings in range(self.threads.bit_length())]
 
 
 @dataclass(frozen=True)
@@ -145,31 +150,37 @@ class Footprint:
         return size_B
 
 
-def fit(stack: Stack, method: Method, itemsize: int, memory_B: int | None, share: Fraction) -> Plan:
-    """The plan with the least recomputation within ``share`` of ``memory_B``."""
-    footprint = Footprint(stack, method, itemsize)
-    keeping_all = footprint.plan(Schedule.keeping_all(stack.steps))
-    if memory_B is None or keeping_all.peak_B <= (own_B := int(memory_B * share)):
-        return keeping_all
-    fixed_B, least_B = (footprint.peak_B(steps, recomputes=True) for steps in (0, 1))
-    sizes = {"step_size": least_B - fixed_B, "state_size": footprint.state_B}
-    plan = footprint.plan(best(stack.steps, own_B - fixed_B, **sizes)) if least_B <= own_B else None
-    if method.threads > 1 and (plan is None or plan.recomputation > 1):  # fewer threads may leave more for the tape
-        fewer = fit(stack, Method(method.algorithm, method.threads // 2), itemsize, memory_B, share)
-        return fewer if plan is None or _duration(fewer) < _duration(plan) else plan
-    if plan is not None:
-        return plan
-    least, good = (
-        math.ceil(min(size_B, keeping_all.peak_B) / share)
-        for size_B in (least_B, fixed_B + least_for_two_passes(stack.steps, **sizes))
-    )
+def fit(stack: Stack, methods: Sequence[Method], itemsize: int, memory_B: int | None, share: Fraction) -> Plan:
+    """The fastest plan within ``share`` of ``memory_B``.
+
+    ``methods`` begin with the fastest. The others need less working memory, and are tried if the budget is tight.
+    """
+    plans, limits = [], []
+    for method in methods:
+        footprint = Footprint(stack, method, itemsize)
+        keeping_all = footprint.plan(Schedule.keeping_all(stack.steps))
+        if memory_B is None or keeping_all.peak_B <= (own_B := int(memory_B * share)):
+            plans.append(keeping_all)
+            break
+        fixed_B, least_B = (footprint.peak_B(steps, recomputes=True) for steps in (0, 1))
+        sizes = {"step_size": least_B - fixed_B, "state_size": footprint.state_B}
+        if own_B < least_B:
+            limits.append((keeping_all.peak_B, least_B, fixed_B + least_for_two_passes(stack.steps, **sizes)))
+            continue
+        plans.append(footprint.plan(best(stack.steps, own_B - fixed_B, **sizes)))
+        if plans[-1].recomputation <= 1:
+            break
+    if plans:
+        return min(plans, key=_duration)
+    enough, least, good = (math.ceil(min(column) / share) for column in zip(*limits, strict=True))
     raise BadInput(
         f"memory={memory_B} (bytes) is too little for this {stack.mode} with {stack.steps} steps of {stack.batch} "
         f"samples{'' if share == 1 else f', which gets {float(share):.0%} of it'}: one step and the working memory "
-        f"must fit. The least that works is memory={least}; from memory={good} on, it costs under one more pass."
+        f"must fit. For it, the least that works is memory={min(least, enough)}; memory={min(good, enough)} is enough "
+        "for less than one more forward pass."
     )
 
 
 def _duration(plan: Plan) -> float:
-    """In forward passes on one thread; backward takes two."""
-    return (3 + plan.recomputation) / plan.method.threads
+    """Roughly, in native forward passes on one thread. Backward takes two, and torch three times as long as we do."""
+    return (3 + plan.recomputation) * (3 if plan.method.algorithm == TORCH else 1 / plan.method.threads)

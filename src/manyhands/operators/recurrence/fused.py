@@ -13,6 +13,7 @@ units, 5 H of a GRU and H of a plain layer. Appleyard, Kočiský and Blunsom 201
 from __future__ import annotations
 
 import ctypes
+import functools
 from collections.abc import Sequence
 from typing import NamedTuple
 
@@ -21,8 +22,9 @@ from torch import Tensor
 from manyhands.operators.kernels import address, kernel
 from manyhands.operators.recurrence.stack import GATES, Operands, Stack, Sweep
 
-#: Rows in a chunk: enough to pay for reading the weights' gradients, few enough for the second cache.
-CHUNK_ROWS = 64
+#: Rows in a chunk: enough to pay for reading the weights' gradients, few enough for the second cache. Wide layers
+#: overflow that anyway, and gain up to 9 % from twice as many.
+CHUNK_ROWS, WIDE_UNITS = 64, 256
 #: Rows in a full tile of the product.
 TILE_ROWS = 4
 #: Multiply-adds that a thread needs between two barriers (about 1 µs), and in the whole call, to be worth having.
@@ -40,16 +42,18 @@ class Division(NamedTuple):
     chunk: int  # steps
 
 
+@functools.lru_cache(maxsize=64)
 def divide(stack: Stack, algorithm: str, threads: int) -> Division:
     """The division among at most ``threads``, by sizes alone."""
     sums = GATES[stack.mode] * stack.hidden
     work = stack.offsets[-1] * stack.layers * sums * (stack.inputs + stack.hidden)
     threads = max(1, min(threads, work // CALL_WORK))
+    chunk_rows = CHUNK_ROWS if stack.hidden < WIDE_UNITS else 2 * CHUNK_ROWS
     if algorithm == "wavefront" and min(threads, stack.layers) > 1:
         parts = max(1, min(threads // stack.layers, stack.batch // TILE_ROWS))
         rows = -(-stack.batch // parts)
         # Threads idle while the wave builds up and runs out, so a short sequence gets short chunks.
-        chunk = min(CHUNK_ROWS // rows, max(stack.steps // 8, CHUNK_ROWS // 4 // rows))
+        chunk = min(chunk_rows // rows, max(stack.steps // 8, chunk_rows // 4 // rows))
         return Division(min(threads, parts * stack.layers), parts, True, max(1, min(chunk, stack.steps)))
     by_samples = min(threads, stack.batch)
     by_units = min(threads, stack.hidden // LEAST_UNITS, stack.batch * sums * stack.hidden // STEP_WORK)
@@ -58,7 +62,7 @@ def divide(stack: Stack, algorithm: str, threads: int) -> Division:
         threads, parts = by_units, 1
     else:
         threads = parts = by_samples
-    return Division(threads, parts, False, max(1, min(CHUNK_ROWS * parts // stack.batch, stack.steps)))
+    return Division(threads, parts, False, max(1, min(chunk_rows * parts // stack.batch, stack.steps)))
 
 
 class _Sequence(ctypes.Structure):

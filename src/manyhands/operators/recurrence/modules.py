@@ -27,7 +27,7 @@ from manyhands.catalogue import Reference
 from manyhands.errors import BadInput
 from manyhands.operators.gpu import recurrent as gpu
 from manyhands.operators.kernels import can_compute, is_watched
-from manyhands.operators.operator import TORCH, Operator
+from manyhands.operators.operator import AUTO, TORCH, Operator
 from manyhands.operators.recurrence.arguments import Arguments, stack_of
 from manyhands.operators.recurrence.budget import Footprint, Method, Plan, Usage, fit, to_bytes
 from manyhands.operators.recurrence.rule import fastest_native, gains
@@ -70,7 +70,7 @@ class Recurrent(Operator, nn.RNNBase):
     def plan(self, *inputs: Any) -> Plan:
         """The recomputation and peak memory that this call and its backward will have. Nothing is computed.
 
-        Without a budget, the figures are those under one that is large enough.
+        Without a budget, the figures are for keeping everything; torch's own kernels may then take more.
         """
         arguments = self._for_budget(*inputs)
         if arguments is None:
@@ -79,14 +79,19 @@ class Recurrent(Operator, nn.RNNBase):
                 f"with {self.input_size} features that is not empty, states that fit it (an LSTM's as a tuple), the "
                 "parameters' dtype and device, and no proj_size."
             )
-        algorithm = self.algorithm_for(*inputs)
+        with torch.enable_grad():
+            algorithm = self.algorithm_for(*inputs)
         method = Method(TORCH, 1) if algorithm in (TORCH, "triton") else Method(algorithm, torch.get_num_threads())
-        return fit(arguments.stack, method, arguments.weights[0].itemsize, self.memory_B, self.memory_share)
+        methods = method.and_fewer_threads()
+        if self.algorithm == AUTO and algorithm != TORCH:  # the kernels hold three copies of the weights, torch none
+            methods.append(Method(TORCH, 1))
+        return fit(arguments.stack, methods, arguments.weights[0].itemsize, self.memory_B, self.memory_share)
 
     def takes(self, algorithm: str, *inputs: Any) -> bool:
         arguments = None if is_watched() else Arguments.of(self, *inputs)
-        if arguments is None:
-            return False
+        return arguments is not None and self._takes(algorithm, arguments)
+
+    def _takes(self, algorithm: str, arguments: Arguments) -> bool:
         if algorithm == "triton":
             return self.memory_B is None and not arguments.stack.packed and gpu.takes(*arguments.tensors)
         if algorithm == "wavefront" and (self.bidirectional or self.num_layers == 1):
@@ -102,14 +107,17 @@ class Recurrent(Operator, nn.RNNBase):
         method = Method(algorithm, torch.get_num_threads())
         if not torch.is_grad_enabled():
             return Footprint(stack, method, 4).inference_B()
-        return fit(stack, method, 4, self.memory_B, self.memory_share).peak_B
+        try:
+            return fit(stack, method.and_fewer_threads(), 4, self.memory_B, self.memory_share).peak_B
+        except BadInput:  # another algorithm may fit the budget; this is what this one would need
+            return Footprint(stack, method, 4).peak_B(1, recomputes=True)
 
     def by_rule(self, *inputs: Any) -> str:
         stack, threads = (None, 1) if is_watched() else (stack_of(self, inputs[0]), torch.get_num_threads())
         if stack is None:
             return TORCH
         # Under a budget the alternative is torch step by step, not its fused kernels.
-        is_budgeted = self.memory_B is not None and (torch.is_grad_enabled() or stack.dropout > 0)
+        is_budgeted = self.memory_B is not None and torch.is_grad_enabled()
         if is_budgeted or gains(stack, threads, backward=torch.is_grad_enabled()):
             return fastest_native(stack, threads)
         return TORCH
@@ -119,11 +127,11 @@ class Recurrent(Operator, nn.RNNBase):
         return super().extra_repr() + budget
 
     def _keeping_all(self, sequence: Any, hx: Any) -> Any:
-        algorithm = self.algorithm_for(sequence, hx)
-        if algorithm == TORCH:
+        # As `algorithm_for`, but reading the arguments once.
+        algorithm = self.by_rule(sequence, hx) if self.algorithm == AUTO else self.algorithm
+        arguments = None if algorithm == TORCH or is_watched() else Arguments.of(self, sequence, hx)
+        if arguments is None or not self._takes(algorithm, arguments):
             return super().forward(sequence, hx)
-        arguments = Arguments.of(self, sequence, hx)
-        assert arguments is not None
         if algorithm == "triton":
             return arguments.result(*_by_triton(arguments.stack, *arguments.operands()))
         method = Method(algorithm, torch.get_num_threads())

@@ -1,15 +1,41 @@
-"""Which algorithm is likely to be fastest, by sizes alone."""
+"""Which algorithm is likely to be fastest, by sizes alone. The limits were measured on two cores of a Zen 3 with AVX2.
+
+A native call first pays for Python and for transposing the weights. It wins that back in two ways: torch spends many
+operators on each step of a GRU, a plain layer or a packed sequence, and its products are slow with few rows.
+"""
 
 from __future__ import annotations
 
+from manyhands.operators.recurrence.fused import divide
 from manyhands.operators.recurrence.stack import Stack
+
+#: The steps that pay for a call's start; twice as many without backward, and twice again for a plain layer.
+LEAST_STEPS = 8
+#: Against oneDNN's LSTM, which has no cost for a step: the rows times units that pay for it on each thread.
+LEAST_UNITS = 2**14
+#: From this batch times width on, a call is all large products, which torch computes equally fast.
+LARGE_STEP = 2**15
 
 
 def gains(stack: Stack, threads: int, *, backward: bool) -> bool:
     """Whether the native kernels are clearly faster than torch."""
-    return stack.steps >= 8 and stack.hidden <= 256
+    is_plain = stack.mode.startswith("RNN")
+    least_steps = LEAST_STEPS * (1 if backward else 2) * (2 if is_plain else 1)
+    if stack.steps < least_steps or stack.offsets[-1] < stack.hidden // 16:
+        return False
+    step = stack.batch * max(stack.hidden, stack.inputs)
+    if stack.mode == "LSTM" and not stack.packed:
+        together = stack.layers if stack.directions == 1 else 1
+        is_enough = stack.offsets[-1] * stack.hidden * together >= LEAST_UNITS * threads
+        return is_enough and (stack.hidden <= 128 or 2 * step < LARGE_STEP) and step < LARGE_STEP
+    return step < LARGE_STEP
 
 
 def fastest_native(stack: Stack, threads: int) -> str:
-    """``fused`` or ``wavefront``."""
-    return "wavefront" if stack.directions == 1 and threads > 1 and stack.layers % threads == 0 else "fused"
+    """``wavefront`` if it keeps more threads busy than ``fused``, which loses about a tenth to sharing."""
+    if min(threads, stack.layers) == 1 or stack.directions == 2:
+        return "fused"
+    wave, layered = divide(stack, "wavefront", threads), divide(stack, "fused", threads)
+    tasks = wave.parts * stack.layers * -(-stack.steps // wave.chunk)
+    turns = max(tasks / wave.threads + wave.threads / wave.parts - 1, stack.layers - 1 + stack.steps / wave.chunk)
+    return "wavefront" if wave.is_wavefront and tasks / turns > max(1, 0.9 * layered.threads) else "fused"

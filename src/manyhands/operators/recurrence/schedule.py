@@ -63,7 +63,7 @@ class Schedule:
 
     def actions(self) -> Iterator[tuple[Action, int]]:
         """Each action with its slot or block. Those before the first `Action.REVERSE` visit every block once."""
-        reach = list(islice(_reaches(self.blocks), self.slots + 1))
+        reach = list(islice(_reaches(self.blocks), self.slots + 1)) if self.slots else []
         stored = [0]  # the blocks whose starting states are at hand
         for end in range(self.blocks, 0, -1):
             if stored[-1] == end:
@@ -99,6 +99,7 @@ def best(steps: int, memory: int, *, step_size: int, state_size: int) -> Schedul
     return min(candidates, key=lambda schedule: schedule.forward_steps)
 
 
+@functools.lru_cache(maxsize=1024)
 def least_for_two_passes(steps: int, *, step_size: int, state_size: int) -> int:
     """The least memory with which no step is computed more than twice."""
     return min(tape * step_size + max(0, -(-steps // tape) - 2) * state_size for tape in range(1, steps + 1))

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from typing import NamedTuple
 
 from torch import Tensor
 
@@ -15,8 +15,7 @@ from torch import Tensor
 GATES = {"LSTM": 4, "GRU": 3, "RNN_TANH": 1, "RNN_RELU": 1}
 
 
-@dataclass(frozen=True)
-class Stack:
+class Stack(NamedTuple):
     """Layers above each other, and the sequence that passes through them."""
 
     mode: str
@@ -59,11 +58,10 @@ class Stack:
         """The layers that can pass through time together. A bidirectional layer needs all steps of the one below."""
         if self.directions == 1:
             return [self]
-        return [replace(self, layers=1, inputs=self.width(layer), dropout=0.0) for layer in range(self.layers)]
+        return [self._replace(layers=1, inputs=self.width(layer), dropout=0.0) for layer in range(self.layers)]
 
 
-@dataclass(frozen=True)
-class Operands:
+class Operands(NamedTuple):
     """The tensors of one direction of one of `Stack.groups`."""
 
     reverse: bool

@@ -89,7 +89,7 @@ class _Run:
         stack, new, sweep = self.stack, inputs[-1].new_empty, self.method.sweep(self.stack)
         state = (stack.states, stack.layers, stack.batch, sweep.width)
         kept = _Kept(
-            new(stack.directions, sweep.tape_size(self.rows)) if keep or sweep.needs_tape else None,
+            new(stack.directions * sweep.tape_size(self.rows)) if keep or sweep.needs_tape else None,
             new(stack.directions, self.schedule.slots, *state) if self.schedule.slots else None,
             new(stack.layers - 1, self.rows, stack.hidden) if stack.dropout else None,
         )
@@ -103,7 +103,8 @@ class _Run:
         self, inputs: Sequence[Tensor], kept: _Kept, doutputs: Sequence[Tensor | None], wanted: Sequence[bool]
     ) -> list[Tensor | None]:
         """The gradients of the inputs."""
-        gradients = [inputs[-1].new_empty(x.shape) if want else None for x, want in zip(inputs, wanted, strict=True)]
+        new = inputs[-1].new_empty
+        gradients = [new(x.shape) if want else None for x, want in zip(inputs, wanted, strict=True)]
         with self.lock:
             from_start, self.is_spent = self.is_spent, self.recomputes
             for direction in range(self.stack.directions):
@@ -128,7 +129,7 @@ class _Direction:
         run.usage.working_B = max(run.usage.working_B, scratch.nbytes)
         first = 1 + stack.states + direction * stack.per_layer
         own = slice(first, first + stack.layers * stack.per_layer)
-        tape = None if kept.tapes is None else kept.tapes[direction]
+        tape = None if kept.tapes is None else self._half(kept.tapes, 0)
         operands = Operands(bool(direction), run.rows, inputs[own], inputs[0], tape, kept.masks, gradients[own])
         self.sweep.begin(operands, scratch, **passes)
 
@@ -143,7 +144,7 @@ class _Direction:
     def backward(self, actions: Iterable[tuple[Action, int]], doutputs: Sequence[Tensor | None]) -> None:
         """Fill its part of the gradients."""
         dy = None if doutputs[0] is None else self._half(doutputs[0], -1)
-        dstate = torch.zeros_like(self.state)
+        dstate = torch.zeros_like(self.state) if self.run.recomputes else self.state
         for own, dfinal in self._pairs(dstate, doutputs[1:]):
             own.copy_(dfinal)
         for action, number in actions:
@@ -190,7 +191,9 @@ class _Direction:
 
     def _pairs(self, state: Tensor, outer: Sequence[Tensor | None]) -> list[tuple[Tensor, Tensor]]:
         """The h and c of a sweep without padding, each beside its place in a tensor of the caller's."""
-        return [(state[i, ..., : self.stack.hidden], self._half(x, 0)) for i, x in enumerate(outer) if x is not None]
+        if self.sweep.width != self.stack.hidden:
+            state = state.narrow(-1, 0, self.stack.hidden)
+        return [(state[i], self._half(x, 0)) for i, x in enumerate(outer) if x is not None]
 
 
 def _is_forward(step: tuple[Action, int]) -> bool:
