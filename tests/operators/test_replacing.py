@@ -53,6 +53,13 @@ def test_an_optimizer_from_before_trains_the_replaced_model_alike(factory, used)
     assert [(type(m), set(vars(m))) for m in ours.modules()] == [(type(m), set(vars(m))) for m in theirs.modules()]
 
 
+def test_a_layer_that_was_parametrized_meanwhile_is_restored():
+    layer = nn.utils.parametrizations.weight_norm(mh.operators.Linear(4, 4))
+    expected = layer(torch.ones(4))
+    assert not isinstance(mh.operators.restore(layer), Operator)
+    assert torch.equal(layer(torch.ones(4)), expected)
+
+
 def test_subclasses_are_left_alone():
     class Doubled(nn.Linear):
         pass
@@ -127,8 +134,9 @@ def test_an_own_loop_has_operators_until_it_ends(used):
     with mh.join(mh.Plan(engine="native")) as worker:
         worker.prepare(model, torch.optim.SGD(model.parameters(), lr=0.1))
         model(images())
+        mh.operators.replace(model, algorithms={"last": "int8"})
     assert set(used) - {"torch"}
-    assert type(model.cells) is nn.GRU
+    assert (type(model.cells), model.last.algorithm) == (nn.GRU, "int8")
 
 
 def chain():

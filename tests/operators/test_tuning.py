@@ -2,6 +2,7 @@
 
 import itertools
 import json
+import threading
 
 import pytest
 import torch
@@ -97,6 +98,47 @@ def test_measuring_leaves_model_and_generator_alone(cache):
     torch.testing.assert_close(dict(model.state_dict()), state, rtol=0, atol=0)
     assert torch.equal(generator, torch.get_rng_state())
     assert (type(model.inner), model.inner.weight.grad, len(model.inner._forward_pre_hooks)) == (nn.Conv2d, None, 0)
+
+
+class Stateful(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.words, self.lstm, self.state = nn.Embedding(4, 4, max_norm=0.1), nn.LSTM(4, 4, batch_first=True), None
+        self.lstm.lock = threading.Lock()
+
+    def forward(self, x):
+        y, self.state = self.lstm(self.words(x), self.state)
+        return y
+
+
+def test_a_model_that_changes_itself_is_measured_on_copies(cache):
+    model, x = Stateful(), torch.zeros(2, 3, dtype=torch.int64)
+    words = model.words.weight.clone()
+    assert len(mh.operators.meet_deadline(model, x, deadline="100s").tried) == 2
+    assert torch.equal(model.words.weight, words)
+    model(x)
+    state = model.state
+    assert list(mh.operators.tune(model, x).algorithms) == ["lstm"]
+    assert model.state is state
+
+
+def test_layers_that_torchs_fused_transformer_passes_by_are_not_chosen_for(cache):
+    model = nn.TransformerEncoderLayer(8, 2, 16, batch_first=True).eval()
+    assert not mh.operators.tune(model, torch.ones(2, 3, 8)).layers
+
+
+def test_time_is_not_taken_for_a_batch(cache):
+    with pytest.raises(BadInput, match="batch_first"):
+        mh.operators.meet_deadline(nn.GRU(4, 4), torch.ones(5, 3, 4), deadline="1s")
+
+
+def test_a_call_keeps_its_weights_while_the_layer_learns_and_algorithms_take_turns():
+    layer = nn.Linear(8, 8).eval().requires_grad_(False)
+    call = LayerCall(layer, [torch.ones(2, 8)])
+    (before,), _ = call.run("torch"), call.run("int8")
+    layer.weight.add_(1)
+    assert torch.equal(call.run("torch")[0], before)
+    assert call._prepared["int8"][0]._quantised is not None
 
 
 def test_an_algorithm_with_wrong_results_is_left_out(cache, monkeypatch):

@@ -53,7 +53,8 @@ def within_deadline(model: str, result: Inference, *, has_weights: bool) -> list
         return [*lines, f"The deadline is not met. {result.missing}"]
     return [
         *lines,
-        f"Take batches of {best.batch_size}, and mh.operators.replace(model, algorithms={result.algorithms}).eval()",
+        f"Take batches of {best.batch_size}, and call this model under torch.no_grad():",
+        f"  mh.operators.replace(model, algorithms={result.algorithms}).eval()",
     ]
 
 

@@ -98,11 +98,11 @@ def _load_weights(model: nn.Module, path: Path) -> None:
 
 def _accuracy(model: nn.Module, splits: Splits) -> float:
     accuracy = None
-    if splits.test is not None and splits.classes is not None:
+    if splits.test is not None and splits.classes is not None and not models.returns_loss(model):
         accuracy, _ = evaluate(model, losses.build("cross_entropy"), splits.test, SingleCommunicator())
     if accuracy is None:
         raise BadInput(
-            f"--accuracy-loss with data {splits.name}: it needs a test set whose targets are classes. Leave it out, or "
-            "give your own measure to mh.operators.meet_deadline."
+            f"--accuracy-loss with data {splits.name}: it needs a classifier, and a test set with classes. Leave it "
+            "out, or give your own measure to mh.operators.meet_deadline."
         )
     return accuracy

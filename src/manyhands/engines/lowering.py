@@ -10,6 +10,7 @@ an attribute, which must happen in every step. So the code is inspected, too.
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import dis
 import inspect
@@ -25,7 +26,6 @@ from torch.utils._pytree import tree_leaves
 
 from manyhands.engines.torch_functions import HANDLERS, Unfit
 from manyhands.operators.chain import Layer
-from manyhands.operators.layer_calls import restoring
 from manyhands.operators.operator import AUTO, Operator
 from manyhands.operators.swapping import as_torch, torch_class
 
@@ -84,6 +84,18 @@ def lower(model: nn.Module, inputs: Any, *, part: bool = False) -> Lowered:
     if not part and not any(p is not None and p.requires_grad for layer in layers for p in (layer.weight, layer.bias)):
         raise Unfit("no layer that it uses has a trainable parameter")
     return Lowered(layers, shape, tuple(outputs.shape[1:]), logarithms)
+
+
+@contextlib.contextmanager
+def restoring(model: nn.Module) -> Iterator[None]:
+    """After ``with``, torch's generator and the model's buffers are as before."""
+    generator, buffers = torch.get_rng_state(), [(b, b.clone()) for b in model.buffers()]
+    try:
+        yield
+    finally:
+        torch.set_rng_state(generator)
+        for buffer, before in buffers:
+            buffer.data.copy_(before)
 
 
 class _Record(TorchFunctionMode):

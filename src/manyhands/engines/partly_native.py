@@ -13,10 +13,9 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from manyhands.engines.lowering import Lowered, has_hooks, lower
+from manyhands.engines.lowering import Lowered, has_hooks, lower, restoring
 from manyhands.engines.torch_functions import Unfit
 from manyhands.operators.chain import Chain, addresses, draw_dropout
-from manyhands.operators.layer_calls import restoring
 
 #: Greatest difference that near-ties and rounding may make, as a part of the norm of a run's outputs or gradients.
 ALIKE = 0.05

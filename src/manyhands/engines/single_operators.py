@@ -13,7 +13,7 @@ from typing import Any
 import torch
 from torch import nn
 
-from manyhands.operators.kernels import is_plain
+from manyhands.operators.kernels import is_plain, is_watched
 from manyhands.operators.layer_calls import LayerCall, by_position
 from manyhands.operators.operator import TORCH, Operator
 from manyhands.operators.swapping import make_operator, replaceable, restore
@@ -41,8 +41,9 @@ def use_operators(model: nn.Module, covered: Collection[nn.Module] = ()) -> bool
 def end_operators(model: nn.Module) -> None:
     """Undo `use_operators`; the user's own operators stay."""
     for layer in model.modules():
+        _end_check(layer)
         if isinstance(layer, Operator) and layer.is_temporary:
-            _end_check(restore(layer))
+            restore(layer)
 
 
 def _end_check(layer: nn.Module) -> None:
@@ -53,7 +54,7 @@ def _end_check(layer: nn.Module) -> None:
 
 
 def _check_once(layer: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
-    if not torch.is_grad_enabled() or not isinstance(layer, Operator):
+    if not torch.is_grad_enabled() or is_watched() or not isinstance(layer, Operator):
         return
     _end_check(layer)
     inputs = by_position(layer, args, kwargs)

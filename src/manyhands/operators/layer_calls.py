@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import contextlib
 import copy
 import functools
 import inspect
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 import torch
@@ -22,7 +21,7 @@ ROUNDING = 0.01
 
 
 class LayerCall:
-    """One call of a layer, on an operator of its own that shares the layer's numbers but not its hooks or gradients."""
+    """One call of a layer, on a copy: the layer's hooks must not see it, and other workers may write its weights."""
 
     def __init__(self, module: nn.Module, inputs: Sequence[Any]) -> None:
         self.key = key_of(module, inputs)
@@ -35,7 +34,7 @@ class LayerCall:
     def run(self, algorithm: str, *, backward: bool = True) -> list[Tensor]:
         """The outputs by ``algorithm``, and in training the gradients of half their squared norm."""
         if algorithm not in self._prepared:
-            (twin := _twin(self.operator)).use(algorithm)
+            (twin := _twin(self.operator, self.operator.parameters())).use(algorithm)
             self._prepared[algorithm] = (
                 twin,
                 [x for x in (*_tensors(self.inputs), *twin.parameters()) if x.requires_grad],
@@ -68,39 +67,45 @@ class LayerCall:
 
 
 def record(model: nn.Module, inputs: Sequence[Any]) -> dict[str, list[LayerCall]]:
-    """Call ``model`` once and return the calls of each replaceable layer. Calls of equal sizes are one object."""
+    """Call a copy of ``model`` and return the calls of each replaceable layer. Calls of equal sizes are one object."""
     calls: dict[str, list[LayerCall]] = {}
     by_key: dict[str, LayerCall] = {}
 
-    def note(name: str, module: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+    def forward(name: str, module: nn.Module, /, *args: Any, **kwargs: Any) -> Any:
+        outputs = type(module).forward(module, *args, **kwargs)
         arguments = by_position(module, args, kwargs)
-        if (key := key_of(module, arguments)) not in by_key:
-            by_key[key] = LayerCall(module, arguments)
-        calls.setdefault(name, []).append(by_key[key])
+        if not any(x.is_nested or x.is_complex() for x in _tensors(arguments)):
+            if (key := key_of(module, arguments)) not in by_key:
+                by_key[key] = LayerCall(module, arguments)
+            calls.setdefault(name, []).append(by_key[key])
+        return outputs
 
-    with contextlib.ExitStack() as hooks, restoring(model):
-        for name, module in replaceable(model).items():
-            hooks.enter_context(module.register_forward_pre_hook(functools.partial(note, name), with_kwargs=True))
-        with torch.set_grad_enabled(model.training and torch.is_grad_enabled()):
-            model(*tree_map_only(Tensor, Tensor.clone, tuple(inputs)))  # some models overwrite their inputs
+    model = working_copy(model)
+    # Not by hooks: with those, torch's transformers call layers that they otherwise pass by.
+    for name, module in replaceable(model).items():
+        vars(module)["forward"] = functools.partial(forward, name, module)
+    with torch.random.fork_rng(devices=[]), torch.set_grad_enabled(model.training and torch.is_grad_enabled()):
+        model(*tree_map_only(Tensor, Tensor.clone, tuple(inputs)))  # some models overwrite their inputs
+    for module in model.modules():  # ends the cycles, so that the copy is freed at once
+        vars(module).pop("forward", None)
     return calls
 
 
-@contextlib.contextmanager
-def restoring(model: nn.Module) -> Iterator[None]:
-    """After ``with``, torch's generator and the model's buffers are as before."""
-    generator, buffers = torch.get_rng_state(), [(b, b.clone()) for b in model.buffers()]
+def working_copy(model: nn.Module, stand_ins: Mapping[int, Any] | None = None) -> nn.Module:
+    """A deep copy of a model that is in use. ``stand_ins`` replace objects, by their `id`."""
+    values = tree_leaves([vars(module) for module in model.modules()])
+    # Torch cannot copy computed tensors, such as a recurrent state or a pruned weight.
+    memo = {id(x): x.detach().clone().requires_grad_() for x in values if isinstance(x, Tensor) and not x.is_leaf}
+    memo |= stand_ins or {}
     try:
-        yield
-    finally:
-        torch.set_rng_state(generator)
-        for buffer, before in buffers:
-            buffer.data.copy_(before)
+        return copy.deepcopy(model, dict(memo))
+    except (TypeError, RuntimeError):  # it holds a lock or an open file: copy only modules and tensors
+        return copy.deepcopy(model, {id(x): x for x in values if not isinstance(x, Tensor | nn.Module)} | memo)
 
 
 def by_position(module: nn.Module, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> tuple[Any, ...]:
     """The arguments of a call of ``module``, all by position."""
-    return inspect.signature(module.forward).bind(*args, **kwargs).args if kwargs else args
+    return inspect.signature(type(module).forward).bind(module, *args, **kwargs).args[1:] if kwargs else args
 
 
 def key_of(module: nn.Module, inputs: Sequence[Any]) -> str:
@@ -123,9 +128,10 @@ def _tensors(tree: Any) -> list[Tensor]:
     return [x for x in tree_leaves(tree) if isinstance(x, Tensor)]
 
 
-def _twin(module: nn.Module) -> Operator:
+def _twin(module: nn.Module, shared: Iterable[Tensor] = ()) -> Operator:
+    """A copy of a layer as an operator without hooks."""
     attributes = vars(module)
-    # Pruning and the older weight normalisation keep a computed weight in an attribute.
-    stand_ins: dict[int, Any] = {id(x): nn.Parameter(x.detach(), x.requires_grad) for x in _tensors(attributes)}
-    stand_ins |= {id(hooks): type(hooks)() for name, hooks in attributes.items() if name.endswith("_hooks")}
-    return make_operator(copy.deepcopy(module, stand_ins))
+    dropped = {id(x): type(x)() for name, x in attributes.items() if name.endswith("_hooks")}
+    twin = working_copy(module, {id(attributes.get("forward")): None, **dropped, **{id(x): x for x in shared}})
+    vars(twin).pop("forward", None)
+    return make_operator(twin)

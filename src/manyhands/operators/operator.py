@@ -14,7 +14,7 @@ from typing import Any, ClassVar
 from torch import nn
 
 from manyhands.catalogue import Reference
-from manyhands.errors import UnknownName
+from manyhands.errors import BadInput, UnknownName
 
 #: Algorithms of every operator: torch's own, and the one that `Operator.by_rule` names.
 TORCH, AUTO = "torch", "auto"
@@ -80,6 +80,11 @@ class Operator(nn.Module, ABC):
     def workspaces(self, *inputs: Any) -> Mapping[str, int]:
         """Its own algorithms that take this call, each with its workspace."""
         return {name: self.workspace_B(name, *inputs) for name in self.algorithms if self.takes(name, *inputs)}
+
+    def __prepare_scriptable__(self) -> None:
+        raise BadInput(
+            f"TorchScript cannot compile {self}, which is not torch's. Call mh.operators.restore(model) first."
+        )
 
     def extra_repr(self) -> str:
         return f"{super().extra_repr()}, algorithm={self.algorithm}"

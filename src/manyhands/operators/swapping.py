@@ -8,9 +8,10 @@ from __future__ import annotations
 import contextlib
 import functools
 from collections.abc import Iterator, Mapping
-from typing import TypeGuard, TypeVar
+from typing import Any, TypeGuard, TypeVar
 
 from torch import nn
+from torch.nn.utils import parametrize
 
 from manyhands.errors import BadInput, UnknownName
 from manyhands.operators import drop_ins
@@ -51,6 +52,7 @@ def make_operator(module: nn.Module) -> Operator:
     """Turn a `replaceable` module into an operator."""
     module.__class__ = _classes()[type(module)]
     assert isinstance(module, Operator)
+    vars(module).pop("is_temporary", None)
     return module
 
 
@@ -70,11 +72,15 @@ def set_algorithms(model: nn.Module, algorithms: Mapping[str, str]) -> None:
 
 def restore(model: Model) -> Model:
     """Turn the operators of a model into torch's modules again, e.g. for TorchScript or torch's quantisation."""
-    for module in replaceable(model).values():
-        if isinstance(module, Operator):
+    check_model(model)
+    for module in model.modules():
+        ours, now = parametrize.type_before_parametrizations(module), type(module)
+        if isinstance(module, Operator) and ours in _classes():
             for name in [name for name in vars(module) if _is_ours(module, name)]:
                 delattr(module, name)
-            module.__class__ = module.replaces  # type: ignore[assignment]
+            # A parametrization derives a class of its own, with a property for each computed tensor.
+            torchs: Any = module.replaces if now is ours else type(now.__name__, (module.replaces,), dict(vars(now)))
+            module.__class__ = torchs
     return model
 
 

@@ -17,12 +17,11 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from manyhands.engines.lowering import check_modules, lower
+from manyhands.engines.lowering import check_modules, lower, restoring
 from manyhands.engines.partly_native import Run
 from manyhands.engines.torch_functions import Unfit
 from manyhands.operators.chain import addresses, draw_dropout
 from manyhands.operators.kernels import is_watched
-from manyhands.operators.layer_calls import restoring
 from manyhands.operators.swapping import torch_class
 
 #: A model that has changed this often is left to torch: reading it takes longer than a step.

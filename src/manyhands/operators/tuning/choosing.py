@@ -102,7 +102,7 @@ def tune(
 ) -> Tuning:
     """Measure each layer's algorithms and choose the fastest within a workspace; compare with the bound on traffic.
 
-    ``model`` is called once with ``inputs`` and is not changed. In training mode, backward is measured too. Figures are
+    A copy of ``model`` is called once with ``inputs``. In training mode, backward is measured too. Figures are
     kept for this machine and these versions; ``fresh`` measures again.
     """
     limit_B = limit_of(workspace)
@@ -130,19 +130,24 @@ class Measurements:
     ) -> None:
         _check(model, inputs)
         self.calls = record(model, inputs)
-        self._from_cache = False
+        self._from_cache, self._notes = False, list[str]()
         self._history: dict[str, dict[str, dict[str, Cost]]] = {}  # by call, version and algorithm
         distinct = {call.key: call for calls in self.calls.values() for call in calls}
         for number, (key, call) in enumerate(distinct.items(), 1):
             history = self._history[key] = stored.load(key)
             known = history.get(stored.versions())
-            if known and not fresh and set(known) <= {TORCH, *call.workspaces()}:
+            if known and not fresh and set(known) <= {TORCH, *call.operator.algorithms}:
                 self._from_cache = True
                 continue
             if progress is not None:
                 progress(f"measuring layer {number} of {len(distinct)}")
-            history[stored.versions()] = measuring.measure(call)
-            stored.store(key, history[stored.versions()])
+            try:
+                history[stored.versions()] = measuring.measure(call)
+                stored.store(key, history[stored.versions()])
+            except BadInput as e:  # such as a memory budget that only some algorithms can keep
+                self._notes.append(f"{call.operator} is left as it is, since not all algorithms can compute it ({e})")
+                self.calls = {name: calls for name, calls in self.calls.items() if call not in calls}
+                del self._history[key]
 
     def choose(self, limit_B: int | None, approximate: Collection[str] = ()) -> Tuning:
         """The fastest choice within the limit; only the layers in ``approximate`` may lose precision."""
@@ -151,7 +156,7 @@ class Measurements:
             _tuned(name, self.calls[name], of_layer, algorithm)
             for name, of_layer, algorithm in zip(self.calls, costs, _fastest(costs, limit_B), strict=True)
         ]
-        notes = self._regression(layers, limit_B, approximate)
+        notes = self._notes + self._regression(layers, limit_B, approximate)
         if library.missing():
             notes.append(f"most algorithms are missing, since there is no native library: {library.missing()}")
         backward = any(call.backward for calls in self.calls.values() for call in calls)
@@ -194,8 +199,15 @@ class Measurements:
 
 def _check(model: nn.Module, inputs: Sequence[Any]) -> None:
     check_model(model)
-    if not inputs:
-        raise BadInput("no inputs were given, and algorithms are measured on them. Give a batch: tune(model, inputs).")
+    if not any(isinstance(x, Tensor) for x in tree_leaves(inputs)):
+        raise BadInput(
+            "the inputs hold no tensor, and algorithms are measured on a batch. Give the model's arguments by position "
+            "and options by name: (model, x, workspace='64MB')."
+        )
+    if any("_orig_mod" in module._modules for module in model.modules()):
+        raise BadInput("the model is wrapped by torch.compile, which computes all layers itself. Give the plain model.")
+    if torch.autograd._profiler_enabled():  # type: ignore[attr-defined]
+        raise BadInput("algorithms cannot be measured inside torch's profiler. Choose them before it starts.")
     for tensor in (*model.parameters(), *model.buffers()):
         if nn.parameter.is_lazy(tensor):
             raise BadInput("the model has lazy modules, whose sizes are not known yet. Call it once first.")

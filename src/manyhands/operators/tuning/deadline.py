@@ -12,7 +12,6 @@ The time is that of one batch, without the wait until the batch is full.
 
 from __future__ import annotations
 
-import copy
 import dataclasses
 import math
 import statistics
@@ -27,8 +26,8 @@ from torch.utils._pytree import tree_leaves, tree_map_only
 from manyhands.catalogue import Reference
 from manyhands.cluster.figure import quantity
 from manyhands.errors import BadInput
-from manyhands.models.factory import forget_graphs
 from manyhands.number_checks import is_positive
+from manyhands.operators.layer_calls import working_copy
 from manyhands.operators.swapping import check_model, restore, set_algorithms
 from manyhands.operators.tuning import measuring
 from manyhands.operators.tuning.choosing import Measurements, TooLittleWorkspace, Tuning, limit_of
@@ -99,12 +98,13 @@ def meet_deadline(
     - ``accuracy_loss``: percentage points that 8-bit layers may cost; without it, no layer loses precision.
     - ``accuracy``: returns the accuracy of a model, from 0 to 1.
 
-    ``model`` is not changed; ``replace(model, algorithms=result.algorithms).eval()`` applies the result.
+    ``model`` is not changed; ``replace(model, algorithms=result.algorithms).eval()`` applies the result. Call it
+    under ``torch.no_grad()``: where gradients are needed, layers compute in floats.
     """
     check_model(model)
     deadline_s, most = check_request(deadline, accuracy_loss), _samples(inputs)
-    if accuracy_loss is not None and accuracy is None:
-        raise BadInput("accuracy_loss needs a way to measure the accuracy. Give accuracy=, a function of the model.")
+    if (accuracy_loss, accuracy) != (None, None) and not callable(accuracy):
+        raise BadInput(f"accuracy={accuracy!r}: a loss of accuracy must be measured. Give a function of the model.")
     with torch.no_grad(), torch.random.fork_rng(devices=[]):
         trials = _Trials(model, inputs, limit_of(workspace), accuracy, fresh)
         tried: list[Setting] = []
@@ -166,7 +166,7 @@ def _samples(inputs: Sequence[Any]) -> int:
 
 
 class _Trials:
-    """Tries settings on a copy of the model that shares its parameters."""
+    """Tries settings on copies of the model."""
 
     def __init__(
         self,
@@ -176,14 +176,15 @@ class _Trials:
         accuracy: Callable[[nn.Module], float] | None,
         fresh: bool,
     ) -> None:
-        forget_graphs(model)
-        self._model = copy.deepcopy(model, {id(p): p for p in model.parameters()})
+        self._model = model
         self._inputs, self._limit_B, self._measure_accuracy, self._fresh = inputs, limit_B, accuracy, fresh
         self._accuracies: dict[frozenset[tuple[str, str]], float] = {}
 
     def setting(self, batch_size: int, allowed_loss: float | None, deadline_s: float) -> Setting:
         inputs = tree_map_only(Tensor, lambda x: x[:batch_size].clone(), self._inputs)
         measurements = Measurements(self._with({}), inputs, fresh=self._fresh)
+        if batch_size == 1:
+            _check_one_sample(measurements)
         tuning = (
             measurements.choose(self._limit_B) if allowed_loss is None else self._within(measurements, allowed_loss)
         )
@@ -217,8 +218,21 @@ class _Trials:
         return self._accuracies.get(key)
 
     def _with(self, algorithms: Mapping[str, str]) -> nn.Module:
-        set_algorithms(restore(self._model).eval(), algorithms)
-        return self._model
+        """A new copy each time, since a model may keep a state of the last batch's size."""
+        set_algorithms(model := restore(working_copy(self._model)).eval(), algorithms)
+        return model
+
+
+def _check_one_sample(measurements: Measurements) -> None:
+    """Refuse inputs whose first dim is time: one row of them is one step of several samples."""
+    for name, (call, *later) in measurements.calls.items():
+        x, layer = call.inputs[0], call.operator
+        is_time_first = isinstance(layer, nn.RNNBase) and not layer.batch_first and isinstance(x, Tensor)
+        if is_time_first and not later and x.dim() == 3 and len(x) == 1 < x.shape[1]:
+            raise BadInput(
+                f"layer {name!r} takes the inputs' first dim for time, but batches are cut along it. Use "
+                "batch_first=True, or transpose the inputs inside the model."
+            )
 
 
 def _approximations(tuning: Tuning) -> dict[str, str]:

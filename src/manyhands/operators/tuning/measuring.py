@@ -12,7 +12,6 @@ from collections.abc import Callable, Collection, Mapping
 
 import torch
 
-from manyhands.errors import BadInput
 from manyhands.operators.layer_calls import LayerCall
 from manyhands.operators.operator import TORCH
 from manyhands.operators.tuning.knapsack import Cost
@@ -70,8 +69,6 @@ def temporary_B(work: Callable[[], object]) -> int:
 
     Torch's older profiler counts it, because the newer one writes to standard error.
     """
-    if torch.autograd._profiler_enabled():  # type: ignore[attr-defined]
-        raise BadInput("operators cannot be measured inside torch's profiler. Choose them before it starts.")
     profiler = torch._C._profiler
     torch.autograd._enable_profiler_legacy(  # type: ignore[attr-defined]
         profiler.ProfilerConfig(
