@@ -13,7 +13,7 @@ from collections.abc import Iterator
 
 @contextlib.contextmanager
 def importing() -> Iterator[None]:
-    """Turn garbage collection off for imports; only for a process of our own (command line, fork server)."""
+    """Turn garbage collection off for imports; only for a process of our own (command line, fork server, rank)."""
     collected = gc.isenabled()
     gc.disable()
     try:

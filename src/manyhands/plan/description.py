@@ -22,6 +22,8 @@ from manyhands.partition import cut_strategies
 
 def strategy_from(value: str | Strategy) -> Strategy:
     """Read a strategy from its text; `str` of the result reads back to an equal one."""
+    if isinstance(value, Strategy):  # asked many times for each plan of a search or study
+        return value
     catalogue = Catalogue("strategy", {**strategies, **cut_strategies})
     return described("strategy", value, catalogue, Strategy, "synchronous")  # type: ignore[type-abstract]
 

@@ -111,11 +111,17 @@ def _versions() -> Iterator[Finding]:
         if importlib.util.find_spec(package) is None:
             yield Finding(package, f"not installed: no {feature}", cure=f"pip install 'manyhands[{extra}]'")
         else:
-            # MLflow's client is distributed under another name.
-            names = importlib.metadata.packages_distributions().get(package, [package])
-            yield Finding(package, importlib.metadata.version(names[0]))
+            yield Finding(package, _version(package))
     yield _mpi()
     yield _native()
+
+
+def _version(package: str) -> str:
+    try:
+        return importlib.metadata.version(package)
+    except importlib.metadata.PackageNotFoundError:
+        # MLflow's client is distributed under another name. Finding it reads the file lists of all that is installed.
+        return importlib.metadata.version(importlib.metadata.packages_distributions().get(package, [package])[0])
 
 
 def _mpi() -> Finding:

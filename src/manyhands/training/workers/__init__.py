@@ -3,7 +3,7 @@
 team              `team(transport, size)`, by which all workers are started
 failure_reports   reports a worker that fails or dies, and finds which failure was the cause
 interruption      Ctrl-C and SIGTERM: a run ends early, at a step on which its workers agree
-member            a worker process: jobs from its launcher, results back
+member            a worker process: jobs from its launcher, results back; under MPI it starts in `mpi_rank`
 process_team      the launcher's side of worker processes; `forked` starts them by a fork server, `mpiexec` by MPI
 in_process        workers that are this process or threads of it
 messages          encodes what they send each other as bytes

@@ -1,6 +1,6 @@
 """A worker process: it joins the group, does the launcher's jobs, reports how they end, and never outlives it.
 
-It is started by `team` through multiprocessing's forkserver, or by ``mpiexec``, which runs this module as a program. A
+It is started by `team` through multiprocessing's forkserver, or by ``mpiexec``, which runs `mpi_rank` as a program. A
 job is ``module:function`` with arguments that can be sent as text and tensors; the function is called as
 ``function(member, *arguments)``.
 """
@@ -189,7 +189,3 @@ def main(folder: str) -> None:
     values = decode((path / "setup").read_bytes())
     setup = Setup(**{**values, "rank": rank, "size": size})
     serve(setup, connection)
-
-
-if __name__ == "__main__":
-    main(sys.argv[1])

@@ -43,7 +43,7 @@ class MpiTeam(ProcessTeam):
         try:
             with Listener(str(folder / "socket"), "AF_UNIX", backlog=len(setups), authkey=key) as listener:
                 self._process = subprocess.Popen(
-                    [*mpiexec(len(setups)), sys.executable, "-m", "manyhands.training.workers.member", str(folder)],
+                    [*mpiexec(len(setups)), sys.executable, "-m", "manyhands.training.workers.mpi_rank", str(folder)],
                     stdin=subprocess.DEVNULL,
                     # All ranks are on this host: with these UCX transports none of them listens. UCX would warn of
                     # windows that failed workers can no longer release.

@@ -45,8 +45,12 @@ if SERVES:
     watch.start()
 
 with importing():
+    # With the default transport and strategy, which each worker of each team would otherwise import for itself.
+    import manyhands.communication.transports.shared.communicator
+    import manyhands.consistency.synchronous
+    import manyhands.partition.undivided
     import manyhands.training.loop
-    import manyhands.training.workers.member  # noqa: F401
+    import manyhands.training.workers.forked  # noqa: F401
 
 if SERVES:  # a process that forks should have no other thread
     _imported.set()
