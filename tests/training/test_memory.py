@@ -1,5 +1,7 @@
 """The peak of memory is that of a run, and not of all that went before in this process; nor that of its evaluations."""
 
+import gc
+
 import pytest
 import torch
 
@@ -11,10 +13,15 @@ from manyhands.training.samples.sampler import Sampler
 
 
 def test_a_peak_is_forgotten():
+    # Earlier tests leave a higher peak, and freed memory in which the tensor would fit without raising it.
+    gc.collect()
+    memory.give_back()
+    memory.forget_peak()
     before = memory.peak_B()
     held = torch.ones(30_000_000)
     assert memory.peak_B() >= before + 60_000_000
     del held
+    memory.give_back()
     memory.forget_peak()
     after = memory.peak_B()
     if after > before + 60_000_000:
