@@ -6,11 +6,22 @@ import signal
 import pytest
 from hypothesis import settings
 
+from manyhands.importing import importing
 from tests import balance, guards
 
 guards.mark_session()
 os.environ["PYTHONFAULTHANDLER"] = "1"  # in the processes that tests start; pytest sees to its own
 os.environ["RES_OPTIONS"] = "attempts:0"  # torch's store asks a name server about its peers; tests stay on this machine
+# Idle threads of OpenMP and OpenBLAS spin by default, on cores that the tests beside them need. Read when these load.
+os.environ.setdefault("OMP_WAIT_POLICY", "passive")
+os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
+
+#: What many workers of tests import: torch's compiler takes 2 s (for any optimizer of torch's), the rest 0.6 s.
+WORKERS_IMPORT = (
+    *("pytest", "hypothesis", "torch._dynamo", "torch.utils.tensorboard"),
+    *("manyhands.testing", "manyhands.verbs", "manyhands.own_loop.joining"),
+    "manyhands.communication.transports.gloo.communicator",
+)
 
 # A shell starts background jobs with Ctrl-C ignored, and what a test starts would inherit that.
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
@@ -51,27 +62,38 @@ def standing_teams():
 
 @pytest.fixture(scope="session", autouse=True)
 def workers_know_what_tests_import():
-    """The server that workers are forked from imports pytest and Hypothesis once, or each worker takes 0.2 s for them;
-    and torch's compiler, for which a job that makes an optimizer of torch's takes 2 s.
+    """The server that workers are forked from imports `WORKERS_IMPORT` once for all of them.
 
-    They import the test file that holds their function.
+    The library's own imports come last, because they hide all that is there by then from the garbage collector. Each
+    worker would otherwise search, and thereby copy, these modules.
     """
     from multiprocessing import forkserver
 
     preload = forkserver.set_forkserver_preload
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(
-            forkserver,
-            "set_forkserver_preload",
-            lambda names: preload([*names, "pytest", "hypothesis", "torch._dynamo"]),
-        )
+        patch.setattr(forkserver, "set_forkserver_preload", lambda names: preload([*WORKERS_IMPORT, *names]))
         yield
+
+
+@pytest.fixture
+def undrawn(monkeypatch):
+    """Reports have empty pictures, for tests that run studies and look at rows: each drawing takes 0.2 s."""
+    from manyhands.studies.report import html
+
+    monkeypatch.setattr(html, "draw", lambda *_, **__: '<svg xmlns="http://www.w3.org/2000/svg"/>')
 
 
 @pytest.hookimpl(optionalhook=True)
 def pytest_xdist_make_scheduler(config: pytest.Config, log: object) -> balance.ByGroup | None:
     """Tests run side by side file by file, but for those over MPI: see `tests.balance`."""
     return balance.ByGroup(config, log) if config.getvalue("dist") == "loadfile" else None
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection():
+    """Modules and collected tests stay to the end; each search of them for garbage would take 0.3 s."""
+    with importing():
+        return (yield)
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:

@@ -74,16 +74,7 @@ class Snapshot:
 
     @classmethod
     def take(cls) -> "Snapshot":
-        sockets, memfds = set(), set()
-        for fd in _listdir("/proc/self/fd"):
-            try:
-                link = os.readlink(f"/proc/self/fd/{fd}")
-                if link.startswith("socket:"):
-                    sockets.add(link[len("socket:[") : -1])
-                elif link.startswith("/memfd:"):
-                    memfds.add((link.removesuffix(" (deleted)"), os.stat(f"/proc/self/fd/{fd}").st_ino))
-            except OSError:  # closed since
-                continue
+        sockets, memfds = _sockets_and_memfds()
         distributed = sys.modules.get("torch.distributed")
         return cls(
             processes=frozenset(int(name) for name in _listdir("/proc") if name.isdigit()),
@@ -142,8 +133,32 @@ def _leaks(before: Snapshot) -> list[str]:
     return found
 
 
+def _sockets_and_memfds() -> tuple[set[str], set[tuple[str, int]]]:
+    """Standing teams keep a hundred descriptors open; their folder is looked up once for all of them."""
+    sockets, memfds = set(), set()
+    try:
+        folder = os.open("/proc/self/fd", os.O_RDONLY)
+    except OSError:
+        return sockets, memfds
+    try:
+        for fd in os.listdir(folder):
+            try:
+                link = os.readlink(fd, dir_fd=folder)
+                if link.startswith("socket:"):
+                    sockets.add(link[len("socket:[") : -1])
+                elif link.startswith("/memfd:"):
+                    memfds.add((link.removesuffix(" (deleted)"), os.stat(fd, dir_fd=folder).st_ino))
+            except OSError:  # closed since
+                continue
+    finally:
+        os.close(folder)
+    return sockets, memfds
+
+
 def _new_processes(before: Snapshot, now: Snapshot) -> list[int]:
     """Live processes of ours that are new and not permitted; dead ones that nobody waited for are buried here."""
+    if now.processes <= before.processes:
+        return []
     multiprocessing.active_children()  # buries multiprocessing's own
     python = {forkserver._forkserver._forkserver_pid, resource_tracker._resource_tracker._pid}  # started once, for good
     found = []

@@ -4,6 +4,7 @@ special about a strategy or a transport anywhere but in its own file (it declare
 """
 
 import ast
+import functools
 from pathlib import Path
 
 import pytest
@@ -140,6 +141,13 @@ CORE = {
 }
 
 
+@functools.cache
+def imported_from(path: Path) -> set[str]:
+    """The modules that the ``from … import …`` statements of a file may name."""
+    nodes = [node for node in ast.walk(ast.parse(path.read_text())) if isinstance(node, ast.ImportFrom)]
+    return {name for node in nodes for alias in node.names for name in (node.module, f"{node.module}.{alias.name}")}
+
+
 @pytest.mark.parametrize("table", [strategies, aggregations, compressors, models, datasets], ids=lambda t: t.kind)
 def test_what_a_table_lists_is_reached_through_it(table):
     """So the core knows a scheme that few people use as it knows a user's own: by its name."""
@@ -147,10 +155,10 @@ def test_what_a_table_lists_is_reached_through_it(table):
     found = []
     for path in FILES:
         package = ".".join(path.relative_to(SOURCE).parent.parts)
-        for node in ast.walk(ast.parse(path.read_text())):
-            if isinstance(node, ast.ImportFrom) and package != "manyhands":  # whose names are looked up when asked for
-                named = {node.module, *(f"{node.module}.{alias.name}" for alias in node.names)}
-                found += [f"{path.name} imports {m}" for m in named & listed if m.rpartition(".")[0] != package]
+        if package != "manyhands":  # whose names are looked up when asked for
+            found += [
+                f"{path.name} imports {m}" for m in imported_from(path) & listed if m.rpartition(".")[0] != package
+            ]
     assert not found
 
 

@@ -61,6 +61,7 @@ def trained(monkeypatch):
     return calls
 
 
+@pytest.mark.usefixtures("undrawn")
 def test_a_study_runs_goes_on_and_runs_again(run, file, trained, tmp_path):
     status, out, err = run("study", file, "--out", "there", "--json")
     said = json.loads(out)
@@ -77,6 +78,7 @@ def test_a_study_runs_goes_on_and_runs_again(run, file, trained, tmp_path):
     assert len(json.loads(run("report", "there", "--json")[1])["rows"]) == 5
 
 
+@pytest.mark.usefixtures("undrawn")
 def test_what_is_said_of_the_task_goes_before_the_file(run, file, trained):
     run(
         "study", file, "--out", "there", "-q", "--model", "perceptron", "--steps", 3, "--batch-size", 20, "--workers", 1
@@ -103,6 +105,7 @@ def test_a_dry_run_starts_no_study(run, file, tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("undrawn")
 def test_a_dry_run_is_data_and_knows_what_is_done(run, file, trained):
     said = json.loads(run("study", file, "--dry-run", "--json")[1])
     assert (said["runs"], said["done"], said["refused"]) == (2, 0, 1)
@@ -168,6 +171,7 @@ def test_a_dry_run_refuses_every_cell_with_its_reason(run, file):
     assert out.count("Did you mean 'cnn'?") >= 2
 
 
+@pytest.mark.usefixtures("undrawn")
 def test_a_report_exports_the_rows(run, file, trained, tmp_path):
     run("study", file, "--out", "there", "-q")
     status, _, _ = run("report", "there", "--export", "rows.csv", "--export", "more.csv")
@@ -184,6 +188,7 @@ def test_every_built_in_study_can_be_found():
         assert studies.studies.load(name)(2).name == name
 
 
+@pytest.mark.usefixtures("undrawn")
 def test_all_that_makes_a_task_can_be_said(run, file, trained):
     said = ("--schedule", "cosine", "--clip", 1.5, "--batch-per-worker", 7, "--seconds", 9, "--seed", 3)
     assert run("study", file, "--out", "there", "-q", *said, "--target-accuracy", 0.5)[0] == 0
@@ -199,6 +204,7 @@ def test_every_field_of_a_task_is_an_option():
     assert set(STUDY_TASK) == set(TASK_KEYS)
 
 
+@pytest.mark.usefixtures("undrawn")
 def test_a_dry_run_counts_what_was_looked_at_too_seldom(run, file, trained, tmp_path):
     run("study", file, "--out", "there", "-q")
     (tmp_path / file).write_text(FILE.replace("repeats = 1", 'repeats = 1\nevaluate = "epoch"'))

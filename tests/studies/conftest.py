@@ -5,7 +5,6 @@ import types
 import pytest
 
 from manyhands import verbs
-from manyhands.studies.report import html
 from tests.studies.made import measurement
 
 
@@ -20,9 +19,3 @@ def predicted(monkeypatch):
 
     monkeypatch.setattr(verbs, "predict", predict)
     return asked
-
-
-@pytest.fixture
-def undrawn(monkeypatch):
-    """Reports have empty pictures, for tests that run studies and look at rows: each drawing takes 0.2 s."""
-    monkeypatch.setattr(html, "draw", lambda *_, **__: '<svg xmlns="http://www.w3.org/2000/svg"/>')

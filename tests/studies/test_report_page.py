@@ -53,8 +53,14 @@ class Parsed(HTMLParser):
 
 
 @pytest.fixture(scope="module")
-def page(tmp_path_factory):
-    return written(tmp_path_factory.mktemp("report"))
+def folder(tmp_path_factory):
+    return tmp_path_factory.mktemp("report")
+
+
+@pytest.fixture(scope="module")
+def page(folder):
+    """Drawn once for all tests that only read it: that takes two seconds."""
+    return written(folder)
 
 
 @pytest.fixture(scope="module")
@@ -96,36 +102,34 @@ def test_the_policy_names_the_digest_of_the_only_style_sheet(page, parsed):
     assert page.index("Content-Security-Policy") < page.index("<style>")
 
 
-def test_every_string_is_escaped(tmp_path):
+def test_every_string_is_escaped(tmp_path, page):
     evil = Study(EVIL, task={**TINY, "model": EVIL}, grids=(Grid({"plan.workers": (1, 2)}, name=EVIL),))
     rows = [row(cell, status="failed", reason=EVIL) for cell in evil.cells()]
     chart = Chart(EVIL, EVIL, EVIL, EVIL, (Series(EVIL, (Point(EVIL, 1.0), Point("b", 2.0))),), "bars", note=EVIL)
     said = Analysis((EVIL,), (chart,), ANALYSIS.verdicts, EVIL, (EVIL,))
-    for text in (written(tmp_path, study=evil, rows=rows, analysis=said), written(tmp_path)):
+    for text in (written(tmp_path, study=evil, rows=rows, analysis=said), page):
         found = Parsed(text)
         assert "script" not in {tag for tag, _ in found.elements}
         assert "alert('x')" in "".join(found.texts)
         assert "49" not in "".join(t for t in found.texts if "alert" in t)
 
 
-def test_the_same_rows_give_the_same_bytes(tmp_path, page):
-    first = written(tmp_path)
-    names = sorted(p.name for p in (tmp_path / "figures").iterdir())
-    before = {name: (tmp_path / "figures" / name).read_bytes() for name in names}
-    assert written(tmp_path) == first
-    assert {name: (tmp_path / "figures" / name).read_bytes() for name in names} == before
+def test_the_same_rows_give_the_same_bytes(folder, page):
+    names = sorted(p.name for p in (folder / "figures").iterdir())
+    before = {name: (folder / "figures" / name).read_bytes() for name in names}
+    assert written(folder) == page
+    assert {name: (folder / "figures" / name).read_bytes() for name in names} == before
     assert names == sorted(f"{c.name}.{s}" for c in CHARTS for s in ("csv", "svg"))
 
 
-def test_every_chart_has_its_numbers_as_a_table_and_as_csv(page, tmp_path):
-    written(tmp_path)
+def test_every_chart_has_its_numbers_as_a_table_and_as_csv(page, folder):
     figures = re.findall(r"<figure .*?</figure>", page, re.DOTALL)
     assert len(figures) == len(CHARTS)
     for figure, chart in zip(figures, CHARTS, strict=True):
         head, rows = chart.table()
         link = html.unescape(re.search(r'href="(data:[^"]*)"', figure)[1])
         text = urllib.parse.unquote(link.partition(",")[2])
-        assert text == (tmp_path / "figures" / f"{chart.name}.csv").read_bytes().decode()
+        assert text == (folder / "figures" / f"{chart.name}.csv").read_bytes().decode()
         got_head, *got = csv.reader(io.StringIO(text, newline=""))
         assert tuple(got_head) == head
         assert [[x and type(y)(x) for x, y in zip(a, b, strict=True)] for a, b in zip(got, rows, strict=True)] == [
