@@ -26,6 +26,9 @@ LONGEST = (
     *("tests/partition/test_one_weird_trick.py", "tests/training/test_cut_models.py", "tests/cli/test_from_outside.py"),
     *("tests/cli/test_commands.py", "tests/consistency/test_rounds.py", "tests/training/test_train.py"),
     *("tests/projects/test_projects.py", "tests/test_documentation.py", "tests/own_loop/test_loops.py"),
+    *("tests/training/test_starting.py", "tests/studies/test_report_page.py", "tests/training/test_brought.py"),
+    *("tests/training/test_buffers.py", "tests/models/test_sparse_models.py", "tests/training/test_interruption.py"),
+    *("tests/partition/test_group_state.py", "tests/communication/test_gloo.py", "tests/test_type_checks.py"),
 )
 
 
