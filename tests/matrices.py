@@ -4,15 +4,27 @@ import itertools
 
 import pytest
 
+Case = type(pytest.param())
+
 
 def halved(*axes):
     """All combinations, every second one slow. Each value of two axes stays, and of more axes each pair of values.
 
-    (Where each axis has two values or more.) A value that is a tuple is several parameters.
+    (Where each axis has two quick values or more.) A value that is a tuple is several parameters. A `pytest.param`
+    keeps its marks, and if it is slow already, the others take turns without it.
     """
     cases = []
-    for numbered in itertools.product(*map(enumerate, axes)):
+    for numbered in itertools.product(*map(_numbered, axes)):
         marks = [pytest.mark.slow] if sum(i for i, _ in numbered) % 2 else []
-        values = (value if isinstance(value, tuple) else (value,) for _, value in numbered)
-        cases.append(pytest.param(*itertools.chain.from_iterable(values), marks=marks))
+        marks += [mark for _, case in numbered for mark in case.marks]
+        cases.append(pytest.param(*(value for _, case in numbered for value in case.values), marks=marks))
     return cases
+
+
+def _numbered(axis):
+    """Each value as a case, with the number of quick ones before it."""
+    quick = 0
+    for value in axis:
+        case = value if isinstance(value, Case) else pytest.param(*(value if isinstance(value, tuple) else (value,)))
+        yield quick, case
+        quick += all(mark.name != "slow" for mark in case.marks)

@@ -20,6 +20,7 @@ from manyhands.communication.compression.one_shot import OneShot
 from manyhands.errors import BadInput, DamagedPayload, UnknownName
 from manyhands.testing import run_ranks
 from tests.communication.compressing import aggregates, vector
+from tests.matrices import halved
 
 #: A row each: the schemes as they come, and the variants that take another path.
 ROWS = (
@@ -70,8 +71,7 @@ def run(text: str, size: int, on: str = "simulated", steps: int = 6, scale: floa
 # -- together: conservation, equal bits, bytes -------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("size", [2, 3, 5])
-@pytest.mark.parametrize("text", [t for t in ROWS if compressor_from(t).feedback])
+@pytest.mark.parametrize(("text", "size"), halved([t for t in ROWS if compressor_from(t).feedback], [2, 3, 5]))
 def test_sent_and_residuals_add_up_to_the_gradients(text, size):
     if "warmup" in text:
         pytest.skip("clipped, and with momentum: see below")
@@ -95,8 +95,7 @@ def test_what_strom_adaptive_clips_off_is_told():
     assert missing.abs().sum() <= clipped + CLOSE * NUMEL
 
 
-@pytest.mark.parametrize("size", [2, 3, 5])
-@pytest.mark.parametrize("text", ROWS)
+@pytest.mark.parametrize(("text", "size"), halved(ROWS, [2, 3, 5]))
 def test_all_ranks_get_the_same_bits_and_send_what_is_declared(text, size):
     results = run(text, size)
     cost = compressor_from(text).cost(Layout(SHAPES, torch.float64), size)

@@ -13,6 +13,7 @@ from manyhands.contract import Setting
 from manyhands.plan import strategy_from
 from manyhands.testing import run_ranks
 from tests.consistency.test_gossip import started
+from tests.matrices import halved
 
 ON = ("threads", "shared", pytest.param("mpi", marks=pytest.mark.slow))
 TEXTS = (
@@ -58,8 +59,7 @@ def in_turns(comm, text, rounds, lr=0.05):
     return {"start": start, "end": flat.clone(), "x": batch.inputs, "y": batch.target, "consensus": consensus}
 
 
-@pytest.mark.parametrize("on", ON)
-@pytest.mark.parametrize("text", TEXTS)
+@pytest.mark.parametrize(("text", "on"), halved(TEXTS, ON))
 def test_workers_that_take_turns_are_the_naive_loop(text, on):
     results = run_ranks(in_turns, 4, on=on, args=(text, 5))
     strategy = strategy_from(text)
@@ -113,9 +113,7 @@ def disagreement(results, which):
     return float((rows - rows.mean(0)).norm())
 
 
-@pytest.mark.parametrize("on", ON)
-@pytest.mark.parametrize("size", [2, 5])
-@pytest.mark.parametrize("text", TEXTS[:2])
+@pytest.mark.parametrize(("text", "size", "on"), halved(TEXTS[:2], [2, 5], ON))
 def test_without_gradients_no_exchange_is_lost_and_disagreement_shrinks_however_they_race(text, size, on):
     results = run_ranks(racing, size, on=on, args=(text, 100, 0.0))
     mean = torch.stack([r["start"] for r in results]).mean(0)

@@ -267,15 +267,17 @@ def test_with_adam_it_is_not_whatever_becomes_of_the_moments(text):
     assert (run(text, "shared", 3, spec)[0]["parameters"][-1] - synchronous).abs().max() > 1e-6
 
 
-@pytest.mark.parametrize("policy", ["local", "average", "reset"])
-@pytest.mark.parametrize("optimizer", ["sgd", pytest.param("momentum", marks=pytest.mark.slow), "adam"])
 @pytest.mark.parametrize(
-    ("every", "shares"),
-    [
-        *((every, "uneven") for every in (1, 2, 3, 7)),
-        (3, "even"),
-        *(pytest.param(every, "even", marks=pytest.mark.slow) for every in (1, 2, 7)),
-    ],
+    ("every", "shares", "optimizer", "policy"),
+    halved(
+        [
+            *((every, "uneven") for every in (1, 2, 3, 7)),
+            (3, "even"),
+            *(pytest.param(every, "even", marks=pytest.mark.slow) for every in (1, 2, 7)),
+        ],
+        ["sgd", pytest.param("momentum", marks=pytest.mark.slow), "adam"],
+        ["local", "average", "reset"],
+    ),
 )
 def test_local_is_the_naive_loop_over_p_models(every, shares, optimizer, policy):
     spec = problem(optimizer=optimizer, shares=shares, batches=STEPS)

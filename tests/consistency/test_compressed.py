@@ -14,6 +14,7 @@ from manyhands.testing import run_ranks
 from manyhands.training.preparation import check_same_strategy
 from tests.consistency.jobs import problem
 from tests.consistency.test_contract import TOGETHER, assert_declared, assert_identical, assert_joined, plain, run
+from tests.matrices import halved
 
 HERE = "tests.consistency.test_compressed"
 
@@ -31,8 +32,7 @@ def spec_for(name: str, spec: dict) -> dict:
 UNEVEN = problem(optimizer="nesterov", shares="uneven", batches=(8, 8, 2, 8))
 
 
-@pytest.mark.parametrize("on", ["simulated", "shared"])
-@pytest.mark.parametrize("name", compressors)
+@pytest.mark.parametrize(("name", "on"), halved(compressors, ["simulated", "shared"]))
 def test_replicas_stay_identical_and_send_what_is_declared(name, on):
     assert_joined(synchronous(name), on, 3, spec_for(name, UNEVEN))
 
@@ -43,8 +43,9 @@ def test_results_on_shared_memory_are_those_in_virtual_time_bit_for_bit(name):
     assert all(torch.equal(x, y) for x, y in zip(a[0]["parameters"], b[0]["parameters"], strict=True))
 
 
-@pytest.mark.parametrize("on", ["threads", "gloo", "mpi"])
-@pytest.mark.parametrize("name", ["strom", "one_bit", "bfloat16", "powersgd"])
+@pytest.mark.parametrize(
+    ("name", "on"), halved(["strom", "one_bit", "bfloat16", "powersgd"], ["threads", "gloo", "mpi"])
+)
 def test_so_they_do_on_the_other_transports(name, on):
     assert_joined(synchronous(name), on, 3, UNEVEN)
 

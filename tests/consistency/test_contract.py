@@ -4,7 +4,7 @@ A new strategy joins by its line in `consistency.strategies`, with every variant
 `Literal`. Per commit: all of them on `TRANSPORTS`, the `FAMILIES` on `OTHERS`; `-m slow` runs the whole matrix. Where
 a claim is about the model, the optimizer or the loss, whose code is the same on every transport, its cases run in
 virtual time, but for those that only repeat another with other numbers, and on shared memory those that take another
-path through the communication.
+path through the communication. In the lesser claims the strategies take turns on the transports (`halved`).
 """
 
 import dataclasses
@@ -26,6 +26,7 @@ from manyhands.plan import strategy_from as strategy_read
 from manyhands.testing import run_ranks
 from tests.consistency import jobs
 from tests.consistency.jobs import problem
+from tests.matrices import halved
 
 TRANSPORTS = ("simulated", "shared")
 OTHERS = ("threads", "gloo", "mpi")
@@ -194,8 +195,7 @@ def test_one_worker_is_plain_torch_bit_for_bit(text, spec):
     assert torch.equal(mine["consensus"], mine["final"])
 
 
-@pytest.mark.parametrize("on", TRANSPORTS)
-@pytest.mark.parametrize("text", CHOSEN)
+@pytest.mark.parametrize(("text", "on"), halved(CHOSEN, TRANSPORTS))
 def test_one_worker_of_a_transport_for_many_is_plain_torch_too(text, on):
     if not strategy_from(text).plain_alone:
         pytest.skip("a second rule works on top of the optimizer, alone too")
@@ -314,16 +314,16 @@ SIZES += [pytest.param("simulated", size, marks=pytest.mark.slow) for size in (2
 SIZES += [pytest.param("shared", size, marks=pytest.mark.slow) for size in (2, 5, 8)]
 
 
-@pytest.mark.parametrize(("on", "size"), SIZES)
-@pytest.mark.parametrize("text", CHOSEN)
+@pytest.mark.parametrize(("text", "on", "size"), halved(CHOSEN, SIZES))
 def test_any_number_of_workers_is_one_on_the_joined_batch(text, on, size):
     assert_joined(text, on, size, TOGETHER["adam"])
     assert_joined(text, on, size, TOGETHER["uneven, sgd"])
 
 
-@pytest.mark.parametrize("on", OTHERS)
-@pytest.mark.parametrize("name", [n if n in CARRIED else pytest.param(n, marks=pytest.mark.slow) for n in ACROSS])
-@pytest.mark.parametrize("text", FAMILIES)
+@pytest.mark.parametrize(
+    ("text", "name", "on"),
+    halved(FAMILIES, [n if n in CARRIED else pytest.param(n, marks=pytest.mark.slow) for n in ACROSS], OTHERS),
+)
 def test_a_family_keeps_its_promises_on_the_other_transports(text, name, on):
     assert_joined(text, on, 3, TOGETHER[name])
 
@@ -333,8 +333,7 @@ def test_the_families_are_strategies_of_the_catalogue():
     assert {strategy_from(text).name for text in STRATEGIES} == set(strategies)
 
 
-@pytest.mark.parametrize("on", TRANSPORTS)
-@pytest.mark.parametrize("text", CHOSEN)
+@pytest.mark.parametrize(("text", "on"), halved(CHOSEN, TRANSPORTS))
 def test_a_model_of_two_dtypes_is_trained_in_both(text, on):
     """The float32 half rounds at 6e-8, and the gradient of the float64 half passes through it."""
     spec = problem("mixed", "momentum", dtype="mixed", clip=0.05)
@@ -377,16 +376,14 @@ def test_the_local_losses_weighted_by_samples_are_the_loss_of_the_joined_batch(t
 # -- promise 2 ---------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("on", TRANSPORTS)
-@pytest.mark.parametrize("text", STRATEGIES)
+@pytest.mark.parametrize(("text", "on"), halved(STRATEGIES, TRANSPORTS))
 def test_everybody_starts_with_rank_0s_parameters(text, on):
     results = run(text, on, 3, TOGETHER["tied"])
     start = jobs.vector(jobs.build(TOGETHER["tied"])[0].parameters())
     assert all(torch.equal(r["parameters"][0], start) for r in results)
 
 
-@pytest.mark.parametrize("on", TRANSPORTS)
-@pytest.mark.parametrize("text", STRATEGIES)
+@pytest.mark.parametrize(("text", "on"), halved(STRATEGIES, TRANSPORTS))
 def test_after_finish_all_workers_hold_the_consensus(text, on):
     results = run(text, on, 3, TOGETHER["adamw"])
     assert all(torch.equal(r["final"], results[0]["consensus"]) for r in results)
@@ -411,8 +408,7 @@ def test_dawdling_workers_do_not_change_a_single_bit(text, seed):
         assert torch.equal(a, b)
 
 
-@pytest.mark.parametrize("on", TRANSPORTS)
-@pytest.mark.parametrize("text", CHOSEN)
+@pytest.mark.parametrize(("text", "on"), halved(CHOSEN, TRANSPORTS))
 def test_bfloat16_autocast_keeps_replicas_identical_and_parameters_in_float32(text, on):
     spec = problem(optimizer="momentum", dtype="float32", precision="bfloat16")
     results = run(text, on, 3, spec)
@@ -430,15 +426,17 @@ def test_bfloat16_autocast_keeps_replicas_identical_and_parameters_in_float32(te
 
 
 @pytest.mark.parametrize(
-    ("on", "optimizer"),
-    [
-        *(("simulated", optimizer) for optimizer in ("decay", "adamw")),
-        ("shared", "decay"),
-        *(pytest.param("simulated", optimizer, marks=pytest.mark.slow) for optimizer in ("momentum", "adam")),
-        *(pytest.param("shared", optimizer, marks=pytest.mark.slow) for optimizer in ("adamw", "momentum", "adam")),
-    ],
+    ("text", "on", "optimizer"),
+    halved(
+        CHOSEN,
+        [
+            *(("simulated", optimizer) for optimizer in ("decay", "adamw")),
+            ("shared", "decay"),
+            *(pytest.param("simulated", optimizer, marks=pytest.mark.slow) for optimizer in ("momentum", "adam")),
+            *(pytest.param("shared", optimizer, marks=pytest.mark.slow) for optimizer in ("adamw", "momentum", "adam")),
+        ],
+    ),
 )
-@pytest.mark.parametrize("text", CHOSEN)
 def test_weight_decay_does_not_touch_a_parameter_that_no_loss_depends_on(text, on, optimizer):
     results = run(text, on, 3, problem("unused", optimizer))
     model = jobs.build(problem("unused", optimizer))[0]
@@ -450,16 +448,14 @@ def test_weight_decay_does_not_touch_a_parameter_that_no_loss_depends_on(text, o
     assert not torch.equal(first, last)
 
 
-@pytest.mark.parametrize("on", TRANSPORTS)
-@pytest.mark.parametrize("text", CHOSEN)
+@pytest.mark.parametrize(("text", "on"), halved(CHOSEN, TRANSPORTS))
 def test_a_parameter_that_comes_into_use_does_so_in_all_its_slices(text, on):
     """Weight decay begins for the whole of it, also where a slice's own gradient is zero."""
     spec = problem("used_later_in_part", "decay")
     assert_joined(text, on, 3, spec)
 
 
-@pytest.mark.parametrize("on", ["single", *TRANSPORTS])
-@pytest.mark.parametrize("text", CHOSEN)
+@pytest.mark.parametrize(("text", "on"), halved(CHOSEN, ["single", *TRANSPORTS]))
 def test_convolutions_stay_in_channels_last_memory(text, on):
     results = run(text, on, 1 if on == "single" else 3, problem("conv", "adam"))
     for result in results:
@@ -535,9 +531,7 @@ def test_buffers_follow_their_policy(text, on, policy):
 POISONED = [("simulated", 0), ("simulated", 2), ("shared", 2), pytest.param("shared", 0, marks=pytest.mark.slow)]
 
 
-@pytest.mark.parametrize(("size", "rank"), [(1, 0), (3, 0), (3, 2)])
-@pytest.mark.parametrize(("on", "step"), POISONED)
-@pytest.mark.parametrize("text", LOCKSTEP)
+@pytest.mark.parametrize(("text", "on", "step", "size", "rank"), halved(LOCKSTEP, POISONED, [(1, 0), (3, 0), (3, 2)]))
 def test_nan_on_one_worker_stops_all_at_that_step_with_the_parameters_untouched(text, on, step, rank, size):
     spec = problem(optimizer="momentum", poison=(rank, step))
     clean = run(text, on, size, spec | {"poison": None})
@@ -548,9 +542,10 @@ def test_nan_on_one_worker_stops_all_at_that_step_with_the_parameters_untouched(
         assert torch.equal(result["parameters"][-1], clean[0]["parameters"][step])
 
 
-@pytest.mark.parametrize(("size", "rank"), [(1, 0), (3, 0), (3, 2)])
-@pytest.mark.parametrize(("on", "step"), POISONED)
-@pytest.mark.parametrize("text", [t for t in CHOSEN if not strategy_from(t).lockstep])
+@pytest.mark.parametrize(
+    ("text", "on", "step", "size", "rank"),
+    halved([t for t in CHOSEN if not strategy_from(t).lockstep], POISONED, [(1, 0), (3, 0), (3, 2)]),
+)
 def test_nan_on_one_worker_stops_the_others_where_they_meet_and_nobody_adopts_it(text, on, step, rank, size):
     for result in run(text, on, size, problem(optimizer="momentum", poison=(rank, step))):
         raised, message = result["raised"]
@@ -572,9 +567,8 @@ def test_averaging_parameters_is_the_naive_loop_over_p_models(on, shares, optimi
         assert (mine - naive).abs().max() <= JOINED
 
 
-@pytest.mark.parametrize("optimizer", ["sgd", "momentum", "adam"])
 @pytest.mark.parametrize("batches", [(8, 8, 5), (8, 2, 8)])
-@pytest.mark.parametrize("on", TRANSPORTS)
+@pytest.mark.parametrize(("on", "optimizer"), halved(TRANSPORTS, ["sgd", "momentum", "adam"]))
 def test_slices_from_own_shares_are_the_naive_loop_over_p_models(on, batches, optimizer):
     spec = problem(optimizer=optimizer, batches=batches)
     results = run("slice_own_batch", on, 3, spec)

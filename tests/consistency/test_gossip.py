@@ -284,8 +284,7 @@ def resumed(comm, text, stop, steps):
     return torch.equal(end, flat), torch.equal(whole.consensus()[0], again.consensus()[0])
 
 
-@pytest.mark.parametrize("stop", [1, 4])
-@pytest.mark.parametrize("text", GOSSIPS + PUSHES)
+@pytest.mark.parametrize(("text", "stop"), halved(GOSSIPS + PUSHES, [1, 4]))
 def test_a_resume_is_exact_wherever_in_the_period_it_is(text, stop):
     assert run_ranks(resumed, 4, on="simulated", args=(text, stop, 9)) == [(True, True)] * 4
 

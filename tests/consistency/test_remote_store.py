@@ -26,6 +26,7 @@ from manyhands.training.workers.team import team
 from tests.consistency import jobs
 from tests.consistency.jobs import problem
 from tests.consistency.test_served import dawdled, push_and_add, shares, started, trajectory
+from tests.matrices import halved
 from tests.partition import test_rows
 from tests.training import factories
 
@@ -245,8 +246,10 @@ def train(what: mh.Task, strategy: str, workers: int = 1, transport: str = "gloo
     return mh.train(what, plan, progress=False, **options)
 
 
-@pytest.mark.parametrize("transport", ["gloo", "single"])
-@pytest.mark.parametrize("strategy", ["asynchronous(servers=2)", "downpour(fetch=2, push=3, servers=2)"])
+@pytest.mark.parametrize(
+    ("strategy", "transport"),
+    halved(["asynchronous(servers=2)", "downpour(fetch=2, push=3, servers=2)"], ["gloo", "single"]),
+)
 def test_a_resume_is_exact_from_a_checkpoint_of_servers_of_either_kind(tmp_path, strategy, transport):
     whole = train(task(), strategy, transport="single")
     train(task(steps=10), strategy, transport="gloo" if transport == "single" else "single", out=tmp_path)

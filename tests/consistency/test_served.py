@@ -20,6 +20,7 @@ from manyhands.plan import Facts, Plan, resolve, strategy_from
 from manyhands.testing import run_ranks
 from tests.consistency import jobs
 from tests.consistency.jobs import problem
+from tests.matrices import halved
 
 SHARING = ("threads", "shared", "simulated")
 #: Where many steps are taken: threads share memory as processes do.
@@ -296,9 +297,7 @@ def test_by_the_reading_rule_no_interleaving_reads_staler_than_the_bound_and_som
     assert max(clocks) - min(clocks) <= bound + 1
 
 
-@pytest.mark.parametrize("cached", [True, False])
-@pytest.mark.parametrize("bound", [0, 1, 3])
-@pytest.mark.parametrize("on", SHARING_PER_COMMIT)
+@pytest.mark.parametrize(("on", "bound", "cached"), halved(SHARING_PER_COMMIT, [0, 1, 3], [True, False]))
 def test_no_read_is_staler_than_the_bound(on, bound, cached):
     results = run_ranks(dawdled, 3, on=on, args=(f"ssp(staleness={bound}, cached={cached})", 25, 4))
     seen = [late for r in results for late, _ in r["staleness"]]
@@ -315,9 +314,12 @@ def test_cached_reads_pull_less():
     assert sum(r["pulled_B"] for r in cached) < 0.7 * sum(r["pulled_B"] for r in fresh)
 
 
-@pytest.mark.parametrize("on", SHARING_PER_COMMIT)
 @pytest.mark.parametrize(
-    "text", ["asynchronous(servers=2)", "downpour(fetch=3, push=2)", "ssp", "hogwild", "hogwild(lock='round_robin')"]
+    ("text", "on"),
+    halved(
+        ["asynchronous(servers=2)", "downpour(fetch=3, push=2)", "ssp", "hogwild", "hogwild(lock='round_robin')"],
+        SHARING_PER_COMMIT,
+    ),
 )
 def test_workers_that_dawdle_at_random_come_to_an_end_with_finite_parameters(on, text):
     assert all(r["finite"] for r in run_ranks(dawdled, 3, on=on, args=(text, 30, 2)))

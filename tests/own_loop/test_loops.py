@@ -149,8 +149,7 @@ def mixed_precision(worker, half):
     return weights(model), scaler.get_scale(), F.cross_entropy(model(x), y).item()
 
 
-@pytest.mark.parametrize("plan", [{}, {"compress": "int8"}], ids=str)
-@pytest.mark.parametrize("half", ["bfloat16", "float16"])
+@pytest.mark.parametrize(("half", "plan"), halved(["bfloat16", "float16"], [{}, {"compress": "int8"}]), ids=str)
 def test_under_autocast_all_workers_skip_the_same_steps_and_learn(half, plan):
     results = on_workers(mixed_precision, 2, plan, dtype="float32", half=half)
     assert_all_equal(results, results[0])

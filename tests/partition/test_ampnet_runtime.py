@@ -210,7 +210,7 @@ def trained(strategy, mesh, transport="threads", *, out=None, resume=False, **ch
     return mh.train(mh.Task(**said | changes), plan, out=out, resume=resume, progress=False, evaluate="end")
 
 
-@pytest.mark.parametrize("transport", ["threads", "shared"])
+@pytest.mark.parametrize("transport", [pytest.param("threads", marks=pytest.mark.slow), "shared"])
 def test_a_user_trains_a_graph_on_any_number_of_workers(transport):
     one = trained("ampnet(max_active_keys=1)", "pipeline=1", "single")
     two = trained("ampnet(max_active_keys=1)", "pipeline=2", transport)

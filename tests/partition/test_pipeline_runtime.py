@@ -11,6 +11,7 @@ from manyhands.partition.pipeline.later import inputs_first
 from manyhands.partition.pipeline.runtime import Times, measured_bubble
 from manyhands.partition.pipeline.schedule import PRODUCTS, in_flight, makespan
 from manyhands.testing import run_ranks
+from tests.matrices import halved
 from tests.partition import pipelines
 
 slow = pytest.mark.slow
@@ -30,8 +31,7 @@ def ways():
         yield from (pytest.param(recompute, *place, marks=() if place in quick else slow) for place in PLACES)
 
 
-@pytest.mark.parametrize(("recompute", "on", "size"), list(ways()))
-@pytest.mark.parametrize("schedule", BUILT)
+@pytest.mark.parametrize(("schedule", "recompute", "on", "size"), halved(BUILT, list(ways())))
 def test_gradients_are_the_single_process(schedule, recompute, on, size):
     options = {"recompute": recompute}
     results = run_ranks(
@@ -41,28 +41,33 @@ def test_gradients_are_the_single_process(schedule, recompute, on, size):
     assert [held for held, _ in results] == in_flight(made)  # never more, and as much as it needs
 
 
-@pytest.mark.parametrize("on", ["threads", "shared", pytest.param("gloo", marks=slow)])
-@pytest.mark.parametrize("schedule", ["one_f_one_b", "zero_bubble"])
-@pytest.mark.parametrize("options", [
-    {"model": "pairs"},
-    {"model": "pairs", "recompute": True},
-    {"model": "tied"},
-    {"model": "overwriting"},
-    {"model": "overwriting", "recompute": True},
-    {"model": "frozen first"},
-    {"model": "frozen first", "recompute": True},
-    {"loss": "counted"},
-    {"loss": "counted", "recompute": True},
-    {"loss": "summed", "shares": 3},
-    {"loss": "unsure"},
-    {"views": False},
-], ids=str)  # fmt: skip
+@pytest.mark.parametrize(
+    ("options", "schedule", "on"),
+    halved(
+        [
+            {"model": "pairs"},
+            {"model": "pairs", "recompute": True},
+            {"model": "tied"},
+            {"model": "overwriting"},
+            {"model": "overwriting", "recompute": True},
+            {"model": "frozen first"},
+            {"model": "frozen first", "recompute": True},
+            {"loss": "counted"},
+            {"loss": "counted", "recompute": True},
+            {"loss": "summed", "shares": 3},
+            {"loss": "unsure"},
+            {"views": False},
+        ],
+        ["one_f_one_b", "zero_bubble"],
+        ["threads", "shared", pytest.param("gloo", marks=slow)],
+    ),
+    ids=str,
+)
 def test_models_and_losses_of_all_kinds(options, schedule, on):
     run_ranks(pipelines.gradients_are_the_single_process, 2, on=on, args=(schedule, 3, [7, 7, 5], options))
 
 
-@pytest.mark.parametrize("schedule", BUILT)
-@pytest.mark.parametrize("model", ["dropout", "plain", "batchnorm"])
+@pytest.mark.parametrize(("model", "schedule"), halved(["dropout", "plain", "batchnorm"], BUILT))
 def test_recomputing_changes_no_bit(schedule, model):
     """Where ranks have generators of their own; those that are threads share one."""
     assert run_ranks(pipelines.two_ways, 2, on="shared", args=(schedule, 3, model)) == [True, True]

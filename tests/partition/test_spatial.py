@@ -14,6 +14,7 @@ from manyhands.errors import BadInput, WorkerFailed
 from manyhands.models.cnn import cnn
 from manyhands.partition.spatial import Window, halo_B, tiles, window_of
 from manyhands.partition.tensor.rehearsal import rehearsed
+from tests.matrices import halved
 from tests.partition.schemes import agree, samples, sent, trains_alike
 
 windows = st.builds(
@@ -85,8 +86,7 @@ CHAINS = {
 }  # fmt: skip
 
 
-@pytest.mark.parametrize("name", CHAINS)
-@pytest.mark.parametrize("size", [2, 3, 4])
+@pytest.mark.parametrize(("size", "name"), halved([2, 3, 4], CHAINS))
 def test_tiles_equal_the_whole_images(name, size):
     build, shape = CHAINS[name]
     whole, x = build(), samples(3, *shape)

@@ -12,6 +12,7 @@ from manyhands.studies.analysis import Chart, Point, Series
 from manyhands.studies.report.drawing import NARROW, WIDE, draw, drawable, strategy_colours
 from manyhands.studies.report.picture import COLOURS, PAPER
 from manyhands.studies.words import number
+from tests.matrices import halved
 from tests.studies.reported import CHARTS, EVIL, series
 
 SVG = "{http://www.w3.org/2000/svg}"
@@ -85,8 +86,7 @@ def test_whatever_is_finite_can_be_drawn(some, width):
     checked(draw(some, width=width, prefix="p"), "p")
 
 
-@pytest.mark.parametrize("each", CHARTS, ids=lambda c: c.name)
-@pytest.mark.parametrize("width", [WIDE, NARROW])
+@pytest.mark.parametrize(("width", "each"), halved([WIDE, NARROW], CHARTS), ids=lambda x: getattr(x, "name", None))
 def test_each_kind_of_chart_is_small_and_the_same_every_time(each, width):
     svg = draw(each, width=width)
     assert svg == draw(each, width=width)

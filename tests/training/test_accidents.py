@@ -23,6 +23,7 @@ from manyhands.training.checkpoints import checkpoint
 from manyhands.training.samples.sampler import order
 from manyhands.verbs import LastCheckpointNotWritten
 from tests import guards
+from tests.matrices import halved
 from tests.training.factories import HERE, rank
 
 ROOT = Path(__file__).parent.parent.parent
@@ -150,8 +151,9 @@ def test_a_factory_that_raises_is_named_with_its_own_traceback(workers):
 # -- a worker raises, freezes, or sees a loss that is not finite -------------------------------------------------------
 
 
-@pytest.mark.parametrize("where", ["start", "forward", "backward", "evaluation"])
-@pytest.mark.parametrize("transport", ["shared", "gloo"])
+@pytest.mark.parametrize(
+    ("transport", "where"), halved(["shared", "gloo"], ["start", "forward", "backward", "evaluation"])
+)
 def test_a_worker_that_raises_shows_its_own_traceback_once(tmp_path, where, transport):
     with pytest.raises(WorkerFailed) as e:
         run(fragile(tmp_path, how="raise", where=where, step=2), tmp_path, transport=transport)

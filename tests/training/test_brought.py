@@ -11,6 +11,7 @@ from torch import nn
 from torch.nn import functional as F
 
 import manyhands as mh
+from tests.matrices import halved
 
 HERE = "tests.training.test_brought"
 
@@ -206,8 +207,7 @@ OPTIMIZERS = {
 }
 
 
-@pytest.mark.parametrize("optimizer", OPTIMIZERS)
-@pytest.mark.parametrize("update", ["sharded", "replicated"])
+@pytest.mark.parametrize(("update", "optimizer"), halved(["sharded", "replicated"], OPTIMIZERS))
 def test_a_layer_without_a_gradient_in_a_step_is_left_alone(optimizer, update):
     model, y = Turns(), torch.arange(16) % 3
     plain = in_a_loop(model, X, y, F.cross_entropy, make=OPTIMIZERS[optimizer])

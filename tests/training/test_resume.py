@@ -222,7 +222,7 @@ def test_the_loss_of_a_resumed_epoch_is_of_all_of_it_on_another_number_of_worker
         assert a["train_loss"] == pytest.approx(b["train_loss"], abs=1e-12)
 
 
-@pytest.mark.parametrize("transport", ["shared", "gloo"])
+@pytest.mark.parametrize("transport", ["shared", pytest.param("gloo", marks=pytest.mark.slow)])
 def test_pythons_and_numpys_generators_go_on_where_they_were(tmp_path, transport):
     """In processes of their own: the type checker of this one (beartype) draws from ``random`` as it goes."""
     what = {"model": f"{HERE}:Drawing"}
