@@ -1,15 +1,26 @@
 """Every algorithm of convolution gives the outputs and gradients that torch gives in float64."""
 
 import functools
+import itertools
+import mmap
 
 import pytest
 import torch
 from hypothesis import Phase, given, settings
 from hypothesis import strategies as st
 
+from manyhands.operators import kernels, library
 from manyhands.operators.convolution import algorithms, direct, implicit_gemm, tiled, winograd
 from manyhands.operators.convolution.module import Conv2d
-from tests.operators.convolutions import assert_as_torch, layer_for, needs_library, plain, results, threads
+from tests.operators.convolutions import (
+    assert_as_torch,
+    assert_close,
+    layer_for,
+    needs_library,
+    plain,
+    results,
+    threads,
+)
 
 pytestmark = needs_library
 FORMATS = [torch.contiguous_format, torch.channels_last]
@@ -109,3 +120,33 @@ def test_depthwise_strips_of_every_length_give_torchs_results(stride, layout):
     for place, size in enumerate([(1, 1), (2, 3), (3, 2), (7, 7), (4, 8), (5, 9), (6, 16), (1, 17), (9, 34)]):
         with threads(1 + place % 2):
             assert_as_torch(layer, torch.randn(1 + place % 3, 24, *size).to(memory_format=layout))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["direct", "implicit_gemm"])
+def test_inputs_may_have_more_than_two_to_the_31_numbers(name):
+    pages = mmap.mmap(-1, 4 * 33 * 2**26, flags=mmap.MAP_PRIVATE | 0x4000)  # MAP_NORESERVE: few pages are ever touched
+    x = torch.frombuffer(pages, dtype=torch.float32).view(33, 4, 4096, 4096)
+    x[..., ::2048, ::2048] = used = torch.randn(33, 4, 2, 2)
+    layer = Conv2d(4, 5, 1, stride=2048, algorithm=name)
+    assert_close([layer(x)], [torch.conv2d(used, layer.weight, layer.bias)])
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+@pytest.mark.skipif(library.name() == "neon", reason="there is one form for this processor")
+@pytest.mark.parametrize("flags", [("-DW=16",), ("-mno-avx", "-mno-avx2", "-mno-fma")], ids=["16 wide", "portable"])
+def test_the_source_for_other_processors_gives_torchs_results(flags, tmp_path, monkeypatch):
+    from manyhands.operators.native import build  # which is in a clone alone
+
+    if build.compiler() is None:
+        pytest.skip("there is no compiler")
+    monkeypatch.setattr(build, "sources", lambda: [build.HERE / "abi.cpp", *build.HERE.glob("conv2d_*.cpp")])
+    build.build(tmp_path, sets=["avx2"], flags=flags)
+    monkeypatch.setattr(library, "FOLDER", tmp_path)
+    for module, name in ((library, "_search"), (kernels, "_library"), (kernels, "kernel")):
+        monkeypatch.setattr(module, name, functools.cache(getattr(module, name).__wrapped__))
+    for name in ("direct", "implicit_gemm", "depthwise", "winograd2", "winograd4"):
+        check_odd_sizes(name, 25)
+    for stride, layout in itertools.product((1, 2), FORMATS):
+        test_depthwise_strips_of_every_length_give_torchs_results(stride, layout)

@@ -49,7 +49,10 @@ class Depthwise(Native):
 
     def traffic(self, problem: Problem, cache: int) -> float:
         if in_strips(problem):
-            return problem.input_size + problem.output_size + problem.weight_size
+            # With channels last, three rows of inputs are read for each row of outputs.
+            a_row = (3 * problem.x.input + problem.x.output) * problem.groups if problem.channels_last else 0
+            inputs = misses(cache, problem.input_size, (3 / problem.y.stride, a_row))
+            return inputs + problem.output_size + problem.weight_size
         box = self.blocks(problem, Pass.FORWARD, problem.output_pixels).box
         boxes, panels = problem.output_pixels.pieces(box), self.panels(problem, Pass.FORWARD)
         copies = (problem.window(box).size + box.size + problem.taps) * lanes()

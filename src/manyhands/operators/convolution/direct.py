@@ -26,11 +26,11 @@ PIXELS, SOURCES = 256, 64
 def reference(problem: Problem, input: Tensor, weight: Tensor) -> Tensor:
     """The formula in plain torch."""
     y, x, groups = problem.y, problem.x, (problem.groups, -1)
-    padded = functional.pad(input, (x.padding, x.padding, y.padding, y.padding)).unflatten(1, groups)
+    padded = torch.unflatten(functional.pad(input, (x.padding, x.padding, y.padding, y.padding)), 1, groups)
     output = input.new_zeros(())
     for r, s in itertools.product(range(y.kernel), range(x.kernel)):
         shifted = padded[..., r * y.dilation :: y.stride, s * x.dilation :: x.stride][..., : y.output, : x.output]
-        output = output + torch.einsum("ngcij,gkc->ngkij", shifted, weight[..., r, s].unflatten(0, groups))
+        output = output + torch.einsum("ngcij,gkc->ngkij", shifted, torch.unflatten(weight[..., r, s], 0, groups))
     return output.flatten(1, 2)
 
 

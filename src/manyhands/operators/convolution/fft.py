@@ -7,7 +7,7 @@ Capitals are Fourier transforms on a canvas as large as the padded images; each 
 The time does not grow with the kernel, so it wins for large kernels and batches. A stride saves nothing. It is plain
 torch, and exact but for rounding, which is relative to an image's largest number; a NaN reaches its whole image.
 
-The workspace is up to four times the spectra of the inputs. Those of filters and outputs exist for a few output
+The workspace is up to five times the spectra of the inputs. Those of filters and outputs exist for a few output
 channels at a time, since every filter's spectrum is as large as an image.
 """
 
@@ -26,7 +26,7 @@ from manyhands.operators.convolution.traffic import misses, product_rereads
 #: Output channels of a group at a time.
 CHANNELS = 32
 #: How many arrays as large as the spectra exist at once in `_spectra` and in `_restore_`, its argument included.
-THERE, BACK = 2, 4
+THERE, BACK = 2, 5
 
 
 class Fft(Algorithm):
@@ -81,10 +81,10 @@ class Fft(Algorithm):
         # Each operand passes through three arrays, and the result through four; each array is written and read.
         return (
             (problem.input_size + problem.weight_size + problem.output_size)
-            + misses(cache, 2 * x, (2, x))
+            + misses(cache, 2 * x, (2, 2 * x))
             + misses(cache, x, (rounds + 1, a_round))
-            + misses(cache, 3 * w, (rounds, a_round), (2, w))
-            + misses(cache, 4 * y, (rounds, a_round), (2, y))
+            + misses(cache, 3 * w, (rounds, a_round), (2, 2 * w))
+            + misses(cache, 4 * y, (rounds, a_round), (2, 2 * y))
             + 2 * rounds * _matrices(problem) * rereads
         )
 
@@ -111,10 +111,11 @@ def _sizes(problem: Problem) -> tuple[int, int, int]:
 
 def _spectra(planes: Tensor, canvas: tuple[int, int], at: list[slice]) -> Tensor:
     """(groups, a, b, height, width) → (frequencies · groups, a, b)."""
-    result = planes.new_zeros(*planes.shape[:3], *canvas)
-    result[..., at[0], at[1]] = planes
-    result = torch.fft.rfft2(result)
-    return result.permute(3, 4, 0, 1, 2).contiguous().flatten(0, 2)
+    padded = planes.new_zeros(*planes.shape[:3], *canvas)
+    padded[..., at[0], at[1]] = planes
+    spectra: Tensor = torch.fft.rfft2(padded)
+    del padded
+    return spectra.permute(3, 4, 0, 1, 2).contiguous().flatten(0, 2)
 
 
 def _restore_(planes: Tensor, spectra: Tensor, canvas: tuple[int, int], at: list[slice]) -> None:

@@ -32,8 +32,8 @@ def reference(problem: Problem, input: Tensor, weight: Tensor) -> Tensor:
     y, x, groups = problem.y, problem.x, (problem.groups, -1)
     padded = functional.pad(input, (x.padding, x.padding, y.padding, y.padding))
     patches = padded.unfold(2, y.window(1), y.stride).unfold(3, x.window(1), x.stride)
-    patches = patches[..., :: y.dilation, :: x.dilation].unflatten(1, groups)
-    return torch.einsum("ngcijrs,gkcrs->ngkij", patches, weight.unflatten(0, groups)).flatten(1, 2)
+    patches = torch.unflatten(patches[..., :: y.dilation, :: x.dilation], 1, groups)
+    return torch.einsum("ngcijrs,gkcrs->ngkij", patches, torch.unflatten(weight, 0, groups)).flatten(1, 2)
 
 
 class ImplicitGemm(Native):

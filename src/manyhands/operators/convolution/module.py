@@ -48,7 +48,8 @@ class Conv2d(Operator, nn.Conv2d):
         if call is not None and name == AUTO:
             name = likely_fastest(call.problem, input.requires_grad)
         if call is None or name == TORCH or not named(name).takes(call.problem):
-            return self._conv_forward(input, weight, bias)
+            output: Tensor = self._conv_forward(input, weight, bias)
+            return output
         batch = input if input.dim() == 4 else input.unsqueeze(0)
         if call.edges:
             batch = functional.pad(batch, call.edges, "constant" if self.padding_mode == "zeros" else self.padding_mode)
@@ -85,7 +86,8 @@ class Conv2d(Operator, nn.Conv2d):
         batch = input if input.dim() == 4 else input.unsqueeze(0)
         copies = int(not batch.is_contiguous(memory_format=FORMATS[problem.channels_last]))
         if call.edges:  # the padded images, and their gradient or a copy in the other layout
-            copies = 2 if needed[Pass.INPUT_GRADIENT] or copies or problem.channels_last else 1
+            reordered = problem.channels_last and self.padding_mode == "circular"
+            copies = 2 if needed[Pass.INPUT_GRADIENT] or copies or reordered else 1
         weight_copies = int(not weight.is_contiguous(memory_format=FORMATS[problem.weight_channels_last]))
         copies_B = FLOAT_B * (copies * problem.input_size + weight_copies * problem.weight_size)
         return copies_B + max(named(algorithm).workspace_B(problem, which) for which in Pass if needed[which])
@@ -142,22 +144,17 @@ def _call(
         return None
     (top, bottom), (left, right) = sides
     edges = left, right, top, bottom
-    if any(type(n) is not int or not 0 <= n < 2**24 for n in (*edges, *stride, *dilation, groups)):
+    # The upper limit keeps the size of a padded window far from overflowing in the library.
+    if any(type(n) is not int or not 0 <= n < 2**16 for n in (*edges, *stride, *dilation, groups)):
         return None
     if min(*stride, *dilation, groups) < 1 or shape[1] != groups * inputs or outputs % groups:
         return None
     pads_first = mode != "zeros" or top != bottom or left != right
-    y, x = (
-        Axis(
-            size + sum(side) * pads_first,
-            (size + sum(side) - reach - 1) // s + 1,
-            k,
-            s,
-            0 if pads_first else side[0],
-            d,
-        )
-        for size, side, reach, k, s, d in zip(shape[2:], sides, reaches, kernel, stride, dilation, strict=True)
-    )
+    axes = []
+    for size, side, reach, k, s, d in zip(shape[2:], sides, reaches, kernel, stride, dilation, strict=True):
+        axis = Axis(size, (size + sum(side) - reach - 1) // s + 1, k, s, side[0], d)
+        axes.append(axis._replace(input=size + sum(side), padding=0) if pads_first else axis)
+    y, x = axes
     if min(y.output, x.output) < 1:
         return None
     weight_last = _is_channels_last(weight_shape, weight_strides)

@@ -122,7 +122,8 @@ def _jobs(algorithm: Native, problem: Problem, which: Pass) -> tuple[int, int]:
         of_pixels = ceil_div(pixels.pieces(piece), parts) * piece.size / pixels.size
         of_panels = ceil_div(panels, slices) / panels
         weights = problem.weight_size * of_panels * (3 if which is Pass.WEIGHT_GRADIENT and parts > 1 else 1)
-        moved = weights + pixels.size * of_pixels * sources * ceil_div(problem.groups, slices)
+        groups = problem.groups if problem.channels_last else ceil_div(problem.groups, slices)
+        moved = weights + pixels.size * of_pixels * sources * groups
         return products * of_pixels * of_panels + 32 * moved
 
     return min(((threads // slices, slices) for slices in range(1, min(threads, panels) + 1)), key=longest_job)

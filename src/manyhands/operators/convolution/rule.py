@@ -41,7 +41,7 @@ def _strips_gain(problem: Problem) -> bool:
 
 
 def _depthwise_panels_gain(problem: Problem) -> bool:
-    suits = _fills_panels(problem.groups) and _inside(problem) >= 0.5 and problem.taps >= 9
+    suits = _fills_panels(problem.groups) and _inside(problem) >= 0.6 and problem.taps >= 9
     return suits and not problem.channels_last and problem.input_size >= 30_000
 
 
@@ -75,8 +75,8 @@ def _inside(problem: Problem) -> float:
 
 
 def _winograd_cost(problem: Problem, tile: int) -> float:
-    """In products: transforming a number of a tile takes as long as 16, and one of a filter as long as 10."""
+    """In products: transforming a number of a tile or of a filter takes about as long as 16."""
     tiles = problem.batch * ceil_div(problem.y.output, tile) * ceil_div(problem.x.output, tile)
     inputs, outputs = (ceil_div(n, lanes()) * lanes() for n in (problem.inputs, problem.outputs))
-    a_point = inputs * outputs * (tiles + 10 * ceil_div(tiles, TILES)) + 16 * tiles * (inputs + outputs)
+    a_point = inputs * outputs * (tiles + 16 * ceil_div(tiles, TILES)) + 16 * tiles * (inputs + outputs)
     return problem.groups * (tile + problem.y.kernel - 1) ** 2 * a_point

@@ -7,7 +7,7 @@ A and G evaluate polynomials at m + r − 1 points, and B interpolates. The sums
 point. ∂x is the first formula on ∂y with the filters turned round. Lavin and Gray 2016, arXiv 1509.09308.
 
 F(2, 3) saves a factor of 2.25, F(2, 5) 2.78 and F(4, 3) 4; there are no strides or dilations. It is exact but for
-rounding. With six points the error is a few millionths of the largest result, some ten times the definition's, and a
+rounding. With six points the error is about 2e-6 of the largest result, five times that of `implicit_gemm`, and a
 NaN or infinity reaches its whole tile as NaN. The workspace is one transformed box of tiles for each thread: up to
 18 kB for each channel, whatever the batch.
 """
@@ -43,8 +43,8 @@ def reference(problem: Problem, input: Tensor, weight: Tensor, *, tile: int) -> 
 
     a, g, b = evaluation(tile), evaluation(y.kernel), evaluation(n).inverse()
     padded = functional.pad(input, (x.padding, x.padding + tile - 1, y.padding, y.padding + tile - 1))
-    tiles = padded.unfold(2, n, tile).unfold(3, n, tile).unflatten(1, groups)
-    sums = torch.einsum("ngcijuv,gkcuv->ngkijuv", b.T @ tiles @ b, g @ weight.unflatten(0, groups) @ g.T)
+    tiles = torch.unflatten(padded.unfold(2, n, tile).unfold(3, n, tile), 1, groups)
+    sums = torch.einsum("ngcijuv,gkcuv->ngkijuv", b.T @ tiles @ b, g @ torch.unflatten(weight, 0, groups) @ g.T)
     output = (a.T @ sums @ a).flatten(1, 2).transpose(3, 4).flatten(4).flatten(2, 3)
     return output[..., : y.output, : x.output]
 

@@ -42,7 +42,7 @@ template <int S, bool LAST> struct Walk {
         return LAST && across == 1 ? x : masked(x, s.masks[across]);
     }
     INLINE Taps taps(const Strip &s, Index step) { return {tap(s, step, 0), tap(s, step, 1), tap(s, step, 2)}; }
-    INLINE v8 gradient(const Strip &s, Index step) { return masked(load8(s.output + step * s.output_step), s.masks[1]); }
+    INLINE v8 gradient(const Strip &s, Index i) { return masked(load8(s.output + i * s.output_step), s.masks[1]); }
     INLINE void fetch(const Strip &s, Index step) {
         __builtin_prefetch(s.output + s.output_ahead + 8 * step);
         UNROLL for (int i = 0; i < S; i++) __builtin_prefetch(s.input + s.input_ahead + 8 * S * S * step + i * LINE);

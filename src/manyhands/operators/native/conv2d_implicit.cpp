@@ -108,8 +108,9 @@ template <bool DEPTHWISE> struct Implicit : Job {
 
     void stage(const Box &window, Index panel) {
         if (DEPTHWISE) return source.read(window, source.panel(panel), staged);
+        const Index first = group_of(panel) * sources;
         for (Index c = 0; begins_group(panel) && c < sources; c += pitch)
-            source.read(window, {group_of(panel) * sources + c, min(pitch, sources - c)}, staged + channel_at(c), pitch);
+            source.read(window, {first + c, min(pitch, sources - c)}, staged + channel_at(c), pitch);
     }
 
     // While a panel is computed: the targets that are moved next, and a share of the next box's sources.
