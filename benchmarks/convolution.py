@@ -34,6 +34,8 @@ BATCHES = {"ResNet-18": 8, "ResNet-50": 4, "VGG-16": 2, "MobileNetV2": 8, "AlexN
 #: Among these a layer's algorithm is chosen; trying the others takes too long.
 LIKELY = ("implicit_gemm", "depthwise", "winograd2", "winograd4")
 SHOWN = (Layer(28, 128, 128, 3, padding=1), Layer(32, 32, 32, 15, padding=7))
+#: Short layers are repeated for this long: the first call after a pause is slow for every candidate.
+BURST_S = 0.015
 
 Timer = Callable[[], float]
 
@@ -48,9 +50,15 @@ def timer(module: nn.Module, images: Tensor) -> Timer:
         torch.autograd.grad(output, leaves, output.detach())
         return clock() - began
 
+    def burst() -> float:
+        calls = [seconds()]
+        while sum(calls) < BURST_S:
+            calls.append(seconds())
+        return statistics.median_low(calls)
+
     leaves = [tensor for tensor in (images, *module.parameters()) if tensor.requires_grad]
     seconds()
-    return seconds
+    return burst
 
 
 def torchs(module: nn.Module, images: Tensor) -> dict[str, Timer]:
@@ -86,6 +94,8 @@ def measure_layer(layer: Layer, batch: int, rounds: int) -> tuple[str, list[Roun
     module, images = build(layer, batch)
     operator, timers = ours(module), torchs(module, images)
     names = ["depthwise"] if layer.groups > 1 else [name for name in LIKELY if operator.takes(name, images)]
+    if "winograd4" in names and layer.inputs > IMAGE[0]:
+        names.remove("implicit_gemm")  # it takes three times as long
     timers |= {name: timer(ours(module, name), images) for name in names}
     chosen = in_turns({name: timers[name] for name in (NCHW, *names)}, min(rounds, 2)).fastest([NCHW, *names])
     rule = operator.by_rule(images)
@@ -174,7 +184,7 @@ def main() -> None:
     if "step" in only:
         for threads in (1, 2)[: len(os.sched_getaffinity(0))]:
             torch.set_num_threads(threads)
-            whole_step(report, whole, batch or BATCHES[whole], rounds)
+            whole_step(report, whole, batch or BATCHES[whole], options.rounds or min(rounds, 3))
     report.finish(options.json)
 
 

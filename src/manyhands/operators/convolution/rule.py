@@ -54,11 +54,13 @@ def _implicit_gemm_gains(problem: Problem, input_requires_grad: bool) -> bool:
     if not _fills_panels(problem.inputs):
         return False
     if problem.y.stride * problem.x.stride > 1:
-        return True
+        return problem.output_pixels.size >= 64  # fewer do not pay for reordering the weights
     if problem.taps > 1 or problem.output_size * problem.patch < 4 * FEWEST_PRODUCTS:
         return False
     # Below 16 images on one thread, torch multiplies image by image without reordering, which suits large images.
-    return problem.batch >= 16 or (problem.batch >= 4 and problem.y.output * problem.x.output <= 64)
+    return (
+        problem.threads > 1 or problem.batch >= 16 or (problem.batch >= 4 and problem.y.output * problem.x.output <= 64)
+    )
 
 
 def _fills_panels(channels: int) -> bool:
