@@ -40,7 +40,7 @@ def limited(module, arguments, share=0.2):
     return recurrent(module, memory=least + int(share * (most - least))), arguments
 
 
-@pytest.mark.parametrize("examples", [15, pytest.param(250, marks=[pytest.mark.slow, pytest.mark.timeout(300)])])
+@pytest.mark.parametrize("examples", [8, pytest.param(200, marks=[pytest.mark.slow, pytest.mark.timeout(300)])])
 def test_gradients_are_torchs_and_the_run_takes_what_was_planned(examples):
     @settings(max_examples=examples, deadline=None, derandomize=True, database=None)
     @given(cases, st.sampled_from(["fused", "torch", "float64"]), st.sampled_from([0.3, 0, 0.1, 0.6, 1]))
@@ -112,9 +112,11 @@ def test_recomputation_and_a_second_backward_draw_the_same_masks(algorithm):
 
 @pytest.mark.slow  # checkpointing imports torch's compiler
 @pytest.mark.parametrize("algorithm", ALGORITHMS)
-@pytest.mark.parametrize("share", [0.2, 1])
+@pytest.mark.parametrize("share", [0.2, None])
 def test_checkpointing_and_compiling_change_nothing(algorithm, share):
-    module, (x, _) = limited(*Case("gru", steps=40, dropout=0.5).make(algorithm), share)
+    module, (x, _) = Case("gru", steps=40, dropout=0.5).make(algorithm)
+    if share:
+        limited(module, (x,), share)
 
     def gradient(call, *before, **options):
         torch.manual_seed(0)

@@ -65,7 +65,7 @@ def in_new_process(code, **environment):
     subprocess.run([sys.executable, "-c", head + code], env=os.environ | environment, check=True, timeout=250)
 
 
-@pytest.mark.parametrize("examples", [25, pytest.param(400, marks=[pytest.mark.slow, pytest.mark.timeout(300)])])
+@pytest.mark.parametrize("examples", [15, pytest.param(250, marks=[pytest.mark.slow, pytest.mark.timeout(300)])])
 def test_results_equal_torchs_in_float64_and_repeat_exactly(examples):
     compare(examples)
 

@@ -76,7 +76,7 @@ class Arguments:
         """The sequence with time first, the initial states in the order of its samples, and the weights."""
         stack, x, states = self.stack, self.sequence, self.states
         if isinstance(x, PackedSequence):
-            x, states = x.data, _permuted(states, x.sorted_indices)
+            states, x = _permuted(states, x.sorted_indices), x.data
         elif x.dim() == 2:
             x, states = x.unsqueeze(1), [state.unsqueeze(1) for state in states]
         elif self.batch_first:

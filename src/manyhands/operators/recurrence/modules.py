@@ -32,7 +32,7 @@ from manyhands.operators.recurrence.arguments import Arguments, stack_of
 from manyhands.operators.recurrence.budget import Footprint, Method, Plan, Usage, fit, to_bytes
 from manyhands.operators.recurrence.rule import fastest_native, gains
 from manyhands.operators.recurrence.stack import GATES, Stack
-from manyhands.operators.recurrence.through_time import needs_gradients, through_time
+from manyhands.operators.recurrence.through_time import needs_gradients, through_time, uncompiled
 
 Model = TypeVar("Model", bound=nn.Module)
 
@@ -63,9 +63,8 @@ class Recurrent(Operator, nn.RNNBase):
     def forward(self, input: Any, hx: Any = None) -> Any:
         """As torch's."""
         if self.memory_B is not None:
-            eager = torch.compiler.disable(self._within_budget) if torch.compiler.is_compiling() else None
-            return (eager or self._within_budget)(input, hx)
-        return self._keeping_all(input, hx)
+            return self._within_budget(input, hx)
+        return super().forward(input, hx) if torch.compiler.is_compiling() else self._keeping_all(input, hx)
 
     def plan(self, *inputs: Any) -> Plan:
         """The recomputation and peak memory that this call and its backward will have. Nothing is computed.
@@ -126,6 +125,7 @@ class Recurrent(Operator, nn.RNNBase):
         budget = "" if self.memory_B is None else f", memory={int(self.memory_B * self.memory_share)}"
         return super().extra_repr() + budget
 
+    @uncompiled
     def _keeping_all(self, sequence: Any, hx: Any) -> Any:
         # As `algorithm_for`, but reading the arguments once.
         algorithm = self.by_rule(sequence, hx) if self.algorithm == AUTO else self.algorithm
@@ -137,6 +137,7 @@ class Recurrent(Operator, nn.RNNBase):
         method = Method(algorithm, torch.get_num_threads())
         return arguments.result(*through_time(arguments.stack, *arguments.operands(), method=method))
 
+    @uncompiled
     def _within_budget(self, sequence: Any, hx: Any) -> Any:
         # Reentrant checkpointing runs without gradients first, and dropout must draw the same masks both times.
         drops = self.training and self.dropout > 0

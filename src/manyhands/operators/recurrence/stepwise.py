@@ -102,7 +102,8 @@ class Stepwise(Sweep):
         """Every block has added to the gradients already."""
 
     def _add_gradients(self, layer: int, dsums: Tensor, x: Tensor, h: Tensor) -> None:
-        dw_ih, dw_hh, db_ih, db_hh, *_ = *self._operands.gradients[self._parameters(layer)], None, None
+        dw_ih, dw_hh, *dbiases = self._operands.gradients[self._parameters(layer)]
+        db_ih, db_hh = dbiases or (None, None)
         torch.sum(dsums, 0, out=self._bias)
         if dw_ih is not None:
             dw_ih.addmm_(dsums[:, : len(dw_ih)].T, x)

@@ -9,8 +9,10 @@ of torch's mask cannot be drawn again by itself, so each block has its own seed,
 
 from __future__ import annotations
 
+import functools
+import sys
 import threading
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from itertools import dropwhile, takewhile
 from typing import Any
@@ -57,6 +59,17 @@ def through_time(
 def needs_gradients(tensors: Iterable[Tensor]) -> bool:
     """Whether autograd would record an operator on these."""
     return torch.is_grad_enabled() and any(x.requires_grad for x in tensors)
+
+
+def uncompiled(function: Callable[..., Any]) -> Callable[..., Any]:
+    """Hide a function from torch.compile, which skips a recurrent module's methods but would trace what they call."""
+    hidden = torch._disable_dynamo(function)  # its first call imports the compiler, which takes seconds
+
+    @functools.wraps(function)
+    def call(*args: Any) -> Any:
+        return (hidden if "torch._dynamo" in sys.modules else function)(*args)
+
+    return call
 
 
 @dataclass(frozen=True)
@@ -210,6 +223,7 @@ class _ThroughTime(torch.autograd.Function):
         return tuple(outputs)
 
     @staticmethod
+    @uncompiled
     def backward(ctx: Any, *doutputs: Tensor | None) -> tuple[Tensor | None, ...]:
         run, saved, wanted = ctx.run, ctx.saved_tensors, ctx.needs_input_grad[1:]
         # Through .data, so that autograd does not take recomputation for a user's change of a saved tensor.
