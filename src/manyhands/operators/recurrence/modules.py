@@ -143,11 +143,11 @@ class Recurrent(Operator, nn.RNNBase):
         drops = self.training and self.dropout > 0
         if not (torch.is_grad_enabled() or drops):
             return self._keeping_all(sequence, hx)
-        is_traced = torch._C._get_tracing_state() is not None
+        is_traced = torch._C._get_tracing_state() is not None or torch.compiler.is_exporting()
         if is_traced or torch._C._are_functorch_transforms_active() or forward_ad._current_level >= 0:
             raise BadInput(
-                f"{self} was called under torch.func, forward-mode AD or torch.jit.trace, where its memory budget "
-                "cannot hold. Lift it with recurrent(model, memory=None)."
+                f"{self} was called under torch.func, forward-mode AD, torch.export or torch.jit.trace, where its "
+                "memory budget cannot hold. Lift it with recurrent(model, memory=None)."
             )
         arguments = self._for_budget(sequence, hx)
         if arguments is None:

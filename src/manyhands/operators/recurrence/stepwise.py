@@ -57,7 +57,7 @@ class Stepwise(Sweep):
                 self._bias[: len(w_ih)].add_(biases[0])
                 for units, columns in self._recurrent:
                     self._bias[columns].add_(biases[1][units])
-            sums.copy_(self._bias)[:, : len(w_ih)].addmm_(self._input(layer, steps, rows), w_ih.T)
+            _add_product_(sums.copy_(self._bias)[:, : len(w_ih)], self._input(layer, steps, rows), w_ih.T)
             products = [(sums[:, columns], w_hh[units].T) for units, columns in self._recurrent]
             for span in spans:
                 active = state[:, layer, : span.stop - span.start].unbind()
@@ -65,7 +65,7 @@ class Stepwise(Sweep):
                     for kept, part in zip(before, active, strict=True):
                         kept[span] = part
                 for target, weight in products:
-                    target[span].addmm_(active[0], weight)
+                    _add_product_(target[span], active[0], weight)
                 _advance(self.stack.mode, sums[span], active)
                 output[span] = active[0]
         if y is not None:
@@ -89,14 +89,16 @@ class Stepwise(Sweep):
                 active[0].add_(doutput[span])
                 _retreat(self.stack.mode, gates[span], before[-1][span], dsums[span], active)
                 for source, weight in products:
-                    active[0].addmm_(source[span], weight)
+                    _add_product_(active[0], source[span], weight)
             self._add_gradients(layer, dsums, self._input(layer, steps, rows), before[0][:rows])
             if layer:
                 torch.mm(dsums[:, : len(w_ih)], w_ih, out=doutput)
                 if operands.masks is not None:
                     doutput.mul_(operands.masks[layer - 1, :rows])
             elif dx is not None:
-                self._block(dx, steps).view(rows, -1).addmm_(dsums[:, : len(w_ih)], w_ih, beta=int(operands.reverse))
+                _add_product_(
+                    self._block(dx, steps).view(rows, -1), dsums[:, : len(w_ih)], w_ih, beta=int(operands.reverse)
+                )
 
     def finish(self) -> None:
         """Every block has added to the gradients already."""
@@ -106,12 +108,12 @@ class Stepwise(Sweep):
         db_ih, db_hh = dbiases or (None, None)
         torch.sum(dsums, 0, out=self._bias)
         if dw_ih is not None:
-            dw_ih.addmm_(dsums[:, : len(dw_ih)].T, x)
+            _add_product_(dw_ih, dsums[:, : len(dw_ih)].T, x)
         if db_ih is not None:
             db_ih.add_(self._bias[: len(db_ih)])
         for units, columns in self._recurrent:
             if dw_hh is not None:
-                dw_hh[units].addmm_(dsums[:, columns].T, h)
+                _add_product_(dw_hh[units], dsums[:, columns].T, h)
             if db_hh is not None:
                 db_hh[units].add_(self._bias[columns])
 
@@ -137,6 +139,10 @@ class Stepwise(Sweep):
         block = self._block(self._operands.x, steps)
         copy.view(block.shape).copy_(block)
         return copy
+
+
+def _add_product_(target: Tensor, a: Tensor, b: Tensor, beta: int = 1) -> None:
+    torch.addmm(target, a, b, beta=beta, out=target)  # torch's counter of operations would miss addmm_
 
 
 def _matrices(memory: Tensor, rows: int, widths: Sequence[int]) -> list[Tensor]:

@@ -19,6 +19,7 @@ from typing import Any
 
 import torch
 from torch import Tensor
+from torch._compile import _disable_dynamo
 
 from manyhands.errors import BadInput
 from manyhands.operators.kernels import is_plain
@@ -63,7 +64,7 @@ def needs_gradients(tensors: Iterable[Tensor]) -> bool:
 
 def uncompiled(function: Callable[..., Any]) -> Callable[..., Any]:
     """Hide a function from torch.compile, which skips a recurrent module's methods but would trace what they call."""
-    hidden = torch._disable_dynamo(function)  # its first call imports the compiler, which takes seconds
+    hidden = _disable_dynamo(function)  # its first call imports the compiler, which takes seconds
 
     @functools.wraps(function)
     def call(*args: Any) -> Any:
