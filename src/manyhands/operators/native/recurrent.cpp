@@ -64,12 +64,8 @@ void pack(const Stack &s, Index layer, Member member) {
                 }
             }
         }
-    for (Index part = 0; s.runs_backward && part < s.parts; part++) {
-        const Totals totals = s.totals(layer, part);
-        const Index n = totals.end - totals.weight[INPUT];
-        if (s.parts == 1) clear(member.last(n) - member.first(n), totals.weight[INPUT] + member.first(n));
-        else if (part % member.threads == member.thread) clear(n, totals.weight[INPUT]);
-    }
+    if (s.runs_backward && member.thread == 0)
+        for (Index part = 0; part < s.parts; part++) *s.totals(layer, part).has_begun = false;
 }
 
 void unpack(const Stack &s, Index layer, Member member) {
@@ -78,6 +74,7 @@ void unpack(const Stack &s, Index layer, Member member) {
         for (Index g = 0; g < s.gates; g++)
             for (Index part = 0; part < s.parts; part++) {
                 const Totals totals = s.totals(layer, part);
+                if (!*totals.has_begun) continue;  // a part without samples; never the first
                 const Index width = s.width(layer, side), first_row = s.gate(side, g) * s.hidden;
                 const auto collect = [&](Index n, const float *from, float *to) {
                     part ? add(n, from, 1, to) : copy(n, from, to);
@@ -85,9 +82,9 @@ void unpack(const Stack &s, Index layer, Member member) {
                 if (float *bias = s.gradients[layer].bias[side])
                     collect(units.real, totals.bias + (s.first_block(side) + g) * s.P + units.first,
                             bias + first_row + units.first);
-                if (float *weight = s.gradients[layer].weight[side])
+                if (float *weight = s.gradients[layer].weight[side]; weight && !s.sums_in_place(layer, side))
                     for (Index j = units.first; j < units.first + units.real; j++)
-                        collect(width, totals.weight[side] + (g * s.hidden + j) * whole(width, W),
+                        collect(width, totals.weight[side] + (first_row + j) * whole(width, W),
                                 weight + (first_row + j) * width);
             }
 }
@@ -116,11 +113,12 @@ struct Chunk {
     const Share units{sharer.member, s.hidden};
 
     // A part is a range of samples. Packed ones are sorted by length, so there the parts take them in turn.
-    const Index first_sample = s.offsets ? part : s.batch * part / s.parts, sample_stride = s.offsets ? s.parts : 1;
+    const Index first_sample = s.offsets ? part : boundary(part), sample_stride = s.offsets ? s.parts : 1;
+    Index boundary(Index of) const { return (s.batch * of + s.parts - 1) / s.parts; }
     Index sample(Index i) const { return first_sample + i * sample_stride; }
     Index samples(Index position) const {
         if (s.offsets) return (s.samples(s.time(position)) - part + s.parts - 1) / s.parts;
-        return s.batch * (part + 1) / s.parts - first_sample;
+        return boundary(part + 1) - first_sample;
     }
     float *sums(Index row) const { return buffers.sums + row * s.sums_row; }
     float *operand(int side, Index row) const { return buffers.operand[side] + row * s.operand_row[side]; }
@@ -214,23 +212,26 @@ struct Chunk {
         }
         add_to_totals(rows);
         sharer.barrier();
+        if (rows && sharer.member.thread == 0) *s.totals(layer, part).has_begun = true;
         if (layer || s.dx.data) pass_down(rows);
         sharer.barrier();
     }
 
     void add_to_totals(Index rows) const {
         const Totals totals = s.totals(layer, part);
+        const auto total = [&](float *to, Index row) { return Result{to, row, *totals.has_begun ? to : nullptr, row}; };
         const float one = 1;
         for (Index j = units.first; j < s.blocks * s.P; j += s.P)
-            product(1, units.size / W, rows, {&one, 0, 0}, {sums(0) + j, s.sums_row, W}, added_to(totals.bias + j, 0));
+            product(1, units.size / W, rows, {&one, 0, 0}, {sums(0) + j, s.sums_row, W}, total(totals.bias + j, 0));
         for (int side : {INPUT, HIDDEN}) {
             if (!s.gradients[layer].weight[side]) continue;
             const Index width = whole(s.width(layer, side), W);
+            float *matrix = s.sums_in_place(layer, side) ? s.gradients[layer].weight[side] : totals.weight[side];
             for (Index g = 0; g < s.gates; g++)
                 product(units.real, width / W, rows,
                         {sums(0) + (s.first_block(side) + g) * s.P + units.first, 1, s.sums_row},
                         {operand(side, 0), s.operand_row[side], W},
-                        added_to(totals.weight[side] + (g * s.hidden + units.first) * width, width));
+                        total(matrix + (s.gate(side, g) * s.hidden + units.first) * width, width));
         }
     }
 

@@ -41,7 +41,7 @@ template <int R, int N> KERNEL void tiles(Index count, Index K, const Left &A, c
         const float *a = A.data + m * row, *b = B.data;
         UNROLL for (int r = 0; r < R; r++)
             UNROLL for (int n = 0; n < N; n += 16 / W) __builtin_prefetch(C.data + (m + r) * C.row + n * W, 1);
-        _Pragma("GCC unroll 2") for (Index left = K; left; left--) {
+        _Pragma("GCC unroll 4") for (Index left = K; left; left--) {
             if constexpr (R < N) {  // the registers hold the sums, the fewer of the factors, and one of the others
                 v numbers[R];
                 UNROLL for (int r = 0; r < R; r++) numbers[r] = all(a[r * row]);

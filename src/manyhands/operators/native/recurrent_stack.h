@@ -56,7 +56,8 @@ struct Weights {  // of one layer, by `Side`
     float *bias;
 };
 struct Totals {  // gradients of one layer from one part of the batch: [gates·hidden][whole vectors], and a row of sums
-    float *weight[2], *bias, *end;
+    float *weight[2], *bias;
+    Index *has_begun;  // false until a chunk has written them; later ones add
 };
 struct Buffers {  // for the rows of one chunk: their sums, and x and the h before them by `Side`
     float *sums, *operand[2];
@@ -82,6 +83,8 @@ struct Stack : Call {
     // A side's product fills `gates` blocks from this one on; the g-th of them is torch's gate number `gate(side, g)`.
     Index first_block(int side) const { return mode == GRU && side == HIDDEN; }
     Index gate(int side, Index g) const { return mode == GRU && side == INPUT ? (g + 2) % 3 : g; }
+    // Whether a weight's gradient is summed in torch's tensor, without `Totals`.
+    bool sums_in_place(Index layer, int side) const { return parts == 1 && width(layer, side) % W == 0; }
 
     Index time(Index position) const { return reverse ? last - 1 - position : first + position; }
     Index samples(Index t) const { return offsets ? offsets[t + 1] - offsets[t] : batch; }
@@ -150,8 +153,10 @@ private:
         return w;
     }
     Totals take_totals(Pieces &pieces, Index layer) const {
-        const auto matrix = [&](int side) { return pieces.take(gates * hidden * whole(width(layer, side), W)); };
-        return {{matrix(INPUT), matrix(HIDDEN)}, pieces.take(blocks * P), pieces.take(0)};
+        const auto matrix = [&](int side) {
+            return pieces.take(sums_in_place(layer, side) ? 0 : gates * hidden * whole(width(layer, side), W));
+        };
+        return {{matrix(INPUT), matrix(HIDDEN)}, pieces.take(blocks * P), (Index *)pieces.take(LINE)};
     }
     Buffers take_buffers(Pieces &pieces) const {
         const Index rows = chunk * ((batch + parts - 1) / parts);

@@ -73,16 +73,15 @@ class Arguments:
         return [x, *self.states, *self.weights]
 
     def operands(self) -> tuple[Tensor, Sequence[Tensor], Sequence[Tensor]]:
-        """The sequence with time first, the initial states in the order of its samples, and the weights."""
-        stack, x, states = self.stack, self.sequence, self.states
+        """The sequence with time first, any initial states in the order of its samples, and the weights."""
+        x, states = self.sequence, self.states
         if isinstance(x, PackedSequence):
             states, x = _permuted(states, x.sorted_indices), x.data
         elif x.dim() == 2:
             x, states = x.unsqueeze(1), [state.unsqueeze(1) for state in states]
         elif self.batch_first:
             x = x.transpose(0, 1)
-        shape = (stack.layers * stack.directions, stack.batch, stack.hidden)
-        return x, states or [self.weights[0].new_zeros(shape)] * stack.states, self.weights
+        return x, states, self.weights
 
     def result(self, y: Tensor, *states: Tensor) -> tuple[Any, Any]:
         """What torch's module returns."""

@@ -139,7 +139,7 @@ class Footprint:
 
     def _reserved_B(self, rows: int) -> int:
         stack = self.stack
-        # The state in work, the initial one (zeros, or sorted by length), the final one before it is joined or
+        # The state in work, the initial one sorted by length, the final one before it is joined or
         # unsorted, and their gradients.
         size_B = 6 * self.state_B
         if len(self._sweeps) > 1:

@@ -91,13 +91,28 @@ class Fused(Sweep):
         sizes = (list(GATES).index(stack.mode), stack.layers, stack.inputs, stack.hidden, stack.batch)
         self._fields = (*sizes, *divide(stack, algorithm, threads))
 
+    # The kernels leave the caches cold, and then each operator of torch's takes tens of microseconds.
+    def load(self, state: Tensor, parts: Sequence[Tensor | None]) -> None:
+        if any(part is not None for part in parts):
+            super().load(state, parts)
+        else:
+            ctypes.memset(state.data_ptr(), 0, state.nbytes)
+
+    def store(self, state: Tensor, parts: Sequence[Tensor | None]) -> None:
+        if self.width != self.stack.hidden:
+            super().store(state, parts)
+            return
+        for index, part in enumerate(parts):
+            if part is not None:
+                ctypes.memmove(part.data_ptr(), state.data_ptr() + index * part.nbytes, part.nbytes)
+
     def tape_size(self, rows: int) -> int:
         stack = self.stack
         return stack.layers * self.width * (stack.batch + rows * {"LSTM": 6, "GRU": 5}.get(stack.mode, 1))
 
     def scratch_size(self, rows: int, *, forward: bool, backward: bool) -> int:
         size: int = kernel("mh_recurrent_scratch", "p", "l")(ctypes.byref(_Call(*self._fields, forward, backward)))
-        return size + (rows * self.width if backward and self.stack.layers > 1 else 0)
+        return size + (self._between(rows) if backward else 0)
 
     def begin(self, operands: Operands, scratch: Tensor, *, forward: bool, backward: bool) -> None:
         weights = [weight.contiguous() for weight in operands.weights]
@@ -109,7 +124,7 @@ class Fused(Sweep):
             call.offsets = _array(self.stack.packed)
         if backward:
             call.gradients = self._table(operands.gradients)
-            call.between = call.scratch + scratch.itemsize * self.scratch_size(0, forward=forward, backward=True)
+            call.between = call.scratch + scratch.nbytes - scratch.itemsize * self._between(operands.rows)
         kernel("mh_recurrent_pack", "p")(ctypes.byref(call))
 
     def forward(self, steps: range, state: Tensor, y: Tensor | None, *, record: bool) -> None:
@@ -123,6 +138,10 @@ class Fused(Sweep):
     def finish(self) -> None:
         kernel("mh_recurrent_unpack", "p")(ctypes.byref(self._call))
 
+    def _between(self, rows: int) -> int:
+        """The end of the scratch, where gradients pass from layer to layer."""
+        return rows * self.width if self.stack.layers > 1 else 0
+
     def _run(self, name: str, steps: range, state: Tensor, y: Tensor | None) -> None:
         call = self._call
         call.first, call.last, call.state, call.y = steps.start, steps.stop, state.data_ptr(), _sequence(y)
@@ -132,7 +151,7 @@ class Fused(Sweep):
         """``Parameters`` for each layer."""
         if not self.stack.bias:
             tensors = [x for i in range(0, len(tensors), 2) for x in (*tensors[i : i + 2], None, None)]
-        return _array([address(x) or 0 for x in tensors])
+        return _array([0 if x is None else x.data_ptr() for x in tensors])
 
 
 def _array(numbers: Sequence[int]) -> ctypes.Array[ctypes.c_int64]:

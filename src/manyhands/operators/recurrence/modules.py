@@ -82,7 +82,7 @@ class Recurrent(Operator, nn.RNNBase):
             algorithm = self.algorithm_for(*inputs)
         method = Method(TORCH, 1) if algorithm in (TORCH, "triton") else Method(algorithm, torch.get_num_threads())
         methods = method.and_fewer_threads()
-        if self.algorithm == AUTO and algorithm != TORCH:  # the kernels hold three copies of the weights, torch none
+        if self.algorithm == AUTO and algorithm != TORCH:  # the kernels hold copies of the weights, torch none
             methods.append(Method(TORCH, 1))
         return fit(arguments.stack, methods, arguments.weights[0].itemsize, self.memory_B, self.memory_share)
 
@@ -224,7 +224,7 @@ def recurrent(model: Model, memory: str | float | None) -> Model:
 
 
 def _by_triton(stack: Stack, x: Tensor, initial: Sequence[Tensor], weights: Sequence[Tensor]) -> list[Tensor]:
-    finals = []
+    initial, finals = initial or stack.zeros(x), []
     for layer in range(stack.layers):
         if layer and stack.dropout:
             x = torch.dropout(x, stack.dropout, True)

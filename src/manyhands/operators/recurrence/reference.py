@@ -37,6 +37,7 @@ def reference(
 ) -> list[Tensor]:
     """The output and the final states. ``masks`` multiply the rows between layers."""
     sizes = [stop - start for start, stop in pairwise(stack.offsets)]
+    initial = initial or stack.zeros(x)
     rows, finals = x.flatten(0, -2), []
     for layer in range(stack.layers):
         if layer and masks is not None:

@@ -6,6 +6,8 @@ operators on each step of a GRU, a plain layer or a packed sequence, and its pro
 
 from __future__ import annotations
 
+import functools
+
 from manyhands.operators.recurrence.fused import divide
 from manyhands.operators.recurrence.stack import Stack
 
@@ -17,6 +19,7 @@ LEAST_UNITS = 2**14
 LARGE_STEP = 2**15
 
 
+@functools.lru_cache(maxsize=64)
 def gains(stack: Stack, threads: int, *, backward: bool) -> bool:
     """Whether the native kernels are clearly faster than torch."""
     is_plain = stack.mode.startswith("RNN")

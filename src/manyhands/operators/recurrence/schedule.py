@@ -21,10 +21,10 @@ from __future__ import annotations
 
 import functools
 from bisect import bisect_left
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from enum import Enum, auto
-from itertools import accumulate, islice
+from itertools import accumulate, dropwhile, islice, takewhile
 
 
 class Action(Enum):
@@ -47,11 +47,12 @@ class Schedule:
     forward_steps: int
 
     @classmethod
+    @functools.lru_cache(maxsize=64)
     def keeping_all(cls, steps: int) -> Schedule:
         """Ordinary backpropagation through time."""
         return cls(steps, steps, 0, steps)
 
-    @property
+    @functools.cached_property
     def blocks(self) -> int:
         """The number of blocks."""
         return -(-self.steps // self.tape_steps)
@@ -61,9 +62,21 @@ class Schedule:
         stop = self.steps - (self.blocks - 1 - number) * self.tape_steps
         return range(max(0, stop - self.tape_steps), stop)
 
+    def first_pass(self) -> Iterable[tuple[Action, int]]:
+        """The actions of forward, which visit every block once."""
+        if self.blocks == 1:
+            return (Action.LOAD, -1), (Action.RECORD, 0)
+        return takewhile(lambda pair: pair[0] is not Action.REVERSE, self.actions())
+
+    def remainder(self) -> Iterable[tuple[Action, int]]:
+        """The actions of backward."""
+        if self.blocks == 1:
+            return ((Action.REVERSE, 0),)
+        return dropwhile(lambda pair: pair[0] is not Action.REVERSE, self.actions())
+
     def actions(self) -> Iterator[tuple[Action, int]]:
-        """Each action with its slot or block. Those before the first `Action.REVERSE` visit every block once."""
-        reach = list(islice(_reaches(self.blocks), self.slots + 1)) if self.slots else []
+        """Each action with its slot or block."""
+        reach = list(islice(_reaches(self.blocks), self.slots + 1))
         stored = [0]  # the blocks whose starting states are at hand
         for end in range(self.blocks, 0, -1):
             if stored[-1] == end:

@@ -54,6 +54,10 @@ class Stack(NamedTuple):
         rest = [(sums, self.hidden), (sums,), (sums,)][: self.per_layer - 1]
         return [shape for i in range(self.layers) for shape in [(sums, self.width(i)), *rest] * self.directions]
 
+    def zeros(self, like: Tensor) -> list[Tensor]:
+        """The initial states where none are given."""
+        return [like.new_zeros(self.layers * self.directions, self.batch, self.hidden)] * self.states
+
     def groups(self) -> list[Stack]:
         """The layers that can pass through time together. A bidirectional layer needs all steps of the one below."""
         if self.directions == 1:
@@ -85,6 +89,19 @@ class Sweep(ABC):
     width: int
     #: Whether forward works on the tape even if no backward follows.
     needs_tape = False
+
+    def load(self, state: Tensor, parts: Sequence[Tensor | None]) -> None:
+        """Fill a state from h and c without padding. A missing one is zero."""
+        state.zero_()
+        for index, part in enumerate(parts):
+            if part is not None:
+                state[index, ..., : self.stack.hidden] = part
+
+    def store(self, state: Tensor, parts: Sequence[Tensor | None]) -> None:
+        """The opposite of `load`, into contiguous tensors."""
+        for index, part in enumerate(parts):
+            if part is not None:
+                part.copy_(state[index, ..., : self.stack.hidden])
 
     @abstractmethod
     def tape_size(self, rows: int) -> int:

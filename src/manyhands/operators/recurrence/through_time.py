@@ -13,9 +13,7 @@ import functools
 import sys
 import threading
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass
-from itertools import dropwhile, takewhile
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
@@ -73,8 +71,7 @@ def uncompiled(function: Callable[..., Any]) -> Callable[..., Any]:
     return call
 
 
-@dataclass(frozen=True)
-class _Kept:
+class _Kept(NamedTuple):
     """What forward leaves for backward."""
 
     tapes: Tensor | None  # by direction
@@ -85,7 +82,7 @@ class _Kept:
 class _Run:
     """One group of layers in one call. It holds no tensors.
 
-    ``inputs`` are x, the initial states and the weights; ``outputs`` are y and the final states.
+    ``inputs`` are x, the initial states if given, and the weights; ``outputs`` are y and the final states.
     """
 
     def __init__(self, stack: Stack, method: Method, schedule: Schedule | None, usage: Usage) -> None:
@@ -107,8 +104,9 @@ class _Run:
             new(stack.directions, self.schedule.slots, *state) if self.schedule.slots else None,
             new(stack.layers - 1, self.rows, stack.hidden) if stack.dropout else None,
         )
-        self.usage.kept_B += sum(x.nbytes for x in (kept.tapes, kept.slots, kept.masks) if x is not None)
-        outputs = [new(*inputs[0].shape[:-1], stack.width(1)), *(new(inputs[1].shape) for _ in range(stack.states))]
+        self.usage.kept_B += sum(x.nbytes for x in kept if x is not None)
+        final = (stack.layers * stack.directions, stack.batch, stack.hidden)
+        outputs = [new(*inputs[0].shape[:-1], stack.width(1)), *(new(final) for _ in range(stack.states))]
         for direction in range(stack.directions):
             _Direction(self, direction, inputs, kept).forward(outputs)
         return outputs, kept
@@ -122,7 +120,7 @@ class _Run:
         with self.lock:
             from_start, self.is_spent = self.is_spent, self.recomputes
             for direction in range(self.stack.directions):
-                actions = self.schedule.actions() if from_start else dropwhile(_is_forward, self.schedule.actions())
+                actions = self.schedule.actions() if from_start else self.schedule.remainder()
                 _Direction(self, direction, inputs, kept, gradients).backward(actions, doutputs)
         return gradients
 
@@ -135,13 +133,13 @@ class _Direction:
     ) -> None:
         stack = self.stack = run.stack
         self.run, self.direction, self.kept, self.gradients = run, direction, kept, gradients
-        self.initial = inputs[1 : 1 + stack.states]
+        self.initial = inputs[1 : _first_weight(stack, inputs)]
         self.sweep = run.method.sweep(stack)
-        self.state = inputs[-1].new_zeros(stack.states, stack.layers, stack.batch, self.sweep.width)
+        self.state = inputs[-1].new_empty(stack.states, stack.layers, stack.batch, self.sweep.width)
         passes = {"forward": not gradients or run.recomputes, "backward": bool(gradients)}
         scratch = self.state.new_empty(self.sweep.scratch_size(run.rows, **passes))
         run.usage.working_B = max(run.usage.working_B, scratch.nbytes)
-        first = 1 + stack.states + direction * stack.per_layer
+        first = 1 + len(self.initial) + direction * stack.per_layer
         own = slice(first, first + stack.layers * stack.per_layer)
         tape = None if kept.tapes is None else self._half(kept.tapes, 0)
         operands = Operands(bool(direction), run.rows, inputs[own], inputs[0], tape, kept.masks, gradients[own])
@@ -150,25 +148,22 @@ class _Direction:
     def forward(self, outputs: Sequence[Tensor]) -> None:
         """Fill its half of the outputs."""
         y = self._half(outputs[0], -1)
-        for action, number in takewhile(_is_forward, self.run.schedule.actions()):
+        for action, number in self.run.schedule.first_pass():
             self._do(action, number, y)
-        for own, final in self._pairs(self.state, outputs[1:]):
-            final.copy_(own)
+        self.sweep.store(self.state, self._halves(outputs[1:]))
 
     def backward(self, actions: Iterable[tuple[Action, int]], doutputs: Sequence[Tensor | None]) -> None:
         """Fill its part of the gradients."""
         dy = None if doutputs[0] is None else self._half(doutputs[0], -1)
-        dstate = torch.zeros_like(self.state) if self.run.recomputes else self.state
-        for own, dfinal in self._pairs(dstate, doutputs[1:]):
-            own.copy_(dfinal)
+        dstate = torch.empty_like(self.state) if self.run.recomputes else self.state
+        self.sweep.load(dstate, self._halves(doutputs[1:]))
         for action, number in actions:
             if action is Action.REVERSE:
                 self.sweep.backward(self._steps(number), dstate, dy, self.gradients[0])
             else:
                 self._do(action, number, None)
         self.sweep.finish()
-        for own, dinitial in self._pairs(dstate, self.gradients[1 : 1 + self.stack.states]):
-            dinitial.copy_(own)
+        self.sweep.store(dstate, self._halves(self.gradients[1 : 1 + len(self.initial)]))
 
     def _do(self, action: Action, number: int, y: Tensor | None) -> None:
         if action in (Action.ADVANCE, Action.RECORD):
@@ -179,8 +174,7 @@ class _Direction:
             if self.gradients:
                 self.run.usage.recomputed_cells += len(steps) * self.stack.layers
         elif number < 0:
-            for own, initial in self._pairs(self.state, self.initial):
-                own.copy_(initial)
+            self.sweep.load(self.state, self._halves(self.initial))
         else:
             assert self.kept.slots is not None
             slot = self.kept.slots[self.direction, number]
@@ -203,15 +197,12 @@ class _Direction:
     def _half(self, x: Tensor, dim: int) -> Tensor:
         return x if self.stack.directions == 1 else x.chunk(2, dim)[self.direction]
 
-    def _pairs(self, state: Tensor, outer: Sequence[Tensor | None]) -> list[tuple[Tensor, Tensor]]:
-        """The h and c of a sweep without padding, each beside its place in a tensor of the caller's."""
-        if self.sweep.width != self.stack.hidden:
-            state = state.narrow(-1, 0, self.stack.hidden)
-        return [(state[i], self._half(x, 0)) for i, x in enumerate(outer) if x is not None]
+    def _halves(self, states: Sequence[Tensor | None]) -> Sequence[Tensor | None]:
+        return states if self.stack.directions == 1 else [x if x is None else self._half(x, 0) for x in states]
 
 
-def _is_forward(step: tuple[Action, int]) -> bool:
-    return step[0] is not Action.REVERSE
+def _first_weight(stack: Stack, inputs: Sequence[Tensor]) -> int:
+    return len(inputs) - stack.layers * stack.directions * stack.per_layer
 
 
 class _ThroughTime(torch.autograd.Function):
@@ -220,16 +211,17 @@ class _ThroughTime(torch.autograd.Function):
         outputs, kept = run.forward(inputs, keep=True)
         ctx.run = run
         ctx.set_materialize_grads(False)
-        ctx.save_for_backward(*inputs, kept.tapes, kept.slots, kept.masks)
+        ctx.save_for_backward(*inputs, *kept)
         return tuple(outputs)
 
     @staticmethod
     @uncompiled
     def backward(ctx: Any, *doutputs: Tensor | None) -> tuple[Tensor | None, ...]:
         run, saved, wanted = ctx.run, ctx.saved_tensors, ctx.needs_input_grad[1:]
-        # Through .data, so that autograd does not take recomputation for a user's change of a saved tensor.
-        inputs, kept = saved[:-3], _Kept(*(x if x is None else x.data.contiguous() for x in saved[-3:]))
-        doutputs = tuple(x if x is None else x.to_dense().resolve_neg() for x in doutputs)
+        inputs, kept = saved[:-3], _Kept(*(x if x is None else x.contiguous() for x in saved[-3:]))
+        if run.recomputes:  # through .data, or autograd would take that for a user's change of a saved tensor
+            kept = _Kept(*(x if x is None else x.data for x in kept))
+        doutputs = tuple(x if x is None or is_plain(x) else x.to_dense().resolve_neg() for x in doutputs)
         is_readable = torch._C._has_storage if run.method.algorithm == TORCH else is_plain
         if not torch.is_grad_enabled() and all(x is None or is_readable(x) for x in doutputs):
             return None, *run.backward(inputs, kept, doutputs, wanted)
@@ -252,7 +244,8 @@ def _by_reference(
     with torch.enable_grad():
         # Views keep inputs apart that are the same tensor, or were computed from each other.
         inputs = [x.view_as(x) for x in inputs]
-        outputs = reference(stack, inputs[0], inputs[1 : 1 + stack.states], inputs[1 + stack.states :], masks)
+        first = _first_weight(stack, inputs)
+        outputs = reference(stack, inputs[0], inputs[1:first], inputs[first:], masks)
     gradients = iter(
         torch.autograd.grad(
             [y for y, dy in zip(outputs, doutputs, strict=True) if dy is not None],
