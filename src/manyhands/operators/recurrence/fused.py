@@ -31,6 +31,8 @@ TILE_ROWS = 4
 STEP_WORK, CALL_WORK = 2**15, 2**19
 #: Hidden units that a thread needs to fill the tiles of the product.
 LEAST_UNITS = 32
+#: With so many hidden units for each of a thread's samples, both ways to share a layer were about equally fast.
+UNITS_A_ROW = 64
 
 
 class Division(NamedTuple):
@@ -58,7 +60,7 @@ def divide(stack: Stack, algorithm: str, threads: int) -> Division:
     by_samples = min(threads, stack.batch)
     by_units = min(threads, stack.hidden // LEAST_UNITS, stack.batch * sums * stack.hidden // STEP_WORK)
     # By units, threads exchange every step's rows; by samples, each reads all weights. The smaller traffic wins.
-    if by_units > by_samples or (by_units == by_samples and stack.batch // by_samples * LEAST_UNITS < stack.hidden):
+    if by_units > by_samples or (by_units == by_samples and stack.batch // by_samples * UNITS_A_ROW < stack.hidden):
         threads, parts = by_units, 1
     else:
         threads = parts = by_samples

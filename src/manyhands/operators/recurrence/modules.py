@@ -117,7 +117,7 @@ class Recurrent(Operator, nn.RNNBase):
             return TORCH
         # Under a budget the alternative is torch step by step, not its fused kernels.
         is_budgeted = self.memory_B is not None and torch.is_grad_enabled()
-        if is_budgeted or gains(stack, threads, backward=torch.is_grad_enabled()):
+        if is_budgeted or gains(stack, backward=torch.is_grad_enabled()):
             return fastest_native(stack, threads)
         return TORCH
 

@@ -8,19 +8,19 @@ from __future__ import annotations
 
 import functools
 
-from manyhands.operators.recurrence.fused import divide
+from manyhands.operators.recurrence.fused import WIDE_UNITS, divide
 from manyhands.operators.recurrence.stack import Stack
 
 #: The steps that pay for a call's start; twice as many without backward, and twice again for a plain layer.
 LEAST_STEPS = 8
-#: Against oneDNN's LSTM, which has no cost for a step: the rows times units that pay for it on each thread.
+#: Against oneDNN's LSTM, which has no cost for a step: the rows times units that pay for it.
 LEAST_UNITS = 2**14
 #: From this batch times width on, a call is all large products, which torch computes equally fast.
 LARGE_STEP = 2**15
 
 
 @functools.lru_cache(maxsize=64)
-def gains(stack: Stack, threads: int, *, backward: bool) -> bool:
+def gains(stack: Stack, *, backward: bool) -> bool:
     """Whether the native kernels are clearly faster than torch."""
     is_plain = stack.mode.startswith("RNN")
     least_steps = LEAST_STEPS * (1 if backward else 2) * (2 if is_plain else 1)
@@ -29,16 +29,18 @@ def gains(stack: Stack, threads: int, *, backward: bool) -> bool:
     step = stack.batch * max(stack.hidden, stack.inputs)
     if stack.mode == "LSTM" and not stack.packed:
         together = stack.layers if stack.directions == 1 else 1
-        is_enough = stack.offsets[-1] * stack.hidden * together >= LEAST_UNITS * threads
+        is_enough = stack.offsets[-1] * stack.hidden * together >= LEAST_UNITS
         return is_enough and (stack.hidden <= 128 or 2 * step < LARGE_STEP) and step < LARGE_STEP
     return step < LARGE_STEP
 
 
 def fastest_native(stack: Stack, threads: int) -> str:
-    """``wavefront`` if it keeps more threads busy than ``fused``, which loses about a tenth to sharing."""
+    """``wavefront`` if it keeps more threads busy than ``fused``, which loses a little to sharing."""
     if min(threads, stack.layers) == 1 or stack.directions == 2:
         return "fused"
     wave, layered = divide(stack, "wavefront", threads), divide(stack, "fused", threads)
+    if stack.hidden >= WIDE_UNITS and layered.threads >= wave.threads:  # a whole layer overflows one core's cache
+        return "fused"
     tasks = wave.parts * stack.layers * -(-stack.steps // wave.chunk)
     turns = max(tasks / wave.threads + wave.threads / wave.parts - 1, stack.layers - 1 + stack.steps / wave.chunk)
-    return "wavefront" if wave.is_wavefront and tasks / turns > max(1, 0.9 * layered.threads) else "fused"
+    return "wavefront" if wave.is_wavefront and tasks / turns > max(1, 0.95 * layered.threads) else "fused"
