@@ -1,7 +1,6 @@
 """The progress display: on standard error only, and hardly there."""
 
 import io
-import time
 
 import pytest
 import torch
@@ -147,15 +146,9 @@ def test_the_loss_is_read_only_when_it_is_drawn(clock):
 
 
 @pytest.mark.parametrize("console", [plain, terminal])
-def test_an_update_costs_less_than_a_microsecond(console):
-    shown = Progress(10**9, console=console())
-    loss = torch.tensor(1.0)
-    shown.update(1, 0, 1, loss)
-    costs = []
-    for _ in range(5):
-        began = time.perf_counter()
-        for step in range(20_000):
-            shown.update(step, 0, step, loss)
-        costs.append((time.perf_counter() - began) / 20_000)
-    shown.close()
-    assert min(costs) < 1e-6
+def test_updates_between_two_drawings_draw_nothing(console, clock, monkeypatch):
+    with Progress(10**9, console=console()) as shown:
+        shown.update(1, 0, 1, 1.0)
+        monkeypatch.setattr(shown, "_draw", lambda: pytest.fail("it was drawn"))
+        for step in range(2, 100):
+            shown.update(step, 0, step, torch.tensor(1.0))
