@@ -21,7 +21,7 @@ class Residual(nn.Module):
 class RowReader(nn.Module):
     def __init__(self, inputs=(1, 8, 8), kind="GRU"):
         super().__init__()
-        self.cells, self.last = getattr(nn, kind)(inputs[-1], 32, 2, batch_first=True), nn.Linear(32, 10)
+        self.cells, self.last = getattr(nn, kind)(inputs[-1], 128, 2, batch_first=True), nn.Linear(128, 10)
 
     def forward(self, x):
         return self.last(self.cells(x[:, 0], hx=None)[0][:, -1])

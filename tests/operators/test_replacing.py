@@ -15,6 +15,7 @@ from manyhands.errors import BadInput
 from manyhands.operators import library
 from manyhands.operators.layer_calls import LayerCall
 from manyhands.operators.operator import Operator
+from manyhands.simulation import timing
 from tests.operators.models import Residual, RowReader, images
 
 pytestmark = pytest.mark.skipif(library.load() is None, reason="needs the native library")
@@ -34,7 +35,8 @@ def used(monkeypatch):
         return outputs
 
     monkeypatch.setattr(Operator, "__call__", call)
-    return names
+    with timing.threads(1):  # the rules ask for more work the more threads there are
+        yield names
 
 
 @pytest.mark.parametrize("factory", MODELS)
@@ -103,7 +105,7 @@ def test_the_native_engine_uses_operators_where_there_is_no_chain(factory, used)
     model = factory()
     eager = trained(copy.deepcopy(model), engine="eager", workers=1)
     assert not used
-    native = trained(model, engine="native", workers=1)
+    native = trained(model, engine="native", workers=1, threads=1)
     assert set(used) - {"torch"}
     torch.testing.assert_close(native.state_dict(), eager.state_dict())
     assert not any(isinstance(m, Operator) or m._forward_pre_hooks for m in (*model.modules(), *native.modules()))

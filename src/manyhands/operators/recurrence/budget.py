@@ -14,14 +14,12 @@ sample had the full length. A module that is called twice before backward takes 
 from __future__ import annotations
 
 import math
-import re
 from collections.abc import Sequence
 from dataclasses import dataclass
 from fractions import Fraction
 
-from manyhands.cluster.figure import UNITS
+from manyhands.cluster.figure import quantity
 from manyhands.errors import BadInput
-from manyhands.number_checks import is_positive
 from manyhands.operators.operator import TORCH
 from manyhands.operators.recurrence.fused import Fused
 from manyhands.operators.recurrence.schedule import Schedule, best, least_for_two_passes
@@ -31,15 +29,9 @@ from manyhands.operators.recurrence.stepwise import Stepwise
 
 def to_bytes(memory: str | float) -> int:
     """``"64MB"``, ``"1.5 GiB"`` or a number of bytes."""
-    units = {unit: int(factor) for unit, (measures, factor) in UNITS.items() if measures == "size"}
-    match = re.fullmatch(r"\s*(\d+\.?\d*|\.\d+)\s*(\w+)\s*", memory) if isinstance(memory, str) else None
-    size = int(Fraction(match[1]) * units[match[2]]) if match and match[2] in units else memory
-    if not is_positive(size) or size < 1:
-        raise BadInput(
-            f"memory={memory!r} is not a size. Give a positive number of bytes, or text with one of the units "
-            f"{', '.join(units)}, e.g. '64MB'."
-        )
-    return int(size)
+    if (size := round(quantity("memory", memory, "64MB"))) < 1:
+        raise BadInput(f"memory={memory!r}: it must be at least one byte, e.g. 64MB.")
+    return size
 
 
 @dataclass(frozen=True)

@@ -220,7 +220,13 @@ def recurrent(model: Model, memory: str | float | None) -> Model:
     for module, own in zip(modules.values(), gates, strict=True):
         module.__class__ = operators.get(type(module), type(module))
         module.memory_B, module.memory_share, module.usage = memory_B, Fraction(own, sum(gates)), None
+        module.is_temporary &= memory is None
     return model
+
+
+vars(recurrent)["paper"] = Reference(
+    "Gruslys et al.", "Memory-Efficient Backpropagation Through Time", 2016, "arXiv:1606.03401", survey="IV"
+)
 
 
 def _by_triton(stack: Stack, x: Tensor, initial: Sequence[Tensor], weights: Sequence[Tensor]) -> list[Tensor]:
