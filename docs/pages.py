@@ -46,7 +46,10 @@ def on_page_markdown(markdown: str, **_: Any) -> str:
 
 def library() -> str:
     """The public names, as their docstrings tell them."""
-    names = [*FIRST, *(name for name in manyhands.__all__ if name not in (*FIRST, "operators") and not name.startswith("_"))]
+    names = [
+        *FIRST,
+        *(name for name in manyhands.__all__ if name not in (*FIRST, "operators") and not name.startswith("_")),
+    ]
     parts = ["# Library", "## manyhands"]
     parts += [f"::: manyhands.{name}" + "\n    options: {members: false}" * (name != "LoopWorker") for name in names]
     parts += ["## manyhands.operators"]

@@ -182,7 +182,7 @@ def test_the_least_budget_that_is_named_is_the_least(algorithm, steps):
 
 @pytest.mark.parametrize("memory", ["64", "64 ms", "much", "-1MB", "0MB", 0, 0.5, True, float("inf"), float("nan"), []])
 def test_what_is_no_size_is_refused(memory):
-    with pytest.raises(BadInput, match="e.g. 64MB"):
+    with pytest.raises(BadInput, match="it must be"):
         GRU(2, 2, memory=memory)
 
 
