@@ -2,7 +2,7 @@
 
 import pytest
 
-from manyhands.operators.tuning import measuring, stored
+from manyhands.operators.tuning import deadline, measuring, stored
 from manyhands.operators.tuning.knapsack import Cost
 
 
@@ -10,6 +10,7 @@ from manyhands.operators.tuning.knapsack import Cost
 def cache(tmp_path, monkeypatch):
     monkeypatch.setattr(stored, "cache", lambda name: tmp_path / name)
     monkeypatch.setattr(measuring, "TURNS", 1)
+    monkeypatch.setattr(deadline, "CONFIRMING_RUNS", 50)
     return tmp_path / "operators"
 
 

@@ -201,6 +201,12 @@ def test_a_deadline_that_cannot_be_met_says_what_is_missing(timed_model, seconds
     assert cure in result.missing
 
 
+def test_a_setting_that_was_in_time_by_luck_is_not_taken(timed_model, monkeypatch):
+    calls, (model, x) = itertools.count(), timed_model
+    monkeypatch.setattr(measuring, "seconds_of", lambda work: work() * (1 if next(calls) < 3 * deadline.RUNS else 1.5))
+    assert mh.operators.meet_deadline(model, x[:4], deadline=25).best.batch_size == 2
+
+
 def command(text):
     return main(["operators", "-q", *text.split()])
 

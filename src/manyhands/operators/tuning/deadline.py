@@ -4,7 +4,8 @@
 
 Batch sizes double until one is late; then the gap to it is halved twice. At each size the layers' algorithms are chosen
 by `choosing`, and the whole model is timed with them. Layers lose precision where that is faster; while the accuracy is
-too low, the one that harms it most alone gets its precision back.
+too low, the one that harms it most alone gets its precision back. The best setting must then pass a longer
+measurement, or the next best is taken.
 
 The idea is that of Song et al. 2017, who trade accuracy by leaving out outputs of convolutions; here it is by 8 bits.
 The time is that of one batch, without the wait until the batch is full.
@@ -36,6 +37,8 @@ from manyhands.operators.tuning.choosing import Measurements, TooLittleWorkspace
 IN_TIME = 0.95
 #: A model is timed `RUNS` times, but only `FEWEST_RUNS` times if it is always twice too slow.
 RUNS, FEWEST_RUNS = 40, 5
+#: The best setting is timed again, this often or this long: a shared host changes its speed within seconds.
+CONFIRMING_RUNS, CONFIRMING_S = 1000, 5.0
 
 
 @dataclass(frozen=True)
@@ -122,9 +125,14 @@ def meet_deadline(
             return min(tried[-1].p95_s, 2 * tried[-1].median_s) <= deadline_s
 
         search_sizes(is_in_time, most)
-        in_time = [setting for setting in tried if setting.p95_s <= deadline_s]
-        best = max(in_time, key=lambda setting: setting.samples_per_s, default=tried[0])
-        missing = "" if in_time else _missing(trials, best, deadline_s)
+        for i in sorted(range(len(tried)), key=lambda i: -tried[i].samples_per_s):
+            if tried[i].p95_s <= deadline_s:
+                best = tried[i] = trials.timed(tried[i].batch_size, tried[i].tuning, deadline_s, CONFIRMING_RUNS)
+                if best.p95_s <= deadline_s:
+                    break
+        else:
+            best = tried[0]
+        missing = "" if best.p95_s <= deadline_s else _missing(trials, best, deadline_s)
         return Inference(deadline_s, best, sorted(tried, key=lambda s: s.batch_size), trials.accuracy({}), missing)
 
 
@@ -181,20 +189,27 @@ class _Trials:
         self._accuracies: dict[frozenset[tuple[str, str]], float] = {}
 
     def setting(self, batch_size: int, allowed_loss: float | None, deadline_s: float) -> Setting:
-        inputs = tree_map_only(Tensor, lambda x: x[:batch_size].clone(), self._inputs)
-        measurements = Measurements(self._with({}), inputs, fresh=self._fresh)
+        measurements = Measurements(self._with({}), self._batch(batch_size), fresh=self._fresh)
         if batch_size == 1:
             _check_one_sample(measurements)
         tuning = (
             measurements.choose(self._limit_B) if allowed_loss is None else self._within(measurements, allowed_loss)
         )
-        model = self._with(tuning.algorithms)
+        return self.timed(batch_size, tuning, deadline_s, RUNS)
+
+    def timed(self, batch_size: int, tuning: Tuning, deadline_s: float, runs: int) -> Setting:
+        model, inputs = self._with(tuning.algorithms), self._batch(batch_size)
         model(*inputs)  # the first call rounds the weights
         times: list[float] = []
-        while len(times) < FEWEST_RUNS or (len(times) < RUNS and min(times) < 2 * deadline_s):
+        for run in range(1, runs + 1):
             times.append(measuring.seconds_of(lambda: model(*inputs)))
+            if (run == FEWEST_RUNS and min(times) > 2 * deadline_s) or (run >= RUNS and sum(times) > CONFIRMING_S):
+                break
         p95_s = sorted(times)[math.ceil(IN_TIME * len(times)) - 1]
         return Setting(batch_size, tuning, statistics.median(times), p95_s, self.accuracy(_approximations(tuning)))
+
+    def _batch(self, size: int) -> Any:
+        return tree_map_only(Tensor, lambda x: x[:size].clone(), self._inputs)
 
     def _within(self, measurements: Measurements, allowed_loss: float) -> Tuning:
         allowed = set(measurements.calls)
