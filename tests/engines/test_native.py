@@ -260,7 +260,7 @@ def assert_torchs(make, reason, caplog, **options):
     """The very bits of torch, or nearly those where the note says that parts of a sequence are native; one note."""
     eager = Run(make, "eager", **options)
     caplog.clear()
-    with caplog.at_level(logging.WARNING, "manyhands.partition.checked"):
+    with caplog.at_level(logging.INFO, "manyhands.partition.checked"):
         native = Run(make, "native", **options)
     (note,) = (r.getMessage() for r in caplog.records if r.name == "manyhands.partition.checked")
     off = 1e-4 if "of its modules are native" in note else 0

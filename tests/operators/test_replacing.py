@@ -124,6 +124,27 @@ def test_operators_are_predicted_and_simulated(factory, by_user):
     assert isinstance(model.last, Operator) == by_user
 
 
+class Remembering(RowReader):
+    """Carries its state from batch to batch, so it takes one size of batch only."""
+
+    def __init__(self):
+        super().__init__()
+        self.state = torch.zeros(2, 16, 128)
+
+    def forward(self, x):
+        y, state = self.cells(x[:, 0], self.state)
+        self.state = state.detach()
+        return self.last(y[:, -1])
+
+
+@pytest.mark.parametrize("engine", ["auto", "native"])
+@pytest.mark.parametrize("factory", [Remembering, lambda: nn.Sequential(Remembering())])
+def test_trying_an_engine_does_not_disturb_a_model_with_a_state(engine, factory, caplog):
+    task = mh.Task(model=factory, data=(images(32), torch.arange(32) % 10), batch_size=16, steps=10)
+    torch.testing.assert_close(*(mh.train(task, mh.Plan(workers=1, engine=e)).state for e in (engine, "eager")))
+    assert "engine=" not in caplog.text
+
+
 def test_the_engine_drops_an_algorithm_that_disagrees_with_torch(monkeypatch):
     monkeypatch.setattr(LayerCall, "agrees", lambda call, algorithm: False)
     use_operators(model := RowReader())

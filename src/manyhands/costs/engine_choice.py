@@ -130,7 +130,11 @@ def choose(task: Task, plan: Decided, model: nn.Module, splits: Splits) -> Choic
     key = _key(task, plan, model, splits)
     if key not in _CHOSEN:
         candidates = [engine for engine in CANDIDATES if not refusal(engine, task, model, splits)]
-        choices = [_trial(task, plan, model, splits, steps, engine) for engine in candidates]
+        try:
+            choices = [_trial(task, plan, model, splits, steps, engine) for engine in candidates]
+        except Exception as e:  # the model may not take the trial's small batches; the run reports a real fault
+            log.info("%s keeps eager: native could not be tried (%s: %s)", CHOSEN, type(e).__name__, e)
+            choices = []
         if None in choices:  # the run is too short for a trial; a longer one may not be
             return Choice()
         _CHOSEN[key] = next((choice for choice in choices if choice is not None and choice.engine != EAGER), Choice())
@@ -185,11 +189,7 @@ def _trial(task: Task, plan: Decided, model: nn.Module, splits: Splits, steps: i
     """Chooses between ``engine`` and eager by a trial; None if a run of ``steps`` steps is too short for it."""
     share = largest_share(task, plan, len(splits.train))
     with _worker_settings(plan.threads):
-        try:
-            eager, other = (_Steps(task, plan, model, name) for name in (EAGER, engine))
-        except Exception as e:  # a run with this engine reports what is wrong
-            log.info("%s keeps eager: %s could not be tried (%s: %s)", CHOSEN, engine, type(e).__name__, e)
-            return Choice()
+        eager, other = (_Steps(task, plan, model, name) for name in (EAGER, engine))
         inputs, target = splits.train.rows(torch.arange(share))
 
         def first(rows: int) -> Batch:
@@ -201,7 +201,7 @@ def _trial(task: Task, plan: Decided, model: nn.Module, splits: Splits, steps: i
         run_s = steps * step_s
         if 2 * FEWEST * min(step_s, LONGEST_STEP_S) > PART_OF_RUN * run_s:
             return None
-        batch = first(max(int(share * min(1.0, LONGEST_STEP_S / step_s)), 1))
+        batch = first(max(int(share * min(1.0, LONGEST_STEP_S / step_s)), min(share, 2)))
         other.settle(batch)
         step_s = eager.seconds(batch)
         timed = by_turns(lambda: eager(batch), lambda: other(batch), step_s, min(BUDGET_S, PART_OF_RUN * run_s))

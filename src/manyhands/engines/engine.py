@@ -10,6 +10,10 @@ from typing import Any, ClassVar, Protocol
 from torch import Tensor, nn
 
 
+class Remark(str):
+    """A reason from `WholeStep.prepare` that is no warning, because the engine has another way to gain."""
+
+
 class WholeStep(Protocol):
     """Forward, loss and backward as one program."""
 

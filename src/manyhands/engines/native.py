@@ -20,7 +20,7 @@ from typing import Any, ClassVar
 import torch
 from torch import Tensor, nn
 
-from manyhands.engines.engine import Engine, Program
+from manyhands.engines.engine import Engine, Program, Remark
 from manyhands.engines.lowering import lower
 from manyhands.engines.native_loss import NativeLoss, native_loss
 from manyhands.engines.native_outputs import NativeOutputs
@@ -49,8 +49,8 @@ class Native(Engine):
             return ""
         try:
             native_loss(loss, logarithms=lower(model, inputs).logarithms)
-        except Unfit as e:
-            return "" if Parts(model).prepare(inputs) or has_layers_that_gain(model) else str(e)
+        except (Unfit, TypeError) as e:  # a model that returns its loss lacks the target here
+            return "" if has_layers_that_gain(model) or Parts(model).prepare(inputs) else str(e)
         return ""
 
     def start(self, model: nn.Module, loss: Any) -> Program:
@@ -83,11 +83,13 @@ class NativeStep:
             lowered = lower(self._model, inputs)
             self._rule = native_loss(self._loss, logarithms=lowered.logarithms)
             self._chain = Chain(lowered.layers, lowered.shape)
-        except (Unfit, ValueError) as e:
+        except (Unfit, TypeError, ValueError) as e:
             modules = self._parts.prepare(inputs)
             reason = f"{e}; {modules} of its modules are native all the same" if modules else str(e)
-            operators = use_operators(self._model, self._parts.covered)
-            return f"{reason}; single layers are native where that gains" if operators else reason
+            use_operators(self._model, self._parts.covered)
+            if has_layers_that_gain(self._model):
+                return Remark(f"{reason}; single layers are native where that gains")
+            return reason
         self._shape, self._outputs = tuple(inputs.shape[1:]), lowered.outputs[0]
         self._evaluated.prepare(lowered, self._shape)
         self._dropouts = [layer for layer in lowered.layers if layer.kind == "dropout"]

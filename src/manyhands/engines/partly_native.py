@@ -16,6 +16,7 @@ from torch import Tensor, nn
 from manyhands.engines.lowering import Lowered, has_hooks, lower, restoring
 from manyhands.engines.torch_functions import Unfit
 from manyhands.operators.chain import Chain, addresses, draw_dropout
+from manyhands.operators.layer_calls import working_copy
 
 #: Greatest difference that near-ties and rounding may make, as a part of the norm of a run's outputs or gradients.
 ALIKE = 0.05
@@ -51,9 +52,12 @@ class Parts:
         with restoring(self._model):
             calls = []  # whether each module is native, the module, and its inputs
             for module in _modules(self._model):
-                calls.append((_is_native(module, x), module, x))
-                with torch.no_grad():
-                    x = module(x)
+                calls.append((native := _is_native(module, x), module, x))
+                try:
+                    with torch.no_grad():
+                        x = (module if native else working_copy(module))(x)  # it may keep a state
+                except Exception:  # it takes only whole batches; the step reports a real fault
+                    return 0
             for native, group in itertools.groupby(calls, lambda call: call[0]):
                 _, modules, their_inputs = zip(*group, strict=True)
                 if native and (run := _run(modules, their_inputs[0])):

@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 
 from manyhands.contract import Batch, rows_of
-from manyhands.engines.engine import WholeStep
+from manyhands.engines.engine import Remark, WholeStep
 
 log = logging.getLogger(__name__)
 
@@ -76,7 +76,9 @@ class CheckedStep:
         """Compute a batch both ways. Use the engine's gradients if they agree with torch's, otherwise torch's."""
         why = self._step.prepare(batch.inputs) if not self._tries else ""
         if why:
-            self._give_up(f"torch computes this model, since {why}")
+            self._give_up(
+                f"torch computes this model, since {why}", logging.INFO if isinstance(why, Remark) else logging.WARNING
+            )
             return by_torch()
         self._covers = all(id(p) in self._step.written for p in self._parameters)
         self._tries += 1
@@ -109,7 +111,7 @@ class CheckedStep:
         )
         return near and abs(float(loss) - float(expected_loss)) <= LOSS * (1e-3 + abs(float(expected_loss)))
 
-    def _give_up(self, why: str) -> None:
+    def _give_up(self, why: str, level: int = logging.WARNING) -> None:
         self.given_up = True
         if self._warns:
-            log.warning("engine=%s: %s", self._engine, why)
+            log.log(level, "engine=%s: %s", self._engine, why)
