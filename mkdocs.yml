@@ -26,6 +26,7 @@ nav:
       - Strategies: strategies.md
       - Cutting: cutting.md
       - Compression: compression.md
+      - Operators: operators.md
       - Costs: costs.md
       - Machines: machines.md
       - Studies: studies.md
