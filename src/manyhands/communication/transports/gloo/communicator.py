@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import socket
 import time
 from collections.abc import Collection, Sequence
 from contextlib import suppress
@@ -17,19 +18,23 @@ from manyhands.communication.transports.external import Pending
 from manyhands.communication.transports.gloo import Gloo
 from manyhands.communication.transports.gloo.listener import Listener
 from manyhands.communication.transports.gloo.notices import Notices
+from manyhands.communication.transports.torch_distributed.addresses import LOOPBACK
 from manyhands.communication.transports.torch_distributed.communicator import (
     FIRST_OWN_TAG,
     LAST_OWN_TAG,
     TorchCommunicator,
     dist,
 )
-from manyhands.errors import PeerLost
+from manyhands.errors import BadInput, CommunicationError, PeerLost
 
 #: Time allowed per member to connect a group. Connecting takes 10 ms for 2 ranks on one host that have a core each.
 #: Every member connects to every other, and where there are more members than cores they take turns, beside other work
 #: of the host; so this is a hundred times what two ranks need. The others wait that long only if a member dies between
 #: arriving and connecting.
 CONNECTED_S_PER_MEMBER = 1.5
+#: Added for the first connections between hosts: TCP repeats a lost request after 1, 3 and 7 s. The run's own deadline
+#: may be half an hour, and a rank that nobody can reach waits five times as long as gloo is told (torch 2.13).
+NETWORK_S = 10.0
 
 
 class GlooCommunicator(TorchCommunicator):
@@ -165,14 +170,40 @@ class GlooCommunicator(TorchCommunicator):
     def _connect(self) -> Any:
         gloo = dist.ProcessGroupGloo
         options = gloo._Options()
-        # With several hosts: the interface of the host's name, or those in GLOO_SOCKET_IFNAME. Gloo does not read that
-        # variable itself when devices are given.
-        interfaces = os.environ.get("GLOO_SOCKET_IFNAME", "")
+        options._devices = self._network_devices()
+        connect_s = self.timeout_s
+        if self._address and not self._one_host and self._world is self:  # all ranks have just met
+            connect_s = min(connect_s, NETWORK_S + CONNECTED_S_PER_MEMBER * self.size)
+        options._timeout = timedelta(seconds=connect_s)
+        backend = gloo(self._store, self.rank, self.size, options)
+        backend._set_default_timeout(timedelta(seconds=self.timeout_s))
+        return backend
+
+    def _network_devices(self) -> list[Any]:
+        """Where this rank listens. Gloo does not read GLOO_SOCKET_IFNAME itself when devices are given."""
+        gloo = dist.ProcessGroupGloo
         if self._one_host:
-            options._devices = [gloo.create_device(hostname="127.0.0.1")]
-        elif interfaces:
-            options._devices = [gloo.create_device(interface=name) for name in interfaces.split(",")]
-        else:
-            options._devices = [gloo.create_default_device()]
-        options._timeout = timedelta(seconds=self.timeout_s)
-        return gloo(self._store, self.rank, self.size, options)
+            return [gloo.create_device(hostname=LOOPBACK)]
+        if not (interfaces := os.environ.get("GLOO_SOCKET_IFNAME")):
+            return [gloo.create_device(hostname=self._address) if self._address else gloo.create_default_device()]
+        try:
+            return [gloo.create_device(interface=name) for name in interfaces.split(",")]
+        except (RuntimeError, ValueError):
+            raise BadInput(
+                f"GLOO_SOCKET_IFNAME={interfaces}: it lists full names of network interfaces that have an address. "
+                f"Leave it out, or choose from {_interfaces()}."
+            ) from None
+
+    def _not_connected(self, e: RuntimeError, seconds: float) -> CommunicationError:
+        if self._one_host or self._world is not self:  # the network is known to work
+            return super()._not_connected(e, seconds)
+        where = os.environ.get("GLOO_SOCKET_IFNAME") or self._address or "the address of its host's name"
+        return CommunicationError(
+            f"rank {self.rank}, which listens on {where}, met the other ranks but could not connect to them. Unless "
+            "one has failed, set GLOO_SOCKET_IFNAME on each host to the network interface that leads to the others "
+            f"(here: {_interfaces()}), and check that no firewall closes TCP ports between them."
+        )
+
+
+def _interfaces() -> str:
+    return ", ".join(name for _, name in socket.if_nameindex())

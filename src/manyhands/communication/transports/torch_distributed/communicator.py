@@ -31,7 +31,7 @@ import weakref
 from abc import abstractmethod
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, closing, contextmanager
+from contextlib import AbstractContextManager, closing, contextmanager, suppress
 from datetime import timedelta
 from pathlib import Path
 from typing import Any, ClassVar, Self
@@ -43,10 +43,10 @@ from torch import Tensor
 from manyhands.communication.communicator import Bulletin, GatherRows, Received, Work, wrong_length
 from manyhands.communication.reduction import coefficients, reduce_into, slices
 from manyhands.communication.transports.external import ExternalCommunicator, Pending
-from manyhands.communication.transports.torch_distributed import TorchTransport, local_rows, slurm
+from manyhands.communication.transports.torch_distributed import TorchTransport, local_rows, meeting
 from manyhands.communication.transports.torch_distributed.bulletin import StoreBulletin
 from manyhands.communication.transports.torch_distributed.framing import frame, unframe
-from manyhands.errors import BadInput, CommunicationError, DeadlineExceeded, Deadlock
+from manyhands.errors import BadInput, CommunicationError, Deadlock
 
 #: Tags from here on are reserved, one for each successive exchange; the user's are lower. No message has the first.
 FIRST_OWN_TAG = 2**30
@@ -74,11 +74,13 @@ class TorchCommunicator(ExternalCommunicator):
         *,
         timeout_s: float = 60.0,
         one_host: bool = False,
+        address: str = "",
         device: torch.device | None = None,
         within: tuple[TorchCommunicator, Sequence[int]] | None = None,
     ) -> None:
         super().__init__(rank, size, timeout_s=timeout_s, within=within)
         self._store, self._one_host, self._device = store, one_host, device or torch.device("cpu")
+        self._address = address  # at which other hosts reach this one; empty: unknown
         self._exchanges = self._splits = self._gathers_aside = self._side_channels = 0
         self._to_myself: dict[int, deque[Tensor]] = defaultdict(deque)
         # A backend that still exists when the interpreter ends sometimes kills the process ("terminate called without
@@ -106,30 +108,10 @@ class TorchCommunicator(ExternalCommunicator):
     @classmethod
     def join_launcher(cls, *, timeout_s: float = 60.0) -> Self:
         """Meet where the variables of torchrun or srun say, or through an initialised group's store."""
-        missing = [name for name in ("RANK", "WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT") if name not in os.environ]
-        task = slurm.this_task() if missing else None
-        if dist.is_initialized():
-            store, rank, size = dist.distributed_c10d._get_default_store(), dist.get_rank(), dist.get_world_size()
-        elif task is not None:
-            store, rank, size = slurm.store_of(task, timeout_s), task.rank, task.size
-        elif missing:
-            raise BadInput(
-                f"transport {cls.transport}: joining a launcher needs the variables that torchrun sets, and "
-                f"{', '.join(missing)} {'is' if len(missing) == 1 else 'are'} not set. "
-                "Start it with: torchrun --nproc-per-node N SCRIPT."
-            )
-        else:
-            try:
-                store, rank, size = next(dist.rendezvous("env://", timeout=timedelta(seconds=timeout_s)))
-            except RuntimeError as e:
-                rank = int(os.environ["RANK"])
-                raise DeadlineExceeded(rank, "the launcher's store", None, timeout_s, "join") from e
-        device = cls._place(int(os.environ.get("LOCAL_RANK", task.local_rank if task else rank)))
-        # A process may join again after it has closed: the ranks then meet under a new name.
-        round_ = store.add(f"manyhands/{cls.transport}/{rank}", 1)
-        store = dist.PrefixStore(f"manyhands/{cls.transport}/{round_}", store)
-        one_host = task.one_host if task else os.environ.get("LOCAL_WORLD_SIZE") == str(size)
-        return cls(store, rank, size, timeout_s=timeout_s, one_host=one_host, device=device)
+        me = meeting.this_rank(cls.transport, timeout_s)
+        device = cls._place(me.local_rank)
+        store, address = meeting.meet(me, timeout_s)
+        return cls(store, me.rank, me.size, timeout_s=timeout_s, one_host=me.one_host, address=address, device=device)
 
     @classmethod
     @abstractmethod
@@ -146,9 +128,14 @@ class TorchCommunicator(ExternalCommunicator):
             self._store.set(f"here/{self.rank}", "")
             return self._connect()
         except RuntimeError as e:
-            missing = [r for r in range(self.size) if not self._store.check([f"here/{r}"])]
-            seconds = time.perf_counter() - t0
-            raise (self._late("join", seconds, missing) if missing else self._error_for(e, "join", seconds)) from e
+            missing, seconds = [], time.perf_counter() - t0
+            with suppress(RuntimeError):  # the store may have ended with rank 0
+                missing = [r for r in range(self.size) if not self._store.check([f"here/{r}"])]
+            raise (self._late("join", seconds, missing) if missing else self._not_connected(e, seconds)) from e
+
+    def _not_connected(self, e: RuntimeError, seconds: float) -> CommunicationError:
+        """The error for ranks that have all come but could not connect."""
+        return self._error_for(e, "join", seconds)
 
     @property
     def _backend(self) -> Any:
@@ -332,6 +319,7 @@ class TorchCommunicator(ExternalCommunicator):
             len(members),
             timeout_s=timeout_s or self.timeout_s,
             one_host=self._one_host,
+            address=self._address,
             device=self._device,
             within=(self, members),
         )

@@ -16,12 +16,12 @@ from typing import Any
 
 import torch.distributed
 
+from manyhands.communication.transports.torch_distributed.addresses import LOOPBACK
 from manyhands.errors import BadInput, DeadlineExceeded
 
 #: Untyped, because its type hints leave out the stores.
 dist: Any = torch.distributed
 
-LOOPBACK = "127.0.0.1"
 #: Below torchrun's ports and those that Linux gives to outgoing connections. Their number is prime, so that jobs with
 #: near numbers get different ones.
 PORTS = range(15_000, 15_000 + 10_007)
@@ -75,7 +75,8 @@ def store_of(task: Task, timeout_s: float) -> Any:
     try:
         store = dist.TCPStore(task.host, task.port, timeout=timedelta(seconds=timeout_s))
     except RuntimeError as e:
-        raise DeadlineExceeded(task.rank, f"rank 0 at {task.host}:{task.port}", None, timeout_s, "join") from e
+        hint = "" if task.one_host else " (set MASTER_ADDR if its host has another name on the network)"
+        raise DeadlineExceeded(task.rank, f"rank 0 at {task.host}:{task.port}{hint}", None, timeout_s, "join") from e
     return dist.PrefixStore(task.step, store)  # so that the tasks of two steps with the same port never mix
 
 

@@ -1,0 +1,55 @@
+"""The address at which other hosts reach this one.
+
+Gloo takes the address of the host's name, but Debian and Ubuntu map that name to 127.0.1.1. Then the routing table
+decides: the address is the one from which this host reaches the launcher's store or, if that is here, another rank.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import ipaddress
+import socket
+from collections.abc import Iterable, Iterator
+from typing import Any
+
+LOOPBACK = "127.0.0.1"
+#: A route is looked up only for a port other than 0. Nothing is sent to it.
+_ANY_PORT = 9
+
+
+def own(store_host: str) -> str:
+    """The address of this host's name, else the one towards ``store_host``; empty if others can reach neither."""
+    for family, (address, *_) in _resolved(socket.gethostname()):
+        with contextlib.suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as probe:
+            probe.bind((address, 0))  # the name may stand for an address that this host does not have
+            return str(address)
+    return towards([store_host] if store_host else [])
+
+
+def towards(hosts: Iterable[str]) -> str:
+    """This host's address on the route to the first of ``hosts`` that has a route off loopback; else empty."""
+    for host in hosts:
+        for family, target in _resolved(host):
+            with contextlib.suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as probe:
+                probe.connect(target)  # for UDP this only chooses a route
+                if _is_reachable(address := probe.getsockname()[0]):
+                    return str(address)
+    return ""
+
+
+def _resolved(host: str) -> Iterator[tuple[int, Any]]:
+    """Family and socket address for each address of ``host`` that other hosts can use."""
+    with contextlib.suppress(OSError, UnicodeError):
+        for family, *_, target in socket.getaddrinfo(host, _ANY_PORT, type=socket.SOCK_DGRAM):
+            if _is_reachable(str(target[0])):
+                yield family, target
+
+
+def _is_reachable(address: str) -> bool:
+    """Whether the address means the same on another host.
+
+    >>> [_is_reachable(address) for address in ("127.0.1.1", "::1", "fe80::1", "0.0.0.0", "10.0.0.1", "fd00::1")]
+    [False, False, False, False, True, True]
+    """
+    parsed = ipaddress.ip_address(address)
+    return not (parsed.is_loopback or parsed.is_unspecified or (parsed.version == 6 and parsed.is_link_local))

@@ -1,0 +1,121 @@
+"""How the ranks of a launcher find each other in a store that may hold the keys of earlier meetings.
+
+torchrun's store outlives a restart, and a process may join again after it has closed. Ranks cannot number the meetings
+by themselves: one may have died before it came, and ``TORCHELASTIC_RESTART_COUNT`` differs between hosts. So each rank
+draws a new ticket, and rank 0 answers each rank's newest ticket with the number of the meeting. Nobody reads the answer
+to the ticket of a dead process.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Callable
+from datetime import timedelta
+from typing import Any, NamedTuple
+
+import torch.distributed
+
+from manyhands.communication.topology import name_ranks
+from manyhands.communication.transports.torch_distributed import addresses, slurm
+from manyhands.errors import BadInput, CommunicationError, DeadlineExceeded
+
+#: Untyped, because its type hints leave out the stores.
+dist: Any = torch.distributed
+
+#: The pauses between two looks at the store. Its own ``wait`` prints a C++ warning at the deadline.
+SHORTEST_PAUSE_S, LONGEST_PAUSE_S = 0.001, 0.1
+
+
+class LaunchedRank(NamedTuple):
+    """This process among those of a launcher, and the store that they all reach."""
+
+    store: Any
+    rank: int
+    size: int
+    local_rank: int
+    one_host: bool
+
+
+def this_rank(transport: str, timeout_s: float) -> LaunchedRank:
+    """Connect to the store of an initialised group, or to the one that the variables of torchrun or srun name."""
+    missing = [name for name in ("RANK", "WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT") if name not in os.environ]
+    task = slurm.this_task() if missing else None
+    if dist.is_initialized():
+        store, rank, size = dist.distributed_c10d._get_default_store(), dist.get_rank(), dist.get_world_size()
+    elif task is not None:
+        store, rank, size = slurm.store_of(task, timeout_s), task.rank, task.size
+    elif missing:
+        raise BadInput(
+            f"transport {transport}: joining a launcher needs the variables that torchrun sets, and "
+            f"{', '.join(missing)} {'is' if len(missing) == 1 else 'are'} not set. "
+            "Start it with: torchrun --nproc-per-node N SCRIPT."
+        )
+    else:
+        try:
+            store, rank, size = next(dist.rendezvous("env://", timeout=timedelta(seconds=timeout_s)))
+        except RuntimeError as e:
+            raise DeadlineExceeded(int(os.environ["RANK"]), "the launcher's store", None, timeout_s, "join") from e
+    local_rank = int(os.environ.get("LOCAL_RANK", task.local_rank if task else rank))
+    one_host = task.one_host if task else os.environ.get("LOCAL_WORLD_SIZE") == str(size)
+    return LaunchedRank(store, rank, size, local_rank, one_host)
+
+
+def meet(me: LaunchedRank, timeout_s: float) -> tuple[Any, str]:
+    """Wait for all ranks; return an unused part of the store, and the address at which they reach this host."""
+    address = addresses.LOOPBACK if me.one_host else addresses.own(_host_of(me.store))
+    try:
+        store, all_addresses = _Meeting(me, timeout_s).attend(address)
+    except dist.DistError as e:
+        raise CommunicationError(
+            f"rank {me.rank} lost the launcher's store while in join: rank 0 or its launcher has ended"
+        ) from e
+    return store, address or addresses.towards(filter(None, all_addresses)) or addresses.LOOPBACK
+
+
+def _host_of(store: Any) -> str:
+    """The host that serves the store; empty for a file, unless ``MASTER_ADDR`` names one."""
+    while isinstance(store, dist.PrefixStore):
+        store = store.underlying_store
+    return str(getattr(store, "host", os.environ.get("MASTER_ADDR", "")))
+
+
+class _Meeting:
+    """One rank's part in one meeting; all its waits share one deadline."""
+
+    def __init__(self, me: LaunchedRank, timeout_s: float) -> None:
+        self._store, self._rank, self._size = dist.PrefixStore("manyhands", me.store), me.rank, me.size
+        self._began, self._timeout_s = time.monotonic(), timeout_s
+
+    def attend(self, address: str) -> tuple[Any, list[str]]:
+        """Return the meeting's part of the store, and the ``address`` of every rank."""
+        number = ticket = self._store.add(f"tickets/{self._rank}", 1)
+        if self._rank != 0:
+            answer = f"answers/{self._rank}/{ticket}"
+            self._wait(lambda: self._store.check([answer]), lambda: [0])
+            number = int(self._store.get(answer))
+        store = dist.PrefixStore(str(number), self._store)
+        keys = [f"address/{rank}" for rank in range(self._size)]
+        store.set(keys[self._rank], address)
+
+        def missing() -> list[int]:
+            return [rank for rank, key in enumerate(keys) if not store.check([key])]
+
+        def all_came() -> bool:
+            for rank in missing() if self._rank == 0 else ():
+                newest = self._store.add(f"tickets/{rank}", 0)
+                if not store.check([keys[rank]]):  # if it has come meanwhile, the ticket may be for the next meeting
+                    self._store.set(f"answers/{rank}/{newest}", str(number))
+            return bool(store.check(keys))
+
+        self._wait(all_came, missing)
+        return store, [value.decode() for value in store.multi_get(keys)]
+
+    def _wait(self, done: Callable[[], bool], missing: Callable[[], list[int]]) -> None:
+        pause_s = SHORTEST_PAUSE_S
+        while not done():
+            waited_s = time.monotonic() - self._began
+            if waited_s > self._timeout_s and (ranks := missing()):
+                raise DeadlineExceeded(self._rank, name_ranks(ranks), None, waited_s, "join")
+            time.sleep(pause_s)
+            pause_s = min(1.2 * pause_s, LONGEST_PAUSE_S)
