@@ -66,7 +66,7 @@ def resolve(plan: Plan, facts: Facts) -> Resolved:
         raise unknown[0]
     if problems:
         raise InvalidPlan(problems)
-    threads = plan.threads or max(1, facts.cores // workers)
+    threads = plan.threads or facts.cores_per_worker(workers)
     notes += _plan_notes(facts, workers, threads, replicas, whole_batch=strategy.whole_batch)
     choices = {
         "strategy": strategy.resolve(setting),

@@ -32,6 +32,15 @@ class Facts:
     batch_size: int = 1
     memory_B: int | None = None  # of the machine; None: unknown
     nodes: int | None = None  # of the simulated cluster; None: real workers
+    host_ranks: int | None = None  # the launcher's ranks on this host; None: unknown
+    host_cores: int | None = None  # of those ranks together; more than `cores` if each is bound to a part
+
+    def cores_per_worker(self, workers: int) -> int:
+        """One worker's share of the cores of its host, if there are ``workers`` on all hosts."""
+        if self.launched is None:
+            return max(1, self.cores // workers)
+        share = (self.host_cores or self.cores) // min(self.host_ranks or workers, workers)
+        return max(1, min(share, self.cores))
 
 
 class Problems(list[Problem]):

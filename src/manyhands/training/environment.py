@@ -5,8 +5,14 @@ Only the launchers' own variables are read.
 
 from __future__ import annotations
 
+import contextlib
+import math
 import os
+import re
 from dataclasses import dataclass
+
+from manyhands.communication import futex
+from manyhands.communication.quota import own_quota
 
 
 @dataclass(frozen=True)
@@ -17,16 +23,17 @@ class Launched:
     rank: int
     size: int
     local_rank: int
+    local_size: int | None = None  # ranks on this host; None if the launcher does not tell
 
 
-#: Variables with rank, size and local rank, by launcher. Inside an allocation torchrun and mpirun may run under srun,
-#: so they are checked first.
+#: Variables with rank, size, local rank and local size, by launcher. Inside an allocation torchrun and mpirun may run
+#: under srun, so they are checked first.
 _VARIABLES = (
-    ("torchrun", "RANK", "WORLD_SIZE", "LOCAL_RANK"),
-    ("mpi", "OMPI_COMM_WORLD_RANK", "OMPI_COMM_WORLD_SIZE", "OMPI_COMM_WORLD_LOCAL_RANK"),
-    ("mpi", "PMI_RANK", "PMI_SIZE", "MPI_LOCALRANKID"),
-    ("slurm", "SLURM_PROCID", "SLURM_STEP_NUM_TASKS", "SLURM_LOCALID"),
-    ("slurm", "SLURM_PROCID", "SLURM_NTASKS", "SLURM_LOCALID"),
+    ("torchrun", "RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE"),
+    ("mpi", "OMPI_COMM_WORLD_RANK", "OMPI_COMM_WORLD_SIZE", "OMPI_COMM_WORLD_LOCAL_RANK", "OMPI_COMM_WORLD_LOCAL_SIZE"),
+    ("mpi", "PMI_RANK", "PMI_SIZE", "MPI_LOCALRANKID", "MPI_LOCALNRANKS"),
+    ("slurm", "SLURM_PROCID", "SLURM_STEP_NUM_TASKS", "SLURM_LOCALID", "SLURM_STEP_TASKS_PER_NODE"),
+    ("slurm", "SLURM_PROCID", "SLURM_NTASKS", "SLURM_LOCALID", "SLURM_TASKS_PER_NODE"),
 )
 #: Step numbers from here on stand for a batch script or the shell of salloc (SLURM_MAX_NORMAL_STEP_ID).
 _SPECIAL_STEPS = 0xFFFFFFF0
@@ -35,16 +42,49 @@ _SPECIAL_STEPS = 0xFFFFFFF0
 def launched() -> Launched | None:
     """Return what a launcher says of this process; None without a launcher."""
     env = os.environ
-    for launcher, rank, size, local in _VARIABLES:
+    for launcher, rank, size, local, local_size in _VARIABLES:
         if rank not in env or size not in env:
             continue
         if launcher == "torchrun" and "MASTER_ADDR" not in env:
             continue
         if launcher == "slurm" and not _started_by_srun():
             continue
-        if launcher == "mpi" and local not in env and _started_by_srun():
+        if launcher == "mpi" and local not in env and "SLURM_STEP_ID" in env:
             continue  # srun itself sets PMI_RANK on some clusters, whether or not Python has an MPI
-        return Launched(launcher, int(env[rank]), int(env[size]), int(env.get(local, env[rank])))
+        ranks_here = _tasks_of_this_node(env.get(local_size, "")) if launcher == "slurm" else _count(local_size)
+        return Launched(launcher, int(env[rank]), int(env[size]), int(env.get(local, env[rank])), ranks_here)
+    return None
+
+
+def host_cores(rank: Launched) -> int:
+    """Return how many cores the ranks on this host have together.
+
+    A rank may be bound to a part of them. Slurm says how many it gave; another launcher is this process's parent, and
+    may run on all of them. With a shell script in between, only the cores of this rank are seen.
+    """
+    cores = futex.cores()
+    if rank.launcher == "slurm":
+        per_task = _count("SLURM_CPUS_PER_TASK")
+        cores = per_task * rank.local_size if per_task and rank.local_size else _count("SLURM_CPUS_ON_NODE") or cores
+    else:
+        with contextlib.suppress(AttributeError, OSError):  # only Linux tells
+            cores = max(cores, len(os.sched_getaffinity(os.getppid())))
+    return min(cores, math.ceil(own_quota() or cores))
+
+
+def _count(variable: str) -> int | None:
+    """The variable's value if it is a positive number."""
+    value = os.environ.get(variable, "")
+    return (int(value) or None) if value.isdecimal() else None
+
+
+def _tasks_of_this_node(counts: str) -> int | None:
+    """Read Slurm's list of tasks per node, in which ``4(x2),3`` stands for 4, 4, 3."""
+    node = _count("SLURM_NODEID") or 0
+    for tasks, repeats in re.findall(r"(\d+)(?:\(x(\d+)\))?", counts):
+        node -= int(repeats or 1)
+        if node < 0:
+            return int(tasks)
     return None
 
 

@@ -101,6 +101,8 @@ class Decision:
             self.resolved = with_fetchers(
                 self.resolved, self.task, self.splits, kept=chosen_before(self.resumed, "fetchers", int)
             )
+        if comm is not None and not self.asked.threads:
+            self.resolved = dataclasses.replace(self.resolved, plan=with_equal_threads(self.plan, comm))
         chooses_engine = self.plan.engine == AUTO
         if (chooses_engine and not launched) or (not chooses_engine and comm is None):
             self.resolved = with_engine(
@@ -200,7 +202,21 @@ def machine_facts(*, nodes: int | None = None) -> Facts:
         launcher=started.launcher if started else None,
         memory_B=environment.memory_B() if nodes is None else None,
         nodes=nodes,
+        host_ranks=started.local_size if started else None,
+        host_cores=environment.host_cores(started) if started else None,
     )
+
+
+def with_equal_threads(plan: Decided, comm: Communicator) -> Decided:
+    """Return the plan with the fewest threads that any rank has chosen for its host. Collective.
+
+    The rounding of a sum depends on the number of threads, so replicas could otherwise drift apart.
+    """
+    threads = torch.zeros(comm.size, dtype=torch.int64)
+    threads[comm.rank] = plan.threads
+    with comm.counting("control"):
+        comm.all_reduce(threads).wait()
+    return dataclasses.replace(plan, threads=int(threads.min()))
 
 
 def with_engine(

@@ -109,7 +109,9 @@ def joined(
             # Rank 0 locks the folder for all, so that all ranks get the same answer.
             folder = None if options["out"] is None else Path(options["out"])
             first_decides(comm, lambda: locks.enter_context(holding(folder, options["resume"], options["trace"])))
-        member = Member(comm, (task, settle(comm), callbacks), allocator=allocator)
+        plan = settle(comm)
+        torch.set_num_threads(plan.threads)
+        member = Member(comm, (task, plan, callbacks), allocator=allocator)
         if options["out"] is None:
             return work(member, options, None)
         with halting(lambda: halt_launched(comm, member.halt), once_s=LAUNCHERS_S) as arrived:

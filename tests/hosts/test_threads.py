@@ -1,0 +1,57 @@
+"""A launcher's rank takes its share of the cores of its own host."""
+
+import os
+
+import pytest
+
+from manyhands import testing
+from manyhands.communication import futex
+from manyhands.plan import Facts, Plan, resolve
+from manyhands.training import environment
+from manyhands.verbs.deciding import machine_facts, with_equal_threads
+
+TORCHRUN = "RANK=0 MASTER_ADDR=localhost WORLD_SIZE=32"
+OPEN_MPI = "OMPI_COMM_WORLD_RANK=0 OMPI_COMM_WORLD_SIZE=32 OMPI_COMM_WORLD_LOCAL_SIZE=4"
+SRUN = "SLURM_PROCID=0 SLURM_STEP_ID=0 SLURM_STEP_NUM_TASKS=10 SLURM_STEP_TASKS_PER_NODE=4(x2),2"
+
+
+def set_variables(monkeypatch, line):
+    for assignment in line.split():
+        monkeypatch.setenv(*assignment.split("="))
+
+
+@pytest.mark.parametrize(
+    ("variables", "own_cores", "quota", "threads"),
+    [
+        (f"{TORCHRUN} LOCAL_WORLD_SIZE=4", 64, None, 16),
+        (f"{TORCHRUN} LOCAL_WORLD_SIZE=4", 8, 8.0, 2),
+        (TORCHRUN, 64, None, 2),  # all ranks may be here
+        ("PMI_RANK=0 PMI_SIZE=32 MPI_LOCALNRANKS=4", 64, None, 16),
+        (OPEN_MPI, 16, None, 16),  # bound to cores of its own
+        (OPEN_MPI, 32, None, 16),  # bound to a socket with another rank
+        (OPEN_MPI, 1, None, 1),
+        (f"{SRUN} SLURM_NODEID=1", 64, None, 16),
+        (f"{SRUN} SLURM_NODEID=2", 64, None, 32),
+        (f"{SRUN} SLURM_CPUS_ON_NODE=8", 64, None, 2),  # the other cores belong to other jobs
+        (f"{SRUN} SLURM_CPUS_ON_NODE=64 SLURM_CPUS_PER_TASK=6", 6, None, 6),
+    ],
+)
+def test_threads_on_a_host_of_64_cores(monkeypatch, variables, own_cores, quota, threads):
+    set_variables(monkeypatch, variables)
+    monkeypatch.setattr(os, "sched_getaffinity", lambda _: range(64), raising=False)
+    monkeypatch.setattr(futex, "cores", lambda: own_cores)
+    monkeypatch.setattr(environment, "own_quota", lambda: quota)
+    assert resolve(Plan(device="cpu"), machine_facts()).plan.threads == threads
+
+
+def agreed_threads(comm):
+    return with_equal_threads(resolve(Plan(workers=1), Facts(cores=(8, 3, 4)[comm.rank])).plan, comm).threads
+
+
+def test_ranks_of_unequal_hosts_take_the_same_number_of_threads():
+    assert testing.run_ranks(agreed_threads, 3, on="threads") == [3, 3, 3]
+
+
+def test_the_only_task_of_srun_may_start_workers_also_where_slurm_offers_mpi(monkeypatch):
+    set_variables(monkeypatch, f"{SRUN} SLURM_STEP_NUM_TASKS=1 PMI_RANK=0 PMI_SIZE=1")
+    assert environment.launched() is None
