@@ -1,4 +1,4 @@
-"""Workers started by the mpi wheel's own ``mpiexec``: MPI moves the data, a private Unix socket the jobs."""
+"""Workers started by ``mpiexec`` on this host: MPI moves the data, a private Unix socket the jobs."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from multiprocessing.connection import Listener
 from typing import Any
 
 from manyhands.communication.team_folder import TeamFolder
-from manyhands.communication.transports.mpi import mpiexec
+from manyhands.communication.transports.mpi.launching import ANOTHER_MPI, mpiexec, variables
 from manyhands.errors import BadInput, WorkerFailed
 from manyhands.training.workers.member import Setup
 from manyhands.training.workers.messages import decode, encode
@@ -45,34 +45,46 @@ class MpiTeam(ProcessTeam):
                 self._process = subprocess.Popen(
                     [*mpiexec(len(setups)), sys.executable, "-m", "manyhands.training.workers.mpi_rank", str(folder)],
                     stdin=subprocess.DEVNULL,
-                    # All ranks are on this host: with these UCX transports none of them listens. UCX would warn of
-                    # windows that failed workers can no longer release.
-                    env={"UCX_LOG_LEVEL": "error", **os.environ, "UCX_TLS": "self,posix,sysv,cma"},
+                    env=variables(),
                     stdout=sys.stderr.fileno() if not prints and _has_fileno(sys.stderr) else None,
                     start_new_session=True,
                 )
-                self._accept(listener)
+                is_one_group = self._accept(listener)
             self._collect("ready", None, START_S)
         except BaseException:
             self.abandon()
             raise
+        if not is_one_group:
+            self.close()
+            raise BadInput(f"transport mpi with {self.size} workers: {ANOTHER_MPI}")
 
-    def _accept(self, listener: Listener) -> None:
+    def _accept(self, listener: Listener) -> bool:
+        """Wait until all workers have connected; return whether they have different ranks."""
+        is_one_group = True
         by_rank: dict[int, Any] = {}
-        listener._listener._socket.settimeout(1.0)  # type: ignore[attr-defined]
+        listener._listener._socket.settimeout(0.1)  # type: ignore[attr-defined]
         end = time.monotonic() + START_S
         while len(by_rank) < self.size:
             assert self._process is not None
-            if self._process.poll() is not None or time.monotonic() > end:
+            if (status := self._process.poll()) is not None or time.monotonic() > end:
                 missing = sorted(set(range(self.size)) - set(by_rank))
-                raise WorkerFailed(missing[0], None, f"mpiexec ended or stalled before ranks {missing} reported")
+                what = f"stalled for {START_S:.0f} s" if status is None else f"ended with status {status}"
+                raise WorkerFailed(
+                    missing[0],
+                    None,
+                    f"mpiexec {what} before ranks {missing} reported. Its own messages, if any, are above on standard "
+                    "error. transport=auto needs no MPI.",
+                )
             try:
                 connection = listener.accept()
             except TimeoutError:
                 continue
             _, rank, pid = decode(connection.recv_bytes())
+            if rank in by_rank:  # each takes itself for rank 0
+                rank, is_one_group = len(by_rank), False
             by_rank[rank], self._pids[rank] = connection, pid
         self._connections = [by_rank[r] for r in range(self.size)]
+        return is_one_group
 
     @property
     def pids(self) -> list[int]:

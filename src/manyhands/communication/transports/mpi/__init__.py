@@ -4,17 +4,17 @@ from __future__ import annotations
 
 import importlib.util
 import os
-import shutil
-import sys
 from collections.abc import Iterator
-from pathlib import Path
 from typing import TYPE_CHECKING
 
 from manyhands.communication.transport import Missing, Seat, Start, Transport
+from manyhands.communication.transports.mpi.launching import ANOTHER_MPI, mpiexec, mpiexec_path
 from manyhands.errors import BadInput
 
 if TYPE_CHECKING:
     from manyhands.communication.communicator import Communicator
+
+__all__ = ["Mpi", "mpiexec"]
 
 
 class Mpi(Transport):
@@ -37,7 +37,7 @@ class Mpi(Transport):
         cure = "pip install 'manyhands[mpi]': an MPI from a wheel"
         if importlib.util.find_spec("mpi4py") is None:
             return Missing("mpi4py is not installed", cure)
-        return None if _program() else Missing("there is no mpiexec", cure)
+        return None if mpiexec_path() else Missing("there is no mpiexec", cure)
 
     @classmethod
     def join(cls, seat: Seat) -> Communicator:
@@ -50,22 +50,19 @@ class Mpi(Transport):
         from manyhands.communication.transports.mpi.communicator import MpiCommunicator
 
         comm = MpiCommunicator.join(timeout_s=timeout_s)
-        if comm.size == 1 and (tasks := os.environ.get("SLURM_STEP_NUM_TASKS", "1")) != "1":
-            raise BadInput(
-                f"transport mpi under srun with {tasks} tasks: MPI sees only this one. Use transport=gloo, or the "
-                "cluster's own MPI with srun --mpi=pmix."
-            )
+        if comm.size == 1:
+            _check_alone()
         return comm
 
 
-def mpiexec(size: int) -> list[str]:
-    """The command that starts ``size`` ranks here: the wheel's own ``mpiexec``, else the one on the path."""
-    program = _program()
-    if program is None:
-        raise BadInput("transport mpi: there is no mpiexec. Install one with: pip install 'manyhands[mpi]'")
-    return [program, "-n", str(size)]
-
-
-def _program() -> str | None:
-    beside = Path(sys.executable).with_name("mpiexec")
-    return str(beside) if beside.exists() else shutil.which("mpiexec")
+def _check_alone() -> None:
+    """Refuse to be the only rank if the launcher has started several: each would train by itself."""
+    env = os.environ
+    ranks = env.get("OMPI_COMM_WORLD_SIZE") or (env.get("PMI_SIZE") if "MPI_LOCALRANKID" in env else None)
+    if ranks is None and (tasks := env.get("SLURM_STEP_NUM_TASKS", "1")) != "1":
+        raise BadInput(
+            f"transport mpi under srun with {tasks} tasks: MPI sees only this one. Use transport=gloo, or srun "
+            "--mpi=pmi2 for MPICH and --mpi=pmix for Open MPI."
+        )
+    if ranks not in (None, "1"):
+        raise BadInput(f"transport mpi under mpirun with {ranks} ranks: {ANOTHER_MPI}")
