@@ -32,7 +32,7 @@ from manyhands.plan import Decided, Facts, Plan, server_ranks
 from manyhands.training import environment, memory
 from manyhands.training.gather import from_first
 from manyhands.training.preparation import check_same_strategy
-from manyhands.verbs.deciding import machine_facts
+from manyhands.verbs.deciding import machine_facts, with_equal_threads
 
 log = logging.getLogger(__name__)
 
@@ -218,6 +218,8 @@ def _connect(asked: dict[str, Any], closing: contextlib.ExitStack) -> tuple[Deci
             reminder.cancel()
             reminder.join()
         closing.callback(comm.close)
+        equal = with_equal_threads(plan, comm)
+        plan = plan if asked.get("threads") else equal
     if plan.threads != torch.get_num_threads():
         torch.set_num_threads(plan.threads)
     if plan.allocator == "tuned":
