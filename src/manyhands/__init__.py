@@ -79,9 +79,9 @@ def __getattr__(name: str) -> Any:
     import importlib
 
     if name == "__version__":
-        import importlib.metadata
+        from manyhands.version import VERSION
 
-        return importlib.metadata.version("manyhands")
+        return VERSION
     if name == "operators":
         return importlib.import_module("manyhands.operators")
     if name not in _WHERE:

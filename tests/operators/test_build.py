@@ -49,6 +49,7 @@ def project(tmp_path, monkeypatch):
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         shutil.copy(ROOT / name, tmp_path / name)
     (tmp_path / "src/manyhands/__init__.py").touch()
+    shutil.copy(ROOT / "src/manyhands/version.py", tmp_path / "src/manyhands")
     (tmp_path / NATIVE / "one.cpp").write_text(DROPPED_CALL)
     monkeypatch.chdir(tmp_path)
     return tmp_path

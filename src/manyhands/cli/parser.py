@@ -7,6 +7,7 @@ import sys
 from typing import Any, NoReturn
 
 from manyhands.errors import BadInput
+from manyhands.version import VERSION
 
 
 class Parser(argparse.ArgumentParser):
@@ -29,7 +30,5 @@ class Version(argparse.Action):
     """Prints the version and exits."""
 
     def __call__(self, *_: Any) -> NoReturn:
-        import importlib.metadata
-
-        sys.stdout.write(f"manyhands {importlib.metadata.version('manyhands')}\n")
+        sys.stdout.write(f"manyhands {VERSION}\n")
         raise SystemExit(0)

@@ -1,35 +1,88 @@
-"""The CPU quota of a container's control group, which the processor affinity does not show."""
+"""The limits of a container or job: CPU time and memory of its control group, and the room in ``/dev/shm``.
+
+Neither the processor affinity nor the machine's memory shows them. A limit on a group (a Kubernetes pod, a systemd
+slice, a Slurm job) holds for all groups inside it, so the lowest one on the way to the root counts. Both versions of
+control groups are read.
+"""
 
 from __future__ import annotations
 
+import contextlib
 import functools
-from pathlib import Path
+import os
+from collections.abc import Iterator
+from pathlib import Path, PurePosixPath
+from typing import NamedTuple
+
+_ROOT, _OWN = Path("/sys/fs/cgroup"), Path("/proc/self/cgroup")
+#: Version 1 writes "no limit" as the last page below 2**63.
+_UNLIMITED_B = 2**62
+#: The file is missing, or holds the word "max".
+_NO_LIMIT = (OSError, ValueError, ZeroDivisionError)
 
 
-def cpu_quota(root: Path = Path("/sys/fs/cgroup"), own: Path = Path("/proc/self/cgroup")) -> float | None:
-    """How many cores' worth of time the control group (version 2 or 1) allows; None if no limit is set or visible."""
-    try:
-        groups = [line.split(":", 2) for line in own.read_text().splitlines()]
-    except OSError:
-        groups = []
-    unified = next((path for number, _, path in groups if number == "0"), "/").lstrip("/")
-    cpu = next((path for _, controllers, path in groups if "cpu" in controllers.split(",")), "/").lstrip("/")
-    for folder in (root / unified, root):
-        try:
-            quota, period = (folder / "cpu.max").read_text().split()
-            return None if quota == "max" else int(quota) / int(period)
-        except (OSError, ValueError, ZeroDivisionError):
-            continue
-    for folder in (root / "cpu" / cpu, root / "cpu"):
-        try:
-            quota_us = int((folder / "cpu.cfs_quota_us").read_text())
-            return None if quota_us <= 0 else quota_us / int((folder / "cpu.cfs_period_us").read_text())
-        except (OSError, ValueError, ZeroDivisionError):
-            continue
-    return None
+def cpu_quota(root: Path = _ROOT, own: Path = _OWN) -> float | None:
+    """How many cores' worth of time the control groups allow; None if no limit is set or visible."""
+    quotas = []
+    for group in _groups("cpu", root, own):
+        with contextlib.suppress(*_NO_LIMIT):
+            quota_us, period_us = (group / "cpu.max").read_text().split()
+            quotas.append(int(quota_us) / int(period_us))
+        with contextlib.suppress(*_NO_LIMIT):
+            quotas.append(
+                int((group / "cpu.cfs_quota_us").read_text()) / int((group / "cpu.cfs_period_us").read_text())
+            )
+    return min((quota for quota in quotas if quota > 0), default=None)
+
+
+def memory_limit_B(root: Path = _ROOT, own: Path = _OWN) -> int | None:
+    """The memory above which the control groups kill or stall a process; None if no limit is set or visible."""
+    limits_B = []
+    for group in _groups("memory", root, own):
+        for name in ("memory.max", "memory.high", "memory.limit_in_bytes"):
+            with contextlib.suppress(*_NO_LIMIT):
+                limits_B.append(int((group / name).read_text()))
+    return min((limit_B for limit_B in limits_B if 0 < limit_B < _UNLIMITED_B), default=None)
+
+
+def _groups(controller: str, root: Path, own: Path) -> Iterator[Path]:
+    """The folders of this process's groups and their ancestors. A container may see only its own group, as the root."""
+    paths = {"": "/", controller: "/"}  # version 2 names no controller
+    with contextlib.suppress(OSError, ValueError):
+        for line in own.read_text().splitlines():
+            _, controllers, path = line.split(":", 2)
+            paths |= {name: path for name in controllers.split(",") if name in paths}
+    for name, path in paths.items():
+        leaf = PurePosixPath(path.lstrip("/"))
+        yield from (root / name / group for group in (leaf, *leaf.parents))
 
 
 @functools.cache
 def own_quota() -> float | None:
     """`cpu_quota` of this process, read once: it is asked for often, and a container keeps its quota."""
     return cpu_quota()
+
+
+@functools.cache
+def usable_memory_B() -> int | None:
+    """The machine's memory, or `memory_limit_B` if that is lower; None if the system tells neither. Read once."""
+    sizes_B = [memory_limit_B()]
+    with contextlib.suppress(AttributeError, OSError, ValueError):
+        sizes_B.append(os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES"))
+    return min(filter(None, sizes_B), default=None)
+
+
+class Room(NamedTuple):
+    """The size of a file system, and how much of it is free."""
+
+    total_B: int
+    free_B: int
+
+
+def shm_room() -> Room | None:
+    """The room in ``/dev/shm``; None if there is no such folder, or it has no limit."""
+    try:
+        status = os.statvfs("/dev/shm")
+    except (AttributeError, OSError):
+        return None
+    return Room(status.f_blocks * status.f_frsize, status.f_bavail * status.f_frsize) if status.f_blocks else None

@@ -9,13 +9,13 @@ container that shares the temporary directory are not visible from here.
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import os
 import shutil
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
+from manyhands.communication import file_lock
 from manyhands.communication.transport import Rendezvous
 
 PREFIX = "manyhands-"
@@ -23,19 +23,22 @@ OWNER = "owner"
 
 
 class TeamFolder(Rendezvous):
-    """A new folder at ``path``, owned by this process until it is closed. Workers meet in it by a file or a socket."""
+    """A new folder at ``path``, owned by this process until it is closed. Workers meet in it by a file or a socket.
 
-    def __init__(self) -> None:
-        for abandoned in _abandoned(Path(tempfile.gettempdir())):
+    It lies in ``place``, by default the temporary directory.
+    """
+
+    def __init__(self, place: str | None = None) -> None:
+        for abandoned in _abandoned(Path(place or tempfile.gettempdir())):
             shutil.rmtree(abandoned, ignore_errors=True)
-        self.path = Path(tempfile.mkdtemp(prefix=f"{PREFIX}{os.getpid()}-"))
+        self.path = Path(tempfile.mkdtemp(prefix=f"{PREFIX}{os.getpid()}-", dir=place))
         self.folder = str(self.path)
         # The lock file gets its final name once it is locked: a process that cleans up meanwhile finds no file and
         # leaves the folder alone.
         unnamed_lock = self.path / f".{OWNER}"
         self._lock = os.open(unnamed_lock, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o600)
         with contextlib.suppress(OSError):  # a file system without locks: then nobody can clean up either
-            fcntl.flock(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            file_lock.lock(self._lock)
             unnamed_lock.rename(self.path / OWNER)
 
     def close(self) -> None:
@@ -55,7 +58,7 @@ def _abandoned(place: Path) -> Iterator[Path]:
         with contextlib.suppress(OSError):
             lock = os.open(folder / OWNER, os.O_RDWR | os.O_NOFOLLOW)
             try:
-                fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                file_lock.lock(lock)
                 yield folder
             finally:
                 os.close(lock)

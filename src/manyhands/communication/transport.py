@@ -9,6 +9,7 @@ server first, so that both processes import torch at the same time.
 
 from __future__ import annotations
 
+import os
 from abc import ABC
 from collections.abc import Iterator
 from enum import Enum
@@ -152,7 +153,15 @@ class Transport(ABC):
     @classmethod
     def problem(cls, workers: int, *, gpus: int, shared_memory: bool) -> Problem | None:
         """Why a machine like this cannot start ``workers`` workers; None if it can."""
-        return None
+        missing = cls.unstartable()
+        return None if missing is None else Problem(f"transport={cls.name}", f"{missing.reason}.", f"{missing.cure}.")
+
+    @classmethod
+    def unstartable(cls) -> Missing | None:
+        """Why this operating system cannot start the transport's workers; None if it can."""
+        if cls.in_caller() or hasattr(os, "fork"):
+            return None
+        return Missing("starting worker processes needs Linux or macOS", "Use WSL 2, or train with transport=threads")
 
     @classmethod
     def notes(cls, workers: int, device: str, *, launched: bool) -> Iterator[str]:

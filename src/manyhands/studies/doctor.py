@@ -10,7 +10,6 @@ import importlib.metadata
 import importlib.util
 import os
 import platform
-import resource
 import subprocess
 import sys
 import time
@@ -21,20 +20,29 @@ from typing import Any
 
 import torch
 
-from manyhands.communication import futex, transport_named
-from manyhands.communication.quota import cpu_quota
-from manyhands.communication.transports import between_processes, processes, transports
+from manyhands.communication import futex, memory_file, transport_named
+from manyhands.communication.quota import cpu_quota, memory_limit_B, shm_room, usable_memory_B
+from manyhands.communication.transports import default, processes, transports
 from manyhands.communication.transports.mpi import mpiexec
 from manyhands.data import mnist
 from manyhands.errors import BadInput, ManyhandsError
 from manyhands.operators import library
 from manyhands.training.workers.member import Member
 from manyhands.training.workers.team import team
+from manyhands.version import VERSION
 
 #: A transport that takes longer than this for one sum, which needs microseconds, is broken.
 DEADLINE_S = 20.0
 #: File descriptors that a host with a worker on each core may need: a pipe, a sentinel and torch's own for each.
 DESCRIPTORS = 1024
+#: A /dev/shm up to this size is probably the default of a container, 64 MiB.
+SMALL_SHM_B = 2**27
+
+SYSTEMS = {
+    "linux": "Linux",
+    "darwin": "macOS: workers are processes over gloo; the shared transport and the native library need Linux",
+    "win32": "Windows: one worker, or several threads; all that starts worker processes needs WSL 2",
+}
 
 EXTRAS = {
     "mpi4py": ("mpi", "the mpi transport"),
@@ -95,7 +103,7 @@ def examine(*, quick: bool = False, data_dir: Path | None = None) -> Diagnosis:
         "transports": [_transport(name, quick=quick) for name in transports],
         "data": list(_data(data_dir)),
     }
-    return Diagnosis(sections, between_processes())
+    return Diagnosis(sections, default())
 
 
 # -- versions ----------------------------------------------------------------------------------------------------------
@@ -103,7 +111,7 @@ def examine(*, quick: bool = False, data_dir: Path | None = None) -> Diagnosis:
 
 def _versions() -> Iterator[Finding]:
     has_gil = getattr(sys, "_is_gil_enabled", lambda: True)()
-    yield Finding("manyhands", importlib.metadata.version("manyhands"))
+    yield Finding("manyhands", VERSION)
     yield Finding("Python", platform.python_version() + ("" if has_gil else ", free-threaded"))
     yield Finding("torch", torch.__version__)
     yield Finding("numpy", importlib.metadata.version("numpy"))
@@ -151,6 +159,7 @@ def _native() -> Finding:
 
 
 def _machine() -> Iterator[Finding]:
+    yield Finding("system", SYSTEMS.get(sys.platform, sys.platform))
     cores, all_cores = futex.affinity(), os.cpu_count() or 1
     rest = f" of {all_cores}" if cores != all_cores else ""
     yield Finding("cores", f"{cores}{rest} for this process ({platform.machine()})")
@@ -163,37 +172,52 @@ def _machine() -> Iterator[Finding]:
             ok=not too_small,
             cure=f"--workers {max(1, int(quota))}: more would share the same CPU time" if too_small else "",
         )
-    total_B, free_B = memory()
-    if total_B:
-        yield Finding("memory", f"{_gb(free_B)} free of {_gb(total_B)}")
-    if Path("/dev/shm").is_dir():
-        room = os.statvfs("/dev/shm")
-        yield Finding("/dev/shm", f"{_gb(room.f_bavail * room.f_frsize)} free (not used by manyhands itself)")
+    yield from _memory()
     yield _memfd()
     if futex.AVAILABLE:
         yield Finding("futex", "available", ok=True)
     else:
-        cure = "the shared transport is for Linux on x86-64; gloo is used instead"
+        cure = f"the shared transport is for Linux on x86-64; {default()} is used instead"
         yield Finding("futex", f"not used on {sys.platform} {platform.machine()}", ok=False, cure=cure)
-    soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-    too_few = soft != resource.RLIM_INFINITY and soft < DESCRIPTORS
-    yield Finding(
-        "open files",
-        "no limit" if soft == resource.RLIM_INFINITY else f"at most {soft}",
-        ok=not too_few,
-        cure=f"ulimit -n {DESCRIPTORS}" if too_few else "",
-    )
+    if sys.platform != "win32":
+        yield _open_files()
     gpus = (
         [torch.cuda.get_device_name(i) for i in range(torch.cuda.device_count())] if torch.cuda.is_available() else []
     )
     yield Finding("GPUs", ", ".join(gpus) if gpus else "torch finds none")
 
 
+def _memory() -> Iterator[Finding]:
+    total_B, free_B = memory()
+    if total_B:
+        yield Finding("memory", f"{_gb(free_B)} free of {_gb(total_B)}")
+    elif usable_B := usable_memory_B():
+        yield Finding("memory", _gb(usable_B))
+    if limit_B := memory_limit_B():
+        yield Finding("memory limit", f"{_gb(limit_B)} by the control group")
+    if room := shm_room():
+        cure = "if you use them in a container: docker run --shm-size 1g" if room.total_B <= SMALL_SHM_B else ""
+        yield Finding("/dev/shm", f"{_gb(room.free_B)} free, for MPI and for processes that fetch samples", cure=cure)
+
+
+def _open_files() -> Finding:
+    import resource
+
+    soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+    too_few = soft != resource.RLIM_INFINITY and soft < DESCRIPTORS
+    return Finding(
+        "open files",
+        "no limit" if soft == resource.RLIM_INFINITY else f"at most {soft}",
+        ok=not too_few,
+        cure=f"ulimit -n {DESCRIPTORS}" if too_few else "",
+    )
+
+
 def _memfd() -> Finding:
-    try:
-        os.close(os.memfd_create("manyhands-doctor"))
-    except (AttributeError, OSError) as e:
-        return Finding("memfd", f"not available ({e})", ok=False, cure="--transport gloo needs no shared memory")
+    if reason := memory_file.refusal():
+        return Finding(
+            "memfd", reason, ok=False, cure=f"only the shared transport needs it; {default()} is used instead"
+        )
     return Finding("memfd", "available", ok=True)
 
 
@@ -215,7 +239,7 @@ def _gb(value: float) -> str:
 
 def _transport(name: str, *, quick: bool) -> Finding:
     kind = transport_named(name)
-    missing = kind.missing()
+    missing = kind.unstartable() or kind.missing()
     if missing is not None:
         return Finding(name, missing.reason, ok=False if missing.broken else None, cure=missing.cure)
     if quick:
@@ -226,7 +250,7 @@ def _transport(name: str, *, quick: bool) -> Finding:
     try:
         with team(name, workers, threads=1, timeout_s=DEADLINE_S / 2, allocator="plain") as crew:
             sums = crew.run(f"{__name__}:add", deadline_s=DEADLINE_S)
-    except ManyhandsError as e:
+    except (ManyhandsError, OSError) as e:
         reason = str(e).splitlines()[0]
         return Finding(name, f"does not work: {reason}", ok=False, cure=cure)
     right = sums == [workers * (workers + 1) / 2] * workers

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import dataclasses
-import functools
-import importlib.metadata
 import logging
 import platform
 import sys
@@ -32,6 +30,7 @@ from manyhands.training.metric_sums import Figures
 from manyhands.training.run import Run, device_of, replicas
 from manyhands.training.run_log import MetricsLog, read_summary
 from manyhands.training.workers.member import Member
+from manyhands.version import VERSION
 
 log = logging.getLogger(__name__)
 
@@ -236,16 +235,10 @@ def _schedule_bubbles(replica: DataReplica) -> dict[str, Any]:
     }
 
 
-@functools.cache
-def _own_version() -> str:
-    """Return the package's version; cached, as it takes milliseconds to parse and predictions ask a thousand times."""
-    return importlib.metadata.version("manyhands")
-
-
 def versions() -> dict[str, str]:
     """Return the versions and the system that a run's figures depend on."""
     return {
-        "manyhands": _own_version(),
+        "manyhands": VERSION,
         "torch": torch.__version__,
         "python": platform.python_version(),
         "system": f"{platform.system()} {platform.machine()}",

@@ -9,21 +9,19 @@ machine. Network file systems carry the lock to other hosts; where a file system
 from __future__ import annotations
 
 import contextlib
-import errno
-import fcntl
 import logging
 import os
 import socket
+import sys
 from multiprocessing import util
 from pathlib import Path
 
+from manyhands.communication.file_lock import HELD_ERRORS, lock
 from manyhands.errors import BadInput
 
 log = logging.getLogger(__name__)
 
 LOCK = ".lock"
-#: Errors of `flock` if another process holds the lock; any other error comes from a file system without locks.
-_HELD_ERRORS = (errno.EWOULDBLOCK, errno.EACCES)
 
 
 class FolderLock:
@@ -40,13 +38,15 @@ class FolderLock:
         util.register_after_fork(self, FolderLock._close)
         with contextlib.suppress(OSError):  # a full disk: the name is only there for the message
             os.ftruncate(self._fd, 0)
-            os.pwrite(self._fd, f"process {os.getpid()} on {socket.gethostname()}".encode(), 0)
+            os.write(self._fd, f"process {os.getpid()} on {socket.gethostname()}".encode())
 
     def release(self) -> None:
         """Let others write to the folder. Safe to call twice."""
         if self._fd >= 0:
             with contextlib.suppress(OSError):
                 if _is_file_at(self._fd, self._path):
+                    if sys.platform == "win32":  # it removes no open file, so not the next holder's either
+                        self._close()
                     self._path.unlink()
             self._close()
 
@@ -61,9 +61,9 @@ def check_free(folder: Path, owner: str) -> None:
     with contextlib.suppress(OSError):
         fd = os.open(folder / LOCK, os.O_RDONLY)
         try:
-            fcntl.flock(fd, fcntl.LOCK_SH | fcntl.LOCK_NB)
+            lock(fd, shared=True)
         except OSError as e:
-            if e.errno in _HELD_ERRORS:
+            if e.errno in HELD_ERRORS:
                 raise _in_use_error(fd, folder, owner) from None
         finally:
             os.close(fd)
@@ -73,9 +73,9 @@ def _opened_and_locked(path: Path, owner: str) -> int:
     while True:
         fd = os.open(path, os.O_RDWR | os.O_CREAT, 0o644)
         try:
-            fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            lock(fd)
         except OSError as e:
-            if e.errno in _HELD_ERRORS:
+            if e.errno in HELD_ERRORS:
                 refusal = _in_use_error(fd, path.parent, owner)
                 os.close(fd)
                 raise refusal from None
@@ -100,7 +100,7 @@ def _is_file_at(fd: int, path: Path) -> bool:
 
 
 def _in_use_error(fd: int, folder: Path, owner: str) -> BadInput:
-    holder = os.pread(fd, 300, 0).decode(errors="replace").strip() or "another process"
+    holder = os.read(fd, 300).decode(errors="replace").strip() or "another process"
     return BadInput(
         f"{owner} folder {folder} is in use by {holder}: only one process may write there at a time. "
         "Wait until it ends, or choose another folder with out= (--out)."

@@ -21,7 +21,7 @@ transports = Catalogue(
 )
 
 #: ``auto`` takes the first of these that works for the number of workers and the machine.
-AUTOMATIC = ("single", "nccl", "shared", "gloo")
+AUTOMATIC = ("single", "nccl", "shared", "gloo", "threads")
 #: The transport whose only worker is the calling process.
 ALONE = "single"
 #: The transport whose ranks run in virtual time.
@@ -35,13 +35,20 @@ def transport_named(name: str) -> type[Transport]:
 
 def processes() -> list[str]:
     """The transports in `AUTOMATIC` between processes that compute on CPU cores, the fastest first."""
-    return [name for name in AUTOMATIC if name != ALONE and "cpu" in transport_named(name).devices]
+    kinds = {name: transport_named(name) for name in AUTOMATIC}
+    return [name for name, kind in kinds.items() if not kind.in_caller() and "cpu" in kind.devices]
 
 
 def between_processes() -> str:
     """The first of `processes` that works on this machine."""
     known = processes()
     return next((name for name in known if transport_named(name).missing() is None), known[-1])
+
+
+def default() -> str:
+    """What ``auto`` takes for several workers on this machine's cores."""
+    name = between_processes()
+    return AUTOMATIC[-1] if transport_named(name).unstartable() else name
 
 
 def measurable() -> list[str]:

@@ -68,7 +68,8 @@ def write_tensors(path: Path, tensors: Mapping[str, Tensor]) -> FileSum:
     """Write ``tensors`` (checked by `check_storable`) and force them to disk; return the sum of what was meant."""
     # Widest dtype first keeps every tensor aligned, as the library's own writer does.
     names = sorted(tensors, key=lambda name: (-tensors[name].element_size(), name))
-    header, end = {}, 0
+    header: dict[str, object] = {"__metadata__": {"format": "pt"}}  # some versions of transformers require it
+    end = 0
     for name in names:
         begin, end = end, end + tensors[name].numel() * tensors[name].element_size()
         shape = list(tensors[name].shape)

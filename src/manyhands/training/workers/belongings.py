@@ -7,7 +7,8 @@ appears in all others. It also needs a descriptor for each tensor, and a process
     other tensors from `LARGE_B` on     stay where they are, and a worker that writes to one gets its own pages
     all others                          likewise, in one file in memory
 
-so that all workers share one copy of a data set's samples.
+so that all workers share one copy of a data set's samples. Large tensors count among the others if ``/dev/shm`` is too
+small for them, as in a container; the launcher then keeps a second copy.
 """
 
 from __future__ import annotations
@@ -15,15 +16,18 @@ from __future__ import annotations
 import io
 import mmap
 import os
+import sys
 import threading
 from collections.abc import Callable, Sequence
-from multiprocessing.reduction import DupFd, ForkingPickler
+from multiprocessing import reduction
+from multiprocessing.reduction import ForkingPickler
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 from torch.nn.utils import parametrize
 
+from manyhands.communication import memory_file, quota
 from manyhands.models.factory import hooked
 
 #: Tensors from this size on are not copied but get a descriptor, up to this many of them.
@@ -50,8 +54,8 @@ class Belongings:
         if self._packed is None:
             self._packed = _Packed(self._live)
         packed = self._packed
-        files = [None if file.fd < 0 else DupFd(file.fd) for file in (packed.own, packed.common)]
-        return _unpacked, (packed.text, *files, [(DupFd(fd), size_B) for fd, size_B in packed.large])
+        files = [None if file.fd < 0 else reduction.DupFd(file.fd) for file in (packed.own, packed.common)]
+        return _unpacked, (packed.text, *files, [(reduction.DupFd(fd), size_B) for fd, size_B in packed.large])
 
 
 class _File:
@@ -64,7 +68,7 @@ class _File:
     def append(self, content: Tensor) -> int:
         """Append ``content`` (bytes), and return where it begins."""
         if self.fd < 0:
-            self.fd = os.memfd_create("manyhands-live", os.MFD_CLOEXEC)
+            self.fd = memory_file.create("manyhands-live")
         at = self.size_B
         view = memoryview(content.numpy())  # type: ignore[arg-type]
         while view:
@@ -131,13 +135,19 @@ class _Packer(ForkingPickler):
 
     def _write_storage(self, storage: torch.UntypedStorage, size_B: int, *, owned: bool) -> tuple[Any, ...]:
         packed = self._packed
-        if not owned and size_B >= LARGE_B and len(packed.large) < DESCRIPTORS:
+        if not owned and size_B >= LARGE_B and len(packed.large) < DESCRIPTORS and _can_share(storage):
             packed.large.append(storage._share_fd_cpu_())
             return "large", len(packed.large) - 1, size_B
         content = torch.empty(0, dtype=torch.uint8).set_(storage)
         return (
             ("own", packed.own.append(content), size_B) if owned else ("common", packed.common.append(content), size_B)
         )
+
+
+def _can_share(storage: torch.UntypedStorage) -> bool:
+    """Whether torch may move a storage to ``/dev/shm``. Half of the room is left for processes that fetch samples."""
+    room = quota.shm_room()
+    return sys.platform == "linux" and (storage.is_shared() or room is None or storage.nbytes() <= room.free_B // 2)
 
 
 def _plain(module: nn.Module) -> tuple[type[nn.Module], list[str]]:

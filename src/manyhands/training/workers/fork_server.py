@@ -7,8 +7,11 @@ torch itself, loads the data and tries engines.
 from __future__ import annotations
 
 import multiprocessing
+import os
 import signal
 from multiprocessing import forkserver, resource_tracker
+
+from manyhands import socket_paths
 
 #: The module that the server imports, so that its workers need not.
 PRELOADED = "manyhands.training.workers.preloaded"
@@ -16,9 +19,12 @@ PRELOADED = "manyhands.training.workers.preloaded"
 
 def start() -> None:
     """Start the server if there is none, without waiting for it."""
+    if not hasattr(os, "fork"):  # the plan takes threads, or is refused
+        return
     if getattr(multiprocessing.current_process(), "_inheriting", False):
         # This process is a worker that runs the user's script again. The launcher says what is wrong.
         raise SystemExit(1)
+    socket_paths.shorten_for_multiprocessing()
     multiprocessing.get_context("forkserver").set_forkserver_preload([PRELOADED])
     # Ctrl-C goes to the whole terminal group, but only this process may react. The resource tracker comes first,
     # because starting it unblocks the signal again.

@@ -9,9 +9,10 @@ import os
 import sys
 import time
 from collections.abc import Iterator, Sequence
+from multiprocessing import reduction
 from multiprocessing.connection import Connection
-from multiprocessing.reduction import DupFd
 from pathlib import Path
+from types import ModuleType
 from typing import Any
 
 from manyhands.communication import transport_named
@@ -44,7 +45,7 @@ class _SentDescriptor:
         self._fd = fd
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return _unchanged, (DupFd(self._fd),)
+        return _unchanged, (reduction.DupFd(self._fd),)
 
 
 def _unchanged(handle: Any) -> Any:
@@ -178,7 +179,7 @@ def _main_module_hidden() -> Iterator[None]:
     So a script needs no ``if __name__ == "__main__"``, unless it hands over something that it defines.
     """
     main = sys.modules["__main__"]
-    blank = type(sys)("__main__")
+    blank = ModuleType("__main__")
     sys.modules["__main__"] = blank
     try:
         yield

@@ -57,8 +57,12 @@ def halting(halt: Callable[[], bool], *, once_s: float = 0.0) -> Iterator[Callab
 
     def wait(number: int) -> None:
         log.warning("the run ends with a checkpoint; another Ctrl-C or SIGTERM ends it at once")
-        if not arrived.wait(PATIENCE_S) and main.ident is not None:
+        if arrived.wait(PATIENCE_S) or main.ident is None:
+            return
+        if hasattr(signal, "pthread_kill"):
             signal.pthread_kill(main.ident, number)  # a real signal: it ends whatever the main thread waits in
+        else:
+            signal.raise_signal(number)
 
     def interrupt(number: int, _: object) -> None:
         nonlocal waiting, first_at

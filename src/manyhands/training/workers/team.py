@@ -47,6 +47,8 @@ def team(
         )
     if kind.in_caller():
         return InProcessTeam(kind, size, allocator, threads, timeout_s, live)
+    if (missing := kind.unstartable()) is not None:
+        raise BadInput(f"transport {transport}: {missing.reason}. {missing.cure}.")
     folder = os.getcwd()
     setups = [Setup(transport, r, size, threads, timeout_s, allocator, folder=folder) for r in range(size)]
     return ForkserverTeam(setups, live) if kind.forked() else MpiTeam(setups, live, prints=prints)

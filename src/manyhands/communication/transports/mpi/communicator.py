@@ -21,7 +21,7 @@ from torch import Tensor
 from manyhands.communication.communicator import Board, Lock, Received, Window, Work, wrong_length
 from manyhands.communication.reduction import coefficients, slices
 from manyhands.communication.transports.external import Pending
-from manyhands.communication.transports.mpi import Mpi
+from manyhands.communication.transports.mpi import Mpi, window_room
 from manyhands.communication.transports.mpi.polling import FAILED_TAG, PollingCommunicator
 from manyhands.communication.transports.mpi.window import WORD_B, MpiBoard, MpiLock, MpiWindow
 from manyhands.errors import BadInput, CommunicationError
@@ -85,6 +85,7 @@ class MpiCommunicator(PollingCommunicator):
     def _open_window(self, size_B: int) -> Any:
         """An MPI window with ``size_B`` zero bytes on this rank, open to all ranks until it is freed. Collective."""
         self._barrier()  # all ranks are here, so the collective MPI calls that follow do not wait long
+        self._check_room(size_B)
         with self._translating("window"):
             # A window uses up one of MPI's communicators. MPICH 5.0.2 crashes if none is left, unless one is duplicated
             # first.
@@ -96,6 +97,12 @@ class MpiCommunicator(PollingCommunicator):
             window.Sync()
         self._barrier()
         return window
+
+    def _check_room(self, size_B: int) -> None:
+        own = np.array(window_room.request(self._mpi.Get_processor_name(), size_B), np.int64)
+        requests = np.empty((self.size, len(own)), np.int64)
+        self._await(self._comm.Iallgather(own, requests), "window")
+        window_room.check([window_room.Request(*row) for row in requests.tolist()])
 
     def _free_windows(self, keep: int = 0) -> None:
         """Free all windows but the first ``keep``. Collective; MPI frees none by itself."""

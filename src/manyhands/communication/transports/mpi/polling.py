@@ -30,6 +30,8 @@ YIELDS = 1000
 NAP_S = (50e-6, 1e-3)
 FAILED_TAG = 1
 
+_give_way = getattr(os, "sched_yield", lambda: time.sleep(0))  # Windows has none
+
 
 class PollingCommunicator(ExternalCommunicator):
     """The waits of `MpiCommunicator`, which its windows, locks and boards use too."""
@@ -64,7 +66,7 @@ class PollingCommunicator(ExternalCommunicator):
         for _ in range(YIELDS):
             if done():
                 return
-            os.sched_yield()
+            _give_way()
         while not done():
             waited_s = time.perf_counter() - t0
             news = self._mpi.Status()

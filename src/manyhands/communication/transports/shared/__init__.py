@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
-import os
 from typing import TYPE_CHECKING
 
-from manyhands.communication import futex
+from manyhands.communication import futex, memory_file
 from manyhands.communication.transport import Missing, Rendezvous, Seat, Start, Transport
 from manyhands.errors import Problem
 
 if TYPE_CHECKING:
     from manyhands.communication.communicator import Communicator
+
+_OTHER_SYSTEM = "it needs Linux on x86-64"
 
 
 class Shared(Transport):
@@ -23,15 +24,19 @@ class Shared(Transport):
 
     @classmethod
     def problem(cls, workers: int, *, gpus: int, shared_memory: bool) -> Problem | None:
-        return (
-            None if shared_memory else Problem("transport=shared", "it needs Linux on x86-64.", "Use transport=gloo.")
-        )
+        if shared_memory:
+            return None
+        reason = (cls.missing() or Missing(_OTHER_SYSTEM)).reason
+        return Problem("transport=shared", f"{reason}.", f"Use transport={cls._substitute()}.")
 
     @classmethod
     def missing(cls) -> Missing | None:
-        if futex.AVAILABLE and hasattr(os, "memfd_create"):
-            return None
-        return Missing("it needs Linux on x86-64", "gloo is used instead")
+        reason = memory_file.refusal() if futex.AVAILABLE else _OTHER_SYSTEM
+        return None if reason is None else Missing(reason, f"{cls._substitute()} is used instead")
+
+    @classmethod
+    def _substitute(cls) -> str:
+        return "threads" if cls.unstartable() else "gloo"
 
     @classmethod
     def rendezvous(cls, size: int) -> Rendezvous:

@@ -16,7 +16,6 @@ Header words (64 bit):
 from __future__ import annotations
 
 import ctypes
-import fcntl
 import mmap
 import os
 import sys
@@ -33,6 +32,8 @@ _FREE, _FAILED, _GONE_COUNT, _FIRST_RANK = 0, 1, 2, 8
 _KEEP_SIZE, _PUNCH_HOLE = 1, 2  # linux/falloc.h
 
 if sys.platform == "linux":
+    import fcntl
+
     _fallocate = ctypes.CDLL(None, use_errno=True).fallocate
     _fallocate.argtypes = (ctypes.c_int, ctypes.c_int, ctypes.c_int64, ctypes.c_int64)
 

@@ -1,0 +1,51 @@
+"""Keep the paths of Unix sockets short enough, however long ``TMPDIR`` is.
+
+Job schedulers and build systems set long ones. Only the private folders of sockets move; other files stay in TMPDIR.
+"""
+
+from __future__ import annotations
+
+import multiprocessing
+import os
+import sys
+import tempfile
+from multiprocessing import util
+
+from manyhands.errors import BadInput
+
+#: The size of ``sun_path`` without its final zero.
+LONGEST_B = 107 if sys.platform == "linux" else 103
+#: Where sockets go if the temporary directory's path is too long.
+SHORT_PLACES = ("/tmp", "/var/tmp", "/dev/shm")
+#: The longest that is added to a place: a team's folder and socket. Multiprocessing adds two bytes less.
+_ADDED_B = len("/manyhands-4194304-12345678/socket")
+
+
+def place() -> str:
+    """The directory in which to make a private folder for sockets."""
+    usual = tempfile.gettempdir()
+    for folder in (usual, *SHORT_PLACES):
+        if _is_short(folder) and os.access(folder, os.W_OK | os.X_OK):
+            return folder
+    raise BadInput(
+        f"TMPDIR={usual}: processes meet at a socket in it, so it must be writable and have at most "
+        f"{LONGEST_B - _ADDED_B} bytes; {', '.join(SHORT_PLACES)} cannot be written instead. Set a shorter TMPDIR."
+    )
+
+
+def shorten_for_multiprocessing() -> None:
+    """Give multiprocessing a folder in `place` if its own is too long. Children inherit it; it is removed at exit."""
+    config = vars(multiprocessing.current_process())["_config"]
+    current = os.path.dirname(config.get("tempdir") or "") or tempfile.gettempdir()
+    if sys.platform == "win32" or _is_short(current):  # Windows uses named pipes
+        return
+    usual, tempfile.tempdir = tempfile.tempdir, place()
+    try:
+        config.pop("tempdir", None)
+        util.get_temp_dir()
+    finally:
+        tempfile.tempdir = usual
+
+
+def _is_short(folder: str) -> bool:
+    return len(os.fsencode(folder)) + _ADDED_B <= LONGEST_B
