@@ -16,10 +16,14 @@ endif
 # Many tests start processes and wait: three files at a time fill two cores. Alone: make test SIDE_BY_SIDE=
 SIDE_BY_SIDE ?= -n 3 --dist loadfile
 
-# Where compiled Python is not kept, every process that a test starts compiles the library anew, and pytest its tests.
-test test-all: export PYTHONDONTWRITEBYTECODE :=
+# The oldest torch takes 7 GB and minutes to install, so test-lowest takes that of constraints.txt unless asked.
+TORCH := tested
+LOWEST := .venv-lowest-$(TORCH)
 
-.PHONY: help study test test-all lint format native docs bench gpu validate
+# Where compiled Python is not kept, every process that a test starts compiles the library anew, and pytest its tests.
+test test-all test-lowest: export PYTHONDONTWRITEBYTECODE :=
+
+.PHONY: help study test test-all test-lowest lint format native docs bench gpu validate
 .DEFAULT_GOAL := help
 
 help: ## this list
@@ -31,8 +35,14 @@ study: native ## the small default study of this machine; prints where its repor
 test: lint native ## every check, and every test but the slow ones
 	$(BIN)/pytest -m "not slow" $(SIDE_BY_SIDE) $(ARGS)
 
-test-all: .venv/.trainers .venv/.triton lint native ## every check and every test
+test-all: .venv/.trainers .venv/.triton lint native test-lowest ## every check and every test
 	$(BIN)/pytest $(SIDE_BY_SIDE) $(ARGS)
+
+# Old libraries use what their own dependencies have deprecated since, and the old wandb leaves a socket open.
+# addopts is replaced because the old jaxtyping installs its type checks too late.
+test-lowest: $(LOWEST)/.stamp ## some tests with the oldest dependencies allowed; the oldest torch, too: TORCH=lowest
+	WANDB_ERROR_REPORTING=false $(LOWEST)/bin/pytest -q -o addopts=-ra -W ignore::DeprecationWarning -W ignore::ResourceWarning \
+		$$($(PYTHON) tests/systems/lowest.py tests)
 
 lint: .venv/.stamp ## format, lint, types and layers, without the tests
 	$(BIN)/ruff format --check $(SOURCES)
@@ -71,6 +81,13 @@ validate: native ## predictions against what was measured here and published
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "Python 3.11 or newer is needed, this is " + sys.version.split()[0] + "; name another one: make PYTHON=python3.12")'
 	@test -x $(BIN)/pip || $(PYTHON) -m venv .venv || { $(PYTHON) -m venv --clear --without-pip .venv && $(PYTHON) -m pip --python .venv install --quiet pip; }
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check -c constraints.txt -e ".[dev,mpi,tensorboard]"
+	@touch $@
+
+$(LOWEST)/.stamp: pyproject.toml constraints.txt tests/systems/lowest.py
+	@test -x $(LOWEST)/bin/pip || $(PYTHON) -m venv $(LOWEST) || { $(PYTHON) -m venv --clear --without-pip $(LOWEST) && $(PYTHON) -m pip --python $(LOWEST) install --quiet pip; }
+	$(PYTHON) tests/systems/lowest.py requirements $(TORCH) > $(LOWEST)/requirements.txt
+	$(LOWEST)/bin/python -m pip install --quiet --disable-pip-version-check --no-compile --prefer-binary -r $(LOWEST)/requirements.txt
+	$(LOWEST)/bin/python -m pip install --quiet --disable-pip-version-check --no-build-isolation --no-deps -e .
 	@touch $@
 
 .venv/.trainers: .venv/.stamp

@@ -1,0 +1,43 @@
+"""What the package needs of its installation, and what other libraries need of its files."""
+
+import importlib.metadata
+import re
+
+import pytest
+from safetensors import safe_open
+
+import manyhands as mh
+from tests.systems import lowest
+
+
+def test_every_dependency_has_a_lower_bound_that_is_tested():
+    pinned = lowest.pinned()
+    for name, bound in lowest.bounds().items():
+        assert bound, name
+        assert name in lowest.TESTS or f"{pinned[name]}.".startswith(f"{bound}."), name
+
+
+def test_the_tests_of_the_lower_bounds_exist():
+    for test in lowest.tests():
+        file, _, name = test.partition("::")
+        assert f"def {name}" in (lowest.ROOT / file).read_text()
+
+
+def test_every_dependency_is_imported():
+    source = "\n".join(path.read_text() for path in (lowest.ROOT / "src").rglob("*.py"))
+    imported = set(re.findall(r"^ *(?:from|import) (?:torch\.utils\.)?(\w+)", source, re.MULTILINE))
+    assert {name.removesuffix("-skinny").replace("-", "_") for name in lowest.TESTS} - imported == {
+        "mpich",
+        "hatchling",
+    }
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("transport", "workers"), [("single", 1), ("shared", 2), ("gloo", 2)])
+def test_a_checkout_that_is_not_installed_writes_files_marked_as_torchs(tmp_path, monkeypatch, transport, workers):
+    installed = importlib.metadata.version
+    monkeypatch.setattr(importlib.metadata, "version", lambda name: installed(name.replace("manyhands", "absent")))
+    mh.train(mh.Task("perceptron", "digits", steps=3), mh.Plan(workers=workers, transport=transport), out=tmp_path)
+    assert mh.__version__ in (tmp_path / "summary.json").read_text()
+    with safe_open(next(tmp_path.rglob("model.safetensors")), "pt") as file:
+        assert file.metadata() == {"format": "pt"}
