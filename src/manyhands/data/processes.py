@@ -15,6 +15,8 @@ from typing import Any
 
 from torch.utils.data import DataLoader, get_worker_info
 
+from manyhands import socket_paths
+
 #: Processes are forked, so that the data set need not be sent to them; only one thread forks at a time.
 METHOD = "fork"
 _FORK_LOCK = threading.Lock()
@@ -32,6 +34,7 @@ def running(loader: DataLoader[Any]) -> Iterator[Iterator[Any]]:
         process.daemon = False
     with _FORK_LOCK, warnings.catch_warnings():
         warnings.simplefilter("ignore", DeprecationWarning)  # about forking with threads; children use none
+        socket_paths.shorten_for_multiprocessing()  # batches come as descriptors, through a socket
         batches: Any = iter(loader)
     try:
         yield batches

@@ -62,7 +62,8 @@ def passed_on(team: Team, workers: int, started: Callable[[], bool]) -> Iterator
         try:
             yield
         except BaseException:
-            _send(os.killpg, pids, signal.SIGKILL)
+            if pids:  # never on Windows, which has neither name
+                _send(os.killpg, pids, signal.SIGKILL)
             if first_at is None:
                 raise
     if first_at is not None:

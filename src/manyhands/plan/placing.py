@@ -43,7 +43,7 @@ def _check_room(plan: Plan, workers: int, facts: Facts, problems: Problems) -> N
     problems.add(
         f"workers={workers}",
         f"a worker process takes {WORKER_B // 10**6} MB before it holds any model, and this machine has "
-        f"{facts.memory_B / 1e9:.0f} GB.",
+        f"{facts.memory_B / 1e9:.3g} GB.",
         f"Use workers={facts.memory_B // WORKER_B} at most; more than one per core ({facts.cores}) is not faster.",
     )
 
@@ -182,7 +182,9 @@ def _chosen_transport(facts: Facts, workers: int, device: str, notes: list[str])
         if kind.problem(workers, gpus=facts.gpus, shared_memory=facts.shared_memory) is None:
             break
     if device == "cpu" and not (kind.shares_memory or facts.shared_memory):
-        notes.append(f"transport=shared works only on Linux on x86-64; this machine uses {name}")
+        missing = transport_named("shared").missing()
+        reason = missing.reason if missing else "it needs Linux on x86-64"
+        notes.append(f"transport=shared is not available: {reason}; this machine uses {name}")
     return name
 
 

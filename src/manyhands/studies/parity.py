@@ -142,7 +142,9 @@ def _local_transports() -> list[str]:
     """The transports that need only this machine's processors."""
     kinds = {name: transport_named(name) for name in known_transports}
     usable = {name: kind for name, kind in kinds.items() if kind.takes_objects() and not kind.virtual}
-    return [name for name, kind in usable.items() if "cpu" in kind.devices and kind.missing() is None]
+    return [
+        name for name, kind in usable.items() if "cpu" in kind.devices and not (kind.unstartable() or kind.missing())
+    ]
 
 
 def variants(names: Iterable[str] = known_strategies) -> Iterator[Strategy]:

@@ -12,7 +12,7 @@ import re
 from dataclasses import dataclass
 
 from manyhands.communication import futex
-from manyhands.communication.quota import own_quota
+from manyhands.communication.quota import own_quota, usable_memory_B
 
 
 @dataclass(frozen=True)
@@ -96,8 +96,5 @@ def _started_by_srun() -> bool:
 
 
 def memory_B() -> int | None:
-    """Return the machine's memory; None if the system does not tell."""
-    try:
-        return os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
-    except (AttributeError, OSError, ValueError):
-        return None
+    """Return the machine's memory, or the lower limit of a container or job; None if the system does not tell."""
+    return usable_memory_B()

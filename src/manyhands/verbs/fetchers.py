@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import os
 import time
 
 from manyhands.communication import futex, transport_named
@@ -31,6 +32,10 @@ def with_fetchers(found: Resolved, task: Task, splits: Splits, *, kept: int | No
     on whether processes fetch them.
     """
     plan, data = found.plan, splits.train
+    if not hasattr(os, "fork"):
+        if plan.fetchers not in ("auto", 0):
+            raise BadInput(f"fetchers={plan.fetchers}: they are forked, which needs Linux or macOS. Use fetchers=0.")
+        kept = 0
     if plan.fetchers != "auto":
         if plan.fetchers and isinstance(data, Collated) and not can_fetch(data) and not _in_memory(data):
             raise BadInput(

@@ -12,7 +12,6 @@ from __future__ import annotations
 import contextlib
 import functools
 import hashlib
-import importlib.metadata
 import json
 from collections.abc import Mapping
 from pathlib import Path
@@ -26,6 +25,7 @@ from manyhands.number_checks import is_positive, is_whole
 from manyhands.operators import library
 from manyhands.operators.operator import TORCH
 from manyhands.operators.tuning.knapsack import Cost
+from manyhands.version import VERSION
 
 
 @functools.cache
@@ -34,7 +34,7 @@ def versions() -> str:
     native, build = library.load(), "no native library"
     if native is not None:
         build = f"{library.name()} {hashlib.sha256(Path(native._name).read_bytes()).hexdigest()[:8]}"
-    return f"torch {torch.__version__}, manyhands {importlib.metadata.version('manyhands')} ({build})"
+    return f"torch {torch.__version__}, manyhands {VERSION} ({build})"
 
 
 def load(key: str) -> dict[str, dict[str, Cost]]:

@@ -36,6 +36,8 @@ def advise(
 
     Every start of the script may take ``timeout_s`` on top. If it fails only on several workers, a note says so.
     """
+    if not hasattr(os, "fork"):
+        raise BadInput("manyhands advise: starting worker processes needs Linux or macOS. Use WSL 2.")
     facts, load = machine_facts(), os.getloadavg()[0]
     check_script(script)
     _check(workers or (), seconds, timeout_s, facts)

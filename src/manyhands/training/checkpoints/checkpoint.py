@@ -28,6 +28,7 @@ import os
 import re
 import shutil
 import stat
+import sys
 import uuid
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, replace
@@ -352,6 +353,8 @@ def _make(folder: Path) -> None:
 
 
 def _sync(folder: Path) -> None:
+    if sys.platform == "win32":  # it cannot open a folder
+        return
     descriptor = os.open(folder, os.O_RDONLY)
     try:
         os.fsync(descriptor)

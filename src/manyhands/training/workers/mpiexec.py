@@ -13,6 +13,7 @@ from collections.abc import Sequence
 from multiprocessing.connection import Listener
 from typing import Any
 
+from manyhands import socket_paths
 from manyhands.communication.team_folder import TeamFolder
 from manyhands.communication.transports.mpi.launching import ANOTHER_MPI, mpiexec, variables
 from manyhands.errors import BadInput, WorkerFailed
@@ -31,7 +32,7 @@ class MpiTeam(ProcessTeam):
                 "live objects cannot be sent to workers under mpiexec. Give model and data as text or as "
                 "my_module:factory, or use another transport."
             )
-        self._folder = TeamFolder()
+        self._folder = TeamFolder(socket_paths.place())
         self._pids: dict[int, int] = {}
         self._process: subprocess.Popen[bytes] | None = None
         folder = self._folder.path
