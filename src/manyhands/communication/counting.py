@@ -88,3 +88,4 @@ class Context:
     counters: Counters = field(default_factory=Counters)
     purpose: str = "step"  # see the table above
     step: int | None = None  # the training step, for error messages
+    gpu: int | None = None  # the index of this worker's GPU, once it has taken one

@@ -1,7 +1,14 @@
-"""One worker's communicator on NCCL."""
+"""One worker's communicator on NCCL: collectives go from GPU to GPU, single messages over gloo through the host.
+
+NCCL's own single messages cannot keep the promises of a `Communicator`. They have no tags. Those of two ranks run one
+after the other, so ranks that both send first wait for ever once a message exceeds NCCL's buffer. And the first one
+blocks the host, without a deadline, until the peer connects, so a backend for each direction would hang as well. The
+price of gloo is a copy to the host and back for what pipelines, gossip and some tensor schemes send.
+"""
 
 from __future__ import annotations
 
+import time
 from collections.abc import Sequence
 from datetime import timedelta
 from typing import Any, ClassVar
@@ -9,51 +16,128 @@ from typing import Any, ClassVar
 import torch
 from torch import Tensor
 
+from manyhands.communication.communicator import Received, Work
+from manyhands.communication.gpus import take_gpu
+from manyhands.communication.transports.gloo.communicator import GlooCommunicator
 from manyhands.communication.transports.nccl import Nccl
 from manyhands.communication.transports.torch_distributed.communicator import TorchCommunicator, dist
 from manyhands.errors import BadInput
+
+#: torch's watchdog aborts the process at its deadline, so it gets one that never comes; `_await` keeps ours.
+WATCHDOG = timedelta(days=365)
+#: A wait polls without a pause for this long. torch's own sleeps 1 ms at a time, longer than most exchanges take.
+SPIN_S = 0.01
+#: Later it pauses for this share of the time waited so far, which is also how much too long it may take.
+PAUSE = 0.01
 
 
 class NcclCommunicator(TorchCommunicator):
     """One GPU per rank; NCCL opens its own listeners on the interface it picks (NCCL_SOCKET_IFNAME).
 
-    NCCL has no tags: messages between two ranks are received in the order they were sent, and a receive must name its
-    sender. Waiting blocks the CPU thread, which is the price of a deadline. Untested where this was written.
+    Waiting blocks the CPU thread, which is the price of a deadline. It has run only against a stand-in for NCCL.
     """
 
     transport: ClassVar[str] = Nccl.name
+    _gloo: GlooCommunicator | None = None  # None in a group of one
+    _used = False  # whether NCCL has been asked for anything
 
     @classmethod
     def _place(cls, local_rank: int) -> torch.device:
         if not (torch.cuda.is_available() and dist.is_nccl_available()):
             raise BadInput("transport nccl: it needs a CUDA build of torch and one GPU for each rank. Else use gloo.")
-        if local_rank >= torch.cuda.device_count():
-            raise BadInput(
-                f"transport nccl: NCCL needs one GPU for each rank, and this host has only "
-                f"{torch.cuda.device_count()}, none for its rank {local_rank}. Over gloo, ranks can share a GPU."
-            )
-        torch.cuda.set_device(local_rank)
-        return torch.device("cuda", local_rank)
+        return torch.device("cuda", take_gpu(local_rank))
 
     def _connect(self) -> Any:
-        nccl = dist.ProcessGroupNCCL
-        options = nccl.Options()
-        options._timeout = timedelta(seconds=self.timeout_s)
-        return nccl(self._store, self.rank, self.size, options)
+        self.context.gpu = self._device.index
+        if self._world is self:
+            self._check_own_gpus()
+        self._gloo = GlooCommunicator(
+            dist.PrefixStore("messages", self._store),
+            self.rank,
+            self.size,
+            timeout_s=self.timeout_s,
+            one_host=self._one_host,
+            within=(self, range(self.size)),
+        )
+        options = dist.ProcessGroupNCCL.Options()
+        options._timeout = WATCHDOG
+        return dist.ProcessGroupNCCL(self._store, self.rank, self.size, options)
+
+    def _check_own_gpus(self) -> None:
+        """Refuse, on all ranks, two that have the same GPU. Indices cannot tell, as ranks may see different GPUs."""
+        self._store.set(f"gpu/{self.rank}", str(torch.cuda.get_device_properties(self._device).uuid))
+        keys = [f"gpu/{rank}" for rank in range(self.size)]
+        self._store.wait(keys, timedelta(seconds=self.timeout_s))
+        owners: dict[bytes, int] = {}
+        for rank, uuid in enumerate(self._store.multi_get(keys)):
+            if (owner := owners.setdefault(bytes(uuid), rank)) != rank:
+                raise BadInput(
+                    f"transport nccl with ranks {owner} and {rank} on the same GPU: NCCL needs one GPU for each rank. "
+                    "Start fewer ranks on that host, or use transport=gloo, over which ranks can share a GPU."
+                )
+
+    @property
+    def _host(self) -> GlooCommunicator:
+        """The same ranks over gloo, with this group's present counters and deadline."""
+        assert self._gloo is not None
+        self._gloo.context, self._gloo.timeout_s = self.context, self.timeout_s
+        return self._gloo
+
+    @property
+    def _backend(self) -> Any:
+        backend = super()._backend
+        if not self._used:  # NCCL connects in its first collective, and waits there for all ranks without a deadline
+            self._used = True
+            self._barrier()
+        return backend
 
     def _allocate(self, numel: int, dtype: torch.dtype, common: bool) -> Tensor:
         return torch.zeros(numel, dtype=dtype, device=self._device)
 
+    def _barrier(self) -> None:
+        self._host._barrier()  # NCCL's own guesses the GPU from the rank
+
     def _start_messages(
         self, send: Sequence[tuple[Tensor, int, int]], receive: Sequence[tuple[Tensor, int, int]]
     ) -> list[Any]:
-        # NCCL runs operations one after the other unless they are grouped: two ranks that both receive first would wait
-        # for ever.
-        self._backend._start_coalescing()
+        if not send and not receive:
+            return []
+        self._backend._start_coalescing()  # only the messages of one group proceed together
         super()._start_messages(send, receive)
         return [self._backend._end_coalescing()]
 
-    def _start_receive(self, here: Tensor, frm: int | None, tag: int) -> Any:
-        if frm is None:
-            raise BadInput("transport nccl: it can receive only from a named sender. Name one, or use gloo or mpi.")
-        return super()._start_receive(here, frm, tag)
+    def _send(self, x: Tensor, to: int, tag: int) -> Work:
+        return super()._send(x, to, tag) if self.size == 1 else self._host._send(x, to, tag)
+
+    def _recv(self, like: Tensor, frm: int | None, tag: int) -> Received:
+        if self.size == 1:
+            return super()._recv(like, frm, tag)
+        message = self._host._recv(torch.empty_like(like, device="cpu"), frm, tag)
+        return Received(message.source, like.copy_(message.tensor))
+
+    def _check_peers(self) -> None:
+        if self.size > 1:
+            self._host._check_peers()
+
+    def _await(self, works: Sequence[Any], doing: str, peer: int | None) -> None:
+        began = time.perf_counter()
+        with self._calling(doing, peer):
+            for work in works:
+                while not work.is_completed():
+                    waited_s = time.perf_counter() - began
+                    if waited_s > self.timeout_s:
+                        raise RuntimeError("timed out")
+                    time.sleep(0 if waited_s < SPIN_S else waited_s * PAUSE)
+                work.wait()  # raises its error, and orders the current stream after it
+
+    def close(self) -> None:
+        """See `TorchCommunicator.close`. After a failure NCCL is aborted, because shutting down waits for peers."""
+        backends = list(self._backends)
+        if self._gloo is not None:
+            self._errors.extend(self._gloo._errors)
+            self._gloo._errors[:] = self._errors
+        super().close()
+        for backend in () if self._errors else backends:
+            backend.shutdown()
+        if self._gloo is not None:
+            self._gloo.close()
