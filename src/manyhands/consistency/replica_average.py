@@ -78,7 +78,9 @@ class ReplicaAverageWorker(Worker):
         self._members = [ranks_over(comm, piece.replicated_over) for piece in replica.pieces]
         # Each row has one writer, so one copy of the matrix serves all workers where memory is shared.
         self._rows = [
-            group.allocate(group.size * piece.flat.numel(), piece.flat.dtype, common=True).view(group.size, -1)
+            group.allocate(group.size * piece.flat.numel(), piece.flat.dtype, common=True)
+            .to(piece.flat.device)
+            .view(group.size, -1)
             for piece, group in zip(replica.pieces, self._groups, strict=True)
         ]
 

@@ -132,6 +132,8 @@ class Strategy(ABC):
     #: The class of the cut that makes this strategy's updates, as ``module:Name``; empty: the plan says how the model
     #: is divided.
     cut: ClassVar[str] = ""
+    #: Why it cannot train on GPUs; completes "ampnet on cuda: …". Empty if it can.
+    needs_cpu: ClassVar[str] = ""
     #: Servers only add what is pushed to them, which takes next to no time.
     servers_add: ClassVar[bool] = False
     #: What its workers send if not gradients, with a verb: "changes of parameters are".

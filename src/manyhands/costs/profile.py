@@ -46,10 +46,11 @@ from manyhands.simulation.exchange_prices import Prices
 from manyhands.simulation.folded import NotAlike
 from manyhands.simulation.mirror import MirrorCommunicator
 from manyhands.task import Task
+from manyhands.training.evaluation import to_device
 from manyhands.training.loop import advance
 from manyhands.training.model_division import workload
 from manyhands.training.preparation import build_model, prepare
-from manyhands.training.run import Options, Run, replicas
+from manyhands.training.run import Options, Run, device_of, replicas
 from manyhands.training.samples.feeding import batches
 from manyhands.training.workers.member import Member
 from manyhands.training.workers.team import Team, team
@@ -151,6 +152,8 @@ def steps_on_mirror(member: Member, task: Task, plan: Decided, cluster: Cluster 
         messages=plan.strategy.alike,
         served=_is_served(plan),
     )
+    device_of(plan, member.comm)  # by its real rank, as most mirrors are rank 0
+    mirror.context.gpu = member.comm.context.gpu
     run = prepare(Member(mirror, (task, plan), allocator=member.allocator), task, plan, Options(data_dir=data_dir))
     mirror.really = None
     if _is_served(plan) and any(piece.width for piece in run.replica.pieces):
@@ -183,7 +186,14 @@ def _feed_pipeline(run: Run, mirror: MirrorCommunicator) -> LoneHandover:
         stages = cut_of(run.plan).stages(whole_model, workload(run.task, run.splits.train), SingleCommunicator())
         count = run.task.batch_size // replicas(run.comm).size
         inputs, _ = run.splits.train.rows(torch.arange(min(count, len(run.splits.train))))
-        return feed(pipeline, stages, inputs, count, mirrored=mirror.spent_cut)
+        device = device_of(run.plan, run.comm)
+        return feed(
+            pipeline,
+            [stage.to(device) for stage in stages],
+            to_device(inputs, device),
+            count,
+            mirrored=mirror.spent_cut,
+        )
 
 
 class Steps:
@@ -206,7 +216,7 @@ class Steps:
     def take(self, seconds: float, *, skipped: int = 0) -> None:
         """Run steps for ``seconds``, at least `FEWEST_STEPS`; the times of the first ``skipped`` are discarded."""
         run, replica, cut, spent = self._run, self._run.replica, self._mirror.spent_cut, self._mirror.spent
-        clock = time.perf_counter
+        clock, device = time.perf_counter, device_of(run.plan, run.comm)
         separate = not run.plan.strategy.updates_within  # otherwise the actions include it
         deadline, rows_before, steps = clock() + seconds, len(self._rows), 0
         while steps < FEWEST_STEPS or (clock() < deadline and steps < MOST_STEPS):
@@ -214,6 +224,7 @@ class Steps:
             before = self._computed_s, replica.update_s, cut.priced_s, cut.here_s + spent.here_s
             began = clock()
             share, inputs, target = next(self._batches)
+            inputs, target = to_device((inputs, target), device)
             run.comm.step = share.before.step
             run.worker.step(Batch(inputs, target, len(share.indices), share.global_count))
             if run.schedule is not None:

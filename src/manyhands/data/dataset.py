@@ -68,10 +68,15 @@ def tensors(tree: Any) -> list[Tensor]:
     return leaves
 
 
+def _on_host(x: Tensor) -> Tensor:
+    return (x.cpu() if x.is_cuda else x).contiguous()
+
+
 class Arrays:
     """Samples in memory: pytrees of tensors whose first dim is the sample.
 
-    `rows` runs in every step, so it is a single ``index_select`` for each tensor.
+    `rows` runs in every step, so it is a single ``index_select`` for each tensor. Tensors on a GPU are copied to the
+    host, where models are tried and from where workers take their shares.
     """
 
     def __init__(self, inputs: Any, target: Any) -> None:
@@ -81,7 +86,7 @@ class Arrays:
                 f"inputs and target hold {', '.join(map(str, lengths)) or 'no'} samples; every tensor must have one "
                 "row for each sample."
             )
-        self.inputs, self.target = (map_tensors(Tensor.contiguous, tree) for tree in (inputs, target))
+        self.inputs, self.target = (map_tensors(_on_host, tree) for tree in (inputs, target))
         self._length = int(lengths[0] or 0)
         self._plain = isinstance(inputs, Tensor) and isinstance(target, Tensor)
 

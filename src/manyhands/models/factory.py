@@ -56,7 +56,8 @@ def build(
             f"model {name} returned a {type(model).__name__}; the rule is: a model factory returns a torch.nn.Module, "
             "e.g. def factory(inputs, classes): return torch.nn.Linear(inputs[0], classes)."
         )
-    return model
+    # Models are tried and cut on the CPU; then each worker moves its own.
+    return model.cpu() if any(p.is_cuda for p in model.parameters()) else model
 
 
 def fitted(model: nn.Module, splits: Any, *, loss: object, name: str) -> None:

@@ -133,11 +133,12 @@ class TorchSum:
         return self.loss(outputs, target), None
 
 
-def build(spec: str | Loss | None) -> Loss | None:
+def build(spec: str | Loss | None, *, device: str | None = None) -> Loss | None:
     """The loss that ``spec`` describes; None means that the model returns its own loss.
 
     Text names one of ours or ``my_pkg.module:name``. A class, a function without required arguments, or a name with
-    options is called and returns the loss. A function that takes ``(outputs, target)`` is the loss itself.
+    options is called and returns the loss. A function that takes ``(outputs, target)`` is the loss itself. A module
+    is moved to ``device``, with its class weights.
     """
     if spec is None:
         return None
@@ -147,6 +148,8 @@ def build(spec: str | Loss | None) -> Loss | None:
             f"loss {spec!r} gave a {type(result).__name__}; the rule is: a loss is called with (outputs, target) and "
             "returns a 0-dim mean, (total, count), or (total, None) for a sum."
         )
+    if device is not None and isinstance(result, nn.Module):
+        result.to(device)
     loss: Loss = _from_torch(result) if isinstance(result, nn.Module) else result
     return UsersLoss(loss) if is_users(result) else loss
 

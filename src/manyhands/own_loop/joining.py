@@ -29,9 +29,10 @@ from manyhands.own_loop.loop_plan import decide, options_of
 from manyhands.own_loop.script_end import ScriptEnd, reason_of, status_of
 from manyhands.own_loop.worker import LoopWorker
 from manyhands.plan import Decided, Facts, Plan, server_ranks
-from manyhands.training import environment, memory
+from manyhands.training import memory
 from manyhands.training.gather import from_first
 from manyhands.training.preparation import check_same_strategy
+from manyhands.training.run import device_of
 from manyhands.verbs.deciding import machine_facts, with_equal_threads
 
 log = logging.getLogger(__name__)
@@ -99,7 +100,7 @@ def join(
         workers = closing.enter_context(serving(comm, comm.size - decided.workers))
         if workers is not None:
             draw_alike(workers)
-            device, folder = _device(decided, workers), None if out is None else Path(out)
+            device, folder = device_of(decided, workers), None if out is None else Path(out)
             hooks = contextlib.ExitStack()
             hooks.enter_context(closing.pop_all())
             closing.push(hooks)
@@ -225,16 +226,6 @@ def _connect(asked: dict[str, Any], closing: contextlib.ExitStack) -> tuple[Deci
     if plan.allocator == "tuned":
         memory.tune()
     return plan, facts, comm
-
-
-def _device(plan: Decided, comm: Communicator) -> str:
-    """This worker's device. A GPU becomes the current one, so that the script's ``.to("cuda")`` means it."""
-    if plan.device != "cuda":
-        return "cpu"
-    launched = environment.launched()
-    index = (comm.rank if launched is None else launched.local_rank) % torch.cuda.device_count()
-    torch.cuda.set_device(index)
-    return f"cuda:{index}"
 
 
 def _fail(comm: Communicator, error: BaseException) -> None:

@@ -45,15 +45,22 @@ def replaced(owner: Any, name: str, value: Any) -> Iterator[None]:
 def around_backward(handle: Callable[[Tensor | None, Backward], None]) -> contextlib.AbstractContextManager[None]:
     """Inside, this thread's backward passes go through ``handle``, which gets the loss if that is a single number."""
     original, thread = torch.autograd.backward, threading.get_ident()
+    running = False  # under a function mode, such as `torch.set_default_device`, torch's backward calls ours again
 
     @functools.wraps(original)
     def backward(tensors: Any, grad_tensors: Any = None, *args: Any, **kwargs: Any) -> None:
         nested = torch._C._current_graph_task_id() != -1  # activation checkpointing calls backward within backward
-        if nested or threading.get_ident() != thread:
+        if nested or running or threading.get_ident() != thread:
             return original(tensors, grad_tensors, *args, **kwargs)
 
         def run(factor: float) -> None:
-            original(tensors, grad_tensors if factor == 1 else _scaled(tensors, grad_tensors, factor), *args, **kwargs)
+            nonlocal running
+            gradients = grad_tensors if factor == 1 else _scaled(tensors, grad_tensors, factor)
+            running = True
+            try:
+                original(tensors, gradients, *args, **kwargs)
+            finally:
+                running = False
 
         return handle(tensors if isinstance(tensors, Tensor) and tensors.numel() == 1 else None, run)
 

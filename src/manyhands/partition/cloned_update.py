@@ -104,8 +104,12 @@ class ClonedUpdate(SliceUpdate):
     def _load_whole(self, i: int, key: str, value: Any) -> None:
         if key.startswith(GROUP):
             self._clone.param_groups[0][key.removeprefix(GROUP)] = value
-        else:
-            self._clone.state[self._parts[i]][key] = value
+            return
+        part, group = self._parts[i], self._clone.param_groups[0]
+        # As in torch's `load_state_dict`: only a step count stays on the host, unless kernels read it.
+        if isinstance(value, Tensor) and (key != "step" or group.get("fused") or group.get("capturable")):
+            value = value.to(part.device)
+        self._clone.state[part][key] = value
 
     def _load_values(self, i: int, key: str, lo: int, hi: int, values: Tensor) -> None:
         part = self._parts[i]

@@ -233,7 +233,7 @@ class FlatModel:
                     parts[id(s.parameter)] = own if whole is None else whole
         ordered = [parts.pop(id(p)) for p in self.model.parameters() if id(p) in parts]
         ordered += parts.values()  # the optimizer's parameters that are not the model's, such as a loss's
-        zero = torch.zeros((), dtype=self.pieces[0].flat.dtype)
+        zero = self.pieces[0].flat.new_zeros(())
         return torch.nn.utils.get_total_norm(ordered) if ordered else zero
 
     def _inner(self) -> Communicator:
@@ -245,7 +245,7 @@ class FlatModel:
         group, mesh = self._inner(), self._comm.mesh
         if group.size == 1:
             return self.norm(bounds)
-        square = torch.zeros(1, dtype=torch.float64)
+        square = self.pieces[0].flat.new_zeros(1, dtype=torch.float64)
         for i, piece in enumerate(self.pieces):
             holders = math.prod(mesh[a] for a in mesh if a in piece.replicated_over and a != "data")
             alone = [bound if k == i else (0, 0) for k, bound in enumerate(bounds)]

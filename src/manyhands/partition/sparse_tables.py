@@ -41,9 +41,9 @@ def take_gradient(piece: Piece, parameter: nn.Parameter) -> None:
     """Move the gradient that backward has stored in ``parameter.grad`` into the piece."""
     gradient, parameter.grad = parameter.grad, None
     if gradient is None:
-        piece.rows, piece.grad = torch.empty(0, dtype=torch.int64), piece.flat.new_empty(0)
+        piece.rows, piece.grad = piece.flat.new_empty(0, dtype=torch.int64), piece.flat.new_empty(0)
     elif gradient.layout is torch.strided:  # the model has also used the table as a whole
-        piece.rows, piece.grad = torch.arange(len(parameter)), gradient.reshape(-1)
+        piece.rows, piece.grad = torch.arange(len(parameter), device=gradient.device), gradient.reshape(-1)
     else:
         gradient = gradient.coalesce()
         piece.rows, piece.grad = gradient.indices()[0], gradient.values().reshape(-1)

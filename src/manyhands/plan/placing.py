@@ -10,6 +10,7 @@ from manyhands.communication import transport_named, transports
 from manyhands.communication.topology import Mesh
 from manyhands.communication.transport import Transport
 from manyhands.communication.transports import ALONE, AUTOMATIC, SIMULATED
+from manyhands.contract import Setting
 from manyhands.errors import BadInput
 from manyhands.number_checks import is_whole
 from manyhands.partition import partitions
@@ -49,7 +50,7 @@ def _check_room(plan: Plan, workers: int, facts: Facts, problems: Problems) -> N
 
 
 def workers_for(plan: Plan, facts: Facts, problems: Problems) -> int:
-    """Return the number of workers: from the plan, the launcher or the mesh, else one per core."""
+    """Return the number of workers: from the plan, the launcher or the mesh, else one per GPU or core."""
     if plan.workers is not None and not is_whole(plan.workers, 1):
         problems.add(f"workers={plan.workers!r}", "the number of workers is a whole number from 1.", "E.g. workers=2.")
         return 1
@@ -61,7 +62,25 @@ def workers_for(plan: Plan, facts: Facts, problems: Problems) -> int:
     if isinstance(plan.mesh, Mesh):
         return plan.mesh.size
     requested = transport_asked(plan)
-    return 1 if requested is not None and requested.alone() else facts.cores
+    if requested is not None and requested.alone():
+        return 1
+    if device_for(plan, facts, facts.gpus, Problems(), []) == "cpu":
+        return facts.cores
+    # A single GPU does not turn a plan that is made for several cores into one worker.
+    return facts.cores if plan.device == plan.transport == "auto" and _reason_for_cpu(plan, 2) else facts.gpus
+
+
+def _reason_for_cpu(plan: Plan, workers: int) -> str:
+    """Return the part of a plan that keeps ``device=auto`` on the CPU; empty if there is none."""
+    strategy = strategy_from(plan.strategy)
+    if plan.engine == "native":
+        return "engine=native"
+    if (compress := plan.compress or strategy.compressed_by) not in ("none", "auto"):
+        return f"compress={compress}"
+    kind = transport_named(_chosen_transport(Facts(cores=workers, gpus=workers), workers, "cuda", []))
+    setting = Setting(workers, kind.name, kind.shares_memory, elementwise=True, stateless=True)
+    refused = any(kind.name in problem.asked for problem in strategy.problems(setting))
+    return str(strategy) if strategy.needs_cpu or refused else ""
 
 
 def _launched_workers(plan: Plan, launched: int, launcher: str, problems: Problems) -> int:
@@ -98,7 +117,7 @@ def device_for(plan: Plan, facts: Facts, workers: int, problems: Problems, notes
     """Choose the device.
 
     With ``auto``, GPUs are used by the nccl transport. If the transport is ``auto`` too, they are also used by a single
-    worker and if there is one for every worker.
+    worker and if there is one for every worker, unless the plan would be refused there.
     """
     if facts.nodes is not None:  # a simulation computes on the CPU
         return "cpu"
@@ -115,6 +134,9 @@ def device_for(plan: Plan, facts: Facts, workers: int, problems: Problems, notes
     requested = transport_asked(plan)
     if requested is not None and requested.devices[0] == "cuda":
         return "cuda"
+    if requested is None and (reason := _reason_for_cpu(plan, workers)):
+        notes.append(f"this run trains on the CPU, not on a GPU, because of {reason}")
+        return "cpu"
     enough = workers <= facts.gpus
     if facts.launched is not None:
         enough = any("cuda" in kind.devices for kind in _launcher_transports(facts.launcher).values())
@@ -158,7 +180,9 @@ def transport_for(plan: Plan, facts: Facts, workers: int, device: str, problems:
 
 
 def _check_device(name: str, kind: type[Transport], plan: Plan, device: str, problems: Problems) -> None:
-    """Check that the transport can move data on the device."""
+    """Check that the transport and the strategy work on the device."""
+    if device == "cuda" and (reason := strategy_from(plan.strategy).needs_cpu):
+        problems.add(f"{plan.strategy} on cuda", reason, "Use device=cpu.")
     if device == "cuda" and "cuda" not in kind.devices:
         problems.add(
             f"transport={name} on cuda",

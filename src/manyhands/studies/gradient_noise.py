@@ -41,8 +41,9 @@ from manyhands.errors import BadInput
 from manyhands.number_checks import is_whole
 from manyhands.plan import Plan
 from manyhands.task import Task
+from manyhands.training.evaluation import to_device
 from manyhands.training.preparation import prepare
-from manyhands.training.run import Options, Run
+from manyhands.training.run import Options, Run, device_of
 from manyhands.training.workers.member import Member
 from manyhands.training.workers.team import team
 
@@ -130,11 +131,11 @@ def job(member: Member, draws: int, data_dir: str | None) -> Noise | None:
             continue
         _restore(run, parameters, buffers)
         comm.step = share.before.step
-        inputs, target = run.splits.train.rows(share.indices)
+        inputs, target = to_device(run.splits.train.rows(share.indices), device_of(plan, comm))
         run.worker.step(Batch(inputs, target, len(share.indices)))
         with comm.counting("consensus"):
             agreed = run.worker.consensus()
-        moments.add(torch.cat([a.double() - b.double() for a, b in zip(parameters, agreed, strict=True)]))
+        moments.add(torch.cat([a.double() - b.double() for a, b in zip(parameters, agreed, strict=True)]).cpu())
         if moments.count == draws:
             break
     comm.step = None

@@ -215,7 +215,8 @@ def check(comm: Communicator, strategy: Strategy, optimizer: str) -> Row:
     if strategy.problems(setting) or (n_servers and comm.servers is None):  # `train` also refuses it, with the reason
         return dataclasses.replace(row, promise="refused here")
     decided = strategy.resolve(setting)
-    model = small_model()
+    device = "cpu" if "cpu" in transport_named(comm.transport).devices else "cuda"  # the transport has chosen which
+    model = small_model().to(device)
     replica = DataReplica(
         model,
         optimizers.build(optimizer, model.parameters()),
@@ -226,7 +227,7 @@ def check(comm: Communicator, strategy: Strategy, optimizer: str) -> Row:
     with comm.counting("control"):
         worker = decided.start(replica, comm)
     before_B = comm.counters.sent_B("step")
-    inputs, target = samples()
+    inputs, target = (x.to(device) for x in samples())
     for step, batch in enumerate(batches()):
         comm.step = step
         lo, hi = (0, BATCH) if decided.whole_batch else shares(BATCH, comm.size)[comm.rank]
@@ -243,7 +244,7 @@ def check(comm: Communicator, strategy: Strategy, optimizer: str) -> Row:
     with comm.counting("consensus"):
         worker.finish()
     exact = decided.exact(setting)
-    difference = float((gather_parameters(model, comm) - flat(plain(optimizer))).abs().max())
+    difference = float((gather_parameters(model, comm) - flat(plain(optimizer, device)).cpu()).abs().max())
     comm.step = None
     row = dataclasses.replace(
         row,
@@ -273,10 +274,10 @@ def _problem(row: Row) -> str:
     return "; ".join(problems)
 
 
-def plain(optimizer: str) -> nn.Module:
+def plain(optimizer: str, device: str = "cpu") -> nn.Module:
     """The reference: the training loop that a user without this library writes."""
-    inputs, target = samples()
-    model = small_model()
+    inputs, target = (x.to(device) for x in samples())
+    model = small_model().to(device)
     update = optimizers.build(optimizer, model.parameters())
     for batch in batches():
 

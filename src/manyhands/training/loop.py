@@ -193,12 +193,13 @@ class Loop:
         run.cursor = share.after
         cost.seen += share.global_count
         if loss is None:
-            loss, counted = torch.tensor(math.nan), 0.0
+            loss, value, counted = torch.tensor(math.nan), math.nan, 0.0
         else:
             counted = len(share.indices) if run.since.sums else run.replica.count
-            run.since.add(float(loss), counted)
+            value = float(loss)  # once: on a GPU every reading waits
+            run.since.add(value, counted)
         progress.update(run.cursor.step, epoch, cost.seen, loss)
-        loss_of_all = self._log.add(float(loss), counted, share, step_s=step_s)
+        loss_of_all = self._log.add(value, counted, share, step_s=step_s)
         if run.callbacks:
             run.callbacks.tell("on_step", step=run.cursor.step, epoch=epoch, loss=loss_of_all, lr=run.lr)
 

@@ -47,7 +47,7 @@ def prepare(member: Member, task: Task, plan: Decided, options: Options) -> Run:
     memory.forget_peak()
     comm = member.comm
     comm.mesh = plan.mesh
-    strategy = plan.strategy
+    strategy, device = plan.strategy, device_of(plan, comm)  # before any factory of the user's says "cuda"
     check_same_strategy(strategy, comm)
     # Random numbers that a factory draws without a seed of its own are the same on all workers. A live data set draws
     # them when it is read, and there each worker has its own.
@@ -65,8 +65,8 @@ def prepare(member: Member, task: Task, plan: Decided, options: Options) -> Run:
     }
     parameters = sum(p.numel() for p in model.parameters())
     make_replica = divide(model, plan, task, splits.train, comm)
-    model.to(device_of(plan, comm))
-    loss = losses.build(task.loss)
+    model.to(device)
+    loss = losses.build(task.loss, device=device)
     optimizer = optimizers.build(task.optimizer, model)
     fetchers = plan.fetchers if isinstance(plan.fetchers, int) else 0
     shares_batches = replicas(comm).size > 1 and not strategy.whole_batch and not cut.divides

@@ -9,12 +9,14 @@ from typing import Any
 import torch
 
 from manyhands.communication.communicator import Communicator
+from manyhands.communication.gpus import take_gpu
 from manyhands.contract import Worker
 from manyhands.data import Splits
 from manyhands.models.loss_terms import Terms
 from manyhands.partition.replica import DataReplica
 from manyhands.plan import Decided
 from manyhands.task import Task
+from manyhands.training import environment
 from manyhands.training.averaging import Average
 from manyhands.training.best import Best, best_of
 from manyhands.training.callbacks import Callbacks, evaluated
@@ -162,5 +164,16 @@ def replicas(comm: Communicator) -> Communicator:
 
 
 def device_of(plan: Decided, comm: Communicator) -> str:
-    """Return this rank's device; if there are more ranks than GPUs, ranks share them in turn."""
-    return f"cuda:{comm.rank % torch.cuda.device_count()}" if plan.device == "cuda" else "cpu"
+    """Return this rank's device: the GPU that its transport has taken, or else one by its place on this host.
+
+    It keeps that GPU when ranks get new numbers because a worker is lost.
+    """
+    if plan.device != "cuda":
+        return "cpu"
+    if comm.context.gpu is None:
+        launched = environment.launched()
+        if launched is not None:
+            comm.context.gpu = take_gpu(launched.local_rank)
+        else:  # a single worker is the user's own process, which may have chosen a GPU
+            comm.context.gpu = take_gpu(comm.rank) if comm.size > 1 else torch.cuda.current_device()
+    return f"cuda:{comm.context.gpu}"

@@ -7,9 +7,9 @@ search      which of many plans to take                             `search`
 calibrate   measures this machine for predictions                   `calibrate`
 outline     a plan with everything decided                          `outlined`
 
-They share `building` (the user's model and data), `deciding` (every ``auto``), `judging` (what evaluations can compare)
-and `launching` (workers). In this package a verb's name is the function and not the module of that name: all modules
-are imported here, so no later import replaces a function.
+They share `building` (the user's model and data), `deciding` (every ``auto``), `judging` (what evaluations compare),
+`borrowing` (live modules' devices) and `launching` (workers). In this package a verb's name is the function and not the
+module of that name: all modules are imported here, so no later import replaces a function.
 """
 
 from manyhands.verbs.building import built as built

@@ -7,12 +7,14 @@ from typing import TYPE_CHECKING
 
 from manyhands.plan import Plan
 from manyhands.task import Task
+from manyhands.verbs.borrowing import borrowing
 from manyhands.verbs.deciding import Decision
 
 if TYPE_CHECKING:
     from manyhands.training.outline import Outline
 
 
+@borrowing
 def outlined(task: Task, plan: Plan | None = None, *, data_dir: str | os.PathLike[str] | None = None) -> Outline:
     """Return the plan with everything decided, and what each worker would hold and send.
 

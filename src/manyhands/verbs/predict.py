@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 from manyhands.errors import UnknownName
 from manyhands.plan import Plan
 from manyhands.task import Task
+from manyhands.verbs.borrowing import borrowing
 from manyhands.verbs.deciding import Decision, priced_machine
 
 if TYPE_CHECKING:
@@ -15,6 +16,7 @@ if TYPE_CHECKING:
     from manyhands.costs.prediction import Prediction, Source
 
 
+@borrowing
 def predict(
     task: Task,
     plan: Plan | None = None,

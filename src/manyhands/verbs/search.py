@@ -17,6 +17,7 @@ from manyhands.plan.engines import AUTO, EAGER
 from manyhands.task import Task
 from manyhands.training import environment
 from manyhands.training.model_division import rehearsed
+from manyhands.verbs.borrowing import borrowing
 from manyhands.verbs.building import built, with_its_batches
 from manyhands.verbs.deciding import facts, log, priced_machine, with_engine
 from manyhands.verbs.train import train
@@ -31,6 +32,7 @@ if TYPE_CHECKING:
 BRIEF_S, ROUNDS = 0.7, 3
 
 
+@borrowing
 def search(
     task: Task,
     cluster: Cluster | str | os.PathLike[str] | None = None,

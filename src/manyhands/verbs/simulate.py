@@ -12,6 +12,7 @@ from manyhands.engines.single_operators import end_operators
 from manyhands.errors import BadInput
 from manyhands.plan import Plan
 from manyhands.task import Task
+from manyhands.verbs.borrowing import borrowing
 from manyhands.verbs.deciding import Decision, log
 from manyhands.verbs.judging import judged, target_note
 
@@ -25,6 +26,7 @@ if TYPE_CHECKING:
 DEFAULT_CLUSTER = "ethernet_10g"
 
 
+@borrowing
 def simulate(
     task: Task,
     plan: Plan | None = None,

@@ -27,6 +27,7 @@ from manyhands.training.preparation import signature
 from manyhands.training.run import Options
 from manyhands.training.samples import lone_samples
 from manyhands.training.workers import fork_server
+from manyhands.verbs.borrowing import borrowing
 from manyhands.verbs.deciding import Decision, log, log_notes
 from manyhands.verbs.judging import Judged, check_best, check_figure, judged, target_note, with_best
 from manyhands.verbs.launching import check_folder, holding, joined, launched_here
@@ -75,6 +76,7 @@ class LastCheckpointNotWritten(CheckpointNotWritten):
         )
 
 
+@borrowing
 def train(
     task: Task,
     plan: Plan | None = None,
@@ -97,7 +99,7 @@ def train(
         result = mh.train(mh.Task(model="cnn", data="mnist", epochs=1), mh.Plan(workers=2), out="runs/first")
         result.summary.test_accuracy
 
-    A live model that was passed in holds the final parameters afterwards.
+    A live model that was passed in holds the final parameters afterwards, on the device where it was.
 
     out         folder for the plan, metrics, summary and checkpoints
     resume      continue exactly from the newest good checkpoint in ``out``, also in the middle of an epoch and on

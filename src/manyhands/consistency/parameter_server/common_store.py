@@ -37,10 +37,15 @@ class CommonStore(Store):
 
     def _lay_out(self) -> None:
         comm, pieces = self.comm, self.replica.pieces
-        self.flats = [comm.allocate(p.flat.numel(), p.flat.dtype, common=True) for p in pieces]
+
+        def vector(like: Tensor) -> Tensor:
+            memory = comm.allocate(like.numel(), like.dtype, common=True)
+            return memory.to(like.device) if like.is_cuda else memory  # on a GPU this is the only worker
+
+        self.flats = [vector(p.flat) for p in pieces]
         self._server_values = [s.of(self.flats) for s in self.shards]
         self._slots = [
-            [comm.allocate(p.flat.numel(), p.flat.dtype, common=True) for _ in range(rule.slots if rule else 0)]
+            [vector(p.flat) for _ in range(rule.slots if rule else 0)]
             for p, rule in zip(pieces, self.rules, strict=True)
         ]
         # In numpy, because torch accesses single elements ten times slower.

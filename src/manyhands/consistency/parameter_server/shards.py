@@ -42,7 +42,7 @@ class Shard(NamedTuple):
 
     def among(self, rows: Tensor) -> slice:
         """The range of ``rows``, which are in order, that lies in this shard."""
-        return slice(*torch.searchsorted(rows, torch.tensor([self.first_row, self.hi // self.width])).tolist())
+        return slice(*torch.searchsorted(rows, rows.new_tensor([self.first_row, self.hi // self.width])).tolist())
 
 
 class Unit(NamedTuple):

@@ -146,7 +146,7 @@ def idle(member: Member) -> dict[str, Any]:
         micro_batches=1,
         shard=0,
         transport=member.comm.transport,
-        device="cpu",
+        device=transport_named(member.comm.transport).devices[0],
         threads=1,
     )
     work(dataclasses.replace(member, live=(task, plan)), dataclasses.asdict(Options(progress=False)), None)

@@ -52,7 +52,7 @@ EVENTS = 5_000
 #: Most plans per search whose own step is measured, 1 to 1.5 s each.
 MEASURINGS = 8
 
-Crowd = tuple[int, int]
+Crowd = tuple[int, int, str]
 
 
 class Knot(NamedTuple):
@@ -121,10 +121,10 @@ class Costs(Room, Pricer):
         return -(-fewest // period) * period
 
     def _crowd(self, plan: Decided) -> Crowd:
-        """The plan's workers measured side by side, as if the model were not cut, and their threads."""
+        """The plan's workers measured side by side, as if the model were not cut, their threads and device."""
         if self._compute == "roofline":
-            return 1, 1
-        return co_runners(dataclasses.replace(plan, mesh=Mesh(data=plan.workers))), plan.threads
+            return 1, 1, plan.device
+        return co_runners(dataclasses.replace(plan, mesh=Mesh(data=plan.workers))), plan.threads, plan.device
 
     def _pass_samples(self, plan: Decided) -> int:
         """Samples of one pass; for a cut model an even share of the work, which `least_s` needs."""
@@ -132,8 +132,9 @@ class Costs(Room, Pricer):
 
     def _measured_knots(self, crowd: Crowd, shares: Sequence[int], like: Decided) -> list[Knot]:
         """Measures or calculates a crowd's step at ``shares``; the knots are in ascending order of samples."""
-        given, (side_by_side, threads) = self._given, crowd
-        transport = like.transport if transport_named(like.transport).races() else between_processes()
+        given, (side_by_side, threads, device) = self._given, crowd
+        keeps_transport = device != "cpu" or transport_named(like.transport).races()
+        transport = like.transport if keeps_transport else between_processes()
         transport = ALONE if side_by_side == 1 else transport
         alike = dataclasses.replace(plain(like, side_by_side, transport), threads=threads)
         batches = [min(share * side_by_side, len(given.splits.train)) for share in shares]

@@ -54,6 +54,7 @@ class AMPNet(SelfUpdating):
     )
     exchange: ClassVar[Exchange] = Exchange(Partners.NODES)
     cut: ClassVar[str] = "manyhands.partition.ampnet.cut:AMPNetCut"
+    needs_cpu: ClassVar[str] = "its nodes pack and route their messages in host memory."
     plain_alone: ClassVar[bool] = False
     steadier: ClassVar[str] = "with ampnet, a smaller max_active_keys="
 

@@ -20,7 +20,7 @@ backward.
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -37,6 +37,11 @@ DTYPES = (
     *(torch.bool, torch.uint8, torch.int8, torch.int16, torch.int32, torch.int64),
 )
 _LINE_B = 64  # tensors in a slot begin on cache lines of their own
+
+
+def device_of_stages(stages: Mapping[int, nn.Module]) -> torch.device | None:
+    """The device on which a rank's stages need what they receive; None if they have no parameters."""
+    return next((p.device for stage in stages.values() for p in stage.parameters()), None)
 
 
 def tensors_of(outputs: Any, stage: int, module: nn.Module) -> list[Tensor]:
@@ -172,7 +177,10 @@ class Handover:
     ``keeps``: inputs are still needed when their slot is free again (split backward), so they are copied.
     """
 
-    def __init__(self, comm: Communicator, schedule: Schedule, *, keeps: bool) -> None:
+    def __init__(
+        self, comm: Communicator, schedule: Schedule, *, keeps: bool, device: torch.device | None = None
+    ) -> None:
+        self._device = device  # of this rank's stages
         self._comm, self._schedule, self._keeps = comm, schedule, keeps
         self._forms: dict[tuple[int, int], Form] = {}  # by boundary and number of samples
         self._slots: dict[int, _Slots] = {}
@@ -252,7 +260,7 @@ class Handover:
             return _leaves(self._local.pop((tag, 0)), form), form
         slots = self._slots_for(boundary, form)
         if slots is None:
-            buffers = [torch.empty(t.shape, dtype=t.dtype) for t in form.tensors]
+            buffers = [torch.empty(t.shape, dtype=t.dtype, device=self._device) for t in form.tensors]
             return _leaves([self._take(x, peer, tag) for x in buffers], form), form
         self._wait(peer, self._order.position[Action("F", boundary, i)], f"receiving the outputs of stage {boundary}")
         views = slots.views(self._order.slots[boundary, i], samples, form)
@@ -267,7 +275,7 @@ class Handover:
         boundary = stage - 1
         peer, tag = self._schedule.stage_rank(boundary), self._tag(boundary, i)
         needed = [
-            torch.zeros(t.shape, dtype=t.dtype) if g is None else g
+            torch.zeros(t.shape, dtype=t.dtype, device=self._device) if g is None else g
             for g, t in zip(gradients, form.tensors, strict=True)
             if t.needs_gradient
         ]
@@ -292,7 +300,7 @@ class Handover:
         slots = self._slots_for(stage, form)
         if slots is None:
             needed = [t for t in form.tensors if t.needs_gradient]
-            return [self._take(torch.empty(t.shape, dtype=t.dtype), peer, tag + 1) for t in needed]
+            return [self._take(torch.empty(t.shape, dtype=t.dtype, device=self._device), peer, tag + 1) for t in needed]
         self._wait(peer, self._order.backward(stage + 1, i), f"receiving gradients from stage {stage + 1}")
         views = _needed(slots.views(self._order.slots[stage, i], samples, form), form)
         return [v.clone() for v in views] if self._keeps else views

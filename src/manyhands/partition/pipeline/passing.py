@@ -14,7 +14,7 @@ from torch import Tensor, nn
 
 from manyhands.communication.communicator import Communicator
 from manyhands.errors import BadInput
-from manyhands.partition.pipeline.handover import DTYPES, tensors_of
+from manyhands.partition.pipeline.handover import DTYPES, device_of_stages, tensors_of
 from manyhands.partition.pipeline.schedule import Schedule
 
 #: Greatest number of dims of a tensor. A description begins with the dtype and the number of dims.
@@ -46,17 +46,17 @@ class Answering(nn.Module):
 
 def pass_through(stages: Mapping[int, nn.Module], schedule: Schedule, group: Communicator, value: Any) -> Any:
     """The output of the last stage for the inputs ``value``, on every rank. Collective."""
-    last = schedule.stages - 1
+    last, device = schedule.stages - 1, device_of_stages(stages)
     before, after, root = (schedule.stage_rank(s) for s in (group.rank - 1, group.rank + 1, last))
     for s in schedule.stages_of(group.rank):
         if s > 0 and group.size > 1:
-            value = _receive(lambda x: group.recv(x, before, _TAG))
+            value = _receive(lambda x: group.recv(x, before, _TAG), device)
         value = stages[s](value)
         if s < last and group.size > 1:
             _send(value, s, stages[s], lambda x: group.send(x, after, _TAG).wait())
     if group.rank == root:
         return _send(value, last, stages[last], lambda x: group.broadcast(x, root).wait())
-    return _receive(lambda x: group.broadcast(x, root).wait())
+    return _receive(lambda x: group.broadcast(x, root).wait(), device)
 
 
 def _send(outputs: Any, stage: int, module: nn.Module, send: Callable[[Tensor], object]) -> Any:
@@ -72,7 +72,7 @@ def _send(outputs: Any, stage: int, module: nn.Module, send: Callable[[Tensor], 
     return tensors[0] if alone else tuple(tensors)
 
 
-def _receive(fill: Callable[[Tensor], object]) -> Any:
+def _receive(fill: Callable[[Tensor], object], device: torch.device | None) -> Any:
     """What `_send` has sent; ``fill`` receives the next message into a tensor."""
     count, description = torch.zeros(1, dtype=torch.int64), torch.zeros(_DIMS + 2, dtype=torch.int64)
     fill(count)
@@ -80,6 +80,6 @@ def _receive(fill: Callable[[Tensor], object]) -> Any:
     for _ in range(abs(int(count))):
         fill(description)
         dtype, dims, *shape = description.tolist()
-        tensors.append(torch.empty(shape[:dims], dtype=DTYPES[dtype]))
+        tensors.append(torch.empty(shape[:dims], dtype=DTYPES[dtype], device=device))
         fill(tensors[-1].view(-1).view(torch.uint8))
     return tensors[0] if count < 0 else tuple(tensors)

@@ -30,7 +30,7 @@ from manyhands.errors import BadInput, CommunicationError
 from manyhands.models.loss_counts import counter, weight_of
 from manyhands.partition.backward import backward, backward_from
 from manyhands.partition.inspection import tensors_in
-from manyhands.partition.pipeline.handover import Form, Handover, tensors_of
+from manyhands.partition.pipeline.handover import Form, Handover, device_of_stages, tensors_of
 from manyhands.partition.pipeline.later import Later, inputs_first
 from manyhands.partition.pipeline.restoring import generator_state, set_generator_state
 from manyhands.partition.pipeline.schedule import Action, Schedule
@@ -129,7 +129,7 @@ class Pipeline:
         self.peak_in_flight = 0
         self._comm, self._recompute, self._shares, self._autocast = comm, recompute, shares, autocast
         #: Passes outputs and gradients between stages; may be replaced before the first batch.
-        self.handover = Handover(comm, schedule, keeps=schedule.splits_backward)
+        self.handover = Handover(comm, schedule, keeps=schedule.splits_backward, device=device_of_stages(stages))
         self._last = schedule.stages - 1
         self._held: dict[tuple[int, int], _Held] = {}
         self._orders: dict[frozenset[int], Schedule] = {}  # by the micro-batches that have no samples

@@ -133,7 +133,7 @@ def assemble(slices: Sequence[tuple[StateSlice, Mapping[str, Block]]]) -> list[l
                 values[s.lo : s.hi] = s.values.reshape(-1)
             else:  # copies are left out
                 places = block.places()[s.lo : min(s.hi, block.own)]
-                values[places] = s.values.reshape(-1)[: len(places)]
+                values[places] = s.values.reshape(-1)[: len(places)].cpu()
         whole[name] = values
     return [[parameter, key, values] for (parameter, key), values in whole.items()]
 
