@@ -1,0 +1,109 @@
+"""One worker on a GPU."""
+
+from collections import Counter
+
+import pytest
+import torch
+from torch import nn
+
+import manyhands as mh
+from manyhands.consistency import strategies
+from manyhands.errors import ManyhandsError
+from tests.devices.runs import assert_same_model, cases, layers, normed, resumed, stand_in_only, task_of, train
+from tests.devices.stand_in_cuda import GPUS
+
+GPUS_NEEDED = 1
+#: How often a step makes the host wait: two copies of the batch, its count of labels, and the loss twice.
+WAITS = 5
+
+OPTIMIZERS = ("sgd(lr=0.1, momentum=0.9)", "adam", "adam(fused=True)", "adamw", "adagrad", "rmsprop", "nadam", "asgd")
+EXACT = {
+    **{name: {"optimizer": name} for name in (*OPTIMIZERS, "lbfgs(lr=0.1, max_iter=1)")},
+    **{name: {"strategy": name} for name in strategies if name != "backup_workers"},
+    "batch norm": {"model": normed, "ema": 0.9},
+    "clip": {"clip": 0.1, "micro_batches": 2},
+    "class weights": {"loss": nn.CrossEntropyLoss(weight=torch.arange(1.0, 11))},
+    "class weights, summed": {"loss": nn.MultiMarginLoss(weight=torch.ones(10), reduction="sum")},
+    "ignored class": {"loss": "cross_entropy(ignore_index=3)"},
+    "l2": {"loss": "squared_error(l2=0.1)", "optimizer": "sgd(lr=0.001)"},
+    "metrics": {"metrics": ["top5", "f1", "perplexity"]},
+    "factory that moves": {"model": lambda: normed().cuda(), "metrics": ["top5"]},
+    "cnn": {"model": "cnn"},
+    "backpropagation": {"model": "backpropagation"},
+    "sparse table": {"model": "factorisation", "data": "ratings", "loss": "squared_error"},
+}
+ROUNDED = {name: {"precision": name} for name in ("bfloat16", "flexpoint")}
+
+
+@cases(EXACT | ROUNDED, quick={"adam(fused=True)", "batch norm", "clip", "class weights", "asynchronous"})
+def test_a_resumed_run_learns_what_the_cpu_learns(gpus, case, tmp_path):
+    result = resumed(f"{tmp_path}/gpu", **(EXACT | ROUNDED)[case])
+    if case in EXACT:
+        assert_same_model(result, train(device="cpu", steps=4, **EXACT[case]), gpus)
+
+
+@pytest.mark.parametrize(("home", "device"), [("cpu", "cuda"), ("cuda", "cuda"), ("cuda", "cpu")])
+def test_a_live_model_comes_back_on_its_own_device(gpus, home, device):
+    model = normed().to(home)
+    before = model[1].weight.detach().clone()
+    train(model=model, device=device)
+    model(torch.randn(2, 64, device=home)).sum().backward()
+    assert not torch.equal(before, model[1].weight)
+
+
+def test_a_live_model_comes_back_from_a_run_that_fails(gpus):
+    class Failing:
+        def on_step(self, moment):
+            raise ValueError("on purpose")
+
+    model = layers()
+    with pytest.raises(ManyhandsError, match="on purpose"):
+        train(model=model, callbacks=[Failing()])
+    model(torch.zeros(2, 64))
+
+
+@pytest.mark.parametrize(("device", "joined"), [("cuda", False), ("cpu", False), ("cuda", True)])
+def test_data_may_lie_on_the_gpu(gpus, device, joined):
+    x, y = torch.randn(64, 64, generator=torch.Generator().manual_seed(0)), torch.arange(64) % 10
+    data = x.cuda(), y.cuda()
+    result = train(
+        data=torch.utils.data.TensorDataset(*data) if joined else data, device=device, model=normed, engine="auto"
+    )
+    assert_same_model(result, train(data=(x, y), model=normed), gpus)
+
+
+def test_model_and_loss_may_lie_on_the_gpu(gpus):
+    loss = nn.CrossEntropyLoss(weight=torch.ones(10)).cuda()
+    train(model=normed().cuda(), loss=loss, metrics=["top5"], engine="auto")
+    assert loss.weight.is_cuda
+
+
+@pytest.mark.slow
+def test_predict_measures_a_step(gpus):
+    assert mh.predict(task_of(), mh.Plan(workers=1), fresh=True).summary.step_s.median > 0
+
+
+@stand_in_only
+def test_a_step_makes_the_host_wait_no_more_often_than_it_did(gpus):
+    def waits(steps):
+        GPUS.waits.clear()
+        train(steps=steps)
+        return GPUS.waits.copy()
+
+    # Rounding down leaves out the log, which reads by the clock.
+    per_step = +Counter({where: count // 20 for where, count in (waits(24) - waits(4)).items()})
+    assert per_step.total() == WAITS, per_step
+
+
+def test_devices_cannot_be_mixed(gpus):
+    there, here = torch.ones(3, device="cuda"), torch.ones(3)
+    assert (there * torch.tensor(2.0))[torch.tensor([0])].is_cuda
+    for mixing in (lambda: there + here, lambda: here.add_(there.sum()), lambda: here[there.long()], there.numpy):
+        with pytest.raises((RuntimeError, TypeError), match="device"):
+            mixing()
+
+
+def test_the_stand_ins_stay_out_of_this_process():
+    assert torch.cuda.is_available.__module__ == "torch.cuda"
+    assert torch.distributed.is_nccl_available.__module__.startswith("torch.")
+    assert torch._C._len_torch_dispatch_stack() == 0

@@ -1,0 +1,72 @@
+"""Every strategy and cut on two GPUs, with workers that `train` starts."""
+
+import pytest
+
+import manyhands as mh
+from tests.devices.runs import assert_same_model, cases, normed, resumed, task_of, train
+
+GPUS_NEEDED = 2
+
+TENSOR, PIPELINE, ADAM = {"mesh": "tensor=2"}, {"mesh": "pipeline=2", "micro_batches": 2}, {"optimizer": "adam"}
+RATINGS = {"model": "factorisation", "data": "ratings", "loss": "squared_error"}
+#: These learn what one worker learns.
+EXACT = {
+    "synchronous": {"batch_size": 33, "ema": 0.9, "metrics": ["f1"]},
+    "empty share": {"batch_size": 1},
+    "shard=1": {"shard": 1, "clip": 0.1, **ADAM},
+    "shard=2": {"shard": 2},
+    "shard=3": {"shard": 3, "clip": 0.1, **ADAM},
+    "tensor": {**TENSOR, "clip": 0.1, **ADAM},
+    "rotate": {**TENSOR, "tensor": "rotate"},
+    "spatial": {**TENSOR, "tensor": "spatial", "model": "cnn"},
+    "one_weird_trick": {"tensor": "one_weird_trick", "model": "cnn"},
+    "gpipe": {**PIPELINE, "pipeline": "gpipe", "recompute": True, "clip": 0.1, **ADAM},
+    **{name: {**PIPELINE, "pipeline": name} for name in ("one_f_one_b", "interleaved", "zero_bubble")},
+    "replica_average, gloo": {"strategy": "replica_average", "transport": "gloo"},
+    "slice_update": {"strategy": "slice_update"},
+}
+OVER_NCCL = ("gossip", "push_sum", "diloco(inner=2)", "elastic(every=2)", "elastic(every=2, mode='round_robin')")
+OVER_NCCL += ("parallel_sgd", "slice_own_batch", "synchronous(aggregate='median')")
+OVER_GLOO = ("ssp", "asynchronous", "downpour", "backup_workers")
+OTHERS = {
+    **{name: {"strategy": name} for name in OVER_NCCL},
+    **{name: {"strategy": name, "transport": "gloo"} for name in OVER_GLOO},
+    "local": {"strategy": "local(every=2, state='average')", "model": normed, **ADAM},
+    "local, tensor": {"strategy": "local(every=2)", "clip": 0.1, **TENSOR},
+    "pipedream": {"strategy": "pipedream", "mesh": "pipeline=2"},
+    "redundant": {**TENSOR, "tensor": "redundant"},
+    "cannon": {"workers": 4, "mesh": "tensor=4", "tensor": "cannon", "transport": "gloo"},
+    "krum": {"workers": 5, "strategy": "synchronous(aggregate='krum')", "transport": "gloo"},
+    "sparse table": RATINGS,
+    "sparse table, served": {**RATINGS, "strategy": "downpour", "transport": "gloo"},
+    "batch norm": {"model": normed, "precision": "bfloat16"},
+}
+
+
+@cases(EXACT | OTHERS, quick={"synchronous", "tensor", "one_f_one_b"})
+def test_a_run_trains_evaluates_saves_and_resumes(gpus, case, tmp_path):
+    options = (EXACT | OTHERS)[case]
+    result = resumed(tmp_path, **{"workers": 2} | options)
+    assert result.summary.transport == options.get("transport", "nccl")
+    if case in EXACT:
+        task = {name: value for name, value in options.items() if name not in vars(mh.Plan())}
+        assert_same_model(result, train(device="cpu", steps=4, **task), gpus)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("mesh", ["data=2", "pipeline=2"])
+def test_predict_measures_a_step(gpus, mesh):
+    assert mh.predict(task_of(), mh.Plan(mesh=mesh), fresh=True).summary.step_s.median > 0
+
+
+@pytest.mark.slow
+def test_search_ranks_plans(gpus):
+    ranking = mh.search(
+        task_of(),
+        workers=[1, 2, 4],
+        strategies=["synchronous"],
+        compressors=["none"],
+        threads=[1],
+        meshes=["data=1", "data=2", "data=4"],
+    )
+    assert {row.plan.workers: row.plan.device for row in ranking.ranked} == {1: "cuda", 2: "cuda", 4: "cpu"}
