@@ -282,7 +282,7 @@ def test_steps_whose_times_are_not_kept_count_as_steps_that_exchange():
     rows = SimpleNamespace(rows=lambda _: (None, None))
     run = SimpleNamespace(
         comm=mirror,
-        plan=SimpleNamespace(strategy=strategy_from("synchronous")),
+        plan=SimpleNamespace(device="cpu", strategy=strategy_from("synchronous")),
         schedule=None,
         splits=SimpleNamespace(train=rows),
         fetchers=0,
