@@ -57,6 +57,7 @@ class NcclCommunicator(TorchCommunicator):
             self.size,
             timeout_s=self.timeout_s,
             one_host=self._one_host,
+            address=self._address,
             within=(self, range(self.size)),
         )
         options = dist.ProcessGroupNCCL.Options()
