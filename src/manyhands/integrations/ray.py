@@ -25,6 +25,7 @@ import torch.distributed as dist
 from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 from torch._C._distributed_c10d import TCPStore
 
+from manyhands.communication.transports.torch_distributed.meeting import arrivals
 from manyhands.contract import Strategy
 from manyhands.errors import BadInput, InvalidPlan, WorkerFailed
 from manyhands.number_checks import is_positive, whole
@@ -207,12 +208,9 @@ class _Rank:
             gc.collect()  # closes the files that a script has left open
 
     def is_missed(self) -> bool:
-        """Whether another rank has joined more often than this one, as `TorchCommunicator.join_launcher` counts it."""
+        """Whether another rank has joined more often than this one."""
         assert self._store is not None
-        joins = [
-            sum(self._store.add(f"manyhands/{transport}/{rank}", 0) for transport in ("gloo", "nccl"))
-            for rank in range(self._size)
-        ]
+        joins = [arrivals(self._store, rank) for rank in range(self._size)]
         return joins[self._rank] < max(joins)
 
 

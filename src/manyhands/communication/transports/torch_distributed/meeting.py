@@ -73,6 +73,11 @@ def meet(me: LaunchedRank, timeout_s: float) -> tuple[Any, str]:
     return store, address or addresses.towards(filter(None, all_addresses)) or addresses.LOOPBACK
 
 
+def arrivals(store: Any, rank: int) -> int:
+    """How often ``rank`` has come to a meeting in the launcher's store."""
+    return int(store.add(f"manyhands/tickets/{rank}", 0))
+
+
 def _host_of(store: Any) -> str:
     """The host that serves the store; empty for a file, unless ``MASTER_ADDR`` names one."""
     while isinstance(store, dist.PrefixStore):
