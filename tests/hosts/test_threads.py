@@ -40,7 +40,7 @@ def test_threads_on_a_host_of_64_cores(monkeypatch, variables, own_cores, quota,
     set_variables(monkeypatch, variables)
     monkeypatch.setattr(os, "sched_getaffinity", lambda _: range(64), raising=False)
     monkeypatch.setattr(futex, "cores", lambda: own_cores)
-    monkeypatch.setattr(environment, "own_quota", lambda: quota)
+    monkeypatch.setattr(environment.quota, "own_quota", lambda: quota)
     assert resolve(Plan(device="cpu"), machine_facts()).plan.threads == threads
 
 

@@ -11,8 +11,7 @@ import os
 import re
 from dataclasses import dataclass
 
-from manyhands.communication import futex
-from manyhands.communication.quota import own_quota, usable_memory_B
+from manyhands.communication import futex, quota
 
 
 @dataclass(frozen=True)
@@ -69,7 +68,7 @@ def host_cores(rank: Launched) -> int:
     else:
         with contextlib.suppress(AttributeError, OSError):  # only Linux tells
             cores = max(cores, len(os.sched_getaffinity(os.getppid())))
-    return min(cores, math.ceil(own_quota() or cores))
+    return min(cores, math.ceil(quota.own_quota() or cores))
 
 
 def _count(variable: str) -> int | None:
@@ -97,4 +96,4 @@ def _started_by_srun() -> bool:
 
 def memory_B() -> int | None:
     """Return the machine's memory, or the lower limit of a container or job; None if the system does not tell."""
-    return usable_memory_B()
+    return quota.usable_memory_B()
