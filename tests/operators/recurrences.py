@@ -1,6 +1,5 @@
 """Calls of recurrent layers in all their forms, and their comparison with torch in float64."""
 
-import contextlib
 import copy
 from dataclasses import dataclass
 from unittest import mock
@@ -13,6 +12,7 @@ from torch.nn.utils.rnn import PackedSequence, pack_padded_sequence
 from manyhands.operators import library
 from manyhands.operators.recurrence import fused
 from manyhands.operators.recurrence.modules import GRU, LSTM, RNN
+from manyhands.simulation.timing import threads as threads
 
 KINDS = {"lstm": LSTM, "gru": GRU, "tanh": RNN, "relu": RNN}
 native = pytest.mark.skipif(library.load() is None, reason="the native library is not compiled")
@@ -110,16 +110,6 @@ def assert_close(actual, expected, tolerance=3e-5):
     for ours, theirs in zip(actual, expected, strict=True):
         assert ours.shape == theirs.shape
         assert (ours - theirs).abs().max() <= tolerance * (0.1 + theirs.abs().max())
-
-
-@contextlib.contextmanager
-def threads(count):
-    before = torch.get_num_threads()
-    torch.set_num_threads(count)
-    try:
-        yield
-    finally:
-        torch.set_num_threads(before)
 
 
 def divided(*division):

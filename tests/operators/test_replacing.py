@@ -12,7 +12,7 @@ import manyhands as mh
 from manyhands.engines.lowering import lower
 from manyhands.engines.single_operators import use_operators
 from manyhands.errors import BadInput
-from manyhands.operators import library
+from manyhands.operators import library, linear
 from manyhands.operators.layer_calls import LayerCall
 from manyhands.operators.operator import Operator
 from manyhands.simulation import timing
@@ -143,6 +143,25 @@ def test_trying_an_engine_does_not_disturb_a_model_with_a_state(engine, factory,
     task = mh.Task(model=factory, data=(images(32), torch.arange(32) % 10), batch_size=16, steps=10)
     torch.testing.assert_close(*(mh.train(task, mh.Plan(workers=1, engine=e)).state for e in (engine, "eager")))
     assert "engine=" not in caplog.text
+
+
+class OwnLoss(Residual):
+    def forward(self, x, target):
+        return nn.functional.cross_entropy(self.last(self.inner(self.first(x)).mean((2, 3))), target)
+
+
+def test_a_model_that_returns_its_loss_gets_operators(used):
+    task = mh.Task(model=OwnLoss, data=(images(), torch.arange(16) % 10), loss=None, batch_size=16, steps=3)
+    states = [mh.train(task, mh.Plan(workers=1, threads=1, engine=engine)).state for engine in ("native", "eager")]
+    assert set(used) - {"torch"}
+    torch.testing.assert_close(*states)
+
+
+def test_right_outputs_with_wrong_gradients_do_not_agree(monkeypatch):
+    call, backward = LayerCall(nn.Linear(8, 8), [images()]), linear._Blocked.backward
+    assert call.agrees("blocked")
+    monkeypatch.setattr(linear._Blocked, "backward", staticmethod(lambda ctx, dy: backward(ctx, 1.05 * dy)))
+    assert not call.agrees("blocked")
 
 
 def test_the_engine_drops_an_algorithm_that_disagrees_with_torch(monkeypatch):

@@ -4,7 +4,7 @@ For small and medium networks on a CPU, PyTorch spends most of its time on Pytho
 caches; here a batch goes through all layers without these. Gradients are those of ``eager`` up to rounding, and the
 same on every run on one machine. Where two numbers of a pooling window are equal but for rounding, a gradient may go to
 the other one, as between torch's own engines. Torch computes models, losses and batches that the program does not
-support, and logs one note.
+support, and logs one note; `partly_native` and `single_operators` still take over parts of such a model.
 
 Speed depends on the data: gradients that are zero behind ReLU and pooling are skipped, and so are the zeros of a first
 linear layer's inputs, such as the background of handwritten digits.
