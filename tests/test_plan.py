@@ -328,6 +328,7 @@ PROBLEMS = [
     (Plan(engine="native", mesh="data=4", tensor="one_weird_trick"), {}, "engine=native with tensor=one_weird_trick"),
     (Plan(engine="compiled", strategy="pipedream", workers=1), {}, "engine=compiled with strategy=pipedream"),
     (Plan(engine="native", precision="bfloat16"), {}, "engine=native with precision=bfloat16"),
+    (Plan(engine="graph"), {}, "engine=graph on cpu"),
     (Plan(engine="compiled", precision="flexpoint"), {}, "engine=compiled with precision=flexpoint"),
     (Plan(engine="native", device="cuda", workers=1), {"gpus": 1}, "engine=native on cuda"),
     (Plan(engine="no.such.module:Engine"), {}, "engine='no.such.module:Engine'"),

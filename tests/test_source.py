@@ -77,6 +77,11 @@ def _bad_call(call: ast.Call, *, may_print: bool) -> list[str]:
     return found
 
 
+def test_multiprocessings_own_unpickler_reads_only_from_the_inherited_pipes():
+    readers = {path.name for path in FILES if "ForkingPickler.loads" in path.read_text(encoding="utf-8")}
+    assert readers == {"belongings.py", "moved_objects.py"}
+
+
 def test_there_is_source_to_read():
     assert FILES
 

@@ -24,6 +24,11 @@ def normed():
     return nn.Sequential(nn.Flatten(), nn.Linear(64, 8, bias=False), nn.BatchNorm1d(8), nn.Tanh(), nn.Linear(8, 10))
 
 
+def wide():
+    """Its gradients fill two buckets."""
+    return nn.Sequential(nn.Flatten(), nn.Linear(64, 1024), nn.Linear(1024, 1024), nn.Linear(1024, 10))
+
+
 def task_of(**options):
     return mh.Task(**{"model": layers, "data": "digits", "steps": 2, "batch_size": 32} | options)
 

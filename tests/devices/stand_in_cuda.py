@@ -9,6 +9,7 @@ thread for each device, memory and time are not simulated, and only the thread t
 
 from __future__ import annotations
 
+import contextlib
 import sys
 import threading
 from collections import Counter
@@ -108,6 +109,8 @@ class _PythonView(TorchFunctionMode):
             return _GETTERS[func](_plain(places[args[0]]))
         if func is Tensor.to or func is Tensor.cuda or func is Tensor.cpu:
             return self._moved(func, *args, **kwargs)
+        if func is Tensor.pin_memory:
+            return _pinned(args[0])
         if func in (Tensor.numpy, Tensor.__array__) and places[args[0]].type == "cuda":
             raise TypeError(
                 f"can't convert {places[args[0]]} device type tensor to numpy. Use Tensor.cpu() to copy the tensor to "
@@ -152,8 +155,27 @@ class _PythonView(TorchFunctionMode):
                 x = x.contiguous(memory_format=fmt)
         if target == here or here == ANYWHERE:
             return x if dtype is None else x.to(dtype)
-        GPUS.wait("copy to GPU" if target.type == "cuda" else "copy to host")
+        if not (kwargs.get("non_blocking") and getattr(x, "pinned", False)):
+            GPUS.wait("copy to GPU" if target.type == "cuda" else "copy to host")
         return _Move.apply(x if dtype is None else x.to(dtype), here, target)
+
+
+def _pinned(x: Tensor) -> Tensor:
+    if GPUS.places[x].type == "cuda" or x.layout is not torch.strided:
+        raise RuntimeError("only dense CPU tensors can be pinned")
+    copy = torch.empty_strided(x.shape, x.stride(), dtype=x.dtype).copy_(x)
+    GPUS.places[copy], copy.pinned = CPU, True
+    return copy
+
+
+class _Stream:
+    """All work is done at once, so there is nothing to order."""
+
+    def __init__(self, device: Any = None) -> None:
+        self.wait_event = self.wait_stream = lambda other: None
+
+    def record_event(self) -> Any:
+        return SimpleNamespace(synchronize=lambda: GPUS.wait("event"))
 
 
 class _Move(torch.autograd.Function):
@@ -299,8 +321,13 @@ def install() -> None:
         manual_seed_all=lambda seed: None,
         get_rng_state=lambda device="cuda": states.get(_device(device), first_state).clone(),
         set_rng_state=lambda state, device="cuda": states.update({_device(device): state.clone()}),
+        mem_get_info=lambda device=None: (2**33, 2**33),
+        Stream=_Stream,
+        current_stream=_Stream,
+        stream=contextlib.nullcontext,
         _lazy_init=lambda: None,
     )
     torch.autocast.__init__ = lambda self, device_type, *args, **options: autocast(self, "cpu", *args, **options)
+    Tensor.record_stream = lambda self, stream: None
     _OperatorRules().__enter__()
     _PythonView().__enter__()

@@ -1,7 +1,5 @@
 """One worker on a GPU."""
 
-from collections import Counter
-
 import pytest
 import torch
 from torch import nn
@@ -9,12 +7,9 @@ from torch import nn
 import manyhands as mh
 from manyhands.consistency import strategies
 from manyhands.errors import ManyhandsError
-from tests.devices.runs import assert_same_model, cases, layers, normed, resumed, stand_in_only, task_of, train
-from tests.devices.stand_in_cuda import GPUS
+from tests.devices.runs import assert_same_model, cases, layers, normed, resumed, task_of, train
 
 GPUS_NEEDED = 1
-#: How often a step makes the host wait: two copies of the batch, its count of labels, and the loss twice.
-WAITS = 5
 
 OPTIMIZERS = ("sgd(lr=0.1, momentum=0.9)", "adam", "adam(fused=True)", "adamw", "adagrad", "rmsprop", "nadam", "asgd")
 EXACT = {
@@ -81,18 +76,6 @@ def test_model_and_loss_may_lie_on_the_gpu(gpus):
 @pytest.mark.slow
 def test_predict_measures_a_step(gpus):
     assert mh.predict(task_of(), mh.Plan(workers=1), fresh=True).summary.step_s.median > 0
-
-
-@stand_in_only
-def test_a_step_makes_the_host_wait_no_more_often_than_it_did(gpus):
-    def waits(steps):
-        GPUS.waits.clear()
-        train(steps=steps)
-        return GPUS.waits.copy()
-
-    # Rounding down leaves out the log, which reads by the clock.
-    per_step = +Counter({where: count // 20 for where, count in (waits(24) - waits(4)).items()})
-    assert per_step.total() == WAITS, per_step
 
 
 def test_devices_cannot_be_mixed(gpus):

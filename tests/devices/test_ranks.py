@@ -21,7 +21,7 @@ GPUS_NEEDED = 2
 
 def on_ranks(job, *arguments, transport="gloo", size=2):
     with team(transport, size, threads=1, timeout_s=20) as workers:
-        return workers.run(f"{__name__}:{job.__name__}", *arguments, deadline_s=50)
+        return workers.run(f"{job.__module__}:{job.__name__}", *arguments, deadline_s=50)
 
 
 def as_launched(member, folder, local_ranks=(0, 1)):

@@ -3,7 +3,8 @@
 import pytest
 
 import manyhands as mh
-from tests.devices.runs import assert_same_model, cases, normed, resumed, task_of, train
+from tests.devices.runs import assert_same_model, cases, normed, resumed, task_of, train, wide
+from tests.devices.test_guarded_steps import assert_fails_as_on_the_cpu, loader
 
 GPUS_NEEDED = 2
 
@@ -13,6 +14,8 @@ RATINGS = {"model": "factorisation", "data": "ratings", "loss": "squared_error"}
 EXACT = {
     "synchronous": {"batch_size": 33, "ema": 0.9, "metrics": ["f1"]},
     "empty share": {"batch_size": 1},
+    "buckets": {"model": wide, "batch_size": 33, "loss": "cross_entropy(ignore_index=3)", "clip": 0.1},
+    "synchronous, gloo": {"transport": "gloo", "batch_size": 33},
     "shard=1": {"shard": 1, "clip": 0.1, **ADAM},
     "shard=2": {"shard": 2},
     "shard=3": {"shard": 3, "clip": 0.1, **ADAM},
@@ -39,6 +42,7 @@ OTHERS = {
     "krum": {"workers": 5, "strategy": "synchronous(aggregate='krum')", "transport": "gloo"},
     "sparse table": RATINGS,
     "sparse table, served": {**RATINGS, "strategy": "downpour", "transport": "gloo"},
+    "float16": {"precision": "float16", **ADAM},
     "batch norm": {"model": normed, "precision": "bfloat16"},
 }
 
@@ -57,6 +61,12 @@ def test_a_run_trains_evaluates_saves_and_resumes(gpus, case, tmp_path):
 @pytest.mark.parametrize("mesh", ["data=2", "pipeline=2"])
 def test_predict_measures_a_step(gpus, mesh):
     assert mh.predict(task_of(), mh.Plan(mesh=mesh), fresh=True).summary.step_s.median > 0
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("nonfinite", ["stop", "skip"])
+def test_one_workers_loss_that_is_not_finite_ends_as_on_the_cpu(gpus, nonfinite, tmp_path):
+    assert_fails_as_on_the_cpu(tmp_path, workers=2, data=loader(2), nonfinite=nonfinite)
 
 
 @pytest.mark.slow

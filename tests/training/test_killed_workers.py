@@ -53,6 +53,9 @@ CASES = [
         }.items()
         for strategy in [
             *strategies,
+            "local(every=29, state=average)",
+            "local(every=4, compress=int8)",
+            "diloco(inner=4, compress=int8)",
             "gossip(graph=complete)",
             "gossip(graph=exponential)",
             "gossip(graph=one_peer, every=2)",
@@ -177,7 +180,15 @@ def test_all_but_the_first_may_be_lost(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("strategy", "transport"), [("gossip", "shared"), ("push_sum", "gloo"), ("ssp", "gloo"), ("hogwild", "shared")]
+    ("strategy", "transport"),
+    [
+        ("local(compress=int8)", "gloo"),
+        ("diloco", "shared"),
+        ("gossip", "shared"),
+        ("push_sum", "gloo"),
+        ("ssp", "gloo"),
+        ("hogwild", "shared"),
+    ],
 )
 def test_one_after_the_other_may_be_lost_until_worker_0_is_alone(tmp_path, strategy, transport):
     result = train(strategy, tmp_path, model="one_after_the_other", transport=transport)
@@ -229,9 +240,9 @@ def test_what_is_left_can_be_resumed_by_as_many_and_by_the_full_number(tmp_path,
     ("strategy", "model", "transport"),
     [
         ("synchronous", "doomed", "shared"),
-        pytest.param("local", "doomed", "shared", marks=pytest.mark.slow),
+        pytest.param("local(switch=40)", "doomed", "shared", marks=pytest.mark.slow),
         ("hogwild", "doomed(rank=0)", "shared"),
-        ("local", "doomed", "gloo"),
+        ("local(every=1)", "doomed", "gloo"),
         *(
             pytest.param(strategy, model, transport, marks=pytest.mark.slow)
             for transport in ("shared", "gloo")
@@ -274,7 +285,7 @@ def doomed_beside_diverging(step: int) -> Doomed:
 @pytest.mark.parametrize("transport", ["shared", "gloo"])
 @pytest.mark.parametrize(
     ("strategy", "step"),  # an epoch is 24 steps; asynchronous workers may be some steps apart
-    [*((s, step) for s in ("gossip", "push_sum") for step in (12, 30)), ("asynchronous", 30), ("ssp", 30)],
+    [*((s, step) for s in ("gossip", "push_sum", "local") for step in (12, 30)), ("asynchronous", 30), ("ssp", 30)],
 )
 def test_a_loss_that_is_not_finite_still_stops_those_who_are_left(tmp_path, strategy, transport, step):
     with pytest.raises(NonFiniteLoss, match=f"is not finite at step {step}"):

@@ -383,7 +383,15 @@ SUMMARY = {
     *("strategy", "model", "data", "workers", "transport", "device", "parameters", "global_batch", "steps", "epochs"),
     *("seed", "train_loss", "test_accuracy", "samples_per_s", "step_s", "step_parts_s", "sent_B_per_step"),
     "moved_B_per_step",
-    *("peak_memory_B", "wall_s", "versions", "wait_s_by_worker", "staleness_mean", "staleness_max"),
+    *(
+        "peak_memory_B",
+        "peak_gpu_memory_B",
+        "wall_s",
+        "versions",
+        "wait_s_by_worker",
+        "staleness_mean",
+        "staleness_max",
+    ),
     *("bubble_by_worker", "bubble_of_schedule", "bubble_of_flush"),
     *("compression_ratio", "compression_error", "compression_kept", "compression_s", "metrics", "skipped_steps"),
 }

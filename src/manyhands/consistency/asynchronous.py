@@ -33,6 +33,7 @@ class Asynchronous(OnShards):
     """Servers apply every gradient as it arrives; ``servers`` is the number of their shards."""
 
     name: ClassVar[str] = "asynchronous"
+    joinable: ClassVar[bool] = True
     paper: ClassVar[Reference] = Reference(
         "Agarwal & Duchi", "Distributed delayed stochastic optimization", 2011, "arXiv:1104.5525", survey="VI-A"
     )

@@ -152,10 +152,10 @@ class AsynchronousGossipWorker(IndependentWorker):
         other = partner(self._neighbours[i], rank, exchange, self._strategy.seed)
         flat.sub_(start)
         with locks[min(rank, other)], locks[max(rank, other)]:
-            self.groups[i].access("pull", flat)
+            self.groups[i].access("pull", flat, at=other)
             own_row, partner_row = rows.get(rank), rows.get(other)
             average_pair_(own_row, partner_row, flat)
-            self.groups[i].access("push", flat)
+            self.groups[i].access("push", flat, at=other)
             rows.put(rank)
             rows.put(other)
             flat.copy_(own_row)

@@ -66,6 +66,11 @@ class BackupWorkers(OnServers):
             object.__setattr__(self, "aggregate", str(self.rule))  # equal rules, equal text
 
     @property
+    def weighs_shares(self) -> bool:
+        """Unless a robust rule replaces the mean."""
+        return self.aggregate == "mean"
+
+    @property
     def rule(self) -> Aggregation:
         """The rule that ``aggregate`` names."""
         return aggregation_from(self.aggregate)

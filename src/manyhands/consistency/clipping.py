@@ -87,10 +87,15 @@ def global_norm(replica: Replica, comm: Communicator, bounds: Sequence[tuple[int
 
 
 def _scale(replica: Replica, bounds: Sequence[tuple[int, int]], norm: Tensor) -> bool:
-    assert replica.clip is not None
     if not math.isfinite(norm.item()):
         return False
+    scale_to_limit_(replica, bounds, norm)
+    return True
+
+
+def scale_to_limit_(replica: Replica, bounds: Sequence[tuple[int, int]], norm: Tensor) -> None:
+    """Scale gradients whose norm is ``norm`` down to the replica's limit."""
+    assert replica.clip is not None
     factor = torch.clamp(replica.clip / (norm + 1e-6), max=1.0)
     for piece, (lo, hi) in zip(replica.pieces, bounds, strict=True):
         (piece.grad if piece.width else piece.grad[lo:hi]).mul_(factor)
-    return True

@@ -53,6 +53,8 @@ class DiLoCo(Compressing):
     """
 
     name: ClassVar[str] = "diloco"
+    weighs_shares: ClassVar[bool] = True
+    joinable: ClassVar[bool] = True
     moves: ClassVar[str] = "differences of parameters are"
     bears_cuts: ClassVar[bool] = True
     paper: ClassVar[Reference] = Reference(
@@ -85,6 +87,11 @@ class DiLoCo(Compressing):
         """An outer step of all workers, every ``inner`` steps."""
         return Exchange(every=self.inner)
 
+    @property
+    def survives(self) -> bool:
+        """True unless workers exchange in every step."""
+        return not self.lockstep
+
     def traffic_of(self, shapes: Sequence[Shape], size: int, itemsize: int = 4) -> Traffic:
         """In every ``inner``-th step an all-reduce of n elements, or what a compressor sends for it."""
         return Traffic(*self.mean_B(shapes, size, itemsize), every=self.inner)
@@ -108,6 +115,8 @@ class DiLoCoWorker(IndependentWorker):
             self._velocity = [flat.new_zeros(flat.shape) for flat in self.flats]
         loss = self.lock_step(batch) if self._strategy.lockstep else self.own_step(batch)
         if self.steps % self._strategy.inner == 0:
+            if self._strategy.survives:
+                self.leave_out_the_lost()
             self.average_parameters(self._centre)
             stepped = self._outer_steps(self.flats)
             self._centre, self._velocity = [c for c, _ in stepped], [v for _, v in stepped]
@@ -132,6 +141,16 @@ class DiLoCoWorker(IndependentWorker):
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         super().load_state_dict(state)
+        self._load_centre(state)
+
+    def take_over(self, state: Mapping[str, Any], *, is_new: bool) -> None:
+        """The period goes on, without an outer step; a new worker starts from worker 0's parameters."""
+        super().take_over(state, is_new=is_new)
+        copy_all_(self.flats, state["parameters"])
+        self.samples = 0.0 if is_new else state["samples"]
+        self._load_centre(state)
+
+    def _load_centre(self, state: Mapping[str, Any]) -> None:
         devices = [piece.flat.device for piece in self.replica.pieces]
         self._centre = [x.to(d, copy=True) for x, d in zip(state["centre"], devices, strict=False)]
         self._velocity = [x.to(d, copy=True) for x, d in zip(state["velocity"], devices, strict=False)]

@@ -49,6 +49,7 @@ class Downpour(OnShards):
     """
 
     name: ClassVar[str] = "downpour"
+    joinable: ClassVar[bool] = True
     paper: ClassVar[Reference] = Reference(
         "Dean et al.", "Large scale distributed deep networks", 2012, "NeurIPS 25", survey="VI-A"
     )
@@ -142,6 +143,15 @@ class DownpourWorker(ServedWorker):
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         super().load_state_dict(state)
+        self._load_own(state)
+
+    def take_over(self, state: Mapping[str, Any], *, is_new: bool) -> None:
+        """Gradients that have not been pushed stay with the worker that computed them."""
+        super().take_over(state, is_new=is_new)
+        if not is_new:
+            self._load_own(state)
+
+    def _load_own(self, state: Mapping[str, Any]) -> None:
         copy_all_(self.accrued, state["accrued"])
         self.pending = state["pending"]
         self.replica.load_optimizer_state([StateSlice(*entry) for entry in state["optimizer"]])

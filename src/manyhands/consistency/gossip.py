@@ -125,6 +125,11 @@ class Gossip(Compressing, OverGraph):
         """False with compression, because only the neighbours of a lost worker know what it has sent so far."""
         return not self.compresses and super().survives
 
+    @property
+    def joinable(self) -> bool:
+        """True where a lost worker is survived: the graph must exist for any number of workers."""
+        return self.survives
+
     def traffic_of(self, shapes: Sequence[Shape], size: int, itemsize: int = 4) -> Traffic:
         """For each exchange d messages of n elements, or d payloads, where a worker sends to d ranks."""
         dense = OverGraph.traffic(self, sum(map(math.prod, shapes)), size, itemsize)

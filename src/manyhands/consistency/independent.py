@@ -76,10 +76,14 @@ class IndependentWorker(UncoupledWorker):
         self.samples = 0.0  # samples (or what the loss counts) since the last meeting: its weight there
         self.alike = False  # all workers still have the parameters of the last meeting
         self._count = 0.0  # the weight of the current gradient; 0: there is none to apply
-        self.compressed_mean: CompressedMean | None = None
-        if compressor is not None and comm.size > 1:
-            axes = [piece.replicated_over & {"data"} for piece in replica.pieces]
-            self.compressed_mean = CompressedMean(replica, comm, compressor, axes)
+        self._mean_compressor = compressor
+        self.compressed_mean = self._new_compressed_mean()
+
+    def _new_compressed_mean(self) -> CompressedMean | None:
+        if self._mean_compressor is None or self.comm.size == 1:
+            return None
+        axes = [piece.replicated_over & {"data"} for piece in self.replica.pieces]
+        return CompressedMean(self.replica, self.comm, self._mean_compressor, axes)
 
     def own_step(self, batch: Batch) -> Tensor:
         """Compute the gradient of this worker's share and update by it; returns the local loss. No communication."""
@@ -200,6 +204,12 @@ class IndependentWorker(UncoupledWorker):
     def regroup(self, comm: Communicator) -> None:
         super().regroup(comm)
         self.groups = replicas_of(comm, self.replica)
+        self.compressed_mean = self._new_compressed_mean()  # a compressor's state is laid out for a number of workers
+
+    def take_over(self, state: Mapping[str, Any], *, is_new: bool) -> None:
+        """Keep the optimizer's state and the place in the period; residuals start at zero."""
+        self.steps, self.alike = state["steps"], state["alike"]
+        self.replica.load_optimizer_state([StateSlice(*entry) for entry in state["optimizer"]])
 
     def state_dict(self) -> dict[str, Any]:
         """This worker's parameters, optimizer state and residuals, and its progress in the current period."""

@@ -63,6 +63,8 @@ class Local(Compressing):
     """
 
     name: ClassVar[str] = "local"
+    weighs_shares: ClassVar[bool] = True
+    joinable: ClassVar[bool] = True
     moves: ClassVar[str] = "differences of parameters are"
     bears_cuts: ClassVar[bool] = True
     paper: ClassVar[Reference] = Reference(
@@ -99,6 +101,11 @@ class Local(Compressing):
     def exchange(self) -> Exchange:
         """An average over all workers, every ``every`` steps."""
         return Exchange(every=self.every)
+
+    @property
+    def survives(self) -> bool:
+        """True unless workers exchange in every step; a loss in the first ``switch`` steps ends the run, too."""
+        return not self.lockstep
 
     def meets(self, steps: int) -> bool:
         """Whether all workers hold the same parameters after ``steps`` steps."""
@@ -143,7 +150,7 @@ class LocalWorker(IndependentWorker):
 
     def __init__(self, replica: Replica, comm: Communicator, strategy: Local) -> None:
         super().__init__(replica, comm, compressor_of(strategy))
-        self._strategy = strategy
+        self._strategy, self._survives = strategy, strategy.survives
         self._synchronous = ReplicatedWorker(replica, comm)
         self._agreed: list[Tensor] = []  # set in the first step, because a resume changes the parameters before it
 
@@ -160,11 +167,20 @@ class LocalWorker(IndependentWorker):
             self._renew_optimizer_state()
         loss = self.lock_step(batch) if strategy.lockstep else self.own_step(batch)
         if strategy.meets(self.steps):
+            self._check_for_losses()
             self.average_parameters(self._agreed)
             if self._agreed:
                 copy_all_(self._agreed, self.flats)
             self.alike = True
         return loss
+
+    def _check_for_losses(self) -> None:
+        if self._survives:
+            self.leave_out_the_lost()
+
+    def regroup(self, comm: Communicator) -> None:
+        super().regroup(comm)
+        self._synchronous = ReplicatedWorker(self.replica, comm)
 
     def _renew_optimizer_state(self) -> None:
         """Average or reset the optimizer's state after a meeting; done when the next step begins.
@@ -172,6 +188,7 @@ class LocalWorker(IndependentWorker):
         So a checkpoint at a meeting holds the state from before it, and a resume repeats this.
         """
         if self._strategy.state == "average":
+            self._check_for_losses()
             average_state(self.replica, self.comm, self.seen)
         elif self._strategy.state == "reset":
             self.replica.load_optimizer_state([])

@@ -42,6 +42,7 @@ class ReplicaAverage(Strategy):
     """Every worker gathers the whole vectors of all others and averages them; ``what`` is gradients or parameters."""
 
     name: ClassVar[str] = "replica_average"
+    weighs_shares: ClassVar[bool] = True
     paper: ClassVar[Reference] = Slicing.paper
     bears_cuts: ClassVar[bool] = True
     identical: ClassVar[bool] = True

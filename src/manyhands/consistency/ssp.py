@@ -58,6 +58,8 @@ class StaleSynchronous(OnShards):
     """
 
     name: ClassVar[str] = "ssp"
+    weighs_shares: ClassVar[bool] = True
+    joinable: ClassVar[bool] = True
     servers_add: ClassVar[bool] = True
     paper: ClassVar[Reference] = Reference(
         "Ho, Cipar, Cui, Kim, Lee, Gibbons, Gibson, Ganger & Xing",
@@ -167,3 +169,8 @@ class StaleSynchronousWorker(IndependentWorker):
         self._offset = self.steps
         self._seen = -state["behind"]
         self.store.load_residuals(state)
+
+    def take_over(self, state: Mapping[str, Any], *, is_new: bool) -> None:
+        """Clocks begin again at 0, with a fresh cache."""
+        super().take_over(state, is_new=is_new)
+        self._offset = self.steps

@@ -46,7 +46,7 @@ from manyhands.consistency.compressed import CompressedWorker, Compressing, prob
 from manyhands.consistency.option_checks import check_choice
 from manyhands.consistency.robust.aggregation import Aggregation, aggregation_from, too_few
 from manyhands.consistency.robust.lockstep import RobustWorker
-from manyhands.contract import Batch, Reference, Replica, Setting, Strategy, Traffic, Worker
+from manyhands.contract import Batch, Ready, Reference, Replica, Setting, Strategy, Traffic, Worker
 from manyhands.errors import NonFiniteLoss, Problem, Vetoed
 
 
@@ -86,6 +86,11 @@ class Synchronous(Compressing, Strategy):
     def averages_gradients(self) -> bool:
         """Unless a robust rule replaces the mean."""
         return self.aggregate == "mean"
+
+    @property
+    def weighs_shares(self) -> bool:
+        """Unless a robust rule or a vote of signs replaces the mean."""
+        return self.aggregate == "mean" and not self.compressor.votes
 
     @property
     def rule(self) -> Aggregation:
@@ -244,17 +249,7 @@ class ReplicatedWorker(Worker):
             works.append(self._groups[i].all_reduce(grad, weight=weight_of(loss, count)))
 
         try:
-            if self._overlap:
-                with self.comm.counting("buckets"):
-                    loss, _ = replica.gradients(batch, ready=exchange)
-                self._count_pieces()
-            else:
-                loss, count = replica.gradients(batch)
-            if replica.watching:
-                agree_on_unused(replica, self.comm)
-            if not self._overlap:
-                for i, piece in enumerate(replica.pieces):
-                    exchange(i, 0, piece.grad.numel(), loss, count)
+            loss, _ = self._compute_and_send(batch, exchange)
             for work in works:
                 work.wait()
         except Vetoed:
@@ -264,6 +259,22 @@ class ReplicatedWorker(Worker):
             raise NonFiniteLoss(self.comm.step) from None
         clip_and_update(replica, self.comm)
         return loss
+
+    def _compute_and_send(self, batch: Batch, exchange: Ready) -> tuple[Tensor, float]:
+        """`Replica.gradients`, with a call of ``exchange`` for each bucket or piece."""
+        replica = self.replica
+        if self._overlap:
+            with self.comm.counting("buckets"):
+                loss, count = replica.gradients(batch, ready=exchange)
+            self._count_pieces()
+        else:
+            loss, count = replica.gradients(batch)
+        if replica.watching:
+            agree_on_unused(replica, self.comm)
+        if not self._overlap:
+            for i, piece in enumerate(replica.pieces):
+                exchange(i, 0, piece.grad.numel(), loss, count)
+        return loss, count
 
     def _count_pieces(self) -> None:
         """Count one all-reduce for each piece, as the plan declares; buckets are counted separately."""

@@ -86,7 +86,15 @@ class Measurement:
     metrics: dict[str, float | None] = field(default_factory=dict)
     #: Steps left out because their loss was not finite, with ``nonfinite="skip"``.
     skipped_steps: int = 0
+    #: The most bytes of tensors that a worker had on its GPU, without CUDA's context and torch's cache; None: no GPU.
+    peak_gpu_memory_B: int | None = None
 
     def as_dict(self) -> dict[str, Any]:
         """Plain values only, ready for JSON."""
         return dataclasses.asdict(self)
+
+    @classmethod
+    def from_dict(cls, values: dict[str, Any]) -> Measurement:
+        """The reverse of `as_dict`."""
+        nested = {"step_s": Spread(**values["step_s"]), "step_parts_s": StepParts(**values["step_parts_s"])}
+        return cls(**values | nested)

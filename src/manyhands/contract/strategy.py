@@ -200,9 +200,19 @@ class Strategy(ABC):
         return self.averages_gradients
 
     @property
+    def weighs_shares(self) -> bool:
+        """Whether a worker counts by its samples, so that workers may take unequal shares of a batch."""
+        return self.averages_gradients
+
+    @property
     def needs_the_loop(self) -> str:
         """Why it cannot work in a user's own loop (`manyhands.join`); empty if it can."""
         return "it updates parameters within forward and backward." if self.updates_within else ""
+
+    @property
+    def joinable(self) -> bool:
+        """Whether `manyhands join` may add a worker to a run that is going; see `Worker.take_over`."""
+        return False
 
     @property
     def sends_at_most(self) -> bool:
@@ -397,6 +407,13 @@ class Worker(ABC):
 
         That is a centre, for instance, or a server's copy. If the workers are the same as before, `load_state_dict`
         follows.
+        """
+        return
+
+    def take_over(self, state: Mapping[str, Any], *, is_new: bool) -> None:
+        """Restore the parts of a `state_dict` that stay valid when a worker has joined; follows `rebase`. Collective.
+
+        The parameters are the consensus. ``state`` is this rank's, or worker 0's if this worker ``is_new``.
         """
         return
 

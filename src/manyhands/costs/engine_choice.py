@@ -91,12 +91,13 @@ class Timed:
 _CHOSEN: dict[tuple[Any, ...], Choice] = {}
 
 
-def refusal(engine: str, task: Task, model: nn.Module, splits: Splits) -> str:
+def refusal(engine: str, task: Task, model: nn.Module, splits: Splits, device: str = "cpu") -> str:
     """Why ``engine`` cannot compute the task's model with its loss; empty if it can. May call the model to find out."""
     with _worker_settings(torch.get_num_threads()):
-        inputs, _ = splits.train.rows(torch.arange(min(2, len(splits.train))))
+        inputs, target = splits.train.rows(torch.arange(min(2, len(splits.train))))
         try:
-            reason: str = engines.load(engine)().refusal(_copy_of(model) or model, losses.build(task.loss), inputs)
+            loss = losses.build(task.loss)
+            reason: str = engines.load(engine)().refusal_on(device, _copy_of(model) or model, loss, inputs, target)
         except ManyhandsError:
             raise
         except Exception as e:
@@ -114,7 +115,7 @@ def _copy_of(model: nn.Module) -> nn.Module | None:
 
 def check(task: Task, plan: Plan, model: nn.Module, splits: Splits) -> None:
     """Raise `BadInput` if the engine that the plan asks for refuses the model."""
-    why = refusal(plan.engine, task, model, splits)
+    why = refusal(plan.engine, task, model, splits, plan.device)
     if why:
         raise BadInput(
             f"engine={plan.engine} with model {described(task.model)}: {why}. Use engine=auto or eager "

@@ -40,6 +40,7 @@ from manyhands.costs.lone_stage import LoneHandover, feed
 from manyhands.costs.measuring import measure
 from manyhands.costs.profile_cache import Profile, operation
 from manyhands.costs.visits import Visits
+from manyhands.partition.precision import matrix_products_in
 from manyhands.plan import Decided
 from manyhands.plan.cuts import cut_of
 from manyhands.simulation.exchange_prices import Prices
@@ -122,10 +123,11 @@ def job(member: Member, batches: Sequence[int], seconds: float, data_dir: str | 
         try:
             steps = steps_on_mirror(member, dataclasses.replace(task, batch_size=batch), plan, cluster, data_dir)
             member.comm.barrier()
-            steps.take(seconds / 2)
-            steps.begin()
-            member.comm.barrier()
-            steps.take(seconds)
+            with matrix_products_in(plan.precision):
+                steps.take(seconds / 2)
+                steps.begin()
+                member.comm.barrier()
+                steps.take(seconds)
         except NotAlike as e:
             return [{"not_alike": str(e)}]
         member.comm.barrier()

@@ -6,6 +6,7 @@ tensor of sample numbers, and gets the same pytrees with a leading dim for the s
 
 from __future__ import annotations
 
+import copy
 import inspect
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
@@ -79,6 +80,8 @@ class Arrays:
     host, where models are tried and from where workers take their shares.
     """
 
+    _stored: tuple[str, ...] = ("inputs", "target")  # the attributes that `rows` reads
+
     def __init__(self, inputs: Any, target: Any) -> None:
         lengths = [t.shape[0] if t.dim() else None for t in (*tensors(inputs), *tensors(target))]
         if not lengths or None in lengths or len(set(lengths)) != 1:
@@ -104,6 +107,18 @@ class Arrays:
             return self.inputs.index_select(0, indices), self.target.index_select(0, indices)
         take: Callable[[Tensor], Tensor] = lambda t: t.index_select(0, indices)  # noqa: E731
         return map_tensors(take, self.inputs), map_tensors(take, self.target)
+
+    @property
+    def size_B(self) -> int:
+        """The memory that the samples take."""
+        return sum(x.nbytes for name in self._stored for x in tensors(getattr(self, name)))
+
+    def to(self, device: str) -> Arrays:
+        """A copy whose `rows` takes and returns tensors on ``device``."""
+        moved = copy.copy(self)
+        for name in self._stored:
+            setattr(moved, name, map_tensors(lambda x: x.to(device), getattr(self, name)))
+        return moved
 
 
 def pair_of(batch: Any) -> tuple[Any, Any]:

@@ -25,6 +25,8 @@ Scale = tuple[float, float] | None
 class Pixels(Arrays):
     """Image samples: bytes / 255 as float32, normalized if ``scale`` has a mean and a deviation."""
 
+    _stored = ("_pixels", "_white", "target")
+
     def __init__(self, pixels: Tensor, target: Tensor, scale: Scale = None) -> None:
         super().__init__(pixels, target)
         self._pixels: Tensor = vars(self).pop("inputs")  # in `Arrays` this name is for the converted images

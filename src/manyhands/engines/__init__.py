@@ -1,4 +1,4 @@
-"""How one worker computes its gradients: with plain torch, a native program, or `torch.compile`.
+"""How one worker computes its gradients: with plain torch, a native program, `torch.compile`, or CUDA graphs.
 
 An engine only computes `replica.gradients`, so every strategy, compressor and transport runs on each of them unchanged.
 `engines` is the table of contents: a new engine is one file and one line here.
@@ -12,5 +12,6 @@ engines = Catalogue(
         "eager": "manyhands.engines.eager:Eager",
         "native": "manyhands.engines.native:Native",
         "compiled": "manyhands.engines.compiled:Compiled",
+        "graph": "manyhands.engines.graph:Graph",
     },
 )

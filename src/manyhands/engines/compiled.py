@@ -2,12 +2,13 @@
 
 Cost: compiling takes from ten seconds to more than a minute in every worker, at its first step, and again when the size
 of a batch changes for the first time. Gradients are those of ``eager`` up to rounding. The loss and evaluations are
-computed by plain torch.
+computed by plain torch. On a GPU torch writes its kernels in Triton, which needs a compiler and Python's headers, too.
 """
 
 from __future__ import annotations
 
 import functools
+import importlib.util
 import subprocess
 import sysconfig
 import tempfile
@@ -21,6 +22,8 @@ from manyhands.engines.engine import Engine, Program
 
 #: A program for testing the compiler. Torch's programs include Python's headers, so these must be installed.
 PROGRAM = "#include <Python.h>\nint main() { return 0; }\n"
+#: The oldest compute capability for which torch writes Triton kernels (torch/utils/_triton.py).
+OLDEST_GPU = (7, 0)
 
 
 class Compiled(Engine):
@@ -34,9 +37,24 @@ class Compiled(Engine):
             return "SyncBatchNorm looks at all workers' samples, which is no part of a program for one"
         return compiler_problem()
 
+    def refusal_on(self, device: str, model: nn.Module, loss: Any, inputs: Any, target: Any) -> str:
+        """Also why torch cannot compile for the GPUs."""
+        return (gpu_problem() if device == "cuda" else "") or self.refusal(model, loss, inputs)
+
     def start(self, model: nn.Module, loss: Any) -> Program:
         """The compiled model, which computes with the parameters and buffers of ``model``."""
         return Program(torch.compile(model))
+
+
+def gpu_problem() -> str:
+    """Why torch can compile for none of this machine's GPUs; empty if it can, or if there are none."""
+    capabilities = [torch.cuda.get_device_capability(gpu) for gpu in range(torch.cuda.device_count())]
+    if capabilities and max(capabilities) < OLDEST_GPU:
+        needed, newest = (f"{major}.{minor}" for major, minor in (OLDEST_GPU, max(capabilities)))
+        return f"torch.compile needs a GPU of compute capability {needed} or more, and this one has {newest}"
+    if capabilities and importlib.util.find_spec("triton") is None:
+        return "torch.compile needs Triton on a GPU, which is not installed (pip install triton)"
+    return ""
 
 
 @functools.cache

@@ -9,6 +9,9 @@ from typing import Any, ClassVar, Protocol
 
 from torch import Tensor, nn
 
+#: Model and loss in one call: from inputs and target to what the loss returns.
+Forward = Callable[[Any, Any], Any]
+
 
 class Remark(str):
     """A reason from `WholeStep.prepare` that is no warning, because the engine has another way to gain."""
@@ -44,6 +47,8 @@ class Program:
     step: WholeStep | None = None
     #: Replaces the model in evaluations, if set.
     answers: nn.Module | None = None
+    #: Makes a replacement for the replica's forward pass, for steps in which that pass does not communicate.
+    wrap: Callable[[Forward], Forward] | None = None
 
 
 class Engine(ABC):
@@ -57,6 +62,10 @@ class Engine(ABC):
 
         ``inputs`` are some samples; without them an engine may miss a reason.
         """
+
+    def refusal_on(self, device: str, model: nn.Module, loss: Any, inputs: Any, target: Any) -> str:
+        """`refusal` for an engine that needs the plan's device or the samples' target. ``model`` may lie elsewhere."""
+        return self.refusal(model, loss, inputs)
 
     @abstractmethod
     def start(self, model: nn.Module, loss: Any) -> Program:

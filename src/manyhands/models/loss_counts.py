@@ -16,6 +16,7 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 from torch.overrides import TorchFunctionMode
 
+from manyhands.models import host_copies
 from manyhands.number_checks import IGNORED_LABEL
 
 Counter = Callable[[Any], float]
@@ -67,7 +68,11 @@ def target_weight(target: Any, ignored: int, weights: Tensor | None) -> float:
     """The number of labels that are not ``ignored``, or the sum of their ``weights``; for probabilities, of samples."""
     if not isinstance(target, Tensor):
         return 0.0
-    return float(len(target)) if target.is_floating_point() else float(label_weight(target, ignored, weights))
+    if target.is_floating_point():
+        return float(len(target))
+    if target.is_cuda and (labels := host_copies.known(target)) is not None:
+        target, weights = labels, None if weights is None else host_copies.read_once(weights)
+    return float(label_weight(target, ignored, weights))
 
 
 def label_weight(target: Tensor, ignored: int, weights: Tensor | None) -> Tensor:

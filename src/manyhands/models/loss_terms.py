@@ -110,6 +110,10 @@ class UsersLoss:
         result = self.loss(outputs, target) if self._declares_count else self._with_count(outputs, target)
         return result if isinstance(result, Tensor) else self.terms.joined(result, target)
 
+    def stop_reading_labels(self) -> None:
+        """Skip the check for labels that are left out: it only warns, and makes the host wait for a GPU."""
+        self._warned = True
+
     def _with_count(self, outputs: Any, target: Any) -> Any:
         """``(total, count)`` for a mean over labels, else the loss's own result."""
         with LabelMeans() as means:

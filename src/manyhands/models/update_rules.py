@@ -206,15 +206,16 @@ class VectorRule:
     numbers: tuple[str, ...] = ()
 
 
-def vector_rule_of(optimizer: torch.optim.Optimizer, group: int = 0) -> VectorRule | None:
+def vector_rule_of(optimizer: torch.optim.Optimizer, group: int = 0, *, fused: bool = False) -> VectorRule | None:
     """The rule that equals ``optimizer`` on flat vectors in this process; None if there is none.
 
     With ``maximize`` the caller has to negate the gradient. Only torch's own classes qualify, because a subclass may do
     anything. Forms that round differently are left to torch: ``fused``, ``foreach`` (except for SGD, where it is the
-    same), ``capturable``, ``differentiable``, and hyper-parameters that are tensors.
+    same), ``capturable``, ``differentiable``, and hyper-parameters that are tensors. A caller that runs the fused
+    kernel itself says ``fused``.
     """
     g, kind = optimizer.param_groups[group], type(optimizer)
-    if _has_hooks(optimizer) or any(g.get(form) for form in ("fused", "capturable", "differentiable")):
+    if _has_hooks(optimizer) or g.get("capturable") or g.get("differentiable") or (g.get("fused") and not fused):
         return None
     if any(isinstance(x, Tensor) for name, x in g.items() if name != "params"):
         return None

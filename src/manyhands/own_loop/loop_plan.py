@@ -10,6 +10,7 @@ from manyhands.communication import transport_named
 from manyhands.errors import InvalidPlan, Problem, UnknownName
 from manyhands.plan import Decided, Facts, Plan, resolve, strategy_from
 from manyhands.plan.cuts import cut_of
+from manyhands.plan.shares import EQUAL
 
 #: The deadline of a wait, as in torch.distributed: worker 0 may evaluate or download alone for a long time. A worker
 #: that fails or leaves is noticed without it.
@@ -57,6 +58,8 @@ def _problems(plan: Decided) -> Iterator[Problem]:
         yield refused("precision", "the loop decides how it computes.", "Use `with torch.autocast(…):` in the loop.")
     if plan.fetchers != "auto":
         yield refused("fetchers", "the loop's own loader fetches samples.", "Give the DataLoader num_workers.")
+    if plan.shares != EQUAL:
+        yield refused("shares", "the loop's loaders divide every batch equally.", _USE_TRAIN)
     if plan.compress == "auto":
         yield refused("compress", "the choice is made before the model exists.", "Name a scheme, e.g. compress=int8.")
     if plan.engine not in ("auto", "eager", "native", "compiled"):

@@ -14,6 +14,7 @@ from torch import Tensor
 
 from manyhands.contract import Piece, StateSlice
 from manyhands.partition.cloned_update import ClonedUpdate, has_modes
+from manyhands.partition.fused_update import FusedUpdate, fused_rule_for
 from manyhands.partition.packing import LOST
 from manyhands.partition.sparse_tables import RowUpdate
 from manyhands.partition.update import SliceUpdate, Span
@@ -31,6 +32,7 @@ class Updates:
         self._optimizer, self._pieces, self._spans = optimizer, pieces, spans
         self.slices: dict[tuple[int, int, int], SliceUpdate] = {}  # by piece and bounds
         self.rows: dict[int, RowUpdate] = {}  # by sparse piece
+        self._found_inf: Tensor | None = None
         self._saved: Sequence[StateSlice] = ()
         self._lost: set[tuple[str, str]] = set()  # optimizer state that no checkpoint can hold and a warning has named
 
@@ -61,8 +63,15 @@ class Updates:
             if piece == i:
                 update.look_again()
 
+    def fuse(self, found_inf: Tensor) -> bool:
+        """Before the first update: use fused kernels, which ``found_inf`` stops. Returns whether all pieces do."""
+        self._found_inf = found_inf
+        return not self.slices and all(fused_rule_for(self._optimizer, piece) for piece in self._pieces)
+
     def _make(self, i: int, lo: int, hi: int) -> SliceUpdate:
         piece, spans = self._pieces[i], self._spans[i]
+        if self._found_inf is not None and (rule := fused_rule_for(self._optimizer, piece)):
+            return FusedUpdate(self._optimizer, rule, piece, spans, lo, hi, self._found_inf)
         rule = rule_for(self._optimizer, piece)
         if rule is None:
             return ClonedUpdate(self._optimizer, piece, spans, lo, hi)

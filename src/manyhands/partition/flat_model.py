@@ -33,7 +33,9 @@ from manyhands.contract import (
     put_down,
     takes,
 )
+from manyhands.contract.guard import Guard, LossScale
 from manyhands.errors import BadInput
+from manyhands.partition.backward import backward
 from manyhands.partition.carving import Updates
 from manyhands.partition.sparse_tables import RowUpdate, before_lookup, tables, updates_rows_alone
 from manyhands.partition.update import Span, strides_of
@@ -76,6 +78,8 @@ class FlatModel:
         self.updated = 0  # number of elements that `apply` has updated so far
         self.pieces: list[Piece] = []
         self.watching = True
+        self.loss_scale: LossScale | None = None  # used only under a guard, which takes it out again
+        self._backward: Callable[[Tensor], None] = backward
         self._comm, self._divided, self._l2 = comm, divided, l2
         self._decayed = False  # whether this step's gradients include the L2 term already
         #: For each piece, where its parameters lie.
@@ -153,6 +157,8 @@ class FlatModel:
         self, holders: Communicator, numel: int, dtype: torch.dtype, device: torch.device, *, common: bool
     ) -> Tensor:
         """Memory on the model's device that collectives can work on."""
+        if device.type == "cuda" and self._comm.size == 1:  # its transport would keep unused memory on the host
+            return torch.zeros(numel, dtype=dtype, device=device)
         memory = holders.allocate(numel, dtype, common=common)
         if memory.device == device:
             return memory
@@ -197,6 +203,12 @@ class FlatModel:
         self.update_s += time.perf_counter() - t0
         if self.observe is not None:
             self.observe("update", t0)
+
+    def obey(self, guard: Guard) -> bool:
+        """Work under ``guard`` from the first step on; returns whether `apply` leaves out updates by itself."""
+        if (scale := self.loss_scale) is not None:
+            self._backward = lambda loss: backward(loss * scale.factor)
+        return self._updates.fuse(guard.found_inf)
 
     def set_used(self, piece: int, used: Sequence[float]) -> None:
         """From now on update only those parameters of a piece whose entry in ``used`` is not 0."""

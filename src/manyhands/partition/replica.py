@@ -24,16 +24,17 @@ from manyhands.communication.communicator import Communicator
 from manyhands.communication.compression.compressor import Compressor
 from manyhands.communication.compression.layout import Layout
 from manyhands.contract import BUCKET_B, Batch, Block, Piece, Ready, StateSlice, buffers_of, rows_of
+from manyhands.contract.guard import LossScale
 from manyhands.engines import engines
 from manyhands.engines.lowering import decides
 from manyhands.errors import BadInput
 from manyhands.models.loss_counts import counter, weight_of
 from manyhands.models.loss_terms import Terms, UsersLoss, own_loss
-from manyhands.partition.backward import backward
 from manyhands.partition.buckets import Announcer, runs
 from manyhands.partition.checked import CheckedStep
 from manyhands.partition.flat_model import FlatModel
 from manyhands.partition.flex16 import Flex16
+from manyhands.partition.precision import AUTOCAST
 from manyhands.partition.sparse_tables import take_gradient
 from manyhands.partition.update import Span
 from manyhands.partition.whole_batch import WholeBatch
@@ -108,9 +109,10 @@ class DataReplica(FlatModel):
         self._announcer: Announcer | None = None
         self._whole = WholeBatch(model, comm, micro_batches=micro_batches, in_step=in_step)
         self._autocast: Callable[[], Any] = lambda: _NOTHING
-        if precision == "bfloat16":
+        if precision in AUTOCAST:
             device = next((p.device.type for p in model.parameters()), "cpu")
-            self._autocast = lambda: torch.autocast(device, dtype=torch.bfloat16)
+            self._autocast = lambda: torch.autocast(device, dtype=AUTOCAST[precision])
+        self.loss_scale = LossScale(self.pieces[0].flat.device) if precision == "float16" else None
         self._views = [(s.parameter, s.parameter.grad) for group in self.spans for s in group]
         self._view_cycle = itertools.cycle(self._views)
         self._callable_model: Callable[..., Any] = model
@@ -123,6 +125,9 @@ class DataReplica(FlatModel):
         program = engines.load(name)().start(self.model, self.loss)
         self._callable_model = program.model
         self.answering = program.answers or self.model
+        if program.wrap is not None:
+            plain, wrapped = self._forward, program.wrap(self._forward)
+            self._forward = lambda inputs, target: (plain if self._whole.is_used else wrapped)(inputs, target)  # type: ignore[method-assign]
         if program.step is not None:
             parameters = [s.parameter for group in self.spans for s in group]
             self._engine = CheckedStep(program.step, name, parameters, sums=self._sums(), warns=self._comm.rank == 0)
@@ -157,7 +162,7 @@ class DataReplica(FlatModel):
         return loss, count
 
     def _by_engine(self, engine: CheckedStep, batch: Batch) -> tuple[Tensor, float] | None:
-        if engine.given_up:
+        if engine.given_up or self.loss_scale is not None:  # its own backward pass would not be scaled
             return None
         for piece in self.pieces:
             piece.entries = None
@@ -205,7 +210,7 @@ class DataReplica(FlatModel):
         self._whole.weight = count
         if not self._whole.is_used:  # otherwise gradients would be sent between the exchanges within backward
             last_pass(loss, count)
-        backward(objective)
+        self._backward(objective)
         return loss, count
 
     def _weight(self, inputs: Any, target: Any, samples: int) -> float:
@@ -245,7 +250,7 @@ class DataReplica(FlatModel):
                 loss, count = loss + total.detach(), count + float(counted) if counts_itself else 1.0
             if k == m - 1 and not counts_itself and not self._whole.is_used:
                 last_pass(loss, count)
-            backward(objective)
+            self._backward(objective)
         if counts_itself:
             count = self._whole.count(count)
             for i, piece in enumerate(self.pieces):

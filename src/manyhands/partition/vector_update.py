@@ -54,7 +54,7 @@ Part = tuple[Tensor, Tensor, list[Tensor]]
 
 
 @dataclass(eq=False)
-class _Run:
+class Run:
     """Elements ``[start, stop)`` of a piece, divided into ``parts`` that are updated in turn."""
 
     start: int
@@ -82,7 +82,7 @@ class VectorUpdate(SliceUpdate):
         self._flat, self._grad = piece.flat[lo:hi], piece.grad[lo:hi]
         self._vectors: dict[str, Tensor] = {}  # by torch's names, each of the slice's length
         self._past: dict[str, _Past] = {}  # by parameter; neighbours of one run share theirs
-        self._runs: list[_Run] | None = None  # None: to be computed again
+        self._runs: list[Run] | None = None  # None: to be computed again
         self._unused = {s.name for s in self._spans if s.unused}
         self._load_initial_state()
 
@@ -102,22 +102,25 @@ class VectorUpdate(SliceUpdate):
             for s, gradient in zip(self._spans, gradients, strict=True):
                 shaped(self.piece.grad[s.start : s.stop], s.parameter).copy_(gradient)
         for run in self._lay_out() if self._runs is None else self._runs:
-            if self._rule.vectors:  # otherwise nothing depends on the count, and torch's SGD has none
-                run.past.steps += 1
-            for flat, grad, state in run.parts:
-                run.apply(flat, -grad if group["maximize"] else grad, state, run.past.steps, group)
+            self._update(run, group)
+
+    def _update(self, run: Run, group: dict[str, Any]) -> None:
+        if self._rule.vectors:  # otherwise nothing depends on the count, and torch's SGD has none
+            run.past.steps += 1
+        for flat, grad, state in run.parts:
+            run.apply(flat, -grad if group["maximize"] else grad, state, run.past.steps, group)
 
     def look_again(self) -> None:
         unused = {s.name for s in self._spans if s.unused}
         if unused != self._unused:
             self._unused, self._runs = unused, None
 
-    def _lay_out(self) -> list[_Run]:
+    def _lay_out(self) -> list[Run]:
         """Divide the parameters that are in use into runs."""
         for name in self._rule.vectors:
             if name not in self._vectors:
                 self._vectors[name] = torch.zeros_like(self._flat)
-        runs: list[_Run] = []
+        runs: list[Run] = []
         for s in self._spans:
             if s.unused:
                 continue
@@ -126,19 +129,23 @@ class VectorUpdate(SliceUpdate):
             if runs and runs[-1].stop == start and runs[-1].past.equals(past):
                 runs[-1].stop = stop
             else:
-                runs.append(_Run(start, stop, past.copy()))
+                runs.append(Run(start, stop, past.copy()))
             self._past[s.name] = runs[-1].past
         for run in runs:
-            flat, grad, state = self._part(run, run.start, run.stop)
-            run.apply = quickest(self._rule.apply, [flat, grad, *state])
-            # torch's operations create temporary vectors; those of small parts fit into a cache and take little memory.
-            native = run.apply is not self._rule.apply
-            step = run.stop - run.start if native else PART * torch.get_num_threads()
-            run.parts = [self._part(run, lo, min(lo + step, run.stop)) for lo in range(run.start, run.stop, step)]
+            self._divide(run)
         self._runs = runs
         return runs
 
-    def _part(self, run: _Run, lo: int, hi: int) -> Part:
+    def _divide(self, run: Run) -> None:
+        """Choose a run's function and its parts."""
+        flat, grad, state = self._part(run, run.start, run.stop)
+        run.apply = quickest(self._rule.apply, [flat, grad, *state])
+        # torch's operations create temporary vectors; those of small parts fit into a cache and take little memory.
+        at_once = run.apply is not self._rule.apply or flat.is_cuda
+        step = run.stop - run.start if at_once else PART * torch.get_num_threads()
+        run.parts = [self._part(run, lo, min(lo + step, run.stop)) for lo in range(run.start, run.stop, step)]
+
+    def _part(self, run: Run, lo: int, hi: int) -> Part:
         vectors = [self._vectors[name][lo - self.lo : hi - self.lo] for name in self._rule.vectors]
         numbers = [run.past.numbers[name] for name in self._rule.numbers]
         if lo > run.start:  # each part's update changes them, so every part needs its own copy

@@ -5,6 +5,7 @@ facts         what a plan is checked against: machine, optimizer, loss
 placing       the number of workers, their device, transport and mesh
 cuts          how the model is split among workers, and what that excludes
 engines       which engine computes the gradients
+shares        in which proportions workers divide a batch
 checking      decides every ``auto`` and reports every problem
 """
 

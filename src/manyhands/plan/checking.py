@@ -10,6 +10,7 @@ from manyhands.communication import transport_named, transports
 from manyhands.communication.topology import Mesh
 from manyhands.consistency import strategies
 from manyhands.consistency.compressed import Compressing
+from manyhands.consistency.guarded import can_guard
 from manyhands.contract import Setting, Strategy
 from manyhands.errors import BadInput, InvalidPlan, Problem, UnknownName
 from manyhands.number_checks import is_positive, is_whole
@@ -18,6 +19,7 @@ from manyhands.plan.description import Decided, Plan
 from manyhands.plan.engines import AUTO, check_name, engine_for
 from manyhands.plan.facts import ALLOCATORS, BUFFER_POLICIES, DEVICES, PRECISIONS, Facts, Problems
 from manyhands.plan.placing import device_for, mesh_for, transport_for, workers_for
+from manyhands.plan.shares import check_shares, proportions
 
 
 @dataclass(frozen=True)
@@ -59,15 +61,22 @@ def resolve(plan: Plan, facts: Facts) -> Resolved:
     strategy = _with_compressor(plan, sharded(plan, problems), device, problems)
     problems.extend(strategy.problems(setting))
     check_cuts(plan, mesh, setting, strategy, problems)
+    check_shares(plan, mesh, strategy, device, facts, problems)
     if plan.precision == "flexpoint":
         _check_flexpoint(plan, mesh, strategy, problems)
+    if plan.precision in ("float16", "tf32") and device != "cuda":
+        cure = "Use device=cuda, or one of float32, bfloat16."
+        problems.add(f"precision={plan.precision!r} on {device}", "this precision is for GPUs.", cure)
+    elif plan.precision == "float16":
+        _check_float16(plan, mesh, strategy.resolve(setting), problems)
     engine = engine_for(plan, mesh, device, facts, problems)
     if len(problems) == len(unknown) == 1:
         raise unknown[0]
     if problems:
         raise InvalidPlan(problems)
     threads = plan.threads or facts.cores_per_worker(workers)
-    notes += _plan_notes(facts, workers, threads, replicas, whole_batch=strategy.whole_batch)
+    equally = not strategy.whole_batch and not proportions(plan.shares)
+    notes += _plan_notes(facts, workers, threads, replicas, equally=equally)
     choices = {
         "strategy": strategy.resolve(setting),
         "mesh": mesh,
@@ -81,17 +90,17 @@ def resolve(plan: Plan, facts: Facts) -> Resolved:
     return Resolved(Decided(**vars(plan) | choices), setting, tuple(notes))
 
 
-def _plan_notes(facts: Facts, workers: int, threads: int, replicas: int, *, whole_batch: bool) -> Iterator[str]:
-    """Yield notes about what works, but worse than the user may expect."""
+def _plan_notes(facts: Facts, workers: int, threads: int, replicas: int, *, equally: bool) -> Iterator[str]:
+    """Yield notes about what works, but worse than the user may expect; ``equally``: how batches are divided."""
     if not facts.elementwise and workers > 1:
         yield "the optimizer needs whole tensors, so every worker updates all parameters and holds all optimizer state"
     holders = "workers" if replicas == workers else "replicas of the model"
-    if facts.batch_size < replicas and not whole_batch:
+    if facts.batch_size < replicas and equally:
         yield (
             f"a batch of {facts.batch_size} over {replicas} {holders} leaves {replicas - facts.batch_size} of them "
             "idle in every step"
         )
-    elif facts.batch_size % replicas and not whole_batch:
+    elif facts.batch_size % replicas and equally:
         yield (
             f"a batch of {facts.batch_size} cannot be divided equally among {replicas} {holders}: their shares differ "
             "by one sample, and are weighted by their size"
@@ -124,9 +133,22 @@ def _with_compressor(plan: Plan, strategy: Strategy, device: str, problems: Prob
     return dataclasses.replace(strategy, **{"compress": compress})
 
 
+def _is_cut(plan: Plan, mesh: Mesh) -> bool:
+    named = plan.tensor is not None or plan.pipeline is not None or is_whole(plan.shard, 2)
+    return named or any(mesh[axis] > 1 for axis in mesh if axis != "data")
+
+
+def _check_float16(plan: Plan, mesh: Mesh, strategy: Strategy, problems: Problems) -> None:
+    if _is_cut(plan, mesh) or not can_guard(strategy, mesh["data"]):
+        problems.add(
+            f"precision='float16' with strategy={strategy} on {mesh}",
+            "all workers have to scale the loss alike, so each needs the whole mean gradient in every step.",
+            "Use strategy=synchronous with shard=0 and a mesh with only a data axis, or precision=bfloat16.",
+        )
+
+
 def _check_flexpoint(plan: Plan, mesh: Mesh, strategy: Strategy, problems: Problems) -> None:
-    cut = any(mesh[axis] > 1 for axis in mesh if axis != "data") or plan.tensor is not None or plan.pipeline is not None
-    if cut or is_whole(plan.shard, 2) or not strategy.identical:
+    if _is_cut(plan, mesh) or not strategy.identical:
         problems.add(
             f"precision='flexpoint' with strategy={strategy.name} on {mesh}",
             "between two steps, every worker rounds whole weight tensors, and all workers have to round alike.",

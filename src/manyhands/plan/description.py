@@ -63,6 +63,8 @@ class Plan:
                    fastest in a short trial on the model
     fetchers       processes that fetch and join samples for each worker while it computes: 0 fetches within the step,
                    ``auto`` starts some where fetching takes long
+    shares         how workers divide a batch: ``equal``, proportions such as ``"2,1"``, or ``auto``, by their speed as
+                   it is measured during the run
     """
 
     strategy: Strategy | str = "synchronous"
@@ -83,11 +85,14 @@ class Plan:
     timeout_s: float = 60.0
     engine: str = "auto"
     fetchers: int | str = "auto"
+    shares: str | list[float] | tuple[float, ...] = "equal"
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "strategy", strategy_from(self.strategy))
         if self.compress is not None and self.compress != "auto":
             object.__setattr__(self, "compress", str(compressor_from(self.compress)))
+        if isinstance(self.shares, list | tuple):
+            object.__setattr__(self, "shares", ",".join(map(str, self.shares)))
         if isinstance(self.mesh, str):
             object.__setattr__(self, "mesh", _mesh_from(self.mesh))
         elif self.mesh is not None and not isinstance(self.mesh, Mesh):
@@ -120,7 +125,7 @@ class Decided(Plan):
     """A plan after `resolve`: fields that `Plan` accepts as text or None are objects or numbers here.
 
     ``compress``, ``engine`` and ``fetchers`` depend on the model or the data, and may stay ``auto`` until the verb has
-    seen those.
+    seen those. ``shares=auto`` stays, as the workers decide it.
     """
 
     strategy: Strategy

@@ -44,15 +44,16 @@ def problems_of(engine: str, plan: Plan, mesh: Mesh, device: str) -> Problems:
             "an engine other than eager computes the whole model on one worker.",
             f"{cure}, or a mesh with only a data axis and shard=0 or 1.",
         )
-    formats = ("float32",) if engine == "native" else ("float32", "bfloat16")
-    if plan.precision not in formats:
+    if plan.precision == "flexpoint" or (engine == "native" and plan.precision != "float32"):
         problems.add(
             f"{asked} with precision={plan.precision}",
-            f"this engine computes in {' or '.join(formats)}.",
+            f"this engine computes in {'float32' if engine == 'native' else 'floating point'}.",
             f"{cure}, or precision=float32.",
         )
     if engine == "native" and device == "cuda":
         problems.add(f"{asked} on cuda", "this engine runs only on the CPU.", f"{cure}, or device=cpu.")
+    if engine == "graph" and device != "cuda":
+        problems.add(f"{asked} on {device}", "CUDA graphs run only on a GPU.", f"{cure}, or device=cuda.")
     return problems
 
 

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from manyhands.errors import Problem
 
 BUFFER_POLICIES = ("auto", "average", "rank0", "local")
-PRECISIONS = ("float32", "bfloat16", "flexpoint")
+PRECISIONS = ("float32", "bfloat16", "float16", "tf32", "flexpoint")
 DEVICES = ("auto", "cpu", "cuda")
 ALLOCATORS = ("tuned", "plain")
 

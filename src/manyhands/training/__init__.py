@@ -2,7 +2,9 @@
 
 loop           the training loop, which every worker runs; `preparation` comes before it, `conclusion` after it
 run            the state of a run under way; `best` finds its best evaluation
+handover       passes a run to a larger team when a worker joins
 nonfinite      a step whose loss is not finite
+backlog        steps on a GPU whose losses are read later; `device_buffers` undoes those that fail
 evaluation     loss and accuracy over a test set; `metric_sums` adds up other metrics
 run_log        the files that record a run; `step_log`, `progress` and `trackers` report it elsewhere
 recorder       what each worker did when, written to a file by `trace`

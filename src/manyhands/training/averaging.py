@@ -56,12 +56,16 @@ class Average:
         self.take(comm, begun=False)
 
     @torch.no_grad()
-    def step(self, comm: Communicator) -> None:
-        """Add the parameters after a step to the average."""
+    def step(self, comm: Communicator, failed: Tensor | None = None) -> None:
+        """Add the parameters after a step to the average, unless ``failed``, a flag on their device, is 1."""
+        if failed is not None and not self._begun and failed.item():
+            return
         for part in self._parts:
             lo, hi = part.bounds(comm)
             average, current = part.average[lo:hi], part.piece.flat[lo:hi]
-            if self._begun:
+            if self._begun and failed is not None:
+                average.lerp_(current.to(average.dtype), (1 - failed.to(average.dtype)) * (1 - self._decay))
+            elif self._begun:
                 average.lerp_(current.to(average.dtype), 1 - self._decay)
             else:
                 average.copy_(current)

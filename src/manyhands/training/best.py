@@ -27,7 +27,7 @@ class Best(NamedTuple):
 
 def best_of(history: Sequence[Mapping[str, Any]], name: str, metrics: Mapping[str, Metric]) -> Best | None:
     """Return the best record by the figure ``name``, the first of equal ones; None if no record has it."""
-    higher = _more_is_better(name, metrics)
+    higher = more_is_better(name, metrics)
     best: Best | None = None
     for i, record in enumerate(history):
         value = record.get(name) if name in OWN else record.get("metrics", {}).get(name)
@@ -38,7 +38,8 @@ def best_of(history: Sequence[Mapping[str, Any]], name: str, metrics: Mapping[st
     return best
 
 
-def _more_is_better(name: str, metrics: Mapping[str, Metric]) -> bool:
+def more_is_better(name: str, metrics: Mapping[str, Metric]) -> bool:
+    """Whether a higher value of the figure ``name`` is better."""
     name = name.removesuffix(EMA)
     if name in OWN or f"test_{name}" in OWN:
         return OWN.get(name, f"test_{name}" != "test_loss")

@@ -20,7 +20,7 @@ from manyhands.models.loss_terms import Terms, added
 from manyhands.partition.pipeline import gpipe, schedule
 from manyhands.partition.replica import DataReplica
 from manyhands.task import described
-from manyhands.training import memory
+from manyhands.training import handover, memory
 from manyhands.training.best import EMA
 from manyhands.training.checkpoints.save_and_resume import folder_lost
 from manyhands.training.checkpoints.whole_model import averaged_model, together
@@ -35,7 +35,7 @@ from manyhands.version import VERSION
 log = logging.getLogger(__name__)
 
 #: Figures that summaries of older versions may lack.
-LATER = {"metrics"}
+LATER = {"metrics", "peak_gpu_memory_B"}
 
 
 def record(run: Run, epoch: int, metrics: MetricsLog, *, cut_short: bool = False) -> None:
@@ -207,15 +207,17 @@ def _figures_of_workers(run: Run, wait_s: float, bubble: list[float]) -> dict[st
 
     ``peak_memory_B`` is the largest resident set of any worker during the run, without GPU memory.
     """
-    comm, staleness = run.comm, run.worker.staleness
+    comm, staleness = run.comm, handover.whole_staleness(run)
     updates, late = sum(staleness.values()), sum(by * times for by, times in staleness.items())
-    own = [float(memory.peak_B()), wait_s, float(updates), float(late), float(max(staleness, default=0)), *bubble]
+    peaks_B = handover.whole_peak_B(run), memory.gpu_peak_B(device_of(run.plan, comm))
+    own = [*peaks_B, wait_s, float(updates), float(late), float(max(staleness, default=0)), *bubble]
     gathered = torch.tensor([own] * comm.size, dtype=torch.float64)
     with comm.counting("consensus"):
         comm.all_gather(gathered, [(p * len(own), (p + 1) * len(own)) for p in range(comm.size)]).wait()
-    memory_B, waits, all_updates, all_late, latest, *bubbles = gathered.T.tolist()
+    memory_B, gpu_memory_B, waits, all_updates, all_late, latest, *bubbles = gathered.T.tolist()
     return {
         "peak_memory_B": int(max(memory_B)),
+        "peak_gpu_memory_B": int(max(gpu_memory_B)) if run.plan.device == "cuda" else None,
         "wait_s_by_worker": waits,
         "staleness_mean": sum(all_late) / sum(all_updates) if sum(all_updates) else None,
         "staleness_max": int(max(latest)) if sum(all_updates) else None,

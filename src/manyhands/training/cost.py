@@ -55,7 +55,7 @@ class Cost:
                 busy_s = _busy_s(run)
                 self.idle.append(1 - (busy_s - self.busy_before_s) / step_s)
                 self.busy_before_s = busy_s
-            if len(self.times) == WARM_UP:
+            if len(self.times) == WARM_UP and run.cursor.step + 1 != run.task.steps:  # else no step would count
                 self.parts_before, self.parts_from = _part_times_s(run), WARM_UP
 
     @contextlib.contextmanager
@@ -89,6 +89,11 @@ class Cost:
             "bubble_by_worker": self._bubble(),
             **_compression_figures(run.comm.counters.compression - self.compressed_before, steps),
         }
+
+    @property
+    def mean_s(self) -> float:
+        """The mean step after the warm-up."""
+        return statistics.fmean(self.times[self.parts_from :] or self.times or [0.0])
 
     def _bubble(self) -> list[float]:
         """Return this rank's idle share of a step; an empty list without a pipeline."""

@@ -10,6 +10,7 @@ import math
 import os
 import re
 from dataclasses import dataclass
+from pathlib import Path
 
 from manyhands.communication import futex, quota
 
@@ -58,8 +59,8 @@ def launched() -> Launched | None:
 def host_cores(rank: Launched) -> int:
     """Return how many cores the ranks on this host have together.
 
-    A rank may be bound to a part of them. Slurm says how many it gave; another launcher is this process's parent, and
-    may run on all of them. With a shell script in between, only the cores of this rank are seen.
+    A rank may be bound to a part of them. Slurm says how many it gave; another launcher is an ancestor of this
+    process, and may run on all of them.
     """
     cores = futex.cores()
     if rank.launcher == "slurm":
@@ -67,8 +68,19 @@ def host_cores(rank: Launched) -> int:
         cores = per_task * rank.local_size if per_task and rank.local_size else _count("SLURM_CPUS_ON_NODE") or cores
     else:
         with contextlib.suppress(AttributeError, OSError):  # only Linux tells
-            cores = max(cores, len(os.sched_getaffinity(os.getppid())))
+            cores = max(cores, len(os.sched_getaffinity(_launcher_pid(rank))))
     return min(cores, math.ceil(quota.own_quota() or cores))
+
+
+def _launcher_pid(rank: Launched) -> int:
+    """Return the nearest ancestor that was not started as this rank, as a shell script in between was."""
+    names = [name for launcher, *names in _VARIABLES if launcher == rank.launcher for name in names]
+    marks = {f"{name}={os.environ[name]}".encode() for name in names if name in os.environ}
+    pid = os.getppid()
+    with contextlib.suppress(OSError):
+        while pid > 1 and marks.issubset(Path(f"/proc/{pid}/environ").read_bytes().split(b"\0")):
+            pid = int(Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()[1])
+    return pid
 
 
 def _count(variable: str) -> int | None:

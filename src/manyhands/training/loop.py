@@ -22,19 +22,22 @@ from manyhands.consistency.running_state import running_state
 from manyhands.contract import Batch, Kept
 from manyhands.engines.single_operators import end_operators
 from manyhands.errors import NonFiniteLoss
+from manyhands.partition.precision import matrix_products_in
 from manyhands.plan import Decided
 from manyhands.task import Task, from_table
+from manyhands.training import handover
+from manyhands.training.backlog import backlog_of
 from manyhands.training.callbacks import ASK_EVERY, Callbacks
 from manyhands.training.checkpoints.save_and_resume import keep_plan, newest, newest_finite, save
 from manyhands.training.conclusion import conclude, record
 from manyhands.training.cost import Cost
-from manyhands.training.evaluation import to_device
-from manyhands.training.nonfinite import blame_text, blamed, may_skip, skip
+from manyhands.training.nonfinite import blame_text, blamed, may_skip, skip, suspects
 from manyhands.training.preparation import prepare, sampler_of, total_steps
 from manyhands.training.progress import Progress
 from manyhands.training.recorder import Recorder
-from manyhands.training.run import Options, Run, device_of, replicas
+from manyhands.training.run import Options, Run, replicas
 from manyhands.training.run_log import MetricsLog, Sink
+from manyhands.training.samples.balancing import balanced
 from manyhands.training.samples.feeding import fed
 from manyhands.training.samples.sampler import Cursor, Share
 from manyhands.training.step_log import StepLog
@@ -64,7 +67,8 @@ def work(member: Member, options: dict[str, Any], tables: dict[str, Any] | None)
         if not (run.options.resume and run.finished):
             keep_plan(run)
         try:
-            with logged(run) as metrics:
+            with logged(run) as metrics, matrix_products_in(plan.precision):
+                handover.take_over(run, member, metrics)
                 return Loop(run, metrics, member).train()
         finally:
             end_operators(run.model)  # it may be the user's own
@@ -81,7 +85,7 @@ def logged(run: Run) -> Iterator[MetricsLog]:
         sinks = trackers(log, folder, resumed=run.options.resume, about=about)
     board = log is None or "tensorboard" in log
     with MetricsLog(folder, rank=rank, resumed_step=resumed, tensorboard=board, more=sinks) as metrics:
-        if run.resumed is not None:
+        if run.resumed is not None and run.options.handover is None:
             metrics.event("resumed", **run.resumed)
         try:
             yield metrics
@@ -95,23 +99,26 @@ class Loop:
 
     def __init__(self, run: Run, metrics: MetricsLog, member: Member) -> None:
         self._run, self._metrics, self._member = run, metrics, member
-        self._device = device_of(run.plan, run.comm)
-        self._good = Kept()  # buffers as they were before the current step
-        self._good.take(run.replica.places)
         policy = run.plan.buffers if run.plan.strategy.identical else "local"
         self._state = running_state(lambda: run.replica.places, replicas(run.comm), policy)
         self._recorder = None if run.options.trace is None else Recorder.of(run)
         self._cost = Cost.begun(run)
+        self._backlog = backlog_of(run, metrics, self._cost)
+        self._failed = None if self._backlog is None else self._backlog.failed
+        self._good = Kept() if self._backlog is None else self._backlog.buffers  # as they were before the current step
+        self._good.take(run.replica.places)
         self._log = StepLog(run, metrics, self._cost)
         self._saved_step = run.cursor.step if run.options.resume else -1
         self._recorded_step = run.cursor.step
+        self._handed_over: dict[str, Any] | None = None
 
     def train(self) -> dict[str, Any]:
         """Train until the task's length is reached; return what the launcher makes a `Result` of."""
         run, cost = self._run, self._cost
         try:
             if not self._all_steps():
-                return self._halt()
+                return self._halt() if self._handed_over is None else self._handed_over
+            cost = handover.whole_cost(run, cost)
             measured = cost.measured(run, time.perf_counter() - cost.began)
             if run.cursor.step not in (self._recorded_step, cost.first_step):
                 self._meet()
@@ -123,38 +130,45 @@ class Loop:
             self._save()
         untraced = "" if self._recorder is None else self._recorder.write(run, Path(run.options.trace or ""))
         outcome = conclude(run, measured, self._metrics, self._member)
-        return outcome and outcome | {"untraced": untraced}
+        return outcome and outcome | {"untraced": untraced, "mean_step_s": cost.mean_s}
 
     def _all_steps(self) -> bool:
         """Take the remaining steps; False if the launcher has interrupted them."""
         run, cost, comm = self._run, self._cost, self._run.comm
         length, rank = total_steps(run.task, run.sampler), comm.rank if run.options.progress else 1
+        step = balanced(self._step, run, self._metrics, self._meet)
         with (
             contextlib.closing(fed(run)) as steps,
             Progress(length, epochs=run.task.length["epochs"], first_step=cost.first_step, rank=rank) as progress,
         ):
             for share, inputs, target, began in steps:
                 if self._member.halt.due(share.before.step):
-                    return False
+                    self._catch_up(progress)
+                    if not self._member.halt.pauses or self._pause():
+                        return False
                 comm.step, moved_before = share.before.step, comm.counters.moved_B
                 at_end = share.after.epoch != share.before.epoch
                 record_due = _record_is_due(run.options.evaluate, share.after, at_end=at_end)
                 checkpoint_due = _checkpoint_is_due(run.options.checkpoint, share.after, at_end=at_end)
                 together = record_due or checkpoint_due
-                loss = self._step(share, inputs, target, began)
-                if together or _time_check_is_due(run, share.after) or run.callbacks.meet_at(share.after.step):
+                loss = step(share, inputs, target, began)
+                meets = together or _time_check_is_due(run, share.after) or run.callbacks.meet_at(share.after.step)
+                if meets:
                     self._meet()
                 if run.average is not None and not run.worker.stands_still and loss is not None:
-                    run.average.step(run.comm)
+                    run.average.step(run.comm, self._failed)
                 if run.schedule is not None:
                     advance(run.schedule)
                 cost.moved_B += comm.counters.moved_B - moved_before
                 self._count(share, loss, time.perf_counter() - began, progress)
+                if self._backlog is not None and (meets or self._backlog.due or self._recorder is not None):
+                    self._catch_up(progress)
                 reason = self._look(share, record_due=record_due, checkpoint_due=checkpoint_due) if together else ""
                 reason = reason or ("seconds" if _out_of_time(run) else "")
                 if reason or run.callbacks.end(run.comm, run.cursor.step, together=together):
                     self._metrics.event("ended_early", step=run.cursor.step, why=reason or "callback")
                     break
+            self._catch_up(progress)
         return True
 
     def _step(self, share: Share, inputs: Any, target: Any, began: float) -> torch.Tensor | None:
@@ -163,8 +177,6 @@ class Loop:
         run.fetch_s += fetched - began
         if self._recorder is not None:
             self._recorder.add("fetch", "fetch", began, fetched)
-        if self._device != "cpu":
-            inputs, target = to_device(inputs, self._device), to_device(target, self._device)
         if run.replica.places and not run.worker.stands_still:
             self._good.take(run.replica.places)
         if self._state is not None:
@@ -174,32 +186,49 @@ class Loop:
                 loss = run.worker.step(Batch(inputs, target, count, share.global_count))
         except NonFiniteLoss as e:
             self._follow()  # the workers may have met, and lost some of them
-            samples = blamed(run, share, inputs, target) if e.rank is None else []
+            samples = blamed(run, share, suspects(share, inputs, target)) if e.rank is None else []
             if not may_skip(run, e):
                 e.samples = blame_text(samples)
                 raise
-            skip(run, self._good, samples, self._metrics)
+            self._good.put_back()
+            skip(run, share.before.step, samples, self._metrics)
             return None
         if self._state is not None:
             self._state.join(count)
-        run.skipped_in_a_row = 0
+        if self._backlog is None:
+            run.skipped_in_a_row = 0
+        else:
+            self._backlog.add(share, inputs, target)
         return loss
 
     def _count(self, share: Share, loss: torch.Tensor | None, step_s: float, progress: Progress) -> None:
-        """Add a finished step to the run's figures, and tell progress bar, log and callbacks."""
-        run, cost, epoch = self._run, self._cost, share.before.epoch
+        """Add a finished step to the run's figures; with a backlog, its loss follows when that is read."""
+        run, cost = self._run, self._cost
         run.trained_s += step_s
         cost.took(run, step_s)
         run.cursor = share.after
         cost.seen += share.global_count
-        if loss is None:
-            loss, value, counted = torch.tensor(math.nan), math.nan, 0.0
-        else:
-            counted = len(share.indices) if run.since.sums else run.replica.count
-            value = float(loss)  # once: on a GPU every reading waits
+        if self._backlog is not None:
+            return
+        value, counted = math.nan, 0.0
+        if loss is not None:
+            value, counted = float(loss), run.counted(share)
             run.since.add(value, counted)
-        progress.update(run.cursor.step, epoch, cost.seen, loss)
-        loss_of_all = self._log.add(value, counted, share, step_s=step_s)
+        self._tell(share, value, counted, step_s, progress)
+
+    def _catch_up(self, progress: Progress) -> None:
+        """Read the backlog, if there is one. Collective; raises `NonFiniteLoss` as `Backlog.read` does."""
+        if self._backlog is not None:
+            with self._traced_as("compute"):
+                last = self._backlog.read()
+            if last is not None:
+                self._tell(*last, progress)
+
+    def _tell(self, share: Share, loss: float, counted: float, step_s: float, progress: Progress) -> None:
+        """Tell progress bar, log and callbacks of the newest step."""
+        run, epoch = self._run, share.before.epoch
+        progress.update(run.cursor.step, epoch, self._cost.seen, loss)
+        loss_of_all = self._log.add(loss, counted, share, step_s=step_s)
         if run.callbacks:
             run.callbacks.tell("on_step", step=run.cursor.step, epoch=epoch, loss=loss_of_all, lr=run.lr)
 
@@ -244,11 +273,22 @@ class Loop:
         if run.met is run.worker.comm:
             return
         ranks_before, run.ranks, run.met, run.comm = run.ranks, run.worker.ranks, run.worker.comm, run.worker.comm
-        strategy, fewest = run.plan.strategy, run.sampler.fewest
+        strategy, fewest, proportions = run.plan.strategy, run.sampler.fewest, run.sampler.proportions
         run.replica.regroup(run.comm)
         run.sampler = sampler_of(run.task, run.splits, strategy, run.comm, processes=run.fetchers, fewest=fewest)
+        if proportions is not None:
+            run.sampler.proportions = proportions.among([ranks_before.index(rank) for rank in run.ranks])
         lost = [rank for rank in ranks_before if rank not in run.ranks]
         self._metrics.event("workers_lost", step=run.comm.step, ranks=lost, left=run.ranks)
+
+    def _pause(self) -> bool:
+        """Save the run and hand it over to a larger team; False if this one has to go on. Collective."""
+        self._member.report(handover.PAUSED)
+        with self._cost.aside(self._run):
+            self._meet()
+        self._save()
+        self._handed_over = handover.hand_over(self._run, self._cost, self._member, self._metrics)
+        return self._handed_over is not None
 
     def _halt(self) -> dict[str, Any]:
         """Save the state that the workers have reached, because they are about to be ended; collective."""

@@ -17,6 +17,8 @@ import sys
 from pathlib import Path
 from typing import Literal
 
+import torch
+
 Allocator = Literal["tuned", "plain"]
 
 _M_TRIM_THRESHOLD, _M_TOP_PAD, _M_MMAP_THRESHOLD, _M_MMAP_MAX = -1, -2, -3, -4
@@ -48,9 +50,16 @@ def give_back() -> None:
 
 
 def forget_peak() -> None:
-    """Restart the peak from what is held now, if Linux allows it."""
+    """Restart the peaks from what is held now: the current GPU's, and the host's if Linux allows it."""
+    if torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
+        torch.cuda.reset_peak_memory_stats()
     with contextlib.suppress(OSError):
         (_PROCESS / "clear_refs").write_text("5")
+
+
+def gpu_peak_B(device: str) -> int:
+    """Return the most bytes of tensors on ``device`` since `forget_peak`; 0 for the CPU."""
+    return 0 if device == "cpu" else torch.cuda.max_memory_allocated(device)
 
 
 def peak_B() -> int:

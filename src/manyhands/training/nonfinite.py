@@ -9,7 +9,6 @@ import torch
 from torch import Tensor
 from torch.utils._pytree import tree_leaves
 
-from manyhands.contract import Kept
 from manyhands.errors import NonFiniteLoss
 from manyhands.training.run import Run
 from manyhands.training.run_log import MetricsLog
@@ -23,15 +22,21 @@ MOST = 20
 NAMED = 4
 
 
-def blamed(run: Run, share: Share, inputs: Any, target: Any) -> list[int]:
-    """Return the samples of the whole batch that hold numbers which are not finite. Collective."""
+def suspects(share: Share, inputs: Any, target: Any) -> Tensor | None:
+    """Return for each sample whether it holds numbers that are not finite, on its device; None if none can be named."""
+    if not isinstance(share.indices, Tensor) or not (n := len(share.indices)):
+        return None
+    leaves = [x for x in tree_leaves((inputs, target)) if isinstance(x, Tensor) and x.is_floating_point()]
+    dense = [x for x in leaves if x.layout is torch.strided and not x.is_nested and x.shape[:1] == (n,)]
+    finite = [x.isfinite().unsqueeze(1).flatten(1).all(1) for x in dense]
+    return ~torch.stack(finite).all(0) if finite else None
+
+
+def blamed(run: Run, share: Share, bad: Tensor | None) -> list[int]:
+    """Return the numbers of all workers' `suspects`. Collective."""
     bad_samples = torch.full((run.comm.size, NAMED), -1, dtype=torch.int64)
-    if isinstance(share.indices, Tensor) and len(share.indices):
-        bad = torch.zeros(len(share.indices), dtype=torch.bool)
-        for x in tree_leaves((inputs, target)):
-            if isinstance(x, Tensor) and x.is_floating_point() and len(x) == len(bad):
-                bad |= ~x.flatten(1).isfinite().all(1).cpu() if x.dim() > 1 else ~x.isfinite().cpu()
-        own = share.indices[bad][:NAMED]
+    if bad is not None:
+        own = share.indices[bad.cpu()][:NAMED]
         bad_samples[run.comm.rank, : len(own)] = own
     bad_samples += 1
     with run.comm.counting("control"):
@@ -46,14 +51,13 @@ def may_skip(run: Run, e: NonFiniteLoss) -> bool:
     return run.task.nonfinite == "skip" and together and run.skipped_in_a_row < MOST
 
 
-def skip(run: Run, good: Kept, samples: list[int], metrics: MetricsLog) -> None:
-    """Put the buffers back and count the skipped step; no worker has applied an update."""
-    good.put_back()
+def skip(run: Run, step: int, samples: list[int], metrics: MetricsLog) -> None:
+    """Count a skipped step; no worker has applied an update."""
     run.skipped += 1
     run.skipped_in_a_row += 1
-    metrics.event("skipped", step=run.comm.step, samples=samples)
+    metrics.event("skipped", step=step, samples=samples)
     if run.comm.rank == 0:
-        log.warning("step %s is skipped: its loss is not finite%s", run.comm.step, blame_text(samples))
+        log.warning("step %s is skipped: its loss is not finite%s", step, blame_text(samples))
 
 
 def blame_text(samples: list[int]) -> str:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import threading
 from pathlib import Path
 from typing import Any
@@ -24,6 +25,7 @@ from manyhands.models import losses, metrics, optimizers, schedules
 from manyhands.models.factory import copied, fitted
 from manyhands.plan import Decided
 from manyhands.plan.cuts import cut_of
+from manyhands.plan.shares import EQUAL, proportions
 from manyhands.task import Task, described
 from manyhands.training import memory
 from manyhands.training.averaging import Average
@@ -35,6 +37,7 @@ from manyhands.training.model_division import divide
 from manyhands.training.run import Options, Run, Since, device_of, replicas
 from manyhands.training.samples import lone_samples
 from manyhands.training.samples.loader_sampler import LoaderSampler
+from manyhands.training.samples.proportions import Proportions
 from manyhands.training.samples.sampler import Sampler, worker_seed
 from manyhands.training.samples.stream_sampler import StreamSampler
 from manyhands.training.workers.member import Member
@@ -72,6 +75,10 @@ def prepare(member: Member, task: Task, plan: Decided, options: Options) -> Run:
     shares_batches = replicas(comm).size > 1 and not strategy.whole_batch and not cut.divides
     fewest = lone_samples.fewest(task, model, splits, replicas(comm).size) if shares_batches else 1
     sampler = sampler_of(task, splits, strategy, comm, processes=fetchers, fewest=fewest)
+    if plan.shares != EQUAL and sampler.workers > 1:
+        # Every worker makes all passes, in which layers may exchange rows, and a variance needs two samples.
+        least = plan.micro_batches * (2 if lone_samples.normalises(model) else 1)
+        sampler.proportions = Proportions(proportions(plan.shares) or (1,) * sampler.workers, least)
     schedule = schedules.build(task.schedule, optimizer, steps=total_steps(task, sampler))
     replica = make_replica(
         model,
@@ -111,6 +118,8 @@ def prepare(member: Member, task: Task, plan: Decided, options: Options) -> Run:
     )
     if task.ema is not None:
         run.average = Average(replica, comm, task.ema, identical=strategy.identical)
+    if options.first_steps is not None:
+        run.task = dataclasses.replace(task, epochs=None, steps=options.first_steps)
     if options.resume:
         resume(run)
     return run

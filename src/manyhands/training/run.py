@@ -21,7 +21,7 @@ from manyhands.training.averaging import Average
 from manyhands.training.best import Best, best_of
 from manyhands.training.callbacks import Callbacks, evaluated
 from manyhands.training.checkpoints.same_run import Signature
-from manyhands.training.samples.sampler import START, Cursor, Sampler
+from manyhands.training.samples.sampler import START, Cursor, Sampler, Share
 
 
 @dataclass(frozen=True)
@@ -42,7 +42,9 @@ class Options:
     data: list[Any] | None = None  # the launcher's `signature` of the data; None: rank 0's is used
     log: list[str] | None = None  # trackers; None: TensorBoard, if it is installed
     trace: str | None = None  # file that will show what each worker did when
+    first_steps: int | None = None  # take this many steps instead of the task's, with the task's schedule
     warned: bool = False  # the launcher has warned that there is no accuracy to reach
+    handover: dict[str, Any] | None = None  # from the previous team, if a worker has joined (`training.handover`)
 
 
 @dataclass
@@ -112,6 +114,10 @@ class Run:
         """The learning rate of the first parameter group, if it has one."""
         rate = self.replica.optimizer.param_groups[0].get("lr")
         return None if rate is None else float(rate)
+
+    def counted(self, share: Share) -> float:
+        """Return the weight that the loss of the step just taken has in `since`."""
+        return len(share.indices) if self.since.sums else self.replica.count
 
     def tell_of_evaluation(self, record: Mapping[str, Any]) -> None:
         """Tell callbacks the results of an evaluation."""

@@ -20,10 +20,12 @@ from manyhands.communication import futex
 from manyhands.communication.communicator import Communicator
 from manyhands.communication.transports.shared import Shared
 from manyhands.data import Splits
+from manyhands.data.stream import Stream
 from manyhands.models import losses, optimizers, schedules
 from manyhands.models.update_rules import served
 from manyhands.plan import Decided, Facts, Plan, Resolved, resolve, strategy_from
 from manyhands.plan.engines import AUTO, EAGER
+from manyhands.plan.shares import check_for_stream
 from manyhands.task import Task
 from manyhands.training import environment
 from manyhands.training.gather import first_decides
@@ -80,6 +82,8 @@ class Decision:
     def build(self, data_dir: str | os.PathLike[str] | None) -> None:
         """Build the model and load the data; a `DataLoader` sets the global batch."""
         self.model, self.splits = built(self.task, None if data_dir is None else Path(data_dir))
+        if isinstance(self.splits.train, Stream):
+            check_for_stream(self.plan)
         task = with_its_batches(self.task, self.splits)
         if task is not self.task:
             self.task = task
@@ -98,9 +102,8 @@ class Decision:
             self._choose_compressor(comm)
         if (comm is None or chooses_compressor) and not simulated:
             self.resolved = rehearsed(self.resolved, self.model, self.task, self.splits.train)
-            self.resolved = with_fetchers(
-                self.resolved, self.task, self.splits, kept=chosen_before(self.resumed, "fetchers", int)
-            )
+            kept = chosen_before(self.resumed, "fetchers", int)
+            self.resolved = with_fetchers(self.resolved, self.task, self.splits, kept=kept, machine=machine_facts())
         if comm is not None and not self.asked.threads:
             self.resolved = dataclasses.replace(self.resolved, plan=with_equal_threads(self.plan, comm))
         chooses_engine = self.plan.engine == AUTO
@@ -298,4 +301,16 @@ def priced_machine(cluster: Cluster | str | os.PathLike[str] | None) -> tuple[Cl
     calibrated = calibration.look()
     if calibrated.cluster is not None:
         return calibrated.cluster, True, ()
-    return load("laptop"), True, (f"communication times are computed from assumed figures: {calibrated.reason}",)
+    return assumed_machine(), True, (f"communication times are computed from assumed figures: {calibrated.reason}",)
+
+
+def assumed_machine() -> Cluster:
+    """Return this machine without a calibration: its own cores and memory, at a laptop's speeds."""
+    from manyhands.cluster import load
+    from manyhands.cluster.figure import Figure
+
+    laptop, memory_B = load("laptop"), environment.memory_B()
+    cores = Figure(futex.cores(), "count", "the operating system")
+    memory = laptop.node.memory if memory_B is None else Figure(memory_B, "B", "the operating system")
+    node = dataclasses.replace(laptop.node, devices=cores, cores=cores, memory=memory)
+    return dataclasses.replace(laptop, name="this machine", node=node)

@@ -12,7 +12,7 @@ from manyhands.data.data_loader import Loaded
 from manyhands.data.dataset import Collated
 from manyhands.data.fetching import can_fetch
 from manyhands.errors import BadInput
-from manyhands.plan import Decided, Resolved
+from manyhands.plan import Decided, Facts, Resolved
 from manyhands.task import Task
 from manyhands.training.samples.sampler import steps_per_epoch
 
@@ -25,11 +25,13 @@ WORTH_S = 1.0
 MOST = 4
 
 
-def with_fetchers(found: Resolved, task: Task, splits: Splits, *, kept: int | None = None) -> Resolved:
+def with_fetchers(
+    found: Resolved, task: Task, splits: Splits, *, kept: int | None = None, machine: Facts | None = None
+) -> Resolved:
     """Decide ``fetchers=auto`` by how long it takes to fetch samples.
 
     ``kept`` is the number that a resumed run began with, and is kept: the random numbers drawn for its samples depend
-    on whether processes fetch them.
+    on whether processes fetch them. ``machine`` says how many workers share this host; by default all do.
     """
     plan, data = found.plan, splits.train
     if not hasattr(os, "fork"):
@@ -43,11 +45,12 @@ def with_fetchers(found: Resolved, task: Task, splits: Splits, *, kept: int | No
                 "would all move the same position in it. Open it when the first item is read, or use fetchers=0."
             )
         return found
-    fetchers = _fetchers_for(plan, task, data) if kept is None else kept
+    cores = (machine or Facts(cores=futex.cores())).cores_per_worker(plan.workers)
+    fetchers = _fetchers_for(plan, task, data, cores) if kept is None else kept
     return dataclasses.replace(found, plan=dataclasses.replace(plan, fetchers=fetchers))
 
 
-def _fetchers_for(plan: Decided, task: Task, data: object) -> int:
+def _fetchers_for(plan: Decided, task: Task, data: object, cores: int) -> int:
     if isinstance(data, Loaded):  # its processes are divided among the workers
         return -(-data.processes // plan.mesh["data"]) if can_fetch(data) else 0
     may_fork = transport_named(plan.transport).may_fork()
@@ -59,7 +62,7 @@ def _fetchers_for(plan: Decided, task: Task, data: object) -> int:
     step_s = item_s * size / plan.mesh["data"]
     if step_s < LONG_S or step_s * steps < WORTH_S:
         return 0
-    return MOST if computed_s < item_s / 2 else min(max(futex.cores() // plan.workers, 1), MOST)
+    return MOST if computed_s < item_s / 2 else min(cores, MOST)
 
 
 def _in_memory(data: Collated) -> bool:

@@ -8,7 +8,7 @@ import os
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, Protocol
 
 import torch
 from torch import nn
@@ -24,7 +24,7 @@ from manyhands.training.loop import work
 from manyhands.training.trace import check_writable
 from manyhands.training.workers.interruption import NONE, PATIENCE_S, Halt, agreed, halting, terminating
 from manyhands.training.workers.member import Member
-from manyhands.training.workers.team import team
+from manyhands.training.workers.team import Team, team
 
 JOB = "manyhands.training.loop:work"
 #: Signals within this time count as one: when a launcher is interrupted in a terminal, its ranks get the terminal's
@@ -34,8 +34,23 @@ LAUNCHERS_S = 1.0
 OWNER = "the run's"
 
 
+class Supervisor(Protocol):
+    """Accompanies a team of processes while it trains."""
+
+    def poll(self, workers: Team) -> None:
+        """See `Team.poll`."""
+
+    def hear(self, workers: Team, value: object) -> None:
+        """Act on what worker 0 reports."""
+
+
 def launched_here(
-    task: Task, plan: Decided, options: dict[str, Any], model: torch.nn.Module, callbacks: Sequence[Any] = ()
+    task: Task,
+    plan: Decided,
+    options: dict[str, Any],
+    model: torch.nn.Module,
+    callbacks: Sequence[Any] = (),
+    supervisor: Supervisor | None = None,
 ) -> dict[str, Any]:
     """Start workers here, run the task, stop them, and return worker 0's report. ``model`` will hold the result."""
     tables = None
@@ -68,14 +83,18 @@ def launched_here(
         may_lose = range(1, plan.workers) if survives else ()
         halted: set[int] = set()
         spare = Spare(model)
+        if supervisor is not None:
+            workers.poll = lambda: supervisor.poll(workers)
 
         def hear(rank: int, value: object) -> None:
             if isinstance(value, torch.nn.Module):
                 spare.release(value)
-                return
-            halted.add(rank)
-            if len(halted) == plan.workers:
-                arrived()
+            elif value == "halted":
+                halted.add(rank)
+                if len(halted | workers.lost) == plan.workers:
+                    arrived()
+            elif supervisor is not None and rank == 0:
+                supervisor.hear(workers, value)
 
         try:
             # A run without a folder has nothing to save, and ends at once.

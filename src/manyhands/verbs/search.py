@@ -14,6 +14,7 @@ from manyhands.contract import Strategy
 from manyhands.errors import BadInput, ManyhandsError, UnknownName
 from manyhands.plan import Decided, Plan, Resolved, resolve
 from manyhands.plan.engines import AUTO, EAGER
+from manyhands.plan.shares import check_equal
 from manyhands.task import Task
 from manyhands.training import environment
 from manyhands.training.model_division import rehearsed
@@ -75,6 +76,7 @@ def search(
     from manyhands.costs.given import Given
     from manyhands.costs.search import costs, ranker, space
 
+    check_equal(plan)
     if compute is not None and compute not in prediction.SOURCES:
         raise UnknownName("source of the computing time", compute, prediction.SOURCES)
     if environment.launched() is not None:

@@ -13,7 +13,7 @@ import torch
 
 from manyhands.communication import futex, transport_named
 from manyhands.communication.communicator import Communicator
-from manyhands.contract import Measurement, Spread, StepParts, load_state
+from manyhands.contract import Measurement, load_state
 from manyhands.errors import BadInput
 from manyhands.models.several_inputs import as_it_was
 from manyhands.number_checks import is_whole
@@ -29,8 +29,9 @@ from manyhands.training.samples import lone_samples
 from manyhands.training.workers import fork_server
 from manyhands.verbs.borrowing import borrowing
 from manyhands.verbs.deciding import Decision, log, log_notes
+from manyhands.verbs.growing import run_with_joins
 from manyhands.verbs.judging import Judged, check_best, check_figure, judged, target_note, with_best
-from manyhands.verbs.launching import check_folder, holding, joined, launched_here
+from manyhands.verbs.launching import check_folder, holding, joined
 
 
 @dataclass(frozen=True)
@@ -101,7 +102,7 @@ def train(
 
     A live model that was passed in holds the final parameters afterwards, on the device where it was.
 
-    out         folder for the plan, metrics, summary and checkpoints
+    out         folder for the plan, metrics, summary and checkpoints; `manyhands join` adds workers through it
     resume      continue exactly from the newest good checkpoint in ``out``, also in the middle of an epoch and on
                 another number of workers
     evaluate    when to evaluate: every ``epoch``, at the ``end``, ``never``, or a number of steps between evaluations
@@ -175,7 +176,8 @@ def train(
     log_notes(decision.notes)
     if not under_launcher:
         with holding(folder, resume, trace):
-            return _result(decision, folder, launched_here(task, decision.plan, options, model, callbacks))
+            outcome = run_with_joins(decision, options, callbacks, lambda: _plan_file(decision, run_options))
+            return _result(decision, folder, outcome)
 
     def settle(comm: Communicator) -> Decided:
         """Decide what the launcher's ranks have to try together."""
@@ -231,12 +233,11 @@ def _result(decision: Decision, folder: Path | None, outcome: dict[str, Any]) ->
     plan, notes, model = decision.plan, decision.notes, decision.model
     if not outcome:
         return Result(None, plan, None, [], folder, notes)
-    summary = dict(outcome["summary"])
-    summary["step_s"], summary["step_parts_s"] = Spread(**summary["step_s"]), StepParts(**summary["step_parts_s"])
+    summary = Measurement.from_dict(outcome["summary"])
     values = outcome["model"]
     load_state(model, values)
     as_it_was(model)
-    result = Result(model, plan, Measurement(**summary), outcome["history"], folder, notes, values)
+    result = Result(model, plan, summary, outcome["history"], folder, notes, values)
     if outcome["best"] is not None:
         result = dataclasses.replace(result, best=Best(*outcome["best"]))
     if outcome["ema"] is not None:
@@ -246,7 +247,7 @@ def _result(decision: Decision, folder: Path | None, outcome: dict[str, Any]) ->
             "the run in %s was already complete (step %d), so nothing was done. To continue it, give more epochs= "
             "(--epochs) or steps= (--steps)%s",
             folder,
-            summary["steps"],
+            summary.steps,
             "" if result.best is None else " or patience= (--patience)",
         )
     if outcome["untraced"]:

@@ -81,3 +81,9 @@ class ServedWorker(UncoupledWorker):
         self.steps = state["steps"]
         copy_all_(self.flats, state["pulled"])
         self.store.load_state_dict(state["store"])
+
+    def take_over(self, state: Mapping[str, Any], *, is_new: bool) -> None:
+        """Keep the servers' state, and pull; residuals start at zero."""
+        self.steps = state["steps"]
+        self.store.load_state_dict({**state["store"], **self.store.residuals()})
+        self.store.pull()

@@ -11,7 +11,8 @@
     trained_s   time spent in steps so far, rank 0's
 
 On the same number of workers a resume is exact bit for bit. On another number, parameters, optimizer and order of
-samples are exact; per-rank state (random streams, residuals, own buffers) starts anew from the agreed values.
+samples are exact; per-rank state (random streams, residuals, own buffers) starts anew from the agreed values. When a
+worker joins, more is kept: see `restore_after_join`.
 """
 
 from __future__ import annotations
@@ -32,6 +33,7 @@ from manyhands.models.loss_terms import added
 from manyhands.training.checkpoints.whole_model import block_of, described, differs
 from manyhands.training.gather import gather
 from manyhands.training.run import replicas
+from manyhands.training.samples.sampler import worker_seed
 
 
 def collect(
@@ -185,3 +187,16 @@ def restore(
     everybody = [rank_state["since"] for rank_state in state["ranks"]]
     terms = added([named for _, _, *more in everybody for named in more])
     return [sum(total for total, *_ in everybody), sum(counted for _, counted, *_ in everybody), terms]
+
+
+def restore_after_join(state: dict[str, Any], worker: Worker, comm: Communicator, *, seed: int, step: int) -> None:
+    """After `restore` on a team that has grown: continue random streams, buffers and the strategy. Collective."""
+    is_new = comm.rank >= state["workers"]
+    own = state["ranks"][0 if is_new else comm.rank]
+    if is_new:  # by the step, because an earlier worker may have had this rank
+        random_state.seed_all(worker_seed(seed, comm.rank, step), own_process=own_process(comm))
+    else:
+        random_state.restore(own["generators"], "cpu", own_process=own_process(comm))
+        _put_buffers(worker.replica.places, own["buffers"], "cpu")
+        worker.replica.load_format_state(own["format"])
+    worker.take_over(own["strategy"], is_new=is_new)

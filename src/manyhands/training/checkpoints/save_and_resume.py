@@ -86,10 +86,14 @@ def resume(run: Run) -> None:
             buffer.put(part(loaded.model[key], key, blocks).to(device))
     run.worker.rebase()
     since = run_state.restore(saved, run.worker, run.plan.strategy, comm, run.schedule, device=device)
+    if run.options.handover is not None and saved["workers"] < comm.size:
+        run_state.restore_after_join(saved, run.worker, comm, seed=run.task.seed, step=cursor.step)
     run.cursor, run.history, run.trained_s = cursor, list(saved["history"]), saved["trained_s"]
     run.sampler.take_up(saved.get("place"))
     run.cut_short = saved["cut_short"]
     run.skipped = saved.get("skipped", 0)
+    if run.replica.loss_scale is not None and "loss_scale" in saved:
+        run.replica.loss_scale.load(saved["loss_scale"])
     if run.cut_short and not run.finished:
         run.history.pop()  # the epoch goes on, and so do its sums
         run.cut_short = False
@@ -121,6 +125,7 @@ def save(run: Run, cursor: Cursor, metrics: MetricsLog) -> str | None:
             "trained_s": run.trained_s,
             "cut_short": run.cut_short,
             "skipped": run.skipped,
+            **({} if run.replica.loss_scale is None else {"loss_scale": run.replica.loss_scale.state()}),
         },
     )
     averaged = averaged_model(run, agreed)

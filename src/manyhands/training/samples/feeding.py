@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import time
 from collections import deque
-from collections.abc import Generator, Iterator
+from collections.abc import Callable, Generator, Iterator
 from contextlib import closing
 from typing import Any, NamedTuple
 
+import torch
 from torch import Tensor
 
 from manyhands.data.dataset import Collated
 from manyhands.data.fetching import Request, fetched
 from manyhands.training.run import Run, device_of
+from manyhands.training.samples import to_gpu
 from manyhands.training.samples.sampler import Share, fetch_seed
 
 
@@ -26,10 +28,11 @@ class Fed(NamedTuple):
 
 
 def fed(run: Run) -> Generator[Fed]:
-    """Yield what every step to come starts with. Batches are divided anew when a worker is lost."""
+    """Yield what every step to come starts with, on its device. Batches are divided anew when a worker is lost."""
+    on_device = _source(run)
     while not run.finished:
         sampler = run.sampler
-        with closing(batches(run, sampler.batches(run.cursor, **run.task.length))) as fetched_shares:
+        with closing(on_device(sampler.batches(run.cursor, **run.task.length))) as fetched_shares:
             next_step = run.cursor.step
             while run.sampler is sampler:
                 began = time.perf_counter()
@@ -43,6 +46,18 @@ def fed(run: Run) -> Generator[Fed]:
                 share, inputs, target = fetched_share
                 next_step = share.after.step
                 yield Fed(share, inputs, target, began)
+
+
+def _source(run: Run) -> Callable[[Iterator[Share]], to_gpu.Batches]:
+    """Return a function like `batches` whose samples are on the run's device."""
+    data, device = run.splits.train, device_of(run.plan, run.comm)
+    if device == "cpu":
+        return lambda shares: batches(run, shares)
+    sharing = -(-run.comm.size // torch.cuda.device_count())  # at most: some workers may be on other hosts
+    if (resident := to_gpu.resident(data, device, sharing)) is not None:
+        return resident.batches
+    ahead = to_gpu.is_plain(data) or (run.fetchers > 0 and isinstance(data, Collated))
+    return lambda shares: to_gpu.copied(batches(run, shares), device, ahead=ahead)
 
 
 def batches(run: Run, shares: Iterator[Share]) -> Generator[tuple[Share, Any, Any]]:

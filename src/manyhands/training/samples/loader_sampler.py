@@ -11,7 +11,6 @@ from typing import TypeVar
 
 import torch
 
-from manyhands.communication.topology import shares
 from manyhands.data.data_loader import Loaded
 from manyhands.errors import BadInput
 from manyhands.training.samples.sampler import Cursor, Sampler, Share, epoch_seed
@@ -43,7 +42,7 @@ class LoaderSampler(Sampler):
                     return
                 step += 1
                 after = Cursor(epoch + 1, 0, step) if is_last else Cursor(epoch, done, step)
-                lo, hi = shares(len(numbers), self.workers)[self.rank]
+                lo, hi = self._share(len(numbers), before.step)
                 own = numbers[lo:hi]
                 yield Share(before, after, _as_tensor(own), len(numbers))
                 before = after

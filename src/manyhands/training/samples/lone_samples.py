@@ -16,9 +16,14 @@ from manyhands.task import Task
 from manyhands.training.model_division import workload
 
 
+def normalises(model: nn.Module) -> bool:
+    """Whether the model has a batch normalisation."""
+    return any(isinstance(module, nn.modules.batchnorm._BatchNorm) for module in model.modules())
+
+
 def fewest(task: Task, model: nn.Module, splits: Splits, workers: int) -> int:
     """Return how many samples a worker needs in a step, 1 or 2; the model is tried only if a worker would get one."""
-    norms = any(isinstance(module, nn.modules.batchnorm._BatchNorm) for module in model.modules())
+    norms = normalises(model)
     if not norms or not any(hi - lo == 1 for size in _sizes(task, splits) for lo, hi in shares(size, workers)):
         return 1
     generator = torch.get_rng_state()

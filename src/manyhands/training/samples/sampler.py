@@ -2,7 +2,8 @@
 
     order(epoch)      = permutation of 0 … n-1, drawn from (seed, epoch) alone
     step's positions  = [p, min(p + B, n))             p = cursor.position, B = global batch
-    rank's share      = the rank-th of ``workers`` contiguous parts; parts differ by at most one sample
+    rank's share      = the rank-th of ``workers`` contiguous parts; parts differ by at most one sample,
+                        unless the sampler has `Proportions`
 
 The number of workers divides a batch but never changes it: for any number, a step sees the same samples. Nothing is
 dropped or padded, so the last batch of an epoch may be short and a worker's share may be empty; shares have to be
@@ -24,6 +25,7 @@ from torch import Tensor
 
 from manyhands.communication.topology import shares
 from manyhands.errors import BadInput
+from manyhands.training.samples.proportions import Proportions
 
 
 class Cursor(NamedTuple):
@@ -122,13 +124,20 @@ class Sampler:
         self.n, self.batch_size, self.workers, self.rank, self.seed = n, batch_size, workers, rank, seed
         #: A worker gets at least this many samples of a batch, or none.
         self.fewest = fewest
+        #: Of the workers' shares; None: they are equal.
+        self.proportions: Proportions | None = None
         self._epoch = -1
         self._order = torch.empty(0, dtype=torch.int64)
 
     @property
+    def full_batch(self) -> int:
+        """Size of a batch that the end of an epoch does not shorten."""
+        return min(self.batch_size, self.n)
+
+    @property
     def largest(self) -> int:
-        """Size of the largest share of a full batch; the same on all workers."""
-        return -(-min(self.batch_size, self.n) // self.workers)
+        """Size of the largest of equal shares of a full batch; the same on all workers."""
+        return -(-self.full_batch // self.workers)
 
     @property
     def epoch_steps(self) -> int | None:
@@ -170,7 +179,7 @@ class Sampler:
     def _batches(self, before: Cursor, epochs: int | None, steps: int | None) -> Iterator[Share]:
         while epochs is None or before.epoch < epochs:
             epoch, position, step = before
-            for indices, global_count in self._cut(self._samples(epoch)[position:]):
+            for indices, global_count in self._cut(self._samples(epoch)[position:], step):
                 if steps is not None and step >= steps:
                     return
                 position += global_count
@@ -179,9 +188,16 @@ class Sampler:
                 yield Share(before, after, indices, global_count)
                 before = after
 
-    def _cut(self, samples: Tensor) -> Iterator[tuple[Tensor, int]]:
-        """Yield (this rank's share, global count) for each remaining step of an epoch."""
-        size = min(self.batch_size, self.n)
+    def _cut(self, samples: Tensor, first: int) -> Iterator[tuple[Tensor, int]]:
+        """Yield (this rank's share, global count) for each remaining step of an epoch, from step ``first`` on."""
+        size = self.full_batch
+        if self.proportions is not None:  # step by step, as they may change
+            n = len(samples)
+            for step, start in enumerate(range(0, n, size), first):
+                count = min(size, n - start)
+                lo, hi = self._share(count, step)
+                yield samples[start + lo : start + hi], count
+            return
         lo, hi = self._share(size)
         for start in range(0, len(samples), BLOCK * size):
             block = samples[start : start + BLOCK * size]
@@ -192,8 +208,10 @@ class Sampler:
                 lo, hi = self._share(last)
                 yield block[steps * size + lo : steps * size + hi], last
 
-    def _share(self, count: int) -> tuple[int, int]:
+    def _share(self, count: int, step: int = 0) -> tuple[int, int]:
         """Return this rank's part of ``count`` samples; if parts would be too small, only the first workers get one."""
+        if self.proportions is not None and (bounds := self.proportions.bounds(count, self.rank, step)):
+            return bounds
         busy = self.workers if count >= self.fewest * self.workers else max(count // self.fewest, 1)
         return shares(count, busy)[self.rank] if self.rank < busy else (count, count)
 

@@ -10,7 +10,6 @@ import logging
 from collections.abc import Iterator
 from typing import Any
 
-from manyhands.communication.topology import shares
 from manyhands.data.stream import UNKNOWN, Part, Stream
 from manyhands.errors import BadInput
 from manyhands.training.samples.sampler import Cursor, Sampler, Share, epoch_seed
@@ -97,7 +96,7 @@ class StreamSampler(Sampler):
             )
         return self._data.batches(
             self.batch_size,
-            lambda count: shares(count, self.workers)[self.rank],
+            self._share,
             seed=epoch_seed(self.seed, cursor.epoch),
             place=place,
             passed=passed,

@@ -14,6 +14,9 @@ class Team(ABC):
 
     def __init__(self, transport: str, size: int) -> None:
         self.transport, self.size = transport, size
+        self.lost: set[int] = set()  # ranks that were killed while the others went on
+        #: Called a few times a second while worker processes do a job, unless they are halting or pausing.
+        self.poll: Callable[[], None] | None = None
 
     @abstractmethod
     def run(
@@ -41,6 +44,14 @@ class Team(ABC):
         Call it from a signal handler. False: no worker has begun a step, or they cannot be asked.
         """
         return False
+
+    def pause(self) -> None:
+        """Like `halt`, but with `Halt.pauses`. Call it from `poll`; without effect until a worker has begun a step."""
+        return
+
+    def end_pause(self) -> None:
+        """Note that the workers go on with their job after a `pause`, so that they can be asked again."""
+        return
 
     def end_within(self, seconds: float) -> None:
         """Give the current job this long, also if a worker fails meanwhile. Ignored by workers inside this process."""

@@ -104,11 +104,12 @@ class Halt:
     """One worker's side of ending a run.
 
     The run's loop calls `due`; another thread or a signal handler calls `ask` and then `settle`. ``begun`` is the last
-    step that this worker has begun.
+    step that this worker has begun. ``pauses``: the run does not end there, but is handed to another team.
     """
 
     def __init__(self) -> None:
         self.begun = NONE
+        self.pauses = False
         self._asked = False
         self._step = 0
         self._settled = threading.Event()
@@ -123,12 +124,13 @@ class Halt:
 
     def ask(self) -> int:
         """Return the last step that this worker has begun; it begins no other before `settle`."""
+        self._settled.clear()
         self._asked = True
         return self.begun
 
-    def settle(self, step: int) -> None:
-        """End the run before ``step``."""
-        self._step = step
+    def settle(self, step: int, *, pauses: bool = False) -> None:
+        """End the run before ``step``; after `NEVER`, this worker may be asked again."""
+        self._step, self.pauses = step, pauses
         self._settled.set()
 
 

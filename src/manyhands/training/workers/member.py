@@ -36,6 +36,8 @@ ABANDONED = 71
 #: A message that begins with this is for `Halt`: alone it asks, followed by a step it settles. Other messages begin
 #: with a length.
 HALT = b"halt"
+#: Followed by a step, it settles a halt after which another team continues the run.
+PAUSE = b"pause"
 
 
 @dataclass
@@ -106,6 +108,8 @@ class LauncherLine:
                     self.send("begun", self.halt.ask())
                 elif message.startswith(HALT):
                     self.halt.settle(int(message.removeprefix(HALT)))
+                elif message.startswith(PAUSE):
+                    self.halt.settle(int(message.removeprefix(PAUSE)), pauses=True)
                 else:
                     self._jobs.put(message)
         if self._closed:

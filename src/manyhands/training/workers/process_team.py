@@ -16,7 +16,7 @@ from manyhands.errors import BadInput
 from manyhands.training.workers.base import Report, Team
 from manyhands.training.workers.failure_reports import raise_cause
 from manyhands.training.workers.interruption import NEVER, agreed
-from manyhands.training.workers.member import HALT
+from manyhands.training.workers.member import HALT, PAUSE
 from manyhands.training.workers.messages import decode, encode
 
 log = logging.getLogger(__name__)
@@ -27,6 +27,8 @@ GRACE_S = 2.0
 START_S = 120.0
 #: How long a worker may take to end when it is asked; then it is killed.
 END_S = 10.0
+#: How often the launcher looks after its workers while none of them reports.
+POLL_S = 0.2
 
 
 class ProcessTeam(Team):
@@ -36,7 +38,9 @@ class ProcessTeam(Team):
         super().__init__(transport, size)
         self._connections: list[Connection] = []
         self._closed = False
-        self._halting = False
+        self._halting = self._pausing = False
+        self._begun: dict[int, int] | None = None  # by rank, once the workers are asked to halt or pause
+        self._settled = False  # they have been told where
         self._end_at: float | None = None
 
     def end_within(self, seconds: float) -> None:
@@ -46,6 +50,12 @@ class ProcessTeam(Team):
         """See `Team.halt`. `run` asks the workers, as the signal may have come in the middle of a message."""
         self._halting = True
         return True
+
+    def pause(self) -> None:
+        self._pausing = True
+
+    def end_pause(self) -> None:
+        self._pausing, self._begun, self._settled = False, None, False
 
     def _lose(self, rank: int) -> bool:
         """Tell the other workers that ``rank`` has died and that they go on; False if that is impossible."""
@@ -108,14 +118,19 @@ class ProcessTeam(Team):
         survived: list[dict[str, Any]] = []  # deaths after which the others go on
         ended: set[int] = set()
         end = time.monotonic() + deadline_s if deadline_s is not None else None
-        begun: dict[int, int] | None = None  # by rank, once the workers are asked to halt
+        self.end_pause()
+        poll_at = time.monotonic() + POLL_S
         while len(results) + len(ended) < self.size:
-            if self._halting and begun is None:
-                begun = {}
+            undisturbed = not (self._halting or self._begun is not None or results or failures)
+            if self.poll is not None and undisturbed and time.monotonic() >= poll_at:
+                self.poll()
+                poll_at = time.monotonic() + POLL_S
+            if (self._halting or self._pausing) and self._begun is None:
+                self._begun = {}
                 self._send_to_all(HALT)
             for key in [key for key in selector.get_map().values() if key.data in results or key.data in ended]:
                 selector.unregister(key.fileobj)
-            ready = [key.data for key, _ in selector.select(0.2)]
+            ready = [key.data for key, _ in selector.select(POLL_S)]
             for rank in ready:
                 try:
                     kind, *rest = decode(self._connections[rank].recv_bytes())
@@ -131,8 +146,8 @@ class ProcessTeam(Team):
                     self._fail(rank)
                 elif kind == "failing":
                     failures.append(rest[0])
-                elif kind == "begun" and begun is not None:
-                    begun[rank] = rest[0]
+                elif kind == "begun" and self._begun is not None:
+                    self._begun[rank] = rest[0]
                 elif kind == "report" and report is not None:
                     report(rank, rest[0])
             for rank in range(self.size):
@@ -141,12 +156,8 @@ class ProcessTeam(Team):
                     if ending is not None and not self._connections[rank].poll(0):
                         ended.add(rank)
                         self._handle_death(rank, rank in may_lose, survived, failures)
-            if self._halting and begun and begun.keys() | results.keys() | ended == set(range(self.size)):
-                self._halting = False
-                step = agreed(begun.values())
-                if step is None:
-                    raise KeyboardInterrupt  # nothing to save
-                self._send_to_all(HALT + str(NEVER if results else step).encode())
+            if self._begun and not self._settled and len(self._begun.keys() | results.keys() | ended) == self.size:
+                self._settle(agreed(self._begun.values()), some_are_done=bool(results))
             now = time.monotonic()
             if self._end_at is not None:
                 end = self._end_at
@@ -163,6 +174,17 @@ class ProcessTeam(Team):
             )
         return [results.get(r) for r in range(self.size)]
 
+    def _settle(self, step: int | None, *, some_are_done: bool) -> None:
+        """Tell the workers before which step they halt or pause; None: no worker has begun a step."""
+        word, self._settled = PAUSE, True
+        if self._halting:
+            word, self._halting = HALT, False
+            if step is None:
+                raise KeyboardInterrupt  # nothing to save
+        self._send_to_all(word + str(NEVER if some_are_done or step is None else step).encode())
+        if step is None:
+            self.end_pause()
+
     def _send_to_all(self, message: bytes) -> None:
         for connection in self._connections:
             with contextlib.suppress(OSError):
@@ -175,6 +197,7 @@ class ProcessTeam(Team):
         if may_be_lost and self._lose(rank):
             log.warning("worker %d is lost (%s); the others continue", rank, death["reason"])
             survived.append(death)
+            self.lost.add(rank)
         else:
             failures.append(death)
             self._fail(rank)
@@ -213,7 +236,7 @@ class ProcessTeam(Team):
             self._leave(0.0)
 
     def _leave(self, patience_s: float) -> None:
-        self._closed = True
+        self._closed, self.poll = True, None
         self._end(patience_s)
         for connection in self._connections:
             connection.close()

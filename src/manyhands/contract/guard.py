@@ -1,0 +1,86 @@
+"""Decides on the device whether a step's update is applied, so that the host need not wait for the loss.
+
+A step *fails* if its loss or the norm that it is clipped by is not finite. Once more steps in a row have failed than
+may be skipped, all later ones fail too: the model stays as it was until the host reads the reports.
+
+In float16 the loss is scaled (Micikevicius et al. 2018, arXiv:1710.03740). A step whose scaled gradients *overflow* has
+not failed: its update is left out and the scale is halved, as by `torch.amp.GradScaler`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import torch
+from torch import Tensor
+
+#: The defaults of `torch.amp.GradScaler`.
+FIRST_SCALE, GROWTH, BACKOFF, GROWTH_INTERVAL = 2.0**16, 2.0, 0.5, 2000
+#: float16's smallest normal number. If gradients are not finite even at this scale, the step fails.
+LEAST_SCALE = 2.0**-14
+
+
+class LossScale:
+    """The factor of the loss that keeps float16 gradients from rounding to zero."""
+
+    def __init__(self, device: torch.device) -> None:
+        self.factor = torch.full((), FIRST_SCALE, dtype=torch.float32, device=device)
+        self._good_steps = torch.zeros((), dtype=torch.int32, device=device)
+
+    def unscale_(self, gradients: list[Tensor], overflow: Tensor) -> None:
+        """Divide ``gradients`` by the factor, and set ``overflow`` to whether any is not finite."""
+        torch._amp_foreach_non_finite_check_and_unscale_(gradients, overflow.zero_(), self.factor.reciprocal())
+
+    def update(self, overflow: Tensor, *, unless: Tensor) -> None:
+        """Lower the factor after an overflow, and raise it after `GROWTH_INTERVAL` steps without one."""
+        factor, good_steps = self.factor.clone(), self._good_steps.clone()
+        torch._amp_update_scale_(factor, good_steps, overflow, GROWTH, BACKOFF, GROWTH_INTERVAL)
+        self.factor = torch.where(unless, self.factor, factor)
+        self._good_steps = torch.where(unless, self._good_steps, good_steps)
+
+    def state(self) -> list[float]:
+        """The factor, and the number of steps since it changed."""
+        return [self.factor.item(), self._good_steps.item()]
+
+    def load(self, state: Sequence[float]) -> None:
+        """Continue from a `state`."""
+        self.factor.fill_(state[0])
+        self._good_steps.fill_(state[1])
+
+
+class Guard:
+    """The flags of the current step, each 0 or 1 in float32. ``skips`` steps in a row may fail."""
+
+    def __init__(self, device: torch.device, skips: int, scale: LossScale | None) -> None:
+        self._skips, self._scale = skips, scale
+        self.failed = torch.zeros((), dtype=torch.float32, device=device)
+        #: Whether the update is left out, under the name that torch's fused optimizers use.
+        self.found_inf = self.failed if scale is None else torch.zeros_like(self.failed)
+        #: Of the last step: this worker's loss, a number that is finite if all workers' losses are, and `failed`.
+        self.report = self.failed.new_zeros(3)
+        self._in_a_row, self._one = torch.zeros_like(self.failed), torch.ones_like(self.failed)
+
+    def begin(self, gradients: list[Tensor]) -> None:
+        """Begin to judge a step, and take the loss scale out of its averaged ``gradients``."""
+        if self._skips:
+            self._in_a_row.add_(1).mul_(self.failed)
+            self.failed.copy_(self._in_a_row > self._skips)
+        if self._scale is not None:
+            self._scale.unscale_(gradients, self.found_inf)
+            self.failed.clamp_(min=self.found_inf * (self._scale.factor <= LEAST_SCALE))
+
+    def check_norm(self, norm: Tensor) -> None:
+        """Fail if the gradients' ``norm`` is not finite, unless they have overflowed."""
+        self._check(norm if self._scale is None else norm.masked_fill(self.found_inf.bool(), 0))
+
+    def decide(self, loss: Tensor, all_losses: Tensor) -> None:
+        """Fail if ``all_losses`` is not finite; after this, flags and report are final."""
+        self._check(all_losses)
+        if self._scale is not None:
+            self._scale.update(self.found_inf, unless=self.failed.bool())
+            self.found_inf.clamp_(min=self.failed)
+        self.report = torch.stack([loss, all_losses, self.failed])
+
+    def _check(self, x: Tensor) -> None:
+        # One kernel, where `isfinite` takes several. It sets the flag and never clears it.
+        torch._amp_foreach_non_finite_check_and_unscale_([x], self.failed, self._one)

@@ -1,0 +1,142 @@
+"""Finds out why a model cannot be captured in a CUDA graph, before CUDA is asked.
+
+A replay repeats kernels and no Python. CUDA itself refuses a pass in which the host waits for the GPU. It does not
+notice one that draws random numbers on the host or counts its calls; a replay of that would be wrong without an error.
+State outside the attributes of the modules and the loss, such as a global counter, is not seen here either.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.overrides import TorchFunctionMode
+from torch.utils._pytree import tree_leaves
+from torch.utils.weak import WeakIdKeyDictionary
+
+from manyhands.data import random_state
+from manyhands.engines.engine import Forward
+from manyhands.engines.lowering import has_hooks, restoring
+from manyhands.models.loss_terms import UsersLoss
+
+#: Functions that give a tensor's values to the host, or whose result's shape depends on the values.
+_READS = frozenset({
+    "item", "tolist", "numpy", "cpu", "equal", "allclose", "is_nonzero", "__bool__", "__int__", "__float__",
+    "__index__", "__array__", "__contains__", "nonzero", "argwhere", "masked_select", "unique", "unique_consecutive",
+    "bincount",
+})  # fmt: skip
+_DRAWS = "the forward pass draws random numbers on the host, which a CUDA graph would draw only once"
+
+
+@contextlib.contextmanager
+def undone(model: nn.Module, device: torch.device) -> Iterator[None]:
+    """After ``with``, all random generators and the modules' buffers and attributes are as before."""
+    generators = random_state.capture(str(device), own_process=True)
+    tables = [(table, dict(table)) for module in model.modules() for table in (vars(module), module._buffers)]
+    try:
+        with restoring(model):
+            yield
+    finally:
+        random_state.restore(generators, str(device), own_process=True)
+        for table, before in tables:
+            table.update(before)
+
+
+def model_problem(model: nn.Module) -> str:
+    """Why one of the modules cannot be captured; empty if nothing shows without a pass."""
+    for module in model.modules():
+        name = type(module).__name__
+        if isinstance(module, nn.SyncBatchNorm):
+            return f"{name} communicates, which a CUDA graph of one worker cannot"
+        if isinstance(module, nn.Embedding | nn.EmbeddingBag) and (module.sparse or module.max_norm is not None):
+            return f"{name} with sparse or max_norm works on a varying number of rows; a CUDA graph has fixed shapes"
+        if has_hooks(module) or any(p._backward_hooks for p in module.parameters(recurse=False)):
+            return f"{name} has hooks, which a CUDA graph would not call"
+    return ""
+
+
+def pass_problem(forward: Forward, batch: tuple[Any, Any], model: nn.Module, loss: Any) -> str:
+    """Run ``forward`` on the CPU or a GPU; return why a replay would not do the same, or an empty string."""
+    if isinstance(loss, UsersLoss):
+        loss.stop_reading_labels()
+        loss = loss.loss
+    holders = [*model.modules(), *(loss.modules() if isinstance(loss, nn.Module) else [loss])]
+    before, generators = [_attributes(holder) for holder in holders], _host_generators()
+    watch = _Watch([*tree_leaves(batch), *model.parameters(), *model.buffers()])
+    with watch:
+        result = forward(*batch)
+    if watch.problem:
+        return watch.problem
+    if _host_generators() != generators:
+        return _DRAWS
+    for holder, old in zip(holders, before, strict=True):
+        for name, value in _attributes(holder).items():
+            if not _same(value, old.get(name, [])):
+                return f"{type(holder).__name__} sets its attribute {name} in every pass, which a CUDA graph would not"
+    if _has_reentrant_checkpoint(tree_leaves(result)[0]):
+        return "it has a checkpoint with use_reentrant=True, whose gradients cannot be captured"
+    return ""
+
+
+def _attributes(holder: Any) -> dict[str, list[Any]]:
+    attributes = {**getattr(holder, "__dict__", {}), **getattr(holder, "_buffers", {})}
+    return {name: tree_leaves(value) for name, value in attributes.items() if name != "_buffers"}
+
+
+def _same(new: list[Any], old: list[Any]) -> bool:
+    return len(new) == len(old) and all(
+        a is b or (isinstance(a, int | float | str | torch.Size | torch.device) and type(a) is type(b) and a == b)
+        for a, b in zip(new, old, strict=True)
+    )
+
+
+def _host_generators() -> str:
+    """The states of Python's and NumPy's generators, in a form that can be compared."""
+    return repr(random_state.states()[1:])
+
+
+def _has_reentrant_checkpoint(value: Tensor) -> bool:
+    pending, nodes = [value.grad_fn], set()
+    while pending:
+        node = pending.pop()
+        if node is not None and node not in nodes:
+            nodes.add(node)
+            pending.extend(following for following, _ in node.next_functions)
+    return any(node.name() == "CheckpointFunctionBackward" for node in nodes)
+
+
+class _Watch(TorchFunctionMode):
+    """Follows the tensors that lie on the GPU, or would in a run, and notes the first call that involves the host."""
+
+    def __init__(self, on_gpu: list[Any]) -> None:
+        super().__init__()
+        self.problem = ""
+        self._on_gpu = WeakIdKeyDictionary({x: True for x in on_gpu if isinstance(x, Tensor)})
+
+    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        kwargs, name, generator = kwargs or {}, getattr(func, "__name__", ""), torch.get_rng_state()
+        result = func(*args, **kwargs)
+        given, results = _tensors((args, kwargs)), _tensors(result)
+        placed = any(isinstance(x, torch.device) for x in (*args, *kwargs.values()))
+        problem = ""
+        if placed or any(x.is_cuda or x in self._on_gpu for x in (*given, *results)):
+            for x in results:
+                self._on_gpu[x] = True
+            masks = name == "__getitem__" and any(x.dtype == torch.bool for x in given[1:])
+            uploads = name in ("to", "cuda", "type_as") and given[0].is_cpu and results[0].is_cuda
+            if name in _READS or masks:
+                how = "indexing by a mask" if masks else name.strip("_")
+                problem = f"the forward pass reads a tensor's values on the host ({how}), which a CUDA graph cannot"
+            elif uploads or name == "new_tensor" or (name in ("tensor", "as_tensor") and not given):
+                problem = f"the forward pass copies values to the GPU ({name}), which a CUDA graph cannot"
+        elif not torch.equal(generator, torch.get_rng_state()):
+            problem = _DRAWS
+        self.problem = self.problem or problem
+        return result
+
+
+def _tensors(tree: Any) -> list[Tensor]:
+    return [x for x in tree_leaves(tree) if isinstance(x, Tensor)]

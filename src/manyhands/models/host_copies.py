@@ -1,0 +1,40 @@
+"""The host's copies of tensors on a GPU, so that labels are counted without waiting for it.
+
+A copy is found by the tensor itself, which passes through micro-batches, engines and the user's loss. It also serves
+the tensor's views, and is dropped when the tensor is written to or freed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from torch import Tensor
+from torch.utils.weak import WeakIdKeyDictionary
+
+_copies: Any = WeakIdKeyDictionary()
+
+
+def remember(x: Tensor, copy: Callable[[], Tensor]) -> None:
+    """Note that ``copy()`` gives the present values of ``x`` on the host."""
+    if x.is_contiguous() and not x.storage_offset() and not x.is_inference():
+        _copies[x] = x._version, copy
+
+
+def known(x: Tensor) -> Tensor | None:
+    """The values of ``x`` on the host, if they are known there."""
+    whole = x if x._base is None or x in _copies else x._base
+    version, copy = _copies.get(whole, (None, None))
+    if copy is None or version != x._version or whole.dtype != x.dtype:
+        return None
+    values: Tensor = copy().contiguous()
+    return values.as_strided(x.shape, x.stride(), values.storage_offset() + x.storage_offset())
+
+
+def read_once(x: Tensor) -> Tensor:
+    """The values of ``x`` on the host; waits for the GPU only the first time, and after ``x`` has changed."""
+    if (values := known(x)) is not None:
+        return values
+    copy = x.detach().cpu()
+    remember(x, lambda: copy)
+    return copy

@@ -1,0 +1,80 @@
+"""Read and check a plan's ``shares``: in which proportions the workers divide a batch."""
+
+from __future__ import annotations
+
+import math
+
+from manyhands.communication.topology import Mesh
+from manyhands.contract import Strategy
+from manyhands.errors import InvalidPlan, Problem
+from manyhands.plan.cuts import cut_of
+from manyhands.plan.description import Plan
+from manyhands.plan.engines import AUTO
+from manyhands.plan.facts import Facts, Problems
+
+EQUAL = "equal"
+
+
+def proportions(shares: object) -> tuple[float, ...]:
+    """Return the positive numbers that ``shares`` lists; none if it is anything else.
+
+    >>> proportions("2,1.5"), proportions("auto"), proportions("1,0")
+    ((2.0, 1.5), (), ())
+    """
+    try:
+        numbers = tuple(float(part) for part in str(shares).split(","))
+    except ValueError:
+        return ()
+    return numbers if min(numbers) > 0 and math.isfinite(sum(numbers)) else ()
+
+
+def check_shares(plan: Plan, mesh: Mesh, strategy: Strategy, device: str, facts: Facts, problems: Problems) -> None:
+    """Add to ``problems`` the first reason why batches cannot be divided as the plan says."""
+    if plan.shares == EQUAL:
+        return
+    asked, given, cut = f"shares={plan.shares}", proportions(plan.shares), cut_of(plan, mesh, strategy)
+    example = ",".join(["2", *["1"] * (mesh.size - 1)])
+    if not given and plan.shares != AUTO:
+        rule = "it is equal, auto, or a positive number for each worker."
+        problems.add(f"shares={plan.shares!r}", rule, f"E.g. shares={example}.")
+    elif facts.nodes is not None:
+        problems.append(_only_in_training(plan))
+    elif cut.divides:
+        rule = "only workers that each hold the whole model can take unequal shares."
+        problems.add(f"{asked} with {cut}", rule, "Use shares=equal, or a mesh with only a data axis and shard=0 or 1.")
+    elif given and len(given) != mesh.size:
+        cure = f"Use e.g. shares={example}, shares=auto, or workers={len(given)}."
+        problems.add(f"{asked} with workers={mesh.size}", "there must be one number for each worker.", cure)
+    elif mesh.size > 1 and not strategy.weighs_shares:
+        problems.add(
+            f"{asked} with {strategy}",
+            "every worker computes on the whole batch."
+            if strategy.whole_batch
+            else "it does not weight workers by their samples, so those of a small share would count more.",
+            "Use shares=equal, or e.g. synchronous (without votes or a robust rule), local, diloco or ssp.",
+        )
+    elif mesh.size > 1 and not given and device == "cuda":
+        rule = "workers are timed on the host, which cannot tell a GPU's computing from its waiting."
+        problems.add(f"{asked} on cuda", rule, f"Give proportions, e.g. shares={example}.")
+
+
+def check_equal(plan: Plan | None) -> None:
+    """Refuse unequal shares in a plan whose cost is to be predicted."""
+    if plan is not None and plan.shares != EQUAL:
+        raise InvalidPlan([_only_in_training(plan)])
+
+
+def check_for_stream(plan: Plan) -> None:
+    """Refuse shares that change during a run, for data that is a stream."""
+    if plan.shares == AUTO and plan.workers != 1:
+        rule = "a stream's reader is told its share once, before it starts."
+        cure = "Give proportions, e.g. shares=2,1, or use a data set with numbered samples."
+        raise InvalidPlan([Problem("shares=auto with a stream", rule, cure)])
+
+
+def _only_in_training(plan: Plan) -> Problem:
+    return Problem(
+        f"shares={plan.shares}",
+        "simulations and predictions divide every batch equally.",
+        "Use shares=equal, or measure it with train.",
+    )

@@ -1,0 +1,62 @@
+"""Divide batches among workers in proportions, which may change from a step on."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Sequence
+
+#: One positive number for each worker; only their ratios matter.
+Weights = tuple[float, ...]
+
+
+@functools.lru_cache(maxsize=256)
+def apportion(count: int, weights: Weights, least: int = 0) -> tuple[int, ...]:
+    """Divide ``count`` items by ``weights``, at least ``least`` for each; there must be enough for that.
+
+    What rounding leaves goes to those that would end first, if weights are speeds (D'Hondt's method).
+
+    >>> apportion(10, (2, 1)), apportion(10, (1, 1, 1)), apportion(10, (100, 1), least=2)
+    ((7, 3), (4, 3, 3), (8, 2))
+    """
+    total, ranks = sum(weights), range(len(weights))
+    sizes = [max(int(weight / total * count), least) for weight in weights]
+    for _ in range(count - sum(sizes)):
+        sizes[min(ranks, key=lambda p: (sizes[p] + 1) / weights[p])] += 1
+    for _ in range(sum(sizes) - count):
+        sizes[max((p for p in ranks if sizes[p] > least), key=lambda p: sizes[p] / weights[p])] -= 1
+    return tuple(sizes)
+
+
+class Proportions:
+    """The weights by which each step's batch is divided. Every worker holds a copy, and all change theirs alike.
+
+    Each worker gets at least ``least`` samples; a batch that is too small for that is left to the sampler.
+    """
+
+    def __init__(self, weights: Weights, least: int = 1) -> None:
+        self.weights, self.least = weights, least
+        #: The first step whose batch this worker has not divided; ahead of training if samples are fetched ahead.
+        self.undivided = 0
+        self._earlier, self._since = weights, 0
+
+    def change(self, weights: Weights, step: int) -> None:
+        """Divide by ``weights`` from ``step`` on, which no worker has divided yet. The last change must be in force."""
+        assert self._since <= self.undivided <= step
+        self._earlier, self.weights, self._since = self.weights, weights, step
+
+    def among(self, ranks: Sequence[int]) -> Proportions:
+        """Return the proportions of the workers that are left."""
+        return Proportions(tuple(self.weights[rank] for rank in ranks), self.least)
+
+    def apply_to(self, count: int) -> bool:
+        """Whether a batch of ``count`` samples is large enough."""
+        return count >= self.least * len(self.weights)
+
+    def bounds(self, count: int, rank: int, step: int) -> tuple[int, int] | None:
+        """Return a rank's part of the ``count`` samples of ``step``; None if they are too few."""
+        self.undivided = step + 1
+        if not self.apply_to(count):
+            return None
+        sizes = apportion(count, self.weights if step >= self._since else self._earlier, self.least)
+        lo = sum(sizes[:rank])
+        return lo, lo + sizes[rank]

@@ -1,0 +1,202 @@
+"""The engines ``graph`` and ``compiled`` on a GPU."""
+
+import random
+from unittest import mock
+
+import pytest
+import torch
+from torch import nn
+from torch.nn import functional as F
+from torch.utils.checkpoint import checkpoint
+
+import manyhands as mh
+from manyhands.engines import compiled, graph
+from manyhands.errors import BadInput, ManyhandsError
+from tests.devices.runs import assert_same_model, cases, layers, normed, resumed, stand_in_only, train
+from tests.devices.stand_in_graphs import GRAPHS
+
+GPUS_NEEDED = 1
+
+
+class Then(nn.Module):
+    """A linear layer, and then ``function(self, outputs)``."""
+
+    def __init__(self, function):
+        super().__init__()
+        self.linear, self.spare, self.function, self.calls = nn.Linear(64, 10), nn.Linear(10, 10), function, 0
+        self.register_buffer("shift", torch.zeros(10))
+
+    def forward(self, x):
+        return self.function(self, self.linear(x.flatten(1)))
+
+
+class Rows(nn.Module):
+    """Reads an image as a sequence of rows."""
+
+    def __init__(self):
+        super().__init__()
+        self.lstm, self.output = nn.LSTM(8, 8, batch_first=True), nn.Linear(8, 10)
+        self.attention = nn.TransformerEncoderLayer(8, 2, 8, batch_first=True)
+
+    def forward(self, x):
+        return self.output(self.attention(self.lstm(x.view(-1, 8, 8))[0]).mean(1))
+
+
+def noisy():
+    return nn.Sequential(*normed(), nn.Dropout(0.3))
+
+
+def gathered_loss(outputs, target):
+    return F.cross_entropy(mh.gather(outputs), mh.gather(target))
+
+
+X, Y = torch.rand(70, 64, generator=torch.Generator().manual_seed(0)), torch.arange(70) % 10
+CAPTURED = {
+    "dropout and batch norm": {"model": noisy, "optimizer": "adam"},
+    "uneven batches": {"data": (X, Y), "micro_batches": 3, "steps": 9, "clip": 0.1},
+    "labels left out": {"data": (X, Y.masked_fill(Y < 4, -100)), "micro_batches": 2},
+    "total and count": {"loss": "cross_entropy(ignore_index=3)", "micro_batches": 2},
+    "class weights": {"loss": nn.CrossEntropyLoss(weight=torch.arange(1.0, 11))},
+    "sum": {"loss": "squared_error(l2=0.1)", "optimizer": "sgd(lr=0.001)"},
+    "user's loss": {"loss": lambda outputs, y: F.cross_entropy(outputs, y) + outputs.square().mean()},
+    "unused parameters": {"model": lambda: Then(lambda _, y: y), "optimizer": "adamw(weight_decay=1.0)"},
+    "noise": {"model": lambda: Then(lambda m, y: m.spare(y) + torch.randn(10, device=y.device))},
+    "lstm and attention": {"model": Rows},
+    **{name: {"precision": name} for name in ("bfloat16", "float16", "tf32")},
+    "lbfgs": {"optimizer": "lbfgs(lr=0.1, max_iter=1)"},
+    **{name: {"model": name} for name in ("cnn", "backpropagation", "rbm")},
+    **{name: {"strategy": name} for name in ("asynchronous", "diloco(inner=2)", "elastic(every=2)")},
+}
+
+
+@cases(CAPTURED, quick={"dropout and batch norm"})
+def test_graphs_learn_what_eager_learns(gpus, case):
+    options, replay = {"steps": 5} | CAPTURED[case], torch.cuda.CUDAGraph.replay
+    with mock.patch.object(torch.cuda.CUDAGraph, "replay", autospec=True, side_effect=replay) as replays:
+        result = train(engine="graph", **options)
+    expected = train(**options)
+    assert replays.call_count >= 2 * 4
+    assert_same_model(result, expected, gpus)
+    assert result.summary.train_loss == pytest.approx(expected.summary.train_loss, rel=1e-3)
+
+
+TEAMS = {
+    "one": {"model": noisy, "ema": 0.9},
+    "uneven shares": {"workers": 2, "transport": "gloo", "batch_size": 33, "model": normed},
+    "gather": {"workers": 2, "transport": "gloo", "loss": gathered_loss},
+}
+
+
+@cases(TEAMS, quick=())
+def test_a_resumed_run_with_graphs_equals_eager(gpus, case, tmp_path):
+    assert_same_model(resumed(tmp_path, engine="graph", **TEAMS[case]), train(steps=4, **TEAMS[case]), gpus)
+
+
+def hooked():
+    model = layers()
+    model.register_forward_hook(lambda *_: None)
+    return model
+
+
+def then(function):
+    return {"model": lambda: Then(function)}
+
+
+REFUSED = {
+    r"host \(bool": then(lambda _, y: y if y.sum() > 0 else -y),
+    "by a mask": then(lambda _, y: y + y[y > 0].sum()),
+    "draws random": then(lambda _, y: y * random.random()),
+    "numbers on the host": then(lambda _, y: y * torch.rand(())),
+    "copies values": then(lambda _, y: y * torch.tensor([2.0], device=y.device)),
+    "attribute calls": then(lambda m, y: setattr(m, "calls", m.calls + 1) or y),
+    "attribute shift": then(lambda m, y: setattr(m, "shift", m.shift + 1) or y),
+    "use_reentrant": then(lambda m, y: checkpoint(m.spare, y, use_reentrant=True)),
+    "has hooks": {"model": hooked},
+    "named terms": {"loss": lambda outputs, y: {"fit": F.cross_entropy(outputs, y)}},
+    "sparse": {"model": "factorisation", "data": "ratings", "loss": "squared_error"},
+}
+
+
+@cases(REFUSED, quick={r"host \(bool", "draws random", "attribute calls"})
+def test_what_a_graph_cannot_repeat_is_refused_before_the_run(gpus, case):
+    with pytest.raises(BadInput, match=f"engine=graph with model .*{case}.*Use engine=auto or eager"):
+        train(engine="graph", **REFUSED[case])
+
+
+@pytest.mark.slow
+def test_torch_takes_over_if_only_the_gpu_shows_the_reason(gpus):
+    options = {"steps": 4, **then(lambda _, y: y * torch.arange(10).to(y.device))}
+    with mock.patch.object(graph.log, "warning") as warning:
+        assert_same_model(train(engine="graph", **options), train(**options), gpus)
+    assert ["copies values" in call.args[1] for call in warning.call_args_list] == [True]
+
+
+@pytest.mark.slow
+@stand_in_only
+def test_a_capture_that_fails_ends_the_run_with_its_cause(gpus):
+    with pytest.raises(ManyhandsError, match=r"cannot be captured .*not permitted.*Use engine=eager"):
+        train(engine="graph", **then(lambda _, y: torch.cuda.synchronize() or y))
+
+
+def graphed(model):
+    for parameter in model.cuda().parameters():
+        parameter.grad = torch.zeros_like(parameter)
+    return graph.GraphedForward(model, None, lambda inputs, _: model(inputs["x"]).sum())
+
+
+@pytest.mark.slow
+@stand_in_only
+def test_the_number_of_graphs_is_bounded(gpus):
+    model = nn.Linear(1, 1)
+    forward, sizes = graphed(model), [*range(1, graph.MOST_SHAPES + 3)] * 3
+    GRAPHS.clear()
+    for size in sizes:
+        forward({"x": torch.ones(size, 1, device="cuda")}, None).backward()
+    assert (GRAPHS["captures"], GRAPHS["replays"]) == (2 * graph.MOST_SHAPES, 4 * graph.MOST_SHAPES)
+    assert model.weight.grad.item() == sum(sizes)
+
+
+@pytest.mark.slow
+def test_a_replaced_buffer_and_another_mode_are_noticed(gpus):
+    model = Then(lambda m, y: y + m.shift + m.training)
+    forward, x = graphed(model), X.cuda()
+    for change in (model.train, lambda: setattr(model, "shift", model.shift + 1), model.eval):
+        change()
+        for _ in range(2):
+            assert forward({"x": x}, None).item() == pytest.approx(model(x).sum().item())
+
+
+def test_a_capture_does_nothing_and_a_replay_uses_the_same_memory(gpus):
+    x, captured = torch.zeros(2, device="cuda"), torch.cuda.CUDAGraph()
+    with torch.cuda.graph(captured):
+        y = 2 * x.add_(1)
+    assert x.tolist() == [0, 0]
+    captured.replay()
+    captured.replay()
+    assert y.tolist() == [4, 4]
+
+
+@stand_in_only
+def test_a_capture_refuses_reads(gpus):
+    x = torch.ones(1, device="cuda")
+    for read in (x.item, x.tolist, x.cpu, x.nonzero):
+        with pytest.raises(RuntimeError, match="capturing"), torch.cuda.graph(torch.cuda.CUDAGraph()):
+            read()
+
+
+@stand_in_only
+def test_compiled_says_what_a_gpu_lacks(gpus):
+    with (
+        mock.patch("torch.cuda.get_device_capability", return_value=(6, 1)),
+        pytest.raises(BadInput, match=r"has 6\.1"),
+    ):
+        train(engine="compiled")
+    with mock.patch.dict("sys.modules", triton=None):
+        assert "pip install triton" in compiled.gpu_problem()
+
+
+@pytest.mark.slow
+def test_compiled_learns_what_eager_learns(gpus):
+    """Under the stand-in torch compiles nothing, so there this shows only that the compiled module trains."""
+    with mock.patch.object(compiled, "gpu_problem", str if gpus == "stand-in" else compiled.gpu_problem):
+        assert_same_model(train(engine="compiled", model=normed), train(model=normed), gpus)

@@ -1,0 +1,115 @@
+"""How often a step makes the host wait for a GPU, and how samples get there."""
+
+from collections import Counter
+from unittest.mock import patch
+
+import pytest
+import torch
+from torch import nn
+
+from manyhands.communication.transports.inprocess import InProcessCommunicator
+from manyhands.data.pixels import Pixels
+from manyhands.models import host_copies
+from manyhands.training import backlog, step_log
+from manyhands.training.samples import to_gpu
+from tests.devices.runs import assert_same_model, cases, normed, resumed, stand_in_only, train, wide
+from tests.devices.stand_in_cuda import GPUS
+from tests.devices.test_ranks import as_launched, on_ranks
+
+GPUS_NEEDED = 1
+
+
+def waits_of_two_steps(folder=None, **options):
+    """By reason. With the clock out of the way, losses are read after steps 1, 5, 21 and the last."""
+    counts = []
+    for steps in (2, 4):
+        GPUS.waits.clear()
+        with patch.object(backlog, "EVERY_S", 1e6), patch.object(step_log, "EVERY_S", 1e6):
+            train(folder and f"{folder}/{steps}", steps=steps, **options)
+        counts.append(GPUS.waits.copy())
+    return Counter(reason for reason, _ in (counts[1] - counts[0]).elements())
+
+
+PLAIN = {
+    "sgd": {},
+    "everything": {"model": normed, "optimizer": "adamw", "clip": 0.1, "ema": 0.9, "nonfinite": "skip"},
+    "momentum": {"optimizer": "sgd(lr=0.1, momentum=0.9, dampening=0.1)", "schedule": "cosine"},
+    "class weights": {"loss": nn.CrossEntropyLoss(weight=torch.arange(1.0, 11)), "micro_batches": 2},
+    "float16": {"precision": "float16", "optimizer": "adam(fused=True)", "clip": 0.1},
+    "bfloat16": {"precision": "bfloat16", "model": "cnn"},
+}
+
+
+@stand_in_only
+@cases(PLAIN, quick={"sgd", "everything"})
+def test_a_plain_step_never_makes_the_host_wait(gpus, case, tmp_path):
+    assert waits_of_two_steps(tmp_path, **PLAIN[case]) == {}
+
+
+@stand_in_only
+@pytest.mark.slow
+@pytest.mark.parametrize("optimizer", ["rmsprop", "adam(fused=False)"])
+def test_an_optimizer_that_is_not_fused_reads_one_flag(gpus, optimizer):
+    assert waits_of_two_steps(optimizer=optimizer) == {"_local_scalar_dense": 2}
+
+
+def waits_launched(member, folder):
+    as_launched(member, folder)
+    return dict(waits_of_two_steps(workers=2, transport="nccl", model=wide, clip=0.1, batch_size=33))
+
+
+@stand_in_only
+@pytest.mark.slow
+def test_over_nccl_a_step_neither_reads_nor_copies(gpus, tmp_path):
+    assert on_ranks(waits_launched, tmp_path) == [{}, {}]
+
+
+@stand_in_only
+@pytest.mark.slow
+def test_with_data_that_does_not_fit_the_host_waits_only_for_earlier_steps(gpus):
+    with patch.object(to_gpu, "ROOM", 0):
+        assert waits_of_two_steps() == {"event": 2}
+
+
+def test_data_that_does_not_fit_trains_the_same(gpus, tmp_path):
+    with patch.object(to_gpu, "ROOM", 0):
+        assert_same_model(resumed(tmp_path), train(device="cpu", steps=4), gpus)
+
+
+@pytest.mark.parametrize("ahead", [False, True])
+def test_batches_are_fetched_one_ahead_and_an_error_comes_in_its_turn(gpus, ahead):
+    fetched = []
+
+    def batches():
+        for k in range(2):
+            fetched.append(k)
+            yield k, {"x": torch.tensor([k]).expand(3)}, None
+        raise OSError("unreadable")
+
+    copies = to_gpu.copied(batches(), "cuda:0", ahead=ahead)
+    assert next(copies)[1]["x"].is_cuda
+    assert len(fetched) == 1 + ahead
+    assert next(copies)[1]["x"].tolist() == [1, 1, 1]
+    with pytest.raises(OSError, match="unreadable"):
+        next(copies)
+
+
+def test_images_lie_on_the_gpu_as_bytes(gpus):
+    data, rows = Pixels(torch.arange(200, dtype=torch.uint8).view(4, 50), torch.arange(4), (0.1, 0.3)), torch.arange(2)
+    there = data.to("cuda")
+    assert there.size_B == 200 + 4 * 8 + 4
+    torch.testing.assert_close(there.rows(rows.cuda())[0].cpu(), data.rows(rows)[0])
+
+
+def test_a_host_copy_serves_views_until_the_tensor_changes(gpus):
+    here = torch.arange(16).view(4, 4)[1:]
+    there = here.cuda()
+    host_copies.remember(there, lambda: here)
+    assert torch.equal(host_copies.known(there[1:, 2:]), here[1:, 2:])
+    there[0, 0] = -100
+    assert host_copies.known(there) is None
+
+
+def test_one_worker_keeps_no_parameters_on_the_host(gpus):
+    with patch.object(InProcessCommunicator, "_allocate", side_effect=AssertionError("memory on the host")):
+        assert train(ema=0.9).summary.steps == 2
