@@ -27,6 +27,7 @@ _MEMORY = (
     *("mapped_B", "data_B", "process_B", "allocator_B"),
 )
 _SOURCES = {
+    "run": "short runs of this plan, here",
     "measured": "this task's own step, measured here",
     "operators": "this machine's tables of operators",
     "roofline": "the device's specification",
@@ -39,6 +40,8 @@ _SIMULATED = {
     "folded": "sizes only, all workers alike",
     "vectors": "sizes only, one clock per worker",
     "ranks": "sizes only, each worker simulated on its own",
+    "graph": "sizes only, one clock per worker in a graph",
+    "miniature": "sizes only, a few ranks for all workers",
 }
 
 
@@ -47,8 +50,10 @@ def trained(task: Task, result: Result) -> list[str]:
     run, mesh = result.summary, result.plan.mesh
     assert run is not None
     assert isinstance(mesh, Mesh)
-    cut, replicas = mesh["data"] != run.workers, mesh["data"]
-    share = "" if replicas == 1 else f" = {_shares(run.global_batch, replicas)} over {replicas} "
+    cut = mesh["data"] != mesh.size
+    replicas = mesh["data"] if cut else run.workers  # some may be lost
+    shares = _shares(run.global_batch, replicas, str(result.plan.shares))
+    share = "" if replicas == 1 else f" = {shares} over {replicas} "
     share += "" if replicas == 1 else "replicas of the model" if cut else "workers"
     rows = [
         ("test accuracy", "not measured" if run.test_accuracy is None else f"{run.test_accuracy:.2%}"),
@@ -64,6 +69,7 @@ def trained(task: Task, result: Result) -> list[str]:
         *_waiting(run),
         *_staleness(run),
         ("memory", f"{size(run.peak_memory_B)}, the largest worker"),
+        *_gpu_memory(run),
         *_best(result),
         ("files", "none kept; --out DIR keeps them" if result.out is None else str(result.out)),
     ]
@@ -75,8 +81,11 @@ def predicted(task: Task, result: Prediction) -> list[str]:
     run = result.summary
     across = {"within": "within a node", "between": "between nodes"}
     levels = "".join(f", {across.get(level, level)}" for level in result.link_B)
+    step = (
+        " to ".join(map(seconds, result.range_s)) if result.busy else f"{seconds(result.step_s)} ± {result.error:.0%}"
+    )
     rows = [
-        ("step", f"{seconds(run.step_s.median)} ± {result.error:.0%}"),
+        ("step", step),
         ("parts", in_parts(run.step_parts_s)),
         ("samples per second", f"{run.samples_per_s:,.0f}"),
         ("the run", f"{_length(run)}, in {seconds(run.wall_s)}"),
@@ -85,6 +94,7 @@ def predicted(task: Task, result: Prediction) -> list[str]:
     ]
     if result.memory is not None:
         rows.append(("memory", f"{size(run.peak_memory_B)}, the largest worker: {_memory(result.memory.largest)}"))
+    rows += _gpu_memory(run)
     ordered = sorted(result.sources.items(), key=lambda x: -x[1])
     sources = "; ".join(f"{share:.0%} {_SOURCES.get(name, name)}" for name, share in ordered if share >= 0.005)
     rows += [("based on", sources), ("predicted", f"in {seconds(result.took_s)}")]
@@ -216,6 +226,11 @@ def _compression(run: Measurement) -> Rows:
     return [("compression", f"{text}; {seconds(run.compression_s)} a step")]
 
 
+def _gpu_memory(run: Measurement) -> Rows:
+    peak_B = run.peak_gpu_memory_B
+    return [] if peak_B is None else [("GPU memory", f"{size(peak_B)} of tensors, the largest worker")]
+
+
 def _memory(worker: Footprint) -> str:
     """The parts of a worker's memory that are at least a hundredth of it, the largest first."""
     parts = [(name.removesuffix("_B"), n) for name, n in dataclasses.asdict(worker).items() if name in _MEMORY]
@@ -223,6 +238,8 @@ def _memory(worker: Footprint) -> str:
     return ", ".join(f"{name} {size(n)}" for name, n in shown)
 
 
-def _shares(batch: int, workers: int) -> str:
+def _shares(batch: int, workers: int, shares: str) -> str:
+    if shares != "equal":
+        return "shares by speed" if shares == "auto" else f"shares of {shares.replace(',', ':')}"
     whole, rest = divmod(batch, workers)
     return f"{whole} or {whole + 1} each" if rest else f"{whole} each"

@@ -8,6 +8,7 @@ import torch
 
 from manyhands.cluster import Cluster
 from manyhands.data import Splits
+from manyhands.data.data_loader import Loaded
 from manyhands.plan import Decided
 from manyhands.task import Task
 from manyhands.training.samples.sampler import steps_per_epoch
@@ -37,7 +38,21 @@ class Given:
     @property
     def steps_per_epoch(self) -> int:
         """Steps that see each sample once."""
-        return steps_per_epoch(len(self.splits.train), self.task.batch_size)
+        data = self.splits.train
+        of_loader = data.epoch_steps if isinstance(data, Loaded) else None
+        return of_loader or steps_per_epoch(len(data), self.task.batch_size)
+
+    @property
+    def epoch_samples(self) -> int:
+        """The samples of those steps; a loader may leave some out."""
+        data = self.splits.train
+        return data.epoch_samples if isinstance(data, Loaded) else len(data)
+
+    @property
+    def steps(self) -> int:
+        """Steps of the whole run."""
+        length = self.task.length
+        return length["steps"] or (length["epochs"] or 1) * self.steps_per_epoch
 
     def share(self, plan: Decided) -> float:
         """The samples of a worker's step, if the work is divided evenly among all workers."""

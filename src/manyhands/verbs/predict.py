@@ -1,12 +1,15 @@
-"""Predict what a plan will cost, without running it."""
+"""Predict what a plan will cost: from short real runs where it can run here, else from a model."""
 
 from __future__ import annotations
 
+import dataclasses
 import os
+import time
 from typing import TYPE_CHECKING
 
 from manyhands.errors import UnknownName
 from manyhands.plan import Plan
+from manyhands.plan.shares import check_equal
 from manyhands.task import Task
 from manyhands.verbs.borrowing import borrowing
 from manyhands.verbs.deciding import Decision, priced_machine
@@ -32,19 +35,25 @@ def predict(
         guess = mh.predict(mh.Task(model="cnn", data="mnist"), mh.Plan(workers=2))
         guess.summary.step_s.median, guess.error
 
-    cluster  name of a ready cluster, or a file; you need not own the machines. Default: this machine, as `calibrate`
-             measured it
-    compute  source of the computing time: ``measured`` runs the task's own step here for a quarter of a second,
-             ``operators`` uses this machine's tables, ``roofline`` the device's specification. Default: the best that
-             is available
-    memory   also predict memory, in parts; a note says by how much a plan does not fit, and what would fit
-    fresh    measure the task's step again; otherwise a measurement is reused for a day
+    A plan that can run on this machine is run five times for a moment, as `train` would run it; your model stays
+    untrained. With ``cluster`` or ``compute``, or if it cannot run here, its step is modelled.
 
-    Raises `BadInput` before anything is measured.
+    cluster  name of a ready cluster, or a file; you need not own the machines. Default: this machine
+    compute  source of a modelled step's computing time: ``measured`` times the task's own step here, ``operators`` uses
+             this machine's tables, ``roofline`` the device's specification. Default: the best that is available
+    memory   also predict memory, in parts; a note says by how much a plan does not fit, and what would fit
+    fresh    measure a modelled step again; otherwise that is reused for a day. Short runs are never reused
+
+    Raises `BadInput` before anything is measured, and what `train` raises if the first steps fail.
     """
     from manyhands.costs import prediction
     from manyhands.costs.given import Given
+    from manyhands.costs.memory.fitting import fits
+    from manyhands.costs.memory.gpu import gpu_notes
+    from manyhands.costs.prediction.extrapolation import extrapolated
+    from manyhands.verbs import trial
 
+    check_equal(plan)
     if compute is not None and compute not in prediction.SOURCES:
         raise UnknownName("source of the computing time", compute, prediction.SOURCES)
     target, local, notes = priced_machine(cluster)
@@ -53,6 +62,14 @@ def predict(
     decision.complete()
     folder = None if data_dir is None else os.fspath(data_dir)
     given = Given(decision.task, target, decision.model, decision.splits, local, folder)
-    notes = (*notes, *decision.notes)
-    estimate = prediction.predicted(given, decision.plan, compute=compute, fresh=fresh, notes=notes)
-    return prediction.with_memory(given, estimate) if memory else estimate
+    began, decided = time.perf_counter(), decision.plan
+    needed = prediction.memory_of(given, decided) if memory else None
+    has_room = needed is None or not (fits(needed, target, decided.workers) or gpu_notes(given, decided, needed))
+    if cluster is None and compute is None and has_room and trial.runs_here(given, decided):
+        estimate = extrapolated(given, decided, trial.short_runs(given, decided))
+        notes = ()  # nothing is assumed
+    else:
+        estimate = prediction.predicted(given, decided, compute=compute, fresh=fresh)
+    notes = (*notes, *decision.notes, *estimate.notes)
+    estimate = dataclasses.replace(estimate, notes=notes, took_s=time.perf_counter() - began)
+    return estimate if needed is None else prediction.with_memory(given, estimate, needed)

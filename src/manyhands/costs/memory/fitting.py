@@ -19,12 +19,17 @@ def fits(memory: Memory, cluster: Cluster, workers: int, margin: float = 0.1) ->
     workers map is counted once. ``margin``: the part of a device's or node's memory that stays free.
     """
     device, room_B = cluster.device, available_B(cluster)
-    largest = max(memory.workers, key=lambda w: w.tensors_B)
     if device.kind != "cpu":
-        return _missing(largest.tensors_B, room_B, margin, f"a worker on {device.name}", largest)
+        return fits_device(memory, device.name, room_B, margin)
     workers_on_node = min(workers, cluster.devices_per_node)
     needed_B = sum(_added_B(memory, rank) for rank in range(workers_on_node))
     return _missing(needed_B, room_B, margin, f"{workers_on_node} workers on a node of {cluster.name}", memory.largest)
+
+
+def fits_device(memory: Memory, name: str, room_B: float, margin: float = 0.1) -> Problem | None:
+    """`fits` for a device with memory of its own."""
+    largest = max(memory.workers, key=lambda w: w.tensors_B)
+    return _missing(largest.tensors_B, room_B, margin, f"a worker on {name}", largest)
 
 
 def available_B(cluster: Cluster) -> float:

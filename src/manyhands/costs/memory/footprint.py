@@ -18,7 +18,8 @@ Not included: memory of NumPy (compressors), of checkpoints while they are writt
 A network that a scheme cuts along the data axis is treated as if it were whole.
 
 Every engine is assumed to need what ``eager`` does. For ``native`` this is right at the peak, since torch computes its
-first batch, too; later steps need less. Memory of the compiler of ``compiled`` is not included.
+first batch, too; later steps need less. Memory of the compiler of ``compiled`` is not included, nor is what
+``graph`` keeps allocated.
 """
 
 from __future__ import annotations

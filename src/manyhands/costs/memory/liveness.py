@@ -166,7 +166,7 @@ def _passes(
     take: Callable[[Tensor], Tensor],
 ) -> list[Pass]:
     value, labels = (pytree.tree_map_only(Tensor, take, x) for x in (inputs, target))
-    mixed = precision == "bfloat16" and learning
+    mixed = precision in ("bfloat16", "float16") and learning  # both take two bytes
     by_stage = []
     for k, stage in enumerate(stages):
         last = k + 1 == len(stages)

@@ -8,7 +8,7 @@ from manyhands.costs.prediction.computed import (
     computing,
     correct_for_now,
 )
-from manyhands.costs.prediction.step import ERRORS, Prediction, predicted, with_memory
+from manyhands.costs.prediction.step import ERRORS, Prediction, memory_of, predicted, with_memory
 from manyhands.costs.prediction.virtual_run import requested_operations
 
 __all__ = [
@@ -20,6 +20,7 @@ __all__ = [
     "as_measured",
     "computing",
     "correct_for_now",
+    "memory_of",
     "predicted",
     "requested_operations",
     "with_memory",

@@ -32,6 +32,7 @@ from manyhands.contract import Measurement, StepParts
 from manyhands.costs.given import Given
 from manyhands.costs.memory.fitting import fits, would_fit
 from manyhands.costs.memory.footprint import footprint
+from manyhands.costs.memory.gpu import gpu_notes, gpu_peak_B
 from manyhands.costs.memory.parts import Memory
 from manyhands.costs.prediction.computed import Computed, Source, computing, reprice_cut, through_stages
 from manyhands.costs.prediction.virtual_run import by_sizes, in_lock_step, of_the_whole_run, requested_operations
@@ -71,6 +72,15 @@ class Prediction:
     took_s: float = 0.0
     #: Memory by worker, in parts; None if it was not requested.
     memory: Memory | None = None
+    #: How many short real runs it is extrapolated from; 0 if it is modelled.
+    runs: int = 0
+    #: Those runs differed too much for one figure: go by `range_s`.
+    busy: bool = False
+
+    @property
+    def range_s(self) -> tuple[float, float]:
+        """The error bar: the shortest and the longest median step to expect."""
+        return self.step_s / (1 + self.error), self.step_s * (1 + self.error)
 
     @property
     def step_s(self) -> float:
@@ -83,6 +93,9 @@ class Prediction:
             **self.summary.as_dict(),
             "cluster": self.cluster,
             "error": self.error,
+            "range_s": list(self.range_s),
+            "runs": self.runs,
+            "busy": self.busy,
             "sources": dict(self.sources),
             "link_B_per_step": dict(self.link_B),
             "memory": None if self.memory is None else self.memory.as_dict(),
@@ -154,22 +167,27 @@ def predicted(
     )
 
 
-def with_memory(given: Given, prediction: Prediction) -> Prediction:
+def memory_of(given: Given, plan: Decided) -> Memory:
+    """The memory that each worker of ``plan`` needs."""
+    return footprint(given.task, plan, model=given.model, splits=given.splits, data_dir=given.data_dir)
+
+
+def with_memory(given: Given, prediction: Prediction, memory: Memory | None = None) -> Prediction:
     """``prediction`` with the memory of each worker, and a note if it does not fit.
 
     ``peak_memory_B`` is the largest resident set of a worker, or on a device with its own memory what is stored there.
     """
     began = time.perf_counter()
     plan, task, cluster = prediction.plan, given.task, given.cluster
-    memory_of = functools.partial(footprint, model=given.model, splits=given.splits, data_dir=given.data_dir)
-    memory = memory_of(task, plan)
+    of_other_plan = functools.partial(footprint, model=given.model, splits=given.splits, data_dir=given.data_dir)
+    memory = memory or memory_of(given, plan)
     peak_B = memory.resident_B if cluster.device.kind == "cpu" else memory.tensors_B
-    notes = prediction.notes
+    notes = prediction.notes + gpu_notes(given, plan, memory)
     if fits(memory, cluster, plan.workers) is not None:
-        problem = would_fit(task, plan, cluster, memory_of)
+        problem = would_fit(task, plan, cluster, of_other_plan)
         notes += () if problem is None else (f"out of memory: {problem}",)
     took_s = prediction.took_s + time.perf_counter() - began
-    summary = replace(prediction.summary, peak_memory_B=peak_B)
+    summary = replace(prediction.summary, peak_memory_B=peak_B, peak_gpu_memory_B=gpu_peak_B(given, plan, memory))
     return replace(prediction, memory=memory, summary=summary, notes=notes, took_s=took_s)
 
 

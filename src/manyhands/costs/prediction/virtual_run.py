@@ -39,7 +39,7 @@ def by_sizes(
     optimizer = optimizers.build(task.optimizer, model)
     common = transport_named(plan.transport).shares_memory
     shares_memory = common if given.here else given.cluster.nodes_for(plan.workers) == 1
-    steps = min(_total_steps(given), steps, max(RANK_STEPS // plan.workers, 20))
+    steps = min(given.steps, steps, max(RANK_STEPS // plan.workers, 20))
     run = sizes.Sized(
         plan.strategy,
         plan.workers,
@@ -85,16 +85,11 @@ def in_lock_step(given: Given, plan: Decided, computed: Computed, prices: Prices
     return Outcome(clocks, steps, steps * given.task.batch_size, 0.0, "mirrored")
 
 
-def _total_steps(given: Given) -> int:
-    length = given.task.length
-    return length["steps"] or (length["epochs"] or 1) * given.steps_per_epoch
-
-
 def of_the_whole_run(given: Given, plan: Decided, outcome: Outcome) -> Measurement:
     """The record of the task's whole run, at the mean time of the simulated steps."""
     parameters = sum(p.numel() for p in given.model.parameters())
     simulated = summed_up(given.task, plan, given.splits, outcome, parameters, None)
-    steps = _total_steps(given)
+    steps = given.steps
     mean_s = max(outcome.clocks.last) / max(outcome.steps, 1)
     return replace(
         simulated,

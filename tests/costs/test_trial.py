@@ -1,0 +1,133 @@
+"""Predictions from short real runs: they are the plan's own steps, leave no trace, and their error bar covers."""
+
+import dataclasses
+
+import numpy as np
+import pytest
+import torch
+from torch.utils.data import DataLoader, TensorDataset
+
+import manyhands as mh
+from manyhands.cli import summary
+from manyhands.communication import futex
+from manyhands.contract import Spread
+from manyhands.costs import calibration
+from manyhands.costs.prediction.extrapolation import ShortRun, error_of
+from manyhands.training import environment
+from manyhands.verbs import deciding, trial
+from validation import trials, unseen
+
+TASK = mh.Task(model="perceptron(hidden=8)", data="digits", steps=1000)
+ALONE = mh.Plan(workers=1, threads=1, engine="eager")
+steps_in = trial.steps_in
+
+
+@pytest.fixture(autouse=True)
+def brief(monkeypatch):
+    monkeypatch.setattr(trial, "steps_in", lambda *_: 8)
+    monkeypatch.setattr(trial, "RUNS", 2)
+
+
+def taking(monkeypatch, *steps_s):
+    run = mh.train(dataclasses.replace(TASK, steps=1), ALONE, progress=False).summary
+    runs = [ShortRun(dataclasses.replace(run, step_s=Spread(s, s, s)), 2 * s) for s in steps_s]
+    monkeypatch.setattr(trial, "short_runs", lambda *_: runs)
+
+
+def test_the_step_is_the_median_and_the_whole_run_follows_the_mean(monkeypatch):
+    taking(monkeypatch, 1.01, 0.99, 1.0)
+    guess = mh.predict(TASK, ALONE, memory=False)
+    assert (guess.step_s, guess.summary.wall_s, guess.runs, guess.busy, guess.notes) == (1, 2000, 3, False, ())
+    assert guess.summary.train_loss is guess.summary.test_accuracy is None
+
+
+def test_runs_that_disagree_give_a_range_and_say_so(monkeypatch):
+    taking(monkeypatch, 1.0, 2.0, 1.5, 1.0, 2.0)
+    guess = mh.predict(TASK, ALONE, memory=False)
+    assert guess.range_s[0] < 1 < 2 < guess.range_s[1]
+    assert "too busy" in guess.notes[0]
+    assert " to " in summary.predicted(TASK, guess)[1]
+
+
+@pytest.mark.parametrize("runs", [2, 3, 5])
+def test_nine_in_ten_further_runs_lie_within_the_bar(runs):
+    draws = np.random.default_rng(0).lognormal(sigma=0.2, size=(400, runs + 1)).tolist()
+    within = [abs(np.log(later / np.median(seen))) <= np.log1p(error_of(seen)) for later, *seen in draws]
+    assert 0.9 <= np.mean(within) < 0.99
+
+
+def test_a_run_takes_whole_periods_if_there_is_time():
+    assert [steps_in(0.2, 0.01, period) for period in (1, 8, 100, 1000)] == [25, 32, 100, 25]
+
+
+@pytest.mark.parametrize("by_factory", [False, True])
+def test_the_users_model_and_random_numbers_stay_as_they_were(by_factory):
+    model = torch.nn.Sequential(torch.nn.Linear(4, 3), torch.nn.BatchNorm1d(3))
+    data = torch.randn(20, 4), torch.arange(20) % 3
+    before = {name: value.clone() for name, value in model.state_dict().items()}
+    generators = np.random.get_state()[1].tolist(), torch.get_rng_state().tolist()
+    task = mh.Task(model=(lambda: model) if by_factory else model, data=data, batch_size=10)
+    assert mh.predict(task, ALONE, memory=False).runs
+    torch.testing.assert_close(dict(model.state_dict()), before, rtol=0, atol=0)
+    assert (np.random.get_state()[1].tolist(), torch.get_rng_state().tolist()) == generators
+
+
+def test_a_run_after_a_prediction_gets_the_same_batches_from_its_loader():
+    def loss(predicts):
+        rows = TensorDataset(torch.arange(80.0).reshape(20, 4) / 80, torch.arange(20) % 3)
+        loader = DataLoader(rows, 5, shuffle=True, generator=torch.Generator().manual_seed(0))
+        task = mh.Task(model=lambda: torch.nn.Linear(4, 3), data=loader, steps=3)
+        if predicts:
+            mh.predict(task, ALONE, memory=False)
+        return mh.train(task, ALONE, progress=False).summary.train_loss
+
+    assert loss(True) == loss(False)
+
+
+def test_a_run_as_short_as_the_warm_up_has_parts():
+    task = dataclasses.replace(TASK, steps=5, schedule="cosine")
+    assert mh.predict(task, ALONE, memory=False).summary.step_parts_s.compute > 0
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "how",
+    [
+        {"workers": 2},
+        {"workers": 2, "strategy": "local(every=4)"},
+        {"workers": 2, "strategy": "gossip"},
+        {"mesh": "pipeline=2"},
+    ],
+    ids=str,
+)
+def test_it_sends_what_a_run_sends(how):
+    task, plan = dataclasses.replace(TASK, steps=8), mh.Plan(**how, engine="eager")
+    guess, run = mh.predict(task, plan), mh.train(task, plan, progress=False).summary
+    assert guess.sources == {"run": 1.0}
+    assert guess.summary.sent_B_per_step == run.sent_B_per_step > 0
+
+
+def test_an_epoch_has_the_steps_of_the_users_loader():
+    loader = DataLoader(TensorDataset(torch.ones(20, 4), torch.arange(20) % 3), 3, sampler=range(10), drop_last=True)
+    run = mh.predict(mh.Task(model=torch.nn.Linear(4, 3), data=loader, epochs=2), ALONE, memory=False).summary
+    assert (run.steps, run.samples_per_s * run.wall_s) == (6, pytest.approx(18))
+
+
+@pytest.mark.slow
+def test_a_plan_that_does_not_fit_is_not_started(monkeypatch):
+    monkeypatch.setattr(environment, "memory_B", lambda: 10**8)
+    assert calibration.look().cluster is None
+    guess = mh.predict(TASK, ALONE)
+    assert guess.runs == 0
+    assert any("out of memory" in note for note in guess.notes)
+
+
+def test_a_machine_that_is_not_calibrated_has_its_own_cores(monkeypatch):
+    monkeypatch.setattr(futex, "cores", lambda: 24)
+    assert deciding.assumed_machine().devices_per_node == 24
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("network", unseen.NETWORKS)
+def test_the_frozen_networks_are_predicted(network):
+    assert mh.predict(trials.task_of(network, 32), ALONE).runs

@@ -1,0 +1,155 @@
+"""`predict` against `train`, on ten networks that it was not tuned to, on a quiet machine and with one core busy.
+
+    python -m validation.trials [--turns 5] [--machines quiet busy] [--rows FILE] [--write]
+    python -m validation.trials --parts      # where a modelled step differs from a real one
+
+A turn visits every network, number of workers and batch size: it predicts, and then trains for `TRAIN_S`. The run of
+the turn before, taken as a prediction, shows how well the machine repeats itself. Short runs use no calibration.
+"""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import dataclasses
+import itertools
+import json
+import logging
+import os
+import statistics
+import subprocess
+import sys
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Any
+
+import manyhands as mh
+from manyhands.contract import Measurement
+from validation import page, unseen
+from validation.scores import Score, table
+
+TRAIN_S = 1.0
+CLAIMS = {"quiet": "step of ten unseen networks", "busy": "the same with one core busy"}
+COVERED = "runs within the error bar"
+PARTS = ("compute", "communicate", "wait", "update")
+
+Row = dict[str, Any]
+
+
+def task_of(network: str, batch_size: int) -> mh.Task:
+    """The task of one of the frozen networks."""
+    data, loss, optimizer = unseen.NETWORKS[network]
+    model, data = (f"{unseen.__name__}:{name}" for name in (network, data))
+    return mh.Task(model=model, data=data, loss=loss, optimizer=optimizer, batch_size=batch_size, epochs=10)
+
+
+@contextlib.contextmanager
+def machine(kind: str) -> Iterator[None]:
+    """Inside, another process keeps one core busy if ``kind`` is ``busy``."""
+    if kind != "busy":
+        yield
+        return
+    with subprocess.Popen([sys.executable, "-c", f"import os\nwhile os.getppid() == {os.getpid()}: pass"]) as other:
+        try:
+            yield
+        finally:
+            other.kill()
+
+
+def trained(task: mh.Task, plan: mh.Plan, step_s: float) -> Measurement:
+    """The summary of a run of about `TRAIN_S`."""
+    task = dataclasses.replace(task, epochs=None, steps=max(30, round(TRAIN_S / step_s)))
+    summary = mh.train(task, plan, progress=False).summary
+    assert summary is not None
+    return summary
+
+
+def measured(turns: int, machines: Sequence[str]) -> Iterator[Row]:
+    """A row for each prediction and the run after it. Both decide every ``auto`` on their own."""
+    for _, kind in itertools.product(range(turns), machines):
+        with machine(kind):
+            for network, batch_size, workers in itertools.product(unseen.NETWORKS, unseen.BATCH_SIZES, (1, 2)):
+                task, plan = task_of(network, batch_size), mh.Plan(workers=workers)
+                guess = mh.predict(task, plan, memory=False)
+                run = trained(task, plan, guess.summary.wall_s / guess.summary.steps)
+                case = {"machine": kind, "case": f"{network}, batch {batch_size}, {workers} workers"}
+                yield case | {"predicted_s": guess.step_s, "range_s": guess.range_s, "real_s": run.step_s.median}
+
+
+def scores(rows: Sequence[Row]) -> dict[str, Score]:
+    """The errors of single predictions, of each case's medians over the turns, and of one run for the next."""
+    cases = defaultdict(list)
+    for row in rows:
+        cases[row["case"]].append((row["predicted_s"], row["real_s"]))
+    medians = [tuple(map(statistics.median, zip(*pairs, strict=True))) for pairs in cases.values()]
+    repeats = [(first[1], second[1]) for pairs in cases.values() for first, second in itertools.pairwise(pairs)]
+    single = list(itertools.chain(*cases.values()))
+    return {"each": Score.of(single), "medians of the turns": Score.of(medians), "the run before": Score.of(repeats)}
+
+
+def report(rows: Sequence[Row]) -> dict[str, tuple[str, bool]]:
+    """Print the errors, and return the figures for the page of results."""
+    figures, lines, covered = {}, [], {}
+    for kind, claim in CLAIMS.items():
+        if not (own := [row for row in rows if row["machine"] == kind]):
+            continue
+        found = scores(own)
+        lines += [[kind, name, *score.cells()] for name, score in found.items()]
+        each, again = found["each"], found["the run before"]
+        text = f"{100 * each.mean:.1f} %, nine in ten under {100 * each.p90:.1f} %"
+        text += f"; two runs differ by {100 * again.mean:.1f} %"
+        figures[claim] = text, each.mean <= 0.05 and each.p90 <= 0.12
+        share = statistics.fmean(row["range_s"][0] <= row["real_s"] <= row["range_s"][1] for row in own)
+        bar = statistics.median(row["range_s"][1] / row["predicted_s"] - 1 for row in own)
+        covered[f"{kind} {100 * share:.0f} % (median bar ± {100 * bar:.0f} %)"] = share >= 0.9
+    figures[COVERED] = ", ".join(covered), all(covered.values())
+    print(*table(["machine", "error in %", "mean", "median", "p90", "max", "bias", "n", "failed"], lines), sep="\n")
+    print(f"{COVERED}: {figures[COVERED][0]}")
+    return figures
+
+
+def parts(turns: int) -> None:
+    """Print by how much each part of a modelled mean step differs from the real one, in percent of the real step."""
+    differences = defaultdict(list)
+    for _, network, workers in itertools.product(range(turns), unseen.NETWORKS, (1, 2)):
+        task = task_of(network, unseen.BATCH_SIZES[0])
+        guess = mh.predict(task, mh.Plan(workers=workers), compute="measured", memory=False, fresh=True)
+        run = trained(task, guess.plan, guess.step_s)
+        real_s, modelled_s = (task.batch_size / summary.samples_per_s for summary in (run, guess.summary))
+        each = [getattr(guess.summary.step_parts_s, part) - getattr(run.step_parts_s, part) for part in PARTS]
+        whole = modelled_s - real_s
+        group = str(workers), "under 1 ms" if real_s < 1e-3 else "longer"
+        differences[group].append([100 * s / real_s for s in (*each, whole - sum(each), whole)])
+    lines = [
+        [*group, str(len(rows)), *(f"{statistics.fmean(column):+.0f}" for column in zip(*rows, strict=True))]
+        for group, rows in sorted(differences.items())
+    ]
+    print(*table(["workers", "steps", "n", *PARTS, "fetch and loop", "all"], lines), sep="\n")
+
+
+def main() -> None:
+    """Measure and print."""
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--turns", type=int, default=5)
+    parser.add_argument("--machines", nargs="+", choices=CLAIMS, default=list(CLAIMS))
+    parser.add_argument("--rows", type=Path, help="add the rows to this file, and score all that it holds")
+    parser.add_argument("--parts", action="store_true")
+    parser.add_argument("--write", action="store_true", help="put the figures into docs/results.md")
+    args = parser.parse_args()
+    logging.disable(logging.WARNING)
+    if args.parts:
+        parts(args.turns)
+        return
+    rows = list(map(json.loads, args.rows.read_text().splitlines())) if args.rows and args.rows.exists() else []
+    with open(args.rows or os.devnull, "a") as file:
+        for row in measured(args.turns, args.machines):
+            rows.append(row)
+            print(json.dumps(row), file=file, flush=True)
+    figures = report(rows)
+    if args.write:
+        page.write(figures)
+
+
+if __name__ == "__main__":
+    main()
