@@ -1,7 +1,7 @@
-"""What predictions, searches and simulations cost themselves: ``python -m validation.costs [--quick] [--write]``.
+"""What predictions, searches and simulations cost themselves: ``python -m validation.costs [--write]``.
 
 Seconds of one process on this machine, whatever else it does, so they are those of a quiet one or too large. Steps and
-exchanges are measured before they count, but for the first row. ``--quick`` leaves out the longest simulation.
+exchanges are measured before they count, but for the first row. Larger simulations are in `validation.scale`.
 ``--write`` puts the figures into docs/results.md.
 """
 
@@ -43,19 +43,18 @@ CLAIMS: Mapping[str, str] = {
     "simulate sizes, 10,000 × 100": "2 s",
     "simulate sizes, late by chance, 1,024 × 1,000": "60 s",
     "64 virtual workers with values, an epoch of MNIST, beside one real process": "2 times",
-    "simulate sizes, late by chance, `ssp(staleness=3, servers=1)`, 1,024 × 1,000": "60 s",
 }
 #: What, seconds or times, the target.
 Row = tuple[str, float, str]
 
 
-def rows(*, quick: bool) -> Iterator[Row]:
+def rows() -> Iterator[Row]:
     """One after the other, in the order of `CLAIMS`."""
-    for (what, target), value in zip(CLAIMS.items(), _measured(quick), strict=not quick):
+    for (what, target), value in zip(CLAIMS.items(), _measured(), strict=True):
         yield what, value, target
 
 
-def _measured(quick: bool) -> Iterator[float]:
+def _measured() -> Iterator[float]:
     plan = mh.Plan(workers=2, transport="shared", threads=1)
     yield _seconds(lambda: mh.predict(TASK, plan, fresh=True))
     yield statistics.median(_seconds(lambda: mh.predict(TASK, plan)) for _ in range(5))
@@ -66,8 +65,6 @@ def _measured(quick: bool) -> Iterator[float]:
     yield _sizes("synchronous", 10_000, 100)
     yield _sizes("synchronous", 1024, 1000, LATE)
     yield _values()
-    if not quick:
-        yield _sizes("ssp(staleness=3, servers=1)", 1024, 1000, LATE)
 
 
 def _seconds(do: Callable[[], object]) -> float:
@@ -130,12 +127,11 @@ def figures(found: Sequence[Row]) -> dict[str, tuple[str, bool]]:
 def main(arguments: Sequence[str] | None = None) -> int:
     """Measure, print."""
     parser = argparse.ArgumentParser(prog="python -m validation.costs", description=__doc__)
-    parser.add_argument("--quick", action="store_true", help="without the longest simulation")
     parser.add_argument("--write", action="store_true", help="put the main figures into docs/results.md")
     said = parser.parse_args(arguments)
     logging.getLogger("manyhands").setLevel(logging.ERROR)
     found = []
-    for row in rows(quick=said.quick):
+    for row in rows():
         print(f"{row[0]}: {row[1]:.2f}", file=sys.stderr, flush=True)
         found.append(row)
     lines = report(found)

@@ -25,6 +25,7 @@ if TYPE_CHECKING:
     from manyhands.plan import Plan as Plan
     from manyhands.task import Task as Task
     from manyhands.verbs.predict import predict as predict
+    from manyhands.verbs.scale import scale as scale
     from manyhands.verbs.search import search as search
     from manyhands.verbs.simulate import simulate as simulate
     from manyhands.verbs.train import Result as Result
@@ -38,6 +39,7 @@ _WHERE = {
     "train": "manyhands.verbs",
     "simulate": "manyhands.verbs",
     "predict": "manyhands.verbs",
+    "scale": "manyhands.verbs",
     "search": "manyhands.verbs",
     "Result": "manyhands.verbs",
     "join": "manyhands.own_loop.joining",
@@ -69,6 +71,7 @@ __all__ = [
     "join",
     "operators",
     "predict",
+    "scale",
     "search",
     "simulate",
     "train",

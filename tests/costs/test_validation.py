@@ -16,6 +16,7 @@ from validation import (
     networks,
     page,
     published,
+    scale,
     scores,
     tables,
 )
@@ -193,7 +194,7 @@ def test_images_and_labels_have_no_contents():
 CLAIMS = (
     *(claim for claim, _, _ in measured.CLAIMS.values()),
     *(measured.REGRET, memory.CLAIM),
-    *(*asynchronous.CLAIMS, *published.CLAIMS, *costs.CLAIMS),
+    *(*asynchronous.CLAIMS, *published.CLAIMS, *costs.CLAIMS, *scale.CLAIMS),
 )
 
 

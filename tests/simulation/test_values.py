@@ -164,3 +164,18 @@ def test_what_cannot_be_is_refused(changes, says):
 def test_a_plan_that_is_not_simulated_is_refused(plan, says):
     with pytest.raises((BadInput, InvalidPlan), match=says):
         mh.simulate(task(), plan, compute_s=0.01)
+
+
+def linear():
+    torch.manual_seed(0)
+    return nn.Sequential(nn.Flatten(), nn.Linear(64, 10))
+
+
+@pytest.mark.parametrize(
+    ("strategy", "compute_s"), [("local(every=3)", 0.01), pytest.param("synchronous", None, marks=pytest.mark.slow)]
+)
+def test_every_virtual_worker_has_its_own_copy_of_a_live_model(strategy, compute_s):
+    live = linear()
+    of_live = simulate(strategy, said=task(model=live), compute_s=compute_s)
+    assert same(of_live.state, simulate(strategy, said=task(model=linear)).state)
+    assert same(live.state_dict(), linear().state_dict())

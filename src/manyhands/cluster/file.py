@@ -104,7 +104,7 @@ def _without_empty(entries: list[tuple[str, Any]]) -> dict[str, Any]:
 
 
 def _cluster(table: Mapping[str, Any], at: Location) -> Cluster:
-    at.table(table, ("name", "about", "nodes", "device", "node", "link", "versions", "measured"))
+    at.table(table, ("name", "about", "nodes", "nodes_per_site", "device", "node", "link", "versions", "measured"))
     links = (at / "link").table(table.get("link", {}), LEVELS)
     versions = (at / "versions").table(table.get("versions", {}))
     if wrong := next((k for k, v in versions.items() if not isinstance(v, str)), None):
@@ -112,10 +112,20 @@ def _cluster(table: Mapping[str, Any], at: Location) -> Cluster:
     for what in ("device", "node"):
         if what not in table:
             at.refuse(f"there is no [{what}]; a cluster file has [device], [node] and [link.within].")
+    rules = plausible(Cluster)
+    counts = {name: _figure(table[name], rule, at / name) for name, rule in rules.items() if name in table}
+    if "sites" in links and "nodes_per_site" not in counts:
+        example = _example("nodes_per_site", rules["nodes_per_site"])
+        (at / "link" / "sites").refuse(f"it needs the size of a site; above the first table, write e.g. {example}.")
+    if "nodes_per_site" in counts and "sites" not in links:
+        (at / "nodes_per_site").refuse("sites need a link; add [link.sites] with kind, latency and bandwidth.")
+    if isinstance(links.get("sites"), dict) and "shared_by" in links["sites"]:
+        (at / "link" / "sites" / "shared_by").refuse("all workers of a site share this link; leave shared_by out.")
     return Cluster(
         name=_text(table, "name", at),
         about=_text(table, "about", at),
-        nodes=_figure(table["nodes"], plausible(Cluster)["nodes"], at / "nodes") if "nodes" in table else None,
+        nodes=counts.get("nodes"),
+        nodes_per_site=counts.get("nodes_per_site"),
         device=_part(Device, table["device"], at / "device"),
         node=_part(Node, table["node"], at / "node"),
         links={level: _part(Link, links[level], at / "link" / level) for level in LEVELS if level in links},

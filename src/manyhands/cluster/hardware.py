@@ -3,6 +3,7 @@
     host      a device and the memory of its node        (PCI Express; none where the device is a processor core)
     within    two devices of a node                      (NVLink, PCI Express, shared memory)
     between   two nodes                                  (InfiniBand, Ethernet, the internet)
+    sites     two sites of ``nodes_per_site`` nodes      (a wide-area link, which all workers of a site share)
 
 Bandwidths are for one direction. ``shared_by`` says how many devices share a port; when all use it at once, each gets
 that fraction of it. An efficiency is the share of a peak or a bandwidth that the best known program reaches; without
@@ -20,7 +21,7 @@ from manyhands.cluster.measured import Measured
 from manyhands.errors import BadInput
 
 #: The levels of links, from a device outwards.
-LEVELS = ("host", "within", "between")
+LEVELS = ("host", "within", "between", "sites")
 
 _Efficiency = Annotated[Figure | None, Plausible("an efficiency", "share", 1e-4, 1.0, "0.8 ratio")]
 _Jitter = Annotated[Figure | None, Plausible("a jitter", "share", 0.0, 10.0, "0.02 ratio")]
@@ -97,7 +98,7 @@ class Cluster:
     about: str
     device: Device
     node: Node
-    #: Links by level: ``host``, ``within``, ``between``; a level may be missing where there is nothing to link.
+    #: Links by level: ``host``, ``within``, ``between``, ``sites``; one may be missing if there is nothing to link.
     links: Mapping[str, Link]
     #: Number of nodes; None: unlimited.
     nodes: Annotated[Figure | None, Plausible("the nodes of a cluster", "number", 1, 1e6, "16 count")] = None
@@ -105,6 +106,8 @@ class Cluster:
     versions: Mapping[str, str] = field(default_factory=dict)
     #: Tables of measurements, if `manyhands calibrate` made the file.
     measured: Measured | None = None
+    #: Workers fill one site after the other; None: there is one site.
+    nodes_per_site: Annotated[Figure | None, Plausible("the nodes of a site", "number", 1, 1e6, "16 count")] = None
 
     @property
     def devices_per_node(self) -> int:
@@ -115,6 +118,15 @@ class Cluster:
     def devices(self) -> int | None:
         """The number of all devices; None: unlimited."""
         return None if self.nodes is None else int(self.nodes.si) * self.devices_per_node
+
+    @property
+    def devices_per_site(self) -> int | None:
+        """The number of devices of a site; None: there is one site."""
+        return None if self.nodes_per_site is None else int(self.nodes_per_site.si) * self.devices_per_node
+
+    def sites_for(self, workers: int) -> int:
+        """How many sites ``workers`` need."""
+        return -(-workers // (self.devices_per_site or workers))
 
     def nodes_for(self, workers: int) -> int:
         """How many nodes ``workers`` need, with one device each; refuses more than there are."""
@@ -127,7 +139,7 @@ class Cluster:
         return needed
 
     def level(self, workers: int) -> str:
-        """The outermost level of links that ``workers`` on neighbouring devices use: ``within`` or ``between``."""
+        """The outermost level of links that ``workers`` use inside a site: ``within`` or ``between``."""
         return "between" if self.nodes_for(workers) > 1 else "within"
 
     def link(self, level: str) -> Link:

@@ -16,7 +16,11 @@ exchange between nodes by all devices at once (each with its share of the port),
 is one shared copy on one node, an all-gather is a barrier. A parameter server has its own port, which serves one
 message after the other, so it is a queue.
 
-Approximation: links are priced as if they had no other traffic, except for devices of a node that share a port.
+Sites are a third level: reduce and scatter within a site, exchange between sites, gather. A site has one link to the
+others. A message to the rank h places away shares it with h − 1 others (at most a site's workers), as if all ranks sent
+equally far at once. Server j lies at the site of rank j, and a request occupies it for the link's latency, too.
+
+Approximation: links are priced as if they had no other traffic, except for the sharing described here.
 
 On a machine that `manyhands calibrate` has measured, operations within a node are priced by the transport's curves
 (`curve_prices`) if there are any. The formulas then only convert a curve to another number of ranks.
@@ -27,6 +31,10 @@ from __future__ import annotations
 import functools
 import math
 from collections.abc import Hashable, Sequence
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
 
 from manyhands.cluster import Cluster, Link
 from manyhands.cluster.measured import COMMON_GATHER, REREAD, WOKEN, Curve
@@ -43,15 +51,24 @@ class Prices:
 
     ``transport``: use its measured curves, if the cluster has some; None: those of shared memory. A measured machine
     may have more workers than cores. ``here``: curves that replace those of the cluster, since they are newer, or
-    measured at exactly the needed sizes.
+    measured at exactly the needed sizes. ``crossing``: how many pulls and pushes share a link between sites.
     """
 
     def __init__(
-        self, cluster: Cluster | None, workers: int, transport: str | None = None, here: Sequence[Curve] = ()
+        self,
+        cluster: Cluster | None,
+        workers: int,
+        transport: str | None = None,
+        here: Sequence[Curve] = (),
+        *,
+        crossing: int = 1,
     ) -> None:
         self._cluster = cluster
         self._begun = False
         self._per_node = workers if cluster is None else cluster.devices_per_node
+        self._workers, self._crossing = workers, crossing
+        #: The workers of a site; all, if there is one site.
+        self.per_site = workers
         self._gamma = 0.0
         self._links: dict[str, Link] = {}
         self._curves: Curves | None = None
@@ -74,6 +91,9 @@ class Prices:
                 self.woken_s = 0.0 if woken is None else woken.seconds
             levels = ["between"] if not measured and cluster.nodes_for(workers) > 1 else []
             levels += ["within"] if min(workers, self._per_node) > 1 else []
+            if not measured and cluster.sites_for(workers) > 1:
+                self.per_site = cluster.devices_per_site or workers
+                levels.append("sites")
             self._links = {level: cluster.link(level) for level in levels}
             memory, efficiency = cluster.device.memory_bandwidth.si, cluster.device.memory_efficiency
             self._gamma = 3 / (memory * (1.0 if efficiency is None else efficiency.si))  # two numbers read, one written
@@ -89,7 +109,9 @@ class Prices:
         """Seconds of ``operation``, counted from the arrival of the last rank."""
         if not self._links or not self._begun or operation.purpose in LOOKING:
             return 0.0
-        if operation.name in SERVED:
+        if "sites" in self._links and (sharing := self._sharing(operation)):
+            priced = _by_formula(float(self._across_s(operation.payload_B, sharing)))
+        elif operation.name in SERVED:
             priced = self._message(operation.name, operation.payload_B, self._to_servers)
         elif operation.name == "send":
             a, b = operation.ranks
@@ -107,6 +129,34 @@ class Prices:
     def queue(self, operation: Operation) -> Hashable | None:
         """What the operation occupies: the server's port, or None."""
         return operation.destination if operation.name in SERVED else None
+
+    def sends_s(self, size_B: int, sources: NDArray[np.int64], destinations: NDArray[np.int64]) -> NDArray[np.float64]:
+        """The prices of many sends at once."""
+        seconds = np.zeros(len(sources))
+        near = sources // self._per_node == destinations // self._per_node
+        for level, chosen in (("within", near), ("between", ~near)):
+            if level in self._links:
+                seconds[chosen] = self._message("send", size_B, level).seconds
+        if "sites" in self._links:
+            far = sources // self.per_site != destinations // self.per_site
+            seconds[far] = self._across_s(size_B, self._distance(sources[far], destinations[far]))
+        return seconds
+
+    def _sharing(self, operation: Operation) -> int:
+        """How many messages share the link between sites with this one, itself included; 0 if it does not use it."""
+        a, b = operation.source, operation.destination
+        if a is None or b is None or a // self.per_site == b // self.per_site:
+            return 0
+        return self._crossing if operation.name in SERVED else int(self._distance(a, b))
+
+    def _distance(self, a: Any, b: Any) -> Any:
+        return np.minimum((a - b) % self._workers, (b - a) % self._workers)
+
+    def _across_s(self, size_B: int, sharing: Any) -> Any:
+        """Seconds of a message between sites; it is never faster than the node's own port."""
+        link, most = self._links["sites"], min(self.per_site, self._workers - self.per_site)
+        share_Bps = link.bandwidth_Bps() / np.minimum(sharing, most)
+        return link.latency.si + size_B / np.minimum(share_Bps, self._links["between"].bandwidth_Bps())
 
     def _price_message(self, name: str, size_B: int, level: str) -> Priced:
         priced = None if self._curves is None else self._curves.price(name, size_B, 2)
@@ -128,6 +178,25 @@ class Prices:
         return _flat("barrier" if name == COMMON_GATHER else name, n, ranks, link, 1, self._gamma)
 
     def _by_closed_form(self, operation: Operation) -> float:
+        if "sites" not in self._links:
+            return self._in_a_site(operation)
+        sites: dict[int, list[int]] = {}
+        for rank in operation.ranks:
+            sites.setdefault(rank // self.per_site, []).append(rank)
+        if len(sites) == 1:
+            return self._in_a_site(operation)
+        fullest = max(sites.values(), key=len)
+        inner = operation._replace(size=len(fullest), ranks=tuple(fullest), common=False)
+        name, link = operation.name, self._links["sites"]
+        parts = ("reduce_scatter", "all_gather") if name == "all_reduce" else (name,)
+        inner_s = sum(self._in_a_site(inner._replace(name=part)) for part in parts) if inner.size > 1 else 0.0
+        n = operation.payload_B * (inner.size if name == "all_to_all" else 1)
+        # Where a site has few nodes, their ports may be slower than its link.
+        ports_Bps = inner.size * self._links["between"].bandwidth_Bps(min(inner.size, self._per_node))
+        slower = max(1.0, link.bandwidth_Bps() / ports_Bps)
+        return inner_s + _flat(name, n * slower, len(sites), link, 1, self._gamma / inner.size / slower)
+
+    def _in_a_site(self, operation: Operation) -> float:
         name, n, gamma = operation.name, operation.payload_B, self._gamma
         nodes = {rank // self._per_node for rank in operation.ranks}
         p, m = operation.size, len(nodes)

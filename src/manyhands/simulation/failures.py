@@ -32,6 +32,8 @@ from manyhands.simulation import disturbances
 #: The smallest accepted probability e^{−(τ+δ)/M} that an interval and its checkpoint succeed: below it a job would not
 #: end.
 HOPELESS = 1e-6
+#: The most failures and checkpoints that are drawn one by one, which takes a few seconds.
+MOST_EVENTS = 2_000_000
 
 
 def daly_s(checkpoint_s: float, mtbf_s: float) -> float:
@@ -112,8 +114,7 @@ class Wall:
         return {"wall_s": self.wall_s[-1], "useful": self.useful, **figures}
 
 
-def wall(work_s: float, failures: Failures, workers: int, seed: int) -> Wall:
-    """Adds failures to ``work_s`` of work; deterministic by seed. There is no checkpoint at the end."""
+def _refuse_hopeless(work_s: float, failures: Failures, workers: int) -> None:
     mtbf_s, every_s = failures.mtbf_s / workers, failures.interval_s(workers)
     success = math.exp(-(min(every_s, work_s) + failures.checkpoint_s) / mtbf_s)
     if success < HOPELESS:
@@ -122,6 +123,39 @@ def wall(work_s: float, failures: Failures, workers: int, seed: int) -> Wall:
             f"{every_s:.3g} s and its checkpoint succeed with a probability of {success:.1g}. The run would not "
             "end. Use a shorter every_s, or a longer mtbf_s."
         )
+    if math.exp(-failures.restart_s / mtbf_s) < HOPELESS:
+        raise BadInput(
+            f"{failures} with {workers} workers: on average one fails every {mtbf_s:.3g} s, so hardly any restart "
+            "succeeds. The run would not end. Use a shorter restart_s, or a longer mtbf_s."
+        )
+
+
+def mean_wall(work_s: float, failures: Failures, workers: int) -> Wall:
+    """The expected value of `wall`, for the end of the run only.
+
+    An attempt of t seconds fails e^{t/M} − 1 times before it succeeds, and all attempts take M times that.
+    """
+    _refuse_hopeless(work_s, failures, workers)
+    mtbf_s, every_s = failures.mtbf_s / workers, min(failures.interval_s(workers), work_s)
+    saved = math.ceil(work_s / every_s) - 1 if work_s else 0
+    last = math.expm1((work_s - saved * every_s) / mtbf_s)
+    stops = saved * math.expm1((every_s + failures.checkpoint_s) / mtbf_s) + last
+    worked_s = mtbf_s * (saved * math.exp(failures.checkpoint_s / mtbf_s) * math.expm1(every_s / mtbf_s) + last)
+    count = stops * math.exp(failures.restart_s / mtbf_s)
+    wall_s, restarts_s = mtbf_s * count, mtbf_s * (count - stops)
+    times = [0.0, work_s], [0.0, wall_s], [0.0, wall_s - work_s]
+    return Wall(*times, round(count), worked_s - work_s, saved * failures.checkpoint_s, restarts_s)
+
+
+def too_many(work_s: float, failures: Failures, workers: int) -> bool:
+    """Whether `wall` is expected to draw more than `MOST_EVENTS`."""
+    return mean_wall(work_s, failures, workers).failures + work_s / failures.interval_s(workers) > MOST_EVENTS
+
+
+def wall(work_s: float, failures: Failures, workers: int, seed: int) -> Wall:
+    """Adds failures to ``work_s`` of work; deterministic by seed. There is no checkpoint at the end."""
+    _refuse_hopeless(work_s, failures, workers)
+    mtbf_s, every_s = failures.mtbf_s / workers, failures.interval_s(workers)
     generator = np.random.default_rng([seed, 0xFA11])
     now = done = lost = checkpoints = restarts = 0.0
     count = 0

@@ -15,6 +15,7 @@ a board, a pull) raises `NotAlike`; the ranks must then run one by one.
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Callable, Sequence
 
 import numpy as np
@@ -39,6 +40,17 @@ class NotAlike(ManyhandsError):
     """Ranks differ in what they exchange, so they must run one by one."""
 
 
+class Everyone(tuple[int, ...]):
+    """All ranks. Prices are cached by operation, and hashing 100,000 ranks each time would be most of a step."""
+
+    @functools.cached_property
+    def _hash(self) -> int:
+        return super().__hash__()
+
+    def __hash__(self) -> int:
+        return self._hash
+
+
 class FoldedCommunicator(Communicator):
     """Rank 0 of ``size``, with the clocks of all ranks: one for each, or a single one if they are ``alike``."""
 
@@ -57,7 +69,9 @@ class FoldedCommunicator(Communicator):
         self.price, self.observe = price, observe
         self.clocks = np.zeros(1 if alike else size)
         self.wait_s = np.zeros_like(self.clocks)  # of every rank; `counters` has rank 0's
-        self._everyone = tuple(range(size))
+        self._everyone = Everyone(range(size))
+        #: Whether a step has gathered values from every rank; the time of such code grows with the ranks.
+        self.gathered_values = False
         self._common: list[Tensor] = []
 
     @property
@@ -84,7 +98,8 @@ class FoldedCommunicator(Communicator):
     def _meet(self, name: str, x: Tensor | None, root: int | None = None) -> None:
         common = x is not None and bool(self._common) and self.is_common(x)
         size_B = 0 if x is None else x.nbytes
-        operation = Operation(name, size_B, self.size, self._everyone, root, None, common, self.context.purpose)
+        size = len(self._everyone)
+        operation = Operation(name, size_B, size, self._everyone, root, None, common, self.context.purpose)
         cost_s, began = self.price(operation), self.clocks
         last = float(began.max())
         waited = last - began
@@ -114,6 +129,11 @@ class FoldedCommunicator(Communicator):
         self._meet("all_gather", x)
         if not x.is_meta:
             own = x[slice(*bounds[0])].clone()
+            self.gathered_values |= self.step is not None
+            n = len(own)
+            if all(lo == p * n and hi == lo + n for p, (lo, hi) in enumerate(bounds)):
+                x[: self.size * n].view(self.size, n).copy_(own)
+                return DONE
             for lo, hi in bounds[1:]:
                 x[lo:hi] = own[: hi - lo]
         return DONE

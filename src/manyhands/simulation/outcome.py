@@ -49,7 +49,9 @@ class Outcome:
     steps: int
     samples: int
     epochs: float
-    how: str  # values | folded | vectors | ranks
+    how: str  # values | folded | vectors | ranks | graph | miniature
     history: list[dict[str, Any]] = field(default_factory=list)
     state: dict[str, Any] = field(default_factory=dict)
     notes: list[str] = field(default_factory=list)
+    #: What was approximated, a sentence each; empty if every step of every worker was simulated.
+    approximations: list[str] = field(default_factory=list)

@@ -18,12 +18,11 @@ from manyhands.models import optimizers
 from manyhands.number_checks import is_positive, is_whole
 from manyhands.plan import Decided
 from manyhands.plan.cuts import cut_of
-from manyhands.simulation import sizes, values
-from manyhands.simulation.exchange_prices import Prices
-from manyhands.simulation.failures import Failures, Wall, wall
+from manyhands.simulation import large, sizes, values
+from manyhands.simulation.failures import Failures, Wall, mean_wall, too_many, wall
 from manyhands.simulation.outcome import Outcome
 from manyhands.simulation.pace import StepCost
-from manyhands.simulation.replica import sizes_of
+from manyhands.simulation.replica import Sizes, sizes_of
 from manyhands.simulation.spans import Spans
 from manyhands.simulation.stragglers import Delays, Stragglers, stragglers_from
 from manyhands.simulation.timing import threads
@@ -47,6 +46,7 @@ class Options:
     sizes: bool = False
     evaluate: str | int = "epoch"
     traced: bool = False
+    exact: bool = False
 
     def check(self) -> None:
         """Raise `InvalidPlan` for impossible values."""
@@ -85,7 +85,10 @@ class Simulation:
     - ``folded``: without values, one rank stands for all
     - ``vectors``: without values, one rank with the clocks of all
     - ``ranks``: without values, each rank by itself
+    - ``graph``: without values, the clocks of all move along the edges of the strategy's graph
+    - ``miniature``: without values, a few ranks stand for many
 
+    ``approximations`` says what was approximated in a large run; ``notes`` has these sentences, too.
     ``took_s``: real seconds of this process. ``state``: the final ``state_dict``, if there were values.
     """
 
@@ -100,6 +103,7 @@ class Simulation:
     notes: tuple[str, ...] = ()
     state: Mapping[str, Any] = field(default_factory=dict, repr=False)
     trace: Spans | None = field(default=None, repr=False)
+    approximations: tuple[str, ...] = ()
 
     def as_dict(self) -> dict[str, Any]:
         """Plain values, ready for JSON: the summary, and the simulation's own fields."""
@@ -113,6 +117,7 @@ class Simulation:
             "history": self.history,
             "failures": None if self.failures is None else self.failures.as_dict(),
             "notes": list(self.notes),
+            "approximations": list(self.approximations),
         }
 
 
@@ -121,39 +126,37 @@ def simulated(
 ) -> Simulation:
     """Simulates a run of ``plan``, which must be decided; ``model`` and ``splits`` are built from ``task``."""
     began = time.perf_counter()
-    _refuse_cuts(plan)
+    refuse_cuts(plan)
     strategy = plan.strategy
     workers, shares_memory = plan.workers, cluster.nodes_for(plan.workers) == 1
     optimizer = optimizers.build(task.optimizer, model)
     pieces = sizes_of(model, optimizer, numbers=not options.sizes)
     with threads(plan.threads or 1):
-        cost = _cost(task, plan, splits, options, sum(p.numel for p in pieces))
-        delays = Delays(options.stragglers, workers, task.seed)
+        cost = _cost(task, plan, model, splits, options, sum(p.numel for p in pieces))
         spans = Spans() if options.traced else None
         if options.sizes:
-            sized_run = sizes.Sized(
-                strategy,
-                workers,
-                pieces,
-                optimizer,
-                max(len(splits.train), task.batch_size),
-                task.batch_size,
-                task.length,
-                cost,
-                delays,
-                shares_memory,
-                task.clip,
-            )
-            outcome = sizes.run(sized_run, lambda: Prices(cluster, workers), spans)
+            sized_run = sized_of(task, plan, cluster, options, splits, pieces, optimizer, cost)
+            if options.exact or options.traced or not large.is_large(sized_run):
+                outcome = sizes.run(sized_run, lambda: large.prices_for(strategy, cluster, workers), spans)
+            else:
+                outcome = large.run(sized_run, cluster)
         else:
-            valued_run = values.Valued(task, plan, splits, cost, delays, shares_memory, options.evaluate)
-            outcome = values.run(valued_run, Prices(cluster, workers), spans)
+            delays = Delays(options.stragglers, workers, task.seed)
+            valued_run = values.Valued(task, plan, splits, cost, delays, shares_memory, options.evaluate, model)
+            outcome = values.run(valued_run, large.prices_for(strategy, cluster, workers), spans)
     failure_times = None
     if options.failures is not None:
-        failure_times = wall(max(outcome.clocks.last), options.failures, workers, task.seed)
+        work_s = max(outcome.clocks.last)
+        if options.sizes and not options.exact and too_many(work_s, options.failures, workers):
+            failure_times = mean_wall(work_s, options.failures, workers)
+            outcome.approximations.append("failures are too many to draw, so their figures are expected values")
+        else:
+            failure_times = wall(work_s, options.failures, workers, task.seed)
         for record in outcome.history:
             record["wall_s"] = failure_times.at(record["train_s"])
     summary = summed_up(task, plan, splits, outcome, sum(p.numel() for p in model.parameters()), failure_times)
+    if outcome.approximations:
+        outcome.notes.append(f"approximated (exact=True or --exact avoids it): {'; '.join(outcome.approximations)}")
     took_s = time.perf_counter() - began
     return Simulation(
         plan,
@@ -167,10 +170,38 @@ def simulated(
         tuple(outcome.notes),
         outcome.state,
         spans,
+        tuple(outcome.approximations),
     )
 
 
-def _refuse_cuts(plan: Decided) -> None:
+def sized_of(
+    task: Task,
+    plan: Decided,
+    cluster: Cluster,
+    options: Options,
+    splits: Splits,
+    pieces: list[Sizes],
+    optimizer: torch.optim.Optimizer,
+    cost: StepCost,
+) -> sizes.Sized:
+    """The settings of a run without values."""
+    return sizes.Sized(
+        plan.strategy,
+        plan.workers,
+        pieces,
+        optimizer,
+        max(len(splits.train), task.batch_size),
+        task.batch_size,
+        task.length,
+        cost,
+        Delays(options.stragglers, plan.workers, task.seed),
+        cluster.nodes_for(plan.workers) == 1,
+        task.clip,
+    )
+
+
+def refuse_cuts(plan: Decided) -> None:
+    """Raise `BadInput` unless every worker holds a whole model."""
     if cut_of(plan).divides or plan.strategy.updates_within:
         raise BadInput(
             f"simulate with {plan.strategy} on {plan.mesh}, shard={plan.shard}: workers that hold parts of a model are "
@@ -179,9 +210,11 @@ def _refuse_cuts(plan: Decided) -> None:
         )
 
 
-def _cost(task: Task, plan: Decided, splits: Splits, options: Options, elements: int) -> StepCost:
+def _cost(
+    task: Task, plan: Decided, model: torch.nn.Module, splits: Splits, options: Options, elements: int
+) -> StepCost:
     if options.compute_s is None:
-        return values.cost_here(task, plan, splits)
+        return values.cost_here(task, plan, splits, model)
     batch_size = task.batch_size if options.sizes else min(task.batch_size, len(splits.train))
     share = batch_size if plan.strategy.whole_batch else -(-batch_size // plan.workers)
     return StepCost(options.compute_s, options.update_s or 0.0, share, elements)

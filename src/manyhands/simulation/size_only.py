@@ -167,7 +167,7 @@ class Sized:
             raise AttributeError(name)
         if name in _REDUCTIONS:
             return lambda *_, **__: Sized((), self.dtype)
-        if name in ("item", "tolist", "numpy", "cpu", "any", "all", "nonzero", "isfinite"):
+        if name in ("item", "tolist", "numpy", "cpu", "any", "all", "nonzero", "isfinite", "sort"):
             raise NoNumbers(name)
         return self._itself if name.endswith("_") else self._like
 

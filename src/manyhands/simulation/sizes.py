@@ -14,8 +14,8 @@ from __future__ import annotations
 import contextlib
 import functools
 from collections import Counter
-from collections.abc import Callable, Iterator
-from dataclasses import dataclass
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, replace
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -76,6 +76,17 @@ class Sized:
         """The steps of the run."""
         return turns(self.samples, self.batch_size, **self.length)
 
+    def extent(self) -> tuple[int, int]:
+        """The number of `turns` and of their samples, without going through them."""
+        size = min(self.batch_size, self.samples)
+        per_epoch, epochs = -(-self.samples // size), self.length["epochs"]
+        steps = min(n for n in (self.length["steps"], None if epochs is None else epochs * per_epoch) if n is not None)
+        return steps, steps // per_epoch * self.samples + steps % per_epoch * size
+
+    def cut_to(self, steps: int) -> Sized:
+        """The first ``steps`` of this run."""
+        return replace(self, length={"epochs": None, "steps": steps})
+
     def replica(self, comm: Communicator, pace: Pace) -> PricedReplica:
         """The replica of one rank."""
         common = self.strategy.parameters == "common"
@@ -95,15 +106,22 @@ def few_steps(strategy: Strategy, workers: int, piece: Sizes, steps: int, cost: 
 
 def run(sized: Sized, prices: Callable[[], Prices], spans: Spans | None = None) -> Outcome:
     """Simulates a run: with one rank for all if possible, otherwise rank by rank."""
-    try:
+    with refusing_numbers(sized.strategy):
         with contextlib.suppress(NotAlike):
             return _folded(sized, prices(), spans)
         if spans is not None:
             spans.clear()
         return _by_rank(sized, prices(), spans)
+
+
+@contextlib.contextmanager
+def refusing_numbers(strategy: Strategy) -> Iterator[None]:
+    """Raises `BadInput` if the strategy reads a value inside this context."""
+    try:
+        yield
     except NoNumbers as e:
         raise BadInput(
-            f"a simulation of {sized.strategy} with sizes only: what it does next depends on numbers in parameters or "
+            f"a simulation of {strategy} with sizes only: what it does next depends on numbers in parameters or "
             f"gradients ({e}), which do not exist there. Simulate it with values."
         ) from e
 
@@ -112,9 +130,15 @@ def _folded(sized: Sized, price: Prices, spans: Spans | None) -> Outcome:
     alike = not sized.delays.kinds
     observe = None if spans is None else spans.folded(sized.workers)
     comm = FoldedCommunicator(sized.workers, price, alike=alike, shares_memory=sized.shares_memory, observe=observe)
-    replica = sized.replica(comm, Pace(sized.cost, sized.delays.rows(), comm.elapse))
+    return on_one_rank(sized, comm, Pace(sized.cost, sized.delays.rows(), comm.elapse), price, spans)
+
+
+def on_one_rank(sized: Sized, comm: FoldedCommunicator, pace: Pace, price: Prices, spans: Spans | None) -> Outcome:
+    """Runs the strategy on a rank that keeps the clocks of all."""
+    alike = len(comm.clocks) == 1 and not sized.delays.kinds
+    replica = sized.replica(comm, pace)
     if not alike and not sized.strategy.whole_batch:
-        replica.samples_of_all = functools.lru_cache(maxsize=4)(functools.partial(_samples_of_all, sized.workers))
+        replica.samples_of_all = functools.lru_cache(maxsize=4)(functools.partial(samples_of_all, sized.workers))
     with comm.counting("control"):
         worker = sized.strategy.start(replica, comm)
     comm.clocks[:] = 0.0
@@ -139,25 +163,35 @@ def _folded(sized: Sized, price: Prices, spans: Spans | None) -> Outcome:
     clocks.communicate_s = comm.counters.communicate_s
     clocks.sent_B = comm.counters.sent_B()
     clocks.staleness = Counter(worker.staleness)
+    comm.step = None
     worker.meet()
     return Outcome(clocks, steps, samples, samples / sized.samples, "folded" if alike else "vectors")
 
 
-def _samples_of_all(workers: int, total: int) -> Vector:
+def samples_of_all(workers: int, total: int) -> Vector:
+    """Each worker's share of ``total`` samples."""
     return np.array([hi - lo for lo, hi in shares(total, workers)], dtype=np.float64)
 
 
 def _by_rank(sized: Sized, price: Prices, spans: Spans | None) -> Outcome:
     world = SizedWorld(sized.workers, price, queue=price.queue, observe=None if spans is None else spans.observe)
+    return in_world(sized, world, price, range(sized.workers), sized.delays.of)
+
+
+def in_world(
+    sized: Sized, world: SizedWorld, price: Prices, workers: Sequence[int], factors: Callable[[int], Iterator[float]]
+) -> Outcome:
+    """Runs the strategy on every rank of ``world``; rank p has the samples of ``workers[p]`` and ``factors(p)``."""
     world.woken_s = price.woken_s
-    clocks = Clocks(last=[0.0] * sized.workers, wait_s=[0.0] * sized.workers)
+    clocks = Clocks(last=[0.0] * world.size, wait_s=[0.0] * world.size)
     steps = list(sized.turns())
-    shares_of = {turn.total: [hi - lo for lo, hi in shares(turn.total, sized.workers)] for turn in steps}
+    totals = {turn.total for turn in steps}
+    shares_of = {total: [hi - lo for lo, hi in shares(total, sized.workers)] for total in totals}
 
     def rank(comm: Any) -> None:
         comm.shares_memory = sized.shares_memory
         me = comm.rank
-        replica = sized.replica(comm, Pace(sized.cost, sized.delays.of(me), comm.elapse))
+        replica = sized.replica(comm, Pace(sized.cost, factors(me), comm.elapse))
         with comm.counting("control"):
             worker = sized.strategy.start(replica, comm)
             comm.barrier()
@@ -165,7 +199,7 @@ def _by_rank(sized: Sized, price: Prices, spans: Spans | None) -> Outcome:
         comm.context.counters = type(comm.counters)()
         for turn in steps:
             comm.step = turn.number
-            count = turn.total if sized.strategy.whole_batch else shares_of[turn.total][me]
+            count = turn.total if sized.strategy.whole_batch else shares_of[turn.total][workers[me]]
             worker.step(Batch(None, None, count, turn.total))
             if me == 0:
                 clocks.ends.append(comm.now)

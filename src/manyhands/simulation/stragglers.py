@@ -11,6 +11,7 @@ has its own random stream, seeded by (seed, place in the list, rank), so the ord
 
 from __future__ import annotations
 
+import functools
 import itertools
 import math
 from abc import ABC, abstractmethod
@@ -42,9 +43,22 @@ class Stragglers(ABC):
     def draw(self, generator: np.random.Generator, n: int, *, rank: int, workers: int) -> NDArray[np.float64]:
         """The next ``n`` factors of a worker."""
 
+    def rows(self, generator: np.random.Generator, workers: int) -> Iterator[NDArray[np.float64]]:
+        """The factors of all workers from one random stream, step by step without end."""
+        while True:
+            yield from np.stack([self.draw(generator, BLOCK, rank=p, workers=workers) for p in range(workers)], axis=1)
+
+
+class ByChance(Stragglers):
+    """Factors that are independent, with the same distribution for all workers and steps."""
+
+    def rows(self, generator: np.random.Generator, workers: int) -> Iterator[NDArray[np.float64]]:
+        while True:
+            yield self.draw(generator, workers, rank=0, workers=workers)
+
 
 @dataclass(frozen=True)
-class Lognormal(Stragglers):
+class Lognormal(ByChance):
     """Each step takes e^{σz − σ²/2} times as long, with z standard normal; the mean is 1."""
 
     name: ClassVar[str] = "lognormal"
@@ -59,7 +73,7 @@ class Lognormal(Stragglers):
 
 
 @dataclass(frozen=True)
-class Exponential(Stragglers):
+class Exponential(ByChance):
     """Each step takes an exponentially distributed factor as long; the mean is 1."""
 
     name: ClassVar[str] = "exponential"
@@ -69,7 +83,7 @@ class Exponential(Stragglers):
 
 
 @dataclass(frozen=True)
-class Pareto(Stragglers):
+class Pareto(ByChance):
     """Each step takes x_m U^{−1/α} times as long, x_m = (α − 1)/α; the mean is 1, with rare but very long delays."""
 
     name: ClassVar[str] = "pareto"
@@ -101,6 +115,9 @@ class Slow(Stragglers):
 
     def draw(self, generator: np.random.Generator, n: int, *, rank: int, workers: int) -> NDArray[np.float64]:
         return np.full(n, self.factor if rank >= workers - self.workers else 1.0)
+
+    def rows(self, generator: np.random.Generator, workers: int) -> Iterator[NDArray[np.float64]]:
+        return itertools.repeat(np.where(np.arange(workers) >= workers - self.workers, self.factor, 1.0))
 
 
 def stragglers_from(value: str | Stragglers) -> Stragglers:
@@ -142,7 +159,7 @@ class Delays:
     """The factors of all workers, step by step; without any kind of straggler nothing is drawn."""
 
     def __init__(self, kinds: Sequence[Stragglers], workers: int, seed: int) -> None:
-        self.kinds, self.workers, self._seed = tuple(kinds), workers, seed
+        self.kinds, self.workers, self.seed = tuple(kinds), workers, seed
 
     def of(self, rank: int) -> Iterator[float]:
         """The endless factors of one worker."""
@@ -158,9 +175,21 @@ class Delays:
         return (row for blocks in zip(*draws, strict=True) for row in np.stack(blocks, axis=1))
 
     def _blocks(self, rank: int) -> Iterator[NDArray[np.float64]]:
-        generators = [np.random.default_rng([self._seed, place, rank]) for place in range(len(self.kinds))]
+        generators = [np.random.default_rng([self.seed, place, rank]) for place in range(len(self.kinds))]
         while True:
             block = np.ones(BLOCK)
             for kind, generator in zip(self.kinds, generators, strict=True):
                 block *= kind.draw(generator, BLOCK, rank=rank, workers=self.workers)
             yield block
+
+
+class PooledDelays(Delays):
+    """Draws `rows` from one stream for each kind: a stream for each worker takes 5 kB a worker."""
+
+    def rows(self) -> Iterator[NDArray[np.float64]]:
+        """The factors of all workers: the same distribution as from `of`, but other numbers."""
+        if not self.kinds:
+            return super().rows()
+        generators = np.random.default_rng(self.seed).spawn(len(self.kinds))
+        streams = [kind.rows(generator, self.workers) for kind, generator in zip(self.kinds, generators, strict=True)]
+        return (functools.reduce(np.multiply, factors) for factors in zip(*streams, strict=True))

@@ -28,6 +28,7 @@ from manyhands.consistency.running_state import running_state
 from manyhands.contract import Batch, Strategy
 from manyhands.data import Splits
 from manyhands.models import losses, metrics, optimizers, schedules
+from manyhands.models.factory import copied
 from manyhands.partition.replica import DataReplica
 from manyhands.plan import Decided
 from manyhands.simulation.batched import FEWEST, BatchedGradients
@@ -70,6 +71,12 @@ class Valued:
     delays: Delays
     shares_memory: bool
     evaluate: str | int
+    model: torch.nn.Module | None = None  # as the caller has built it from the task
+
+
+def _unshared(model: torch.nn.Module, built_before: torch.nn.Module | None) -> torch.nn.Module:
+    """A copy if building has returned the same module again: that is the user's live one, which must not change."""
+    return copied(model) if model is built_before else model
 
 
 def sampler_of(task: Task, splits: Splits, strategy: Strategy, workers: int, rank: int) -> Sampler:
@@ -113,7 +120,7 @@ class _Rank:
         self._settings, self._prices, self._shared, self.comm = settings, prices, shared, comm
         comm.shares_memory = settings.shares_memory  # type: ignore[misc]
         task, strategy = settings.task, settings.plan.strategy
-        self._model = build_model(task, settings.splits, comm, alike=strategy.whole_batch, cut=comm.rank > 0)
+        self._model = _unshared(build_model(task, settings.splits, comm, alike=strategy.whole_batch), settings.model)
         self._loss = losses.build(task.loss)
         optimizer = optimizers.build(task.optimizer, self._model)
         self._sampler = sampler_of(task, settings.splits, strategy, comm.size, comm.rank)
@@ -260,11 +267,11 @@ class _Rank:
             self._shared.outcome.state = {name: x.detach().clone() for name, x in self._model.state_dict().items()}
 
 
-def cost_here(task: Task, plan: Decided, splits: Splits) -> StepCost:
-    """The cost of one worker's step, measured in this process on its shares."""
+def cost_here(task: Task, plan: Decided, splits: Splits, model: torch.nn.Module | None = None) -> StepCost:
+    """The cost of one worker's step, measured in this process on its shares; ``model`` is as in `Valued`."""
     comm = SingleCommunicator()
     with torch.random.fork_rng(devices=[]):
-        model = build_model(task, splits, comm, cut=True)
+        model = _unshared(build_model(task, splits, comm), model)
         optimizer = optimizers.build(task.optimizer, model)
         replica = DataReplica(
             model,

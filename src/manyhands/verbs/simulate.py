@@ -40,6 +40,7 @@ def simulate(
     evaluate: str | int = "epoch",
     trace: str | os.PathLike[str] | None = None,
     data_dir: str | os.PathLike[str] | None = None,
+    exact: bool = False,
 ) -> Simulation:
     """Train ``task`` by ``plan`` in virtual time, in this process, on a cluster that you need not own.
 
@@ -48,7 +49,7 @@ def simulate(
         result.summary.step_s.median, result.history[-1]["test_accuracy"]
 
     The strategy's own code runs, on real gradients. The result is deterministic: the same seed and the same given costs
-    give the same result bit for bit.
+    give the same result bit for bit. A live model is copied and keeps its weights; the trained ones are in ``state``.
 
     cluster     name of a ready cluster, a file or a `Cluster`
     stragglers  what slows down workers' steps (`simulation.stragglers`)
@@ -57,6 +58,8 @@ def simulate(
     update_s    time of a worker's optimizer in a step; likewise
     sizes       tensors have sizes but no values: for thousands of workers, and only for times and traffic
     trace       a file for Perfetto that shows what each worker did when
+    exact       with ``sizes``: simulate every step of every worker, however long that takes (as with ``trace``).
+                Otherwise large runs are approximated, and the result's ``approximations`` say how
 
     Raises `BadInput` before anything is computed, and what training raises.
     """
@@ -72,6 +75,7 @@ def simulate(
         sizes,
         evaluate,
         trace is not None,
+        exact,
     )
     options.check()
     target = cluster if isinstance(cluster, Cluster) else load(cluster)

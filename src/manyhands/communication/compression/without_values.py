@@ -22,6 +22,8 @@ from manyhands.communication.topology import shares
 SAMPLE = 1 << 14
 #: A normal variable exceeds this many standard deviations once in a hundred times.
 ONE_IN_A_HUNDRED = 2.576
+#: Cached, since every step asks for the same bounds, of possibly 100,000 ranks.
+_shares = functools.lru_cache(maxsize=4)(shares)
 
 
 def sample(compressor: Compressor, numel: int) -> Tensor:
@@ -53,7 +55,7 @@ def rehearse(x: Tensor, compressor: Compressor, comm: Communicator, layout: Layo
         if operation == "all_reduce":
             comm.all_reduce(x.new_empty(n_B // 2, dtype=torch.float16)).wait()  # nothing is added, only moved
         elif operation == "all_gather":
-            comm.all_gather(x.new_empty(n_B, dtype=torch.uint8), shares(n_B, comm.size)).wait()
+            comm.all_gather(x.new_empty(n_B, dtype=torch.uint8), _shares(n_B, comm.size)).wait()
         else:
             comm.all_to_all(x.new_empty(n_B, dtype=torch.uint8))
     meter.dense_B += 2 * (comm.size - 1) * x.nbytes // comm.size

@@ -1,0 +1,81 @@
+"""Time and money to a result as workers grow: the figures of `verbs.scale`.
+
+    steps    S(B) = S₁ (1 + B_crit/B) / (1 + B_crit/B₁) with a global batch B, if one worker needs S₁ with its B₁
+    money    workers × hours × price of a worker-hour
+
+The steps follow McCandlish, Kaplan, Amodei et al. (2018), An empirical model of large-batch training, arXiv:1812.06162.
+Without a critical batch B_crit, every batch is taken to need the same number of samples.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import itertools
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Any
+
+
+def steps_for(batch: int, first_batch: int, first_steps: int, critical_batch: float | None) -> int:
+    """The steps with ``batch`` that reach what ``first_steps`` with ``first_batch`` do.
+
+    >>> steps_for(400, 100, 1000, None), steps_for(400, 100, 1000, 400)
+    (250, 400)
+    """
+    more_samples = 1.0 if critical_batch is None else (batch + critical_batch) / (first_batch + critical_batch)
+    return max(1, math.ceil(round(first_steps * first_batch / batch * more_samples, 6)))
+
+
+@dataclass(frozen=True)
+class Size:
+    """A run to the result on one number of workers. ``useful``: the share of its time that failures leave."""
+
+    workers: int
+    sites: int
+    global_batch: int
+    steps: int
+    step_s: float  # the mean, without failures
+    useful: float
+    time_s: float
+    worker_hours: float
+    money: float | None
+    approximations: tuple[str, ...]
+
+
+def knee_of(sizes: Sequence[Size], least_gain: float) -> Size:
+    """The last of ascending sizes up to which each doubling of the workers is ``least_gain`` times as fast."""
+    for fewer, more in itertools.pairwise(sizes):
+        if fewer.time_s < more.time_s * least_gain ** math.log2(more.workers / fewer.workers):
+            return fewer
+    return sizes[-1]
+
+
+@dataclass(frozen=True)
+class Curve:
+    """One strategy on ascending numbers of workers."""
+
+    strategy: str
+    sizes: tuple[Size, ...]
+    knee: Size
+
+    @property
+    def fastest(self) -> Size:
+        """The size that reaches the result first."""
+        return min(self.sizes, key=lambda size: size.time_s)
+
+
+@dataclass(frozen=True)
+class Scaling:
+    """The result of `scale`; ``refused`` has strategy, workers and the reason of each run that cannot work."""
+
+    title: str
+    curves: tuple[Curve, ...]
+    assumptions: tuple[str, ...]
+    refused: tuple[tuple[str, int, str], ...]
+
+    def as_dict(self) -> dict[str, Any]:
+        """Plain values, ready for JSON."""
+        curves = [dataclasses.asdict(c) | {"knee": c.knee.workers, "fastest": c.fastest.workers} for c in self.curves]
+        refused = [dict(zip(("strategy", "workers", "reason"), entry, strict=True)) for entry in self.refused]
+        return {"title": self.title, "curves": curves, "assumptions": list(self.assumptions), "refused": refused}

@@ -1,0 +1,156 @@
+"""Large runs without values agree with the exact simulation, and say where they are approximated."""
+
+import dataclasses
+import itertools
+
+import numpy as np
+import pytest
+
+import manyhands as mh
+from manyhands.errors import BadInput
+from manyhands.plan import strategy_from
+from manyhands.simulation import edges, large, miniature, sizes
+from manyhands.simulation.failures import Failures, mean_wall, wall
+from manyhands.simulation.stragglers import PooledDelays, stragglers_from
+from tests.simulation.runs import sized
+from validation.scale import LATE, PRICED, RARELY, cluster_of, error_of, run_of
+
+
+def both(run, sites=1):
+    cluster = cluster_of(run.workers, sites)
+    return large.run(run, cluster), sizes.run(run, lambda: large.prices_for(run.strategy, cluster, run.workers))
+
+
+def assert_same_clocks(quick, exact):
+    assert (quick.steps, quick.samples) == (exact.steps, exact.samples)
+    for name in ("last", "wait_s", "compute_s", "communicate_s", "sent_B"):
+        assert getattr(quick.clocks, name) == pytest.approx(getattr(exact.clocks, name), rel=1e-9), name  # rounding
+
+
+@pytest.mark.parametrize(
+    "strategy",
+    [
+        "push_sum(every=2)",
+        *(
+            pytest.param(text, marks=pytest.mark.slow)
+            for text in ("gossip", "gossip(graph='torus', compress='top_k')", "gossip(graph='exponential')")
+        ),
+    ],
+)
+def test_a_vector_of_clocks_over_a_graph_is_exact_also_across_sites(strategy):
+    quick, exact = both(run_of(strategy, 20, 12, 0.01, LATE), sites=2)
+    assert (quick.how, exact.how, quick.approximations) == ("graph", "ranks", [])
+    assert_same_clocks(quick, exact)
+
+
+@pytest.mark.parametrize("name", ["gossip", "push_sum"])
+def test_edges_are_those_of_the_strategys_graph(name):
+    default = strategy_from(name)
+    for graph, size in itertools.product(set(default.choices) - {"complete"}, (4, 6, 12)):
+        strategy = dataclasses.replace(default, graph=graph)
+        for receivers, mixing in zip(edges.rounds_of(strategy, size), strategy.rounds(size), strict=False):
+            real = np.array([mixing.receivers(p) for p in range(size)]).T
+            assert receivers.shape == real.shape
+            assert (receivers != np.arange(size)).all()
+            assert graph in edges.REDRAWN or (receivers == real).all()
+
+
+@pytest.mark.parametrize(
+    "strategy", ["ssp", "asynchronous", "backup_workers", "asynchronous_gossip", "elastic(mode='round_robin')"]
+)
+def test_a_miniature_of_all_workers_and_one_server_is_exact(strategy):
+    quick, exact = both(run_of(strategy, 5, 9, 1e-4, LATE))
+    assert (quick.how, quick.approximations) == ("miniature", [])
+    assert_same_clocks(quick, exact)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "case",
+    [
+        ("ssp(servers=1)", 256, 16, 1.0, RARELY, 1),
+        ("asynchronous(servers=3)", 192, 8, 0.01, LATE, 2),
+        ("backup_workers(backups=6)", 192, 10, 0.1, LATE, 1),
+        ("elastic(mode='round_robin')", 256, 16, 0.001, LATE, 1),
+    ],
+    ids=lambda case: case[0],
+)
+def test_a_miniature_is_within_a_tenth_of_the_exact_run(case):
+    assert abs(error_of(*case)) < 0.1
+
+
+@pytest.mark.parametrize("strategy", ["replica_average", "slice_update", "slice_own_batch"])
+def test_repeating_one_step_is_exact_in_lock_step(strategy):
+    quick, exact = both(sized(strategy, 20, late=[LATE], batch=70, samples=200), sites=2)
+    assert quick.approximations == ["every step exchanges what the second does"]
+    assert_same_clocks(quick, exact)
+
+
+def test_a_miniature_ends_with_the_slowest_of_all_workers_also_if_shares_differ(monkeypatch):
+    monkeypatch.setattr(miniature, "RANKS", 4)
+    quick, exact = both(sized("ssp(staleness=1)", 16, late=[RARELY], batch=24))
+    assert max(quick.clocks.last) == pytest.approx(max(exact.clocks.last), rel=0.01)  # the server is nearly idle
+
+
+def test_staleness_in_a_miniature_counts_the_updates_of_all_workers(monkeypatch):
+    monkeypatch.setattr(miniature, "RANKS", 8)
+    quick, exact = both(run_of("asynchronous", 24, 5, 0.1))
+    assert quick.clocks.staleness.most_common(1)[0][0] == exact.clocks.staleness.most_common(1)[0][0] == 23
+
+
+@pytest.mark.parametrize("strategy", ["synchronous", "local(every=7)", "local(every=200)", "parallel_sgd"])
+def test_a_long_run_is_extended_by_whole_periods(strategy, monkeypatch):
+    monkeypatch.setattr(large, "HORIZON", 10)
+    quick, exact = both(run_of(strategy, 32, 103, 0.001))
+    assert "pace of the first" in quick.approximations[0]
+    assert_same_clocks(quick, exact)
+
+
+@pytest.mark.parametrize("length", [{"epochs": 3, "steps": None}, {"epochs": None, "steps": 9}])
+def test_the_extent_of_a_run_is_that_of_its_turns(length):
+    run = dataclasses.replace(sized("synchronous", samples=100), length=length)
+    assert run.extent() == (len(list(run.turns())), sum(turn.total for turn in run.turns()))
+
+
+def test_pooled_delays_have_the_distribution_of_their_kinds():
+    kinds = [stragglers_from(text) for text in (LATE, "slow(workers=10000, factor=3)")]
+    fast, slow = np.split(next(PooledDelays(kinds, 20_000, 0).rows()), 2)
+    assert (fast.mean(), slow.mean(), np.log(fast).std()) == pytest.approx((1, 3, 0.3), rel=0.03)  # 4 standard errors
+
+
+def simulate(strategy, workers, steps, **more):
+    task = mh.Task(model="perceptron(hidden=8)", data="digits", batch_size=workers, steps=steps)
+    return mh.simulate(task, mh.Plan(strategy=strategy, workers=workers), "h100_sites", sizes=True, compute_s=1, **more)
+
+
+def test_a_result_says_what_was_approximated_and_exact_avoids_it(monkeypatch):
+    monkeypatch.setattr(large, "MOST_RANKS", 4)
+    monkeypatch.setattr(miniature, "RANKS", 4)
+    quick, exact = simulate("ssp(servers=1)", 8, 3), simulate("ssp(servers=1)", 8, 3, exact=True)
+    assert quick.as_dict()["approximations"] == ["4 ranks stand for all workers"]
+    assert "--exact" in quick.notes[0]
+    assert (exact.how, exact.approximations, exact.notes) == ("ranks", (), ())
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("strategy", PRICED)
+def test_100_000_workers_are_late_and_fail_at_four_sites(strategy):
+    result = simulate(strategy, 100_000, 8, stragglers=LATE, failures="failures(mtbf_s=3e6)")
+    assert len(result.summary.wait_s_by_worker) == 100_000
+    assert result.summary.wall_s >= result.failures.work_s[-1] > 8 * 1.4  # the slowest of so many; of 64 it is 1.27
+
+
+def test_the_expected_cost_of_failures_is_the_mean_of_drawn_ones():
+    failures = Failures(mtbf_s=1000, checkpoint_s=10, restart_s=40)
+    drawn, expected = wall(1e6, failures, 10, seed=0), mean_wall(1e6, failures, 10)
+    assert expected.as_dict() == pytest.approx(drawn.as_dict(), rel=0.04)  # 4 standard errors of 25,000 failures
+
+
+def test_a_rule_that_sorts_gradients_is_refused_without_values():
+    with pytest.raises(BadInput, match="Simulate it with values"):
+        large.run(run_of("synchronous(aggregate='median')", 128, 2, 0.01), cluster_of(128, 1))
+
+
+def test_restarts_that_never_succeed_are_refused():
+    with pytest.raises(BadInput, match="hardly any restart succeeds"):
+        wall(1000, Failures(mtbf_s=2.6e6, restart_s=600), 100_000, seed=0)

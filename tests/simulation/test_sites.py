@@ -1,0 +1,41 @@
+"""Clusters of several sites: their files and their prices."""
+
+import dataclasses
+
+import pytest
+
+from manyhands.cluster import load
+from manyhands.cluster.file import dumps, parse
+from manyhands.communication.transports.events import Operation
+from manyhands.errors import BadInput
+from manyhands.simulation.exchange_prices import Prices
+
+SITE, SIZE_B, LINK_BPS = 32_768, 10**9, 50e9 * 0.949
+
+
+def price(cluster, workers, operation=None):
+    prices = Prices(load(cluster), workers)
+    prices.begin()
+    return prices(operation or Operation("all_reduce", SIZE_B, workers, tuple(range(workers))))
+
+
+def test_an_all_reduce_pays_for_the_link_between_sites_only_beyond_the_first():
+    one_site_s = price("dgx_h100", SITE)
+    assert price("h100_sites", SITE) == one_site_s
+    assert price("h100_sites", 2 * SITE) == pytest.approx(one_site_s + 0.01 + SIZE_B / LINK_BPS, rel=1e-4)  # adding
+
+
+@pytest.mark.parametrize("hop", [1, 100])
+def test_messages_that_cross_at_once_share_the_link(hop):
+    ranks = SITE - 1, SITE - 1 + hop
+    send = Operation("send", SIZE_B, 2, ranks, *ranks)
+    assert price("h100_sites", 2 * SITE, send) == pytest.approx(0.01 + hop * SIZE_B / LINK_BPS)
+
+
+def test_a_file_has_both_the_size_of_a_site_and_its_link_or_neither():
+    sites = load("h100_sites")
+    assert parse(dumps(sites)) == sites
+    with pytest.raises(BadInput, match="needs the size of a site"):
+        parse(dumps(dataclasses.replace(sites, nodes_per_site=None)))
+    with pytest.raises(BadInput, match="sites need a link"):
+        parse(dumps(dataclasses.replace(sites, links=load("dgx_h100").links)))
