@@ -5,7 +5,14 @@ import types
 import pytest
 
 from manyhands import verbs
+from manyhands.studies import machine_noise
 from tests.studies.made import measurement
+
+
+@pytest.fixture(autouse=True)
+def free_cores(monkeypatch):
+    """No test depends on what else the machine does."""
+    monkeypatch.setattr(machine_noise, "contention", lambda: 1.0)
 
 
 @pytest.fixture(autouse=True)

@@ -4,7 +4,6 @@ import dataclasses
 import itertools
 import os
 import threading
-import time
 
 import pytest
 import torch
@@ -12,7 +11,7 @@ import torch
 from manyhands import studies, verbs
 from manyhands.communication import futex
 from manyhands.studies import machine_noise
-from manyhands.studies.machine_noise import BOUND, FIRST, Calibration
+from manyhands.studies.machine_noise import FIRST, SLOWEST, Calibration, contention
 from tests.studies.made import measurement, study
 
 pytestmark = pytest.mark.usefixtures("undrawn")
@@ -47,27 +46,17 @@ def test_the_cores_of_a_container_are_those_its_quota_pays_for(monkeypatch, quot
     assert futex.cores() == cores
 
 
-def test_a_loop_beside_a_busy_process_is_slower():
-    """The quickest of several is compared, as the machine of a test is not idle either."""
-    alone = min(machine_noise.loop_s() for _ in range(10))
-    stop = threading.Event()
-    x = torch.ones(256, 256)
+@pytest.mark.parametrize(("seen", "expected"), [([1.0], 1.0), ([2.0, 1.1], 1.1), ([2.2, 2.0, 3.0, 2.4], 2.0)])
+def test_contention_is_that_of_the_worst_core_and_must_last(monkeypatch, seen, expected):
+    ratios = iter(seen)
+    monkeypatch.setattr(machine_noise, "_loops", lambda: [(0.004, 1.0), (0.004, next(ratios))])
+    assert contention() == expected
 
-    def load():
-        while not stop.is_set():
-            torch.mm(x, x)
 
-    busy = [threading.Thread(target=load) for _ in range(2 * len(os.sched_getaffinity(0)))]
-    for each in busy:
-        each.start()
-    try:
-        time.sleep(0.1)
-        beside = sorted(machine_noise.loop_s() for _ in range(5))[2]
-    finally:
-        stop.set()
-        for each in busy:
-            each.join()
-    assert beside > 1.2 * alone
+def test_the_loop_leaves_the_process_its_cores():
+    before = os.sched_getaffinity(0)
+    assert contention() > 0
+    assert os.sched_getaffinity(0) == before
 
 
 def test_the_disturbance_is_the_worse_of_before_and_after_over_the_quickest():
@@ -121,8 +110,20 @@ def test_a_quiet_run_is_done_once(tmp_path, loops, steps):
     assert (row.disturbance, row.noisy, row.attempts) == (1.4, False, 1)
 
 
+def test_a_machine_at_half_speed_disturbs_no_run(tmp_path, loops, steps):
+    loops += [2.1]
+    row = one_run(tmp_path)
+    assert (row.disturbance, row.noisy, row.attempts) == (2.1, False, 1)
+
+
+def test_other_work_is_noticed_even_if_it_lasts_for_the_whole_study(tmp_path, loops, steps, monkeypatch):
+    monkeypatch.setattr(machine_noise, "contention", lambda: 2.0)
+    row = one_run(tmp_path)
+    assert (row.disturbance, row.contention, row.noisy) == (1.0, 2.0, True)
+
+
 def test_a_disturbed_run_is_repeated_and_the_quieter_one_kept(tmp_path, loops, steps):
-    loops += [3.0, 1.2, 1.0]
+    loops += [4.0, 1.2, 1.0]
     steps += [0.030, 0.011]
     row = one_run(tmp_path)
     assert (row.disturbance, row.noisy, row.attempts) == (1.2, False, 2)
@@ -140,16 +141,16 @@ def test_a_run_whose_times_nobody_reads_is_done_once_however_busy_the_machine(tm
 
 
 def test_of_two_noisy_runs_the_less_disturbed_is_kept_and_marked(tmp_path, loops, steps):
-    loops += [5.0, 2.0, 2.5]
+    loops += [5.0, 2.0, 3.5]
     steps += [0.030, 0.011]
     row = one_run(tmp_path)
-    assert (row.disturbance, row.noisy, row.attempts) == (2.5, True, 2)
-    assert row.disturbance > BOUND
+    assert (row.disturbance, row.noisy, row.attempts) == (3.5, True, 2)
+    assert row.disturbance > SLOWEST
     assert row.measurement.step_s.median == 0.011
 
 
 def test_a_second_attempt_that_fails_leaves_the_first(tmp_path, loops, steps):
-    loops += [2.0, 1.0]
+    loops += [4.0, 1.0]
     steps += [0.010, RuntimeError("mine")]
     row = one_run(tmp_path)
     assert (row.status, row.noisy, row.attempts) == ("done", True, 2)
@@ -167,6 +168,6 @@ def test_a_run_that_fails_is_not_repeated(tmp_path, loops, steps):
 def test_a_study_that_goes_on_compares_with_its_own_quickest_loop(tmp_path, monkeypatch, steps):
     monkeypatch.setattr(machine_noise, "loop_s", lambda: 1.0)
     assert one_run(tmp_path).disturbance == 1.0
-    monkeypatch.setattr(machine_noise, "loop_s", lambda: 1.8)  # the machine is busy, and stays so
+    monkeypatch.setattr(machine_noise, "loop_s", lambda: 3.8)  # the machine is busy, and stays so
     first, second = studies.run(study({"plan.workers": [1]}, repeats=2), out=tmp_path).rows
-    assert (first.noisy, second.noisy, second.disturbance) == (False, True, 1.8)
+    assert (first.noisy, second.noisy, second.disturbance) == (False, True, 3.8)

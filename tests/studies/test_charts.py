@@ -71,7 +71,7 @@ def test_parts_add_up_to_the_step_and_the_title_names_the_largest_overhead():
     (chart,) = charts.parts(found)
     assert chart.kind == "stack"
     assert [s.name for s in chart.series] == ["computing", "communicating", "waiting", "updating"]
-    total = sum(series(chart, s.name)[1].y for s in chart.series)
+    total = sum(series(chart, s.name)[0].y for s in chart.series)  # the shortest step comes first
     assert total == pytest.approx(10 / 1.7, rel=0.05)
     assert chart.title == "Synchronous with 2 workers spends 30 % of its step communicating and waiting"
 

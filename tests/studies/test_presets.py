@@ -51,7 +51,7 @@ def test_the_default_study_sets_every_strategy_beside_one_process_of_one_and_of_
     many = {(c.plan["strategy"], c.plan["workers"]) for c in study.cells() if c.plan["workers"] > 1}
     assert [(c.plan["strategy"], c.plan["threads"]) for c in alone] == [("synchronous", 1), ("synchronous", 4)]
     assert many == set(itertools.product(presets.COMPARED, (2, 4)))
-    assert study.limit_s < 180
+    assert study.budget_s < 180
 
 
 def test_the_default_study_of_many_cores_has_few_counts_of_workers(on):

@@ -8,6 +8,7 @@ import pytest
 from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
 
+from manyhands.consistency import strategies
 from manyhands.studies.analysis import Chart, Point, Series
 from manyhands.studies.report.drawing import NARROW, WIDE, draw, drawable, strategy_colours
 from manyhands.studies.report.picture import COLOURS, PAPER
@@ -151,6 +152,17 @@ def test_a_strategy_has_one_colour_in_every_chart():
     assert colours(draw(chart(("local(every=4) on gloo", lines)), colours=of)) == own
     assert colours(draw(chart(("time", [("local(every=4) with 2 workers", 1.0)]), kind="bars"), colours=of)) == own
     assert colours(draw(chart(("local(every=4)", [(2, 1.0)]), ("one process", [(2, 1.0)])), colours=of)) == own
+
+
+def test_no_two_built_in_strategies_share_a_colour():
+    assert len(set(strategy_colours(list(strategies)).values())) == len(list(strategies))
+
+
+def test_a_crowd_of_lines_over_few_workers_is_a_dot_plot_with_the_best_first():
+    lines = [(f"plan {i}", [(w, w + i / 10) for w in (1, 2, 4)]) for i in range(7)]
+    texts = [e.text for e in ElementTree.fromstring(draw(chart(*lines, x="workers"))).iter(f"{SVG}text")]
+    assert [text for text in texts if text.startswith("plan")] == [name for name, _ in reversed(lines)]
+    assert {"workers: 4", "4.60"} <= set(texts)
 
 
 def test_a_fit_has_the_colour_of_what_it_fits_and_a_line_of_its_own():

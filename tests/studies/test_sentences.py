@@ -17,7 +17,7 @@ def test_all_learn_as_much():
 
 
 def test_without_evaluation_nobody_knows():
-    lines = Runs(scale="test_loss").add().lines
+    lines = Runs(scale="train_loss").add().lines
     assert sentences.learning(lines) == ["It is not known what was learned: no run was evaluated."]
 
 
@@ -62,6 +62,12 @@ def test_the_load_that_the_study_makes_itself_is_not_called_other_work():
 def test_times_of_oversubscribed_plans_are_no_noise():
     (said,) = sentences.trust(Runs().add(spread=0).add(workers=4, spread=0.9).lines)
     assert "repeats differ" not in said
+
+
+def test_engines_that_differ_without_being_asked_for_are_named():
+    runs = Runs().add().add(workers=2)
+    runs.rows = [dataclasses.replace(row, engine="native" if row.workers == 1 else "eager") for row in runs.rows]
+    assert "different engines (eager, native)" in sentences.trust(runs.lines)[0]
 
 
 def test_oversubscribed_cells_are_counted():

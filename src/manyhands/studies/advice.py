@@ -11,11 +11,11 @@
 
 The plan with the largest gain wins if its interval lies above 1. With three seeds or more this is an interval over the
 seeds' means; with fewer it is over runs, and each seed's own mean must lie above 1 too. If each plan ran once there is
-no interval, and the gain must exceed what noise makes of equal plans (`contenders.NOISY`). A task without accuracy is
-judged by its test loss, and one without a test set by samples per second; the advice then says that learning is
-unknown.
+no interval, and the gain must exceed what noise makes of equal plans (`contenders.NOISY`). Learning is judged by the
+task's own metric (`scales`). A task without a test set is judged by samples per second; the advice then says that
+learning is unknown.
 
-A plan that uses more cores than there are is never advised.
+A plan that uses more cores than there are is never advised, and nothing is advised from doubtful times (`headlines`).
 """
 
 from __future__ import annotations
@@ -26,9 +26,10 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Literal
 
-from manyhands.studies import curves
+from manyhands.studies import curves, headlines
 from manyhands.studies.contenders import ALIKE, NOISY, SEEDS, Contender, Ratio, Run, by_seed, by_task, mean_of, ratio
-from manyhands.studies.curves import LOSS_SHARE, Scale, last, reached_at, signed
+from manyhands.studies.curves import LOSS_SHARE, last, reached_at
+from manyhands.studies.scales import IN_POINTS, Scale, final_scale, result_in_words, signed
 from manyhands.task import DEFAULT_EPOCHS, Task
 
 Learning = Literal["as much", "less", "unknown"]
@@ -44,15 +45,16 @@ class Target:
     batch: int | None = None  # the batch with which one process learns best
 
     def __str__(self) -> str:
-        return curves.result_in_words(self.value, self.scale)
+        return result_in_words(self.value, self.scale)
 
     @property
     def why(self) -> str:
         """The reason for this value."""
         if self.from_task:
             return "the task's target_accuracy"
-        allowance = "one point" if self.scale == "test_accuracy" else f"{100 * LOSS_SHARE:.0f} %"
-        return f"what every run of one process at batch {self.batch} reached at its end, minus {allowance}"
+        allowance = "one point" if self.scale in IN_POINTS else f"{100 * LOSS_SHARE:.0f} %"
+        sign = "minus" if signed(self.scale, 1) > 0 else "plus"
+        return f"what every run of one process at batch {self.batch} reached at its end, {sign} {allowance}"
 
 
 @dataclass(frozen=True)
@@ -83,22 +85,48 @@ class Advice:
     alone: Judged | None  # the best single process
     fastest: Judged | None = None  # the largest gain among the plans of several workers that learn
     use: Judged | None = None  # the advised plan: `fastest` or `alone`; None without either
+    objection: str = ""  # why the times allow no advice
+    unranked: int = 0  # plans set aside because their runs were disturbed
 
 
 def advise(plans: Sequence[Contender]) -> Advice:
     """Choose a plan by the rules at the top of this file."""
-    scale = _scale(plans)
+    scale = final_scale(row for plan in plans for row in plan.rows.values())
     target = _target(plans, scale)
-    singles = [final for plan in plans if plan.alone and (final := _finals(plan, scale))]
+    singles = [final for plan in plans if plan.alone and (final := plan.finals(scale))]
     standard = max(singles, key=lambda final: signed(scale, statistics.fmean(final.values())), default={})
     judged = [_against_target(plan, target, scale) for plan in plans]
     judged = [replace(candidate, learns=_learns(candidate, standard, target, scale)) for candidate in judged]
-    if alone := min(_eligible(judged, alone=True), key=_cost_s, default=None):
+    if alone := min(_eligible(judged, alone=True), key=_quiet_cost, default=None):
         rivals = len(_eligible(judged, alone=False))
         judged = [replace(candidate, gain=_gain(candidate, alone, rivals)) for candidate in judged]
-        alone = min(_eligible(judged, alone=True), key=_cost_s)
-    fastest = max(_eligible(judged, alone=False), key=_rank, default=None)
-    return Advice(target, scale, tuple(judged), alone, fastest, _chosen(alone, fastest))
+        alone = min(_eligible(judged, alone=True), key=_quiet_cost)
+    many = _eligible(judged, alone=False)
+    fastest = max(many, key=lambda candidate: (not _disturbed(candidate), _rank(candidate)), default=None)
+    if objection := _objection(alone, fastest):
+        return Advice(target, scale, tuple(judged), alone, objection=objection)
+    unranked = sum(_disturbed(j) for j in (*many, *_eligible(judged, alone=True)) if j is not alone)
+    return Advice(target, scale, tuple(judged), alone, fastest, _chosen(alone, fastest), unranked=unranked)
+
+
+def _disturbed(judged: Judged) -> bool:
+    return judged.gain.disturbed if judged.gain else judged.plan.disturbed
+
+
+def _quiet_cost(judged: Judged) -> tuple[bool, float]:
+    return judged.plan.disturbed, _cost_s(judged)
+
+
+def _objection(alone: Judged | None, fastest: Judged | None) -> str:
+    """Why their times are no ground for advice. A larger batch and fewer samples are gains that need no cores."""
+    if any(_disturbed(judged) for judged in (alone, fastest) if judged):
+        return headlines.DISTURBED
+    if alone is None or fastest is None:
+        return ""
+    cores, batches = fastest.plan.cores, max(1.0, fastest.plan.batch / alone.plan.batch)
+    fewer = ratio(alone.samples, fastest.samples)
+    by_steps = headlines.objection(fastest.plan.speed_over(alone.plan), cores, batches)
+    return by_steps or headlines.objection(fastest.gain, cores, batches * (fewer.value if fewer else 1.0))
 
 
 def _chosen(alone: Judged | None, fastest: Judged | None) -> Judged | None:
@@ -120,21 +148,6 @@ def _eligible(judged: Sequence[Judged], *, alone: bool) -> list[Judged]:
 # -- the target --------------------------------------------------------------------------------------------------------
 
 
-def _scale(contenders: Sequence[Contender]) -> Scale | None:
-    if contenders and all(plan.accuracies for plan in contenders):
-        return "test_accuracy"
-    return curves.scale_of(row for plan in contenders for row in plan.rows.values())
-
-
-def _finals(contender: Contender, scale: Scale | None) -> dict[Run, float]:
-    if scale == "test_accuracy":
-        return contender.accuracies
-    if scale is None:
-        return {}
-    values = {run: last(row.history, scale) for run, row in contender.rows.items()}
-    return {run: value for run, value in values.items() if value is not None}
-
-
 def _target(contenders: Sequence[Contender], scale: Scale | None) -> Target | None:
     task_target = next((v for plan in contenders if (v := plan.task.get("target_accuracy")) is not None), None)
     if task_target is not None:
@@ -154,7 +167,7 @@ def _target(contenders: Sequence[Contender], scale: Scale | None) -> Target | No
 
 
 def _against_target(contender: Contender, target: Target | None, scale: Scale | None) -> Judged:
-    final = _finals(contender, scale)
+    final = contender.finals(scale)
     if target is None:
         return Judged(contender, final=final)
     samples, seconds = {}, {}
@@ -203,13 +216,13 @@ def _gain(judged: Judged, alone: Judged, rivals: int) -> Ratio | None:
         return None
     if not alone.seconds:  # there is no target
         return judged.plan.speed_over(alone.plan, plans=rivals)
-    return ratio(alone.seconds, judged.seconds, noisy=alone.plan.noisy | judged.plan.noisy, plans=rivals)
+    return judged.plan.ratio_to(alone.plan, alone.seconds, judged.seconds, plans=rivals)
 
 
 # -- the command -------------------------------------------------------------------------------------------------------
 
 #: Fields of a task and of a plan that are options of `manyhands train`, in the order in which they are written.
-_TASK = ("loss", "schedule", "clip")
+_TASK = ("loss", "schedule", "clip", "metrics")
 _PLAN = ("transport", "mesh", "shard", "micro_batches", "buffers", "precision", "device", "allocator", "engine")
 
 
@@ -224,6 +237,8 @@ def command(of: Contender) -> str:
     options |= {key: task[key] for key in _TASK if key in task}
     options |= {"strategy": line.strategy, "workers": of.workers, "threads": of.threads}
     options |= {key: plan[key] for key in _PLAN if key in plan and plan[key] != "auto"}
+    if "shares" in plan:  # its auto is not the default
+        options["shares"] = plan["shares"]
     if "timeout_s" in plan:
         options["timeout"] = plan["timeout_s"]
     options["batch_size"] = of.batch

@@ -94,3 +94,4 @@ class Analysis:
     command: str = ""  # the recommended command
     notes: tuple[str, ...] = ()  # further findings, in full
     tables: tuple[Listing, ...] = ()
+    left_out: str = ""  # what did not fit into the study's budget

@@ -33,6 +33,7 @@ from manyhands.studies.fits import CannotFit, Estimate, bootstrap, bootstrap_rat
 from manyhands.studies.grid import PER_WORKER, Cell
 from manyhands.studies.grouping import group_by
 from manyhands.studies.rows import Row, Status
+from manyhands.studies.scales import Scale, final, final_scale
 from manyhands.studies.words import counted
 
 _K = TypeVar("_K")
@@ -85,6 +86,8 @@ class Line:
     speed_up: float | None = None
     speed_up_interval: Estimate | None = None
     noise: tuple[Mapping[str, float], ...] = ()  # for a noise cell: a `gradient_noise.Noise` per repeat
+    scale: Scale | None = None  # by which its learning is judged
+    result: float | None = None  # on that scale, at the end
 
     @property
     def cores_used(self) -> int:
@@ -178,8 +181,11 @@ def _line(cell: Cell, rows: list[Row]) -> Line:
     if not measured:
         return line
     runs = [m for _, m in measured]
+    scale = final_scale(done)
     return dataclasses.replace(
         line,
+        scale=scale,
+        result=_median(final(row, scale) for row in done) if scale else None,
         measured=runs[0],
         step_s=median_fields([m.step_s for m in runs]),
         step_interval=_known(bootstrap(m.step_s.median for m in runs)),

@@ -14,28 +14,20 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from typing import Any
 
-from manyhands.studies import fits
+from manyhands.studies import fits, headlines
 from manyhands.studies.analysis import Chart, Point, Series
 from manyhands.studies.cell_summary import paired_s
 from manyhands.studies.contenders import ALIKE, Contender, by_task, of_each_strategy
-from manyhands.studies.curves import (
-    AXES,
-    Cost,
-    Learned,
-    Scale,
-    alike,
-    crossing,
-    mean_curve,
-    result_in_words,
-    scale_of,
-    tested,
-)
+from manyhands.studies.curves import Cost, Learned, alike, crossing, mean_curve, no_worse, scale_of, tested
 from manyhands.studies.grid import PER_WORKER
 from manyhands.studies.grouping import all_but, group_by
+from manyhands.studies.scales import Scale, axis_of, final_scale, name_of, result_in_words, signed
 from manyhands.studies.words import counted, in_bytes, seconds
 
 #: The largest number of bars in a chart; more cannot be read.
 MOST_BARS = 16
+#: The same for curves.
+MOST_CURVES = 6
 #: The parts of a step and their names in charts.
 _PARTS = {
     "compute": "computing",
@@ -93,26 +85,47 @@ def speed_up(plans: Sequence[Contender]) -> Chart | None:
     for plan in plans:
         gain = fits.bootstrap(speed_ups_of(plan))
         if isinstance(gain, fits.Estimate) and not plan.oversubscribed:
-            lines.setdefault(_without_workers(plan, plans), []).append((plan, Point.at(plan.workers, gain)))
+            lines.setdefault(_without_workers(plan, plans), []).append(
+                (plan, Point.at(plan.workers, _widened(gain, plan, plans)))
+            )
     lines = {name: line for name, line in lines.items() if any(not plan.alone for plan, _ in line)}
     if not lines:
         return None
     parallel = [(plan, point.y) for line in lines.values() for plan, point in line if not plan.alone]
     best, most = max(parallel, key=lambda x: x[1])
     title = f"{best.strategy} with {best.workers} workers does {most:.2f}× the work of one worker"
-    others = [(y, p.strategy) for p, y in parallel if p.workers == best.workers and p.strategy != best.strategy]
+    others = [
+        (y, p.strategy)
+        for p, y in parallel
+        if p.workers == best.workers and p.strategy != best.strategy and not p.disturbed
+    ]
     if others:
         title += ", {1} {0:.2f}×".format(*min(others))
+    title = headlines.title(title, "speed-up over one worker", [best, *_bases(best, plans)], most)
     workers = {1, *(plan.workers for plan, _ in parallel)}
     weak = any(PER_WORKER in plan.task for plan in plans)
     series = [Series(name, tuple(sorted((p for _, p in line), key=lambda p: p.x))) for name, line in lines.items()]
     ideal = Series("ideal", tuple(Point(n, n) for n in sorted(workers)), "ideal")
     note = (
         "Medians over runs, each against the base's run of the same seed and round; bars are 95 % bootstrap "
-        f"intervals, which are never wider than the spread of the runs. {scaling_note(weak)} Plans of more workers × "
+        f"intervals, widened where the machine's speed varied. {scaling_note(weak)} Plans of more workers × "
         "threads than cores are left out."
     )
     return Chart("speed-up", title, "workers", SPEED_UP, (*series, ideal), note=note)
+
+
+def _bases(plan: Contender, plans: Sequence[Contender]) -> list[Contender]:
+    cells = {line.base.cell.id for line in plan.lines if line.base}
+    return [other for other in plans if any(line.cell.id in cells for line in other.lines)]
+
+
+def _widened(gain: fits.Estimate, plan: Contender, plans: Sequence[Contender]) -> fits.Estimate:
+    """A speed-up whose interval covers what the machine's changing speed may have done to it."""
+    speed = next((plan.speed_over(base) for base in _bases(plan, plans)), None)
+    if speed is None or max(speed.drift) == 1:
+        return gain
+    (low, high), (down, up) = gain.ends or (gain.value, gain.value), speed.drift
+    return fits.Estimate(gain.value, min(low, gain.value / down), max(high, gain.value * up))
 
 
 def speed_ups_of(plan: Contender) -> list[float]:
@@ -146,7 +159,9 @@ def parts(plans: Sequence[Contender]) -> Chart | None:
     title = f"{ordered[0].short} spends {100 * overhead(ordered[0]):.0f} % of its step communicating and waiting"
     if len(ordered) > 1:
         title += f", {ordered[-1].short} {100 * overhead(ordered[-1]):.0f} %"
-    shown = able[:MOST_BARS]
+    title = headlines.title(title, "the parts of a step", [ordered[0], ordered[-1]])
+    named = [plan for plan in able if plan.alone or plan is ordered[0] or plan is ordered[-1]]
+    shown = sorted([*named, *(plan for plan in able if plan not in named)][:MOST_BARS], key=_step_s)
     series = tuple(
         Series(name, tuple(Point(plan.short, 1e3 * getattr(plan.parts_s, part)) for plan in shown))
         for part, name in _PARTS.items()
@@ -178,12 +193,13 @@ def throughput(plans: Sequence[Contender]) -> Chart | None:
     best, *others = able
     second = next((plan for plan in others if plan.alone), others[0])
     points = []
-    for plan in able[:MOST_BARS]:
+    for plan in able[:MOST_BARS] if second in able[:MOST_BARS] else [*able[: MOST_BARS - 1], second]:
         middle = fits.bootstrap(plan.speeds.values())
         assert isinstance(middle, fits.Estimate)
         points.append(Point.at(plan.short, middle))
     title = f"{best.short} trains on {best.samples_per_s:,.0f} samples a second"
     title += f", {second.short} on {second.samples_per_s:,.0f}"
+    title = headlines.title(title, "samples a second", [best, second], best.samples_per_s / second.samples_per_s)
     note = "Global batch over the median step, medians over runs with 95 % bootstrap intervals."
     note += left_out(len(able) - len(points), "slower")
     return Chart("throughput", title, "plan", "samples/s", (Series("samples/s", tuple(points)),), "bars", note=note)
@@ -209,6 +225,31 @@ def sent(plans: Sequence[Contender]) -> Chart | None:
 # -- learning ----------------------------------------------------------------------------------------------------------
 
 
+@_for_each_task
+def results(plans: Sequence[Contender]) -> Chart | None:
+    """What each strategy has learned at the end, if there are too many for curves or the runs have none."""
+    rows = [row for plan in plans for row in plan.rows.values()]
+    scale = final_scale(rows)
+    shown = of_each_strategy([plan for plan in plans if plan.finals(scale)], _most_workers)
+    if scale is None or len(shown) <= (MOST_CURVES if len(rows[0].history) > 1 else 2):
+        return None
+    axis, unit = axis_of(scale)
+    first, *others = points = [_final_point(plan.short, plan, scale) for plan in shown]
+    series = [Series(name_of(scale), tuple(sorted(points, key=lambda point: -signed(scale, point.y))))]
+    title = f"{name_of(scale)} at the end"
+    if shown[0].alone:
+        good = sum(no_worse(point.y / unit, first.y / unit, scale, tested(shown[0].lines[0])) for point in others)
+        title = f"{good} of {len(others)} strategies learn{'s' if good == 1 else ''} as much as one process"
+        series.append(Series("one process", tuple(Point(point.x, first.y) for point in points), "ideal"))
+    note = f"Each strategy is shown by its plan with most workers, the best first. {_RUNS}"
+    return Chart("learned", title, "plan", axis, tuple(series), "points", note=note)
+
+
+def _final_point(x: float | str, plan: Contender, scale: Scale) -> Point:
+    values = [axis_of(scale)[1] * value for value in plan.finals(scale).values()]
+    return _point(x, (statistics.fmean(values), min(values), max(values)), len(values))
+
+
 def against_samples(contenders: Sequence[Contender], *, target: float | None = None) -> tuple[Chart, ...]:
     """Accuracy or test loss against samples: for each strategy its plan with most workers, and one process."""
     return _curves(contenders, cost="samples", target=target)
@@ -231,11 +272,17 @@ def _curves(plans: Sequence[Contender], cost: Cost, target: float | None) -> Cha
         able,
         _most_workers if by_samples else lambda p: -curves[p.short][-1].train_s / curves[p.short][-1].samples,
     )
-    if not shown:
-        return None
+    if not shown or (by_samples and len(shown) > MOST_CURVES and len(curves[shown[0].short]) < 3):
+        return None  # in the second case `results` shows as much
     curves = {plan.short: curves[plan.short] for plan in shown}
     title = _ends(curves, scale, tested(shown[0].lines[0])) if by_samples else _first_there(curves, scale, target)
-    axis, unit = AXES[scale]
+    if not by_samples:
+        ends_s = [curve[-1].train_s / curve[-1].samples for curve in curves.values()]
+        named = [plan for plan in shown if f" {plan.short}" in f" {title}"] or shown
+        title = headlines.title(title, f"{name_of(scale)} over time", named, ends_s[0] / (min(ends_s) or 1.0))
+    kept = sorted(curves, key=lambda name: (name != shown[0].short, f" {name}" not in f" {title}"))[:MOST_CURVES]
+    curves = {name: curve for name, curve in curves.items() if name in kept}
+    axis, unit = axis_of(scale)
     series = []
     for name, curve in curves.items():
         values = [[unit * value for value in (at.value, at.low, at.high)] for at in curve]
@@ -245,8 +292,9 @@ def _curves(plans: Sequence[Contender], cost: Cost, target: float | None) -> Cha
         places = [float(p.x) for s in series for p in s.points]
         ends = (Point(min(places), unit * target), Point(max(places), unit * target))
         series.append(Series("target", ends, "ideal"))
-    name = "accuracy" if scale == "test_accuracy" else "test loss"
+    name = name_of(scale)
     runs = _RUNS if any(at.runs > 1 for curve in curves.values() for at in curve) else "One run."
+    runs += left_out(len(shown) - len(curves), "further")
     if by_samples:
         note = f"Each strategy is shown by its plan with most workers. {runs}"
         return Chart(f"{name} by samples", title, "samples seen", axis, tuple(series), note=note)
@@ -255,7 +303,7 @@ def _curves(plans: Sequence[Contender], cost: Cost, target: float | None) -> Cha
     return Chart(f"{name} by seconds", title, "training, s", axis, tuple(series), note=note)
 
 
-def _point(x: float, values: Sequence[float], runs: int) -> Point:
+def _point(x: float | str, values: Sequence[float], runs: int) -> Point:
     """A point with the lowest and highest of several runs, or the value of one."""
     return Point(x, *values) if runs > 1 else Point(x, values[0])
 
@@ -266,7 +314,7 @@ def _most_workers(plan: Contender) -> tuple[float, ...]:
 
 def _ends(curves: dict[str, tuple[Learned, ...]], scale: Scale, samples_tested: int | None) -> str:
     """Which plan has learned most at the end, and which least."""
-    ends = sorted(((curve[-1].value, name) for name, curve in curves.items()), reverse=scale == "test_accuracy")
+    ends = sorted(((curve[-1].value, name) for name, curve in curves.items()), reverse=signed(scale, 1) > 0)
     (most, best), (least, worst) = ends[0], ends[-1]
     after = f"after {max(curve[-1].samples for curve in curves.values()):,.0f} samples"
     if best != worst and alike(most, least, scale, samples_tested):
@@ -278,7 +326,7 @@ def _ends(curves: dict[str, tuple[Learned, ...]], scale: Scale, samples_tested: 
 def _first_there(curves: dict[str, tuple[Learned, ...]], scale: Scale, target: float | None) -> str:
     """Which plan reaches the target first. The default target is what all plans reach in the end."""
     if target is None:
-        target = (min if scale == "test_accuracy" else max)(curve[-1].value for curve in curves.values())
+        target = (min if signed(scale, 1) > 0 else max)(curve[-1].value for curve in curves.values())
     times_s = {
         name: crossing([(at.train_s, at.value) for at in curve], target, scale) for name, curve in curves.items()
     }
@@ -294,28 +342,32 @@ def _first_there(curves: dict[str, tuple[Learned, ...]], scale: Scale, target: f
 
 
 def against_batch(contenders: Sequence[Contender]) -> tuple[Chart, ...]:
-    """Final accuracy against the global batch: for each strategy its plan with most workers, and one process."""
+    """The final result against the global batch: for each strategy its plan with most workers, and one process."""
+    scale = final_scale(row for plan in contenders for row in plan.rows.values())
+    if scale is None:
+        return ()
+    axis, unit = axis_of(scale)
     same = group_by(  # plans that differ only in the batch
-        (plan for plan in contenders if plan.accuracies),
+        (plan for plan in contenders if plan.finals(scale)),
         lambda plan: (all_but(plan.task, "batch_size", PER_WORKER), PER_WORKER in plan.task, plan.short),
     )
     lines = {id(plans[0]): plans for plans in same.values() if len({plan.batch for plan in plans}) > 1}
     kinds = [[p[0] for p in lines.values() if (PER_WORKER in p[0].task) == weak] for weak in (False, True)]
     series = []
     for first in (plan for kind in kinds for plan in of_each_strategy(kind, _most_workers)):
-        points = []
-        for plan in sorted(lines[id(first)], key=lambda p: p.batch):
-            right = [100 * accuracy for accuracy in plan.accuracies.values()]
-            points.append(_point(plan.batch, (statistics.fmean(right), min(right), max(right)), len(right)))
+        points = [_final_point(plan.batch, plan, scale) for plan in sorted(lines[id(first)], key=lambda p: p.batch)]
         per_worker = all(kinds) and PER_WORKER in first.task
         series.append(Series(first.short + (", batch per worker" if per_worker else ""), tuple(points)))
     if not series:
         return ()
     most = max(series, key=lambda s: abs(s.points[-1].y - s.points[0].y))
-    title = ", ".join(f"{p.y:.1f} % accuracy at batch {p.x:g}" for p in (most.points[0], most.points[-1]))
+    title = ", ".join(
+        f"{result_in_words(p.y / unit, scale)} at batch {p.x:g}" for p in (most.points[0], most.points[-1])
+    )
     note = f"{_length([plan for plans in lines.values() for plan in plans])} {_RUNS}"
-    axes = "global batch, samples", "test accuracy, %"
-    return (Chart("accuracy-by-batch", titled(f"{most.name}: {title}"), *axes, tuple(series), log_x=True, note=note),)
+    axes = "global batch, samples", axis
+    name = slug(name_of(scale), "by batch")
+    return (Chart(name, titled(f"{most.name}: {title}"), *axes, tuple(series), log_x=True, note=note),)
 
 
 def _length(plans: Sequence[Contender]) -> str:

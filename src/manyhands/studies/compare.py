@@ -10,18 +10,18 @@ import math
 import statistics
 from collections.abc import Callable, Mapping, Sequence
 
-from manyhands.studies import charts
+from manyhands.studies import charts, headlines
 from manyhands.studies.advice import Advice, Judged, advise, command
 from manyhands.studies.analysis import Analysis, Chart, Listing, Point, Series
 from manyhands.studies.cell_summary import Line
 from manyhands.studies.charts import MOST_BARS, left_out, titled
 from manyhands.studies.contenders import ALIKE, WIDE, Run, contenders, mean_of, ratio, useless
-from manyhands.studies.curves import result_in_words, signed
 from manyhands.studies.fits import Estimate
 from manyhands.studies.grid import Study
 from manyhands.studies.rows import Row
+from manyhands.studies.scales import name_of, result_in_words, signed, value_text
 from manyhands.studies.sentences import limits, trust, wrong
-from manyhands.studies.words import NONE, counted, in_bytes, in_ms, or_none, percent, seconds
+from manyhands.studies.words import NONE, counted, in_bytes, in_ms, seconds
 
 
 def analyse(study: Study, rows: Sequence[Row], lines: Sequence[Line]) -> Analysis:
@@ -30,7 +30,7 @@ def analyse(study: Study, rows: Sequence[Row], lines: Sequence[Line]) -> Analysi
     advice = advise(plans)
     target = advice.target.value if advice.target is not None else None
     sentences = [
-        recommendation(advice),
+        recommendation(advice) + headlines.unranked(advice.unranked),
         *learning(advice),
         *limits(advice.fastest.plan if advice.fastest else None),
         *trust(lines),
@@ -40,6 +40,7 @@ def analyse(study: Study, rows: Sequence[Row], lines: Sequence[Line]) -> Analysi
         *time_to_target(advice),
         *charts.against_seconds(plans, target=target),
         *charts.speed_up(plans),
+        *charts.results(plans),
         *charts.parts(plans),
         *charts.against_samples(plans, target=target),
         *charts.against_batch(plans),
@@ -62,6 +63,8 @@ def analyse(study: Study, rows: Sequence[Row], lines: Sequence[Line]) -> Analysi
 def recommendation(advice: Advice) -> str:
     """Which plan to use, why, and how sure that is."""
     use, alone, fastest = advice.use, advice.alone, advice.fastest
+    if advice.objection:
+        return f"No plan can be recommended: {advice.objection}. {headlines.AGAIN}"
     if use is None:
         return f"No plan can be recommended: {_why_none(advice)}."
     if use is fastest and alone is None:
@@ -92,15 +95,17 @@ def _gain_text(judged: Judged) -> str:
     """How many times as fast, with the interval if it is narrow enough to be useful."""
     gain = judged.gain
     assert gain is not None
-    if gain.low is None or gain.high is None or useless(gain):
-        return f"{gain.value:.2f}× as fast"
-    return f"{gain.value:.2f}× [{gain.low:.2f} … {gain.high:.2f}, 95 % over {gain.over}] as fast"
+    cores = judged.plan.cores
+    if gain.value / gain.drift[0] > cores * (1 + ALIKE):  # through fewer samples or a larger batch; the table has it
+        return f"at least {cores}× as fast" if (gain.low or 0) >= cores else f"probably at least {cores}× as fast"
+    remark = f", 95 % over {gain.over}" if gain.pairs > 1 else ", as the machine's speed varied"
+    return f"{headlines.times(gain, cores, interval=not useless(gain), remark=remark)} as fast"
 
 
 def _doubt(judged: Judged) -> str:
     """A remark for a gain without a useful interval."""
     gain = judged.gain
-    if gain is None or gain.low is None:
+    if gain is None or gain.low is None or gain.pairs == 1:
         return "; measured only once, so that its uncertainty is not known"
     return f"; its {gain.over} differ too much for a useful interval" if useless(gain) else ""
 
@@ -111,7 +116,8 @@ def _reason(use: Judged, alone: Judged) -> str:
     fewer_samples = ratio(alone.samples, use.samples)
     reasons = []
     if speed is not None and abs(math.log(speed.value)) > math.log(1 + ALIKE):
-        reasons.append(f"it trains on {speed.value:.2f}× as many samples a second")
+        more = f"{speed.value:.2f}× as many" if round(speed.value, 2) <= use.plan.cores else "more"
+        reasons.append(f"it trains on {more} samples a second")
     if fewer_samples is not None and abs(math.log(fewer_samples.value)) > math.log(1 + ALIKE):
         reasons.append(f"it needs {1 / fewer_samples.value:.2f}× as many samples")
     return " and ".join(reasons) or "it is slightly better in both speed and learning"
@@ -232,7 +238,7 @@ def listing(advice: Advice, lines: Sequence[Line]) -> Listing:
         "gain",
         "sent/step",
         "memory",
-        "accuracy" if advice.scale != "test_loss" else "test loss",
+        name_of(advice.scale),
         "remark",
     )
     ordered = sorted(
@@ -274,7 +280,7 @@ def _table_row(judged: Judged, advice: Advice) -> tuple[str, ...]:
         _interval(judged.gain, unit="×"),
         in_bytes(plan.sent_B_per_step),
         in_bytes(plan.peak_memory_B),
-        percent(final) if advice.scale == "test_accuracy" else or_none(final, "{:.3g}"),
+        NONE if final is None else value_text(final, advice.scale),
         _remark(judged, advice),
     )
 
@@ -332,11 +338,14 @@ def time_to_target(advice: Advice) -> tuple[Chart, ...]:
     if advice.alone is not None and advice.alone is not first:
         title += f"; the best single process needs {seconds(_mean(advice.alone.seconds))}"
         title += "" if advice.use is first else ", which is no clear difference"
+    subject = f"time to {goal}"
+    title = f"{subject}, from doubtful runs" if advice.objection else headlines.title(title, subject, [first.plan])
     missing = [candidate for candidate in timed if not candidate.reached]
     note = f"Target: {goal}, {target.why}. Geometric means over runs with Student's 95 % interval; lower is better."
     if missing:
         note += f" Left out: {counted(len(missing), 'plan')} that did not reach it in every run."
-    points = tuple(Point.at(j.plan.name, mean) for j, mean in shown[:MOST_BARS])
+    kept = sorted(shown, key=lambda pair: pair[0] is not advice.alone)[:MOST_BARS]
+    points = tuple(sorted((Point.at(j.plan.name, mean) for j, mean in kept), key=lambda point: point.y))
     note += left_out(len(shown) - len(points), "slower")
     bars = Series("time to target", points)
     return (Chart("time-to-target", titled(title), "plan", "training until the target, s", (bars,), "bars", note=note),)

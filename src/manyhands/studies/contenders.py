@@ -20,6 +20,7 @@ from manyhands.studies.fits.estimate import student_mean
 from manyhands.studies.grid import PER_WORKER
 from manyhands.studies.grouping import all_but, by_key, group_by, varying_keys
 from manyhands.studies.rows import Row
+from manyhands.studies.scales import ACCURACY, Scale, final
 from manyhands.studies.words import counted
 
 #: One run of a contender: its seed and its round.
@@ -119,8 +120,16 @@ class Contender:
     @property
     def accuracies(self) -> dict[Run, float]:
         """Final accuracy of each run; empty if the task has no accuracy."""
-        accuracies = {run: r.measurement.test_accuracy for run, r in self.rows.items() if r.measurement is not None}
-        return {run: value for run, value in accuracies.items() if value is not None}
+        return self.finals(ACCURACY)
+
+    def finals(self, scale: Scale | None) -> dict[Run, float]:
+        """The final value of each run that has one."""
+        return {run: value for run, row in self.rows.items() if scale and (value := final(row, scale)) is not None}
+
+    @property
+    def cores(self) -> int:
+        """The cores of the machine."""
+        return self.lines[0].cores
 
     @property
     def speeds(self) -> dict[Run, float]:
@@ -130,12 +139,29 @@ class Contender:
 
     def speed_over(self, base: Contender, *, plans: int = 1) -> Ratio | None:
         """Its samples per second over those of ``base``, see `ratio`."""
-        return ratio(self.speeds, base.speeds, noisy=self.noisy | base.noisy, plans=plans)
+        return self.ratio_to(base, self.speeds, base.speeds, plans=plans)
+
+    def ratio_to(
+        self, base: Contender, of: Mapping[Run, float], to: Mapping[Run, float], *, plans: int
+    ) -> Ratio | None:
+        """`ratio` for a figure that says how many times as fast as ``base`` it is, with the noise of their runs."""
+        slowed = None if self is base else (self.slowed, base.slowed)
+        return ratio(of, to, noisy=self.noisy | base.noisy, plans=plans, slowed=slowed)
+
+    @property
+    def slowed(self) -> dict[Run, float]:
+        """How many times slower than at its best the machine was around each run, where that is notable."""
+        return {run: row.disturbance for run, row in self.rows.items() if row.disturbance and row.disturbance > NOISY}
 
     @property
     def noisy(self) -> frozenset[Run]:
         """Runs that other work disturbed."""
         return frozenset(run for run, row in self.rows.items() if row.noisy)
+
+    @property
+    def disturbed(self) -> bool:
+        """Whether other work disturbed half of its runs or more, so that even their median is doubtful."""
+        return 2 * len(self.noisy) >= len(self.rows)
 
     @property
     def failures(self) -> int:
@@ -185,7 +211,7 @@ def _with_names(plans: Sequence[Contender]) -> tuple[Contender, ...]:
     plan_keys = [k for k in varying_keys([plan.lines[0].cell.plan for plan in plans]) if k not in _ALWAYS_NAMED]
     single_strategies = {plan.strategy for plan in plans if plan.alone}
     threads = {plan.threads for plan in plans if not plan.alone}
-    transports = {plan.transport for plan in plans if not plan.alone}
+    transports = by_key((plan.strategy, plan.transport) for plan in plans if not plan.alone)
     named = []
     for plan in plans:
         short = f"{plan.strategy} with {counted(plan.workers, 'worker')}"
@@ -193,7 +219,7 @@ def _with_names(plans: Sequence[Contender]) -> tuple[Contender, ...]:
             short = f"one process with {counted(plan.threads, 'thread')}"
         elif len(threads) > 1 or (plan.alone and plan.threads > 1):
             short += f" of {counted(plan.threads, 'thread')}"
-        if len(transports) > 1 and not plan.alone:
+        if not plan.alone and len(set(transports[plan.strategy])) > 1:
             short += f" on {plan.transport}"
         table = plan.lines[0].cell.plan
         short += "".join(f", {k}={table[k]}" for k in plan_keys if k in table)
@@ -218,6 +244,8 @@ class Ratio(Estimate):
 
     pairs: int = 0  # number of pairs of runs
     seeds: Mapping[int, float] = field(default_factory=dict, hash=False)  # the mean ratio of each seed
+    disturbed: bool = False  # whether it had to use runs that other work disturbed
+    drift: tuple[float, float] = (1.0, 1.0)  # factors by which the machine's speed may have raised and lowered it
 
     @property
     def over(self) -> str:
@@ -239,12 +267,21 @@ def useless(of: Estimate) -> bool:
 
 
 def ratio(
-    of: Mapping[Run, float], to: Mapping[Run, float], *, noisy: Collection[Run] = (), plans: int = 1
+    of: Mapping[Run, float],
+    to: Mapping[Run, float],
+    *,
+    noisy: Collection[Run] = (),
+    plans: int = 1,
+    slowed: tuple[Mapping[Run, float], Mapping[Run, float]] | None = None,
 ) -> Ratio | None:
     """The geometric mean of of/to over the runs that both have, with Student's 95 % interval; None without such runs.
 
     The interval is computed on logarithms (see `mean_of`), so that a ratio and its inverse agree. ``noisy`` runs are
     left out if at least two others remain. ``plans``: from how many plans this one was picked as the best.
+
+    ``slowed``: `Contender.slowed` of a plan and its base. A base that may have run at half speed may have doubled the
+    ratio, however well the runs agree. The interval reaches at least that far, in logarithms divided by √pairs. One
+    pair gets this range alone, widened by `NOISY`.
     """
     both = [run for run in of if run in to and of[run] > 0 and to[run] > 0]
     logs = {run: math.log(of[run] / to[run]) for run in quiet(both, noisy)}
@@ -252,7 +289,14 @@ def ratio(
         return None
     estimate = mean_of(logs, plans=plans).map(math.exp)
     seeds = {seed: math.exp(mean) for seed, mean in by_seed(logs).items()}
-    return Ratio(estimate.value, estimate.low, estimate.high, pairs=len(logs), seeds=seeds)
+    up, down = (
+        math.exp(sum(math.log(side.get(run, 1.0)) for run in logs) / len(logs) ** 1.5) for side in slowed or ({}, {})
+    )
+    value, low, high = estimate.value, estimate.low, estimate.high
+    if max(up, down) > 1:
+        low, high = estimate.ends or (value / down / NOISY, value * up * NOISY)
+        low, high = min(low, value / down), max(high, value * up)
+    return Ratio(value, low, high, len(logs), seeds, any(run in noisy for run in logs), (down, up))
 
 
 def mean_of(values: Mapping[Run, float], *, plans: int = 1) -> Estimate:

@@ -18,11 +18,8 @@ from typing import Any, Literal
 
 from manyhands.studies.cell_summary import Line
 from manyhands.studies.rows import Row
+from manyhands.studies.scales import ACCURACY, IN_POINTS, LOSS, SHARES, Scale, own_scale, signed, value_in
 
-#: How learning is measured: accuracy (higher is better) or loss (lower is better).
-Scale = Literal["test_accuracy", "test_loss"]
-#: The axis of each scale in charts, and the factor of its unit.
-AXES = {"test_accuracy": ("test accuracy, %", 100.0), "test_loss": ("test loss", 1.0)}
 #: What learning costs.
 Cost = Literal["samples", "train_s"]
 
@@ -32,23 +29,19 @@ History = Sequence[Mapping[str, Any]]
 POINT = 0.01
 #: Samples in the test sets of built-in data, as a measurement does not tell.
 TESTED = {"digits": 360, "mnist": 10_000}
-#: Test losses closer than this share are alike. Our estimate, from the spread between seeds.
+#: Test losses and other metrics closer than this share are alike. Our estimate, from the spread between seeds.
 LOSS_SHARE = 0.02
 
 
-def signed(scale: Scale | None, value: float) -> float:
-    """The value with a sign that makes more better."""
-    return value if scale == "test_accuracy" else -value
-
-
 def default_target(finals: Sequence[float], scale: Scale) -> float:
-    """A target that all runs with these final values reach: the worst, less one point or plus `LOSS_SHARE`."""
-    return min(finals) - POINT if scale == "test_accuracy" else max(finals) * (1 + LOSS_SHARE)
+    """A target that all runs with these final values reach: the worst, relaxed by a point or `LOSS_SHARE`."""
+    worst = min(finals, key=lambda value: signed(scale, value))
+    return worst - signed(scale, POINT if scale in IN_POINTS else LOSS_SHARE * abs(worst))
 
 
 def points(history: History, scale: Scale, cost: Cost) -> list[tuple[float, float]]:
     """The (cost, value) pairs of all records that have both."""
-    pairs = ((record.get(cost), record.get(scale)) for record in history)
+    pairs = ((record.get(cost), value_in(record, scale)) for record in history)
     return [(float(x), float(y)) for x, y in pairs if x is not None and y is not None]
 
 
@@ -77,11 +70,10 @@ def last(history: History, scale: Scale) -> float | None:
 
 
 def scale_of(rows: Iterable[Row]) -> Scale | None:
-    """Accuracy if every evaluated run has it, else the test loss, else None."""
-    histories = [row.history for row in rows if row.history]
-    scales: tuple[Scale, ...] = ("test_accuracy", "test_loss")
-    for scale in scales:
-        if histories and all(points(history, scale, "samples") for history in histories):
+    """The task's own metric if every evaluated run has a curve of it, else accuracy, else the test loss, else None."""
+    evaluated = [row for row in rows if row.history]
+    for scale in (own_scale(evaluated[0]), ACCURACY, LOSS) if evaluated else ():
+        if scale and all(points(row.history, scale, "samples") for row in evaluated):
             return scale
     return None
 
@@ -102,15 +94,15 @@ def mean_curve(histories: Sequence[History], scale: Scale) -> tuple[Learned, ...
     """The mean curve, at each step for which every run has a record."""
     by_step: dict[int, list[Mapping[str, Any]]] = {}
     for history in histories:
-        for record in {r["step"]: r for r in history if r.get(scale) is not None}.values():
-            by_step.setdefault(record["step"], []).append(record)
+        for record in {r["step"]: r for r in history if value_in(r, scale) is not None}.values():
+            by_step.setdefault(record["step"], []).append({**record, "value": value_in(record, scale)})
     return tuple(
         Learned(
             statistics.fmean(r["samples"] for r in records),
             statistics.fmean(r["train_s"] for r in records),
-            statistics.fmean(r[scale] for r in records),
-            min(r[scale] for r in records),
-            max(r[scale] for r in records),
+            statistics.fmean(r["value"] for r in records),
+            min(r["value"] for r in records),
+            max(r["value"] for r in records),
             len(records),
         )
         for _, records in sorted(by_step.items())
@@ -136,15 +128,14 @@ def margin(a: float, b: float, samples: int | None) -> float:
 
 def alike(a: float, b: float, scale: Scale, samples: int | None = None) -> bool:
     """Whether chance explains the difference of two results, on a test set of ``samples``."""
-    bound = margin(a, b, samples) if scale == "test_accuracy" else LOSS_SHARE * max(abs(a), abs(b))
+    bound = POINT if scale in IN_POINTS else LOSS_SHARE * max(abs(a), abs(b))
+    if not math.isfinite(a - b):
+        return False
+    if scale in SHARES and 0 <= min(a, b) <= max(a, b) <= 1:
+        bound = margin(a, b, samples)
     return abs(a - b) <= bound * (1 + 1e-9)  # rounding: 0.95 − 0.94 > 0.01
 
 
 def no_worse(a: float, b: float, scale: Scale, samples: int | None = None) -> bool:
     """Whether ``a`` is at least as good as ``b``, or alike."""
     return signed(scale, a) >= signed(scale, b) or alike(a, b, scale, samples)
-
-
-def result_in_words(value: float, scale: Scale) -> str:
-    """An accuracy or a loss as words for a sentence."""
-    return f"{100 * value:.1f} % accuracy" if scale == "test_accuracy" else f"a test loss of {value:.3g}"

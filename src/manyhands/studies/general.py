@@ -29,6 +29,7 @@ def analyse(study: Study, rows: Sequence[Row], lines: Sequence[Line]) -> Analysi
     figures = (
         *charts.speed_up(plans),
         *simulating.simulated_charts(lines),
+        *charts.results(plans),
         *charts.parts(plans),
         *charts.throughput(plans),
         *charts.against_samples(plans),
@@ -56,7 +57,7 @@ def _list_of_names(names: Sequence[str]) -> str:
 
 def _scalings(all_plans: Sequence[Contender]) -> dict[str, list[Contender]]:
     """Plans that differ only in the number of workers, by name; at least one has several workers."""
-    able = [plan for plan in all_plans if not plan.oversubscribed and charts.speed_ups_of(plan)]
+    able = [plan for plan in all_plans if not plan.oversubscribed and not plan.disturbed and charts.speed_ups_of(plan)]
     alone = group_by((plan for plan in able if plan.alone), lambda p: (p.group, p.threads, p.strategy))
     series = group_by(
         (plan for plan in able if not plan.alone),

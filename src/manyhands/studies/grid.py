@@ -4,6 +4,7 @@
     name = "scaling"
     repeats = 3
     limit_s = 600                           # start no further round of repeats that would end later
+    budget_s = 60                           # instead: end in this time, with fewer cells if necessary (see budget)
 
     [task]                                  # fields of Task; batch_per_worker instead of batch_size: weak scaling
     model = "cnn"
@@ -25,6 +26,7 @@ twice counts once. A grid also takes
     name = "time against nodes"             # by which an analysis finds its cells
     repeats = 1                             # instead of the study's
     evaluate = "epoch"                      # instead of the study's
+    priority = 1                            # within a budget, higher ones run first; default: 0
     timed = false                           # its times are not used: a disturbed run is not repeated
     measure = "noise"                       # measure the noise of the update instead of training (see gradient_noise)
     measure = "simulate"                    # train in virtual time, on the study's ``cluster`` (see simulating)
@@ -68,10 +70,10 @@ PER_WORKER = "batch_per_worker"
 
 TASK_KEYS = (*(f.name for f in dataclasses.fields(Task)), PER_WORKER)
 PLAN_KEYS = tuple(f.name for f in dataclasses.fields(Plan))
-HEAD = ("name", "repeats", "limit_s", "evaluate", "analysis", "keep", "cluster")
+HEAD = ("name", "repeats", "limit_s", "evaluate", "analysis", "keep", "cluster", "budget_s")
 #: What is kept of a run beside its row: its folder with the trained model, or nothing.
 KEEP = ("runs", "rows")
-GRID_HEAD = ("name", "repeats", "measure", "evaluate", "timed")
+GRID_HEAD = ("name", "repeats", "measure", "evaluate", "timed", "priority")
 FACTORS = (*(f"plan.{k}" for k in PLAN_KEYS), *(f"task.{k}" for k in TASK_KEYS))
 
 #: Keys that set the same thing: a factor of one replaces the other in ``[task]``.
@@ -88,6 +90,7 @@ class Grid:
     measure: Measure = "train"
     evaluate: str | int | None = None  # None: the study's
     timed: bool = True  # whether its times are used
+    priority: int = 0  # within a budget, higher ones run first
 
 
 @dataclass(frozen=True)
@@ -102,6 +105,7 @@ class Cell:
     grids: tuple[str, ...] = field(default=(), compare=False)  # names of the grids it belongs to
     evaluate: str | int = field(default="end", compare=False)
     timed: bool = field(default=True, compare=False)
+    priority: int = field(default=0, compare=False)
 
     @functools.cached_property
     def id(self) -> str:
@@ -166,15 +170,14 @@ class Study:
     analysis: str = "general"
     keep: str = "runs"
     cluster: str = ""  # where simulated cells run
+    budget_s: float | None = None  # end in this time, with fewer cells if necessary; replaces limit_s
 
     def __post_init__(self) -> None:
         if not str(self.name).strip() or type(self.name) is not str:
             raise BadInput(f'name={self.name!r} in [study]: it must be a text. E.g. name = "scaling".')
         _check_repeats("[study]", self.repeats)
-        if self.limit_s is not None and not is_positive(self.limit_s):
-            raise BadInput(
-                f"limit_s={self.limit_s!r} in [study]: it must be a positive number of seconds. E.g. limit_s = 600."
-            )
+        _check_seconds("limit_s", self.limit_s)
+        _check_seconds("budget_s", self.budget_s)
         _check("[task]", self.task, TASK_KEYS, self.task.values())
         _check("[plan]", self.plan, PLAN_KEYS, self.plan.values())
         _check_evaluate("[study]", self.evaluate)
@@ -189,6 +192,7 @@ class Study:
         for grid in self.grids:
             if grid.repeats is not None:
                 _check_repeats("[grid]", grid.repeats)
+            _check_priority(grid.priority)
             if type(grid.timed) is not bool:
                 raise BadInput(f"timed={grid.timed!r} in [grid]: it must be true or false.")
             if grid.evaluate is not None:
@@ -222,6 +226,7 @@ class Study:
                     names,
                     self.evaluate if grid.evaluate is None else grid.evaluate,
                     grid.timed,
+                    grid.priority,
                 )
                 cells[cell.id] = _joined(cells[cell.id], cell) if cell.id in cells else cell
         return list(cells.values())
@@ -239,6 +244,16 @@ class Study:
 def _check_repeats(where: str, repeats: object) -> None:
     if not is_whole(repeats, 1):
         raise BadInput(f"repeats={repeats!r} in {where}: it must be a whole number from 1. E.g. repeats = 3.")
+
+
+def _check_seconds(key: str, seconds: float | None) -> None:
+    if seconds is not None and not is_positive(seconds):
+        raise BadInput(f"{key}={seconds!r} in [study]: it must be a positive number of seconds. E.g. {key} = 600.")
+
+
+def _check_priority(priority: object) -> None:
+    if type(priority) is not int:
+        raise BadInput(f"priority={priority!r} in [grid]: it must be a whole number. E.g. priority = 1.")
 
 
 def _check_evaluate(where: str, evaluate: object) -> None:
@@ -262,6 +277,7 @@ def _joined(first: Cell, again: Cell) -> Cell:
         grids=tuple(dict.fromkeys((*first.grids, *again.grids))),
         evaluate=max(first.evaluate, again.evaluate, key=_often),
         timed=first.timed or again.timed,
+        priority=max(first.priority, again.priority),
     )
 
 

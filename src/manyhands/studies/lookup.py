@@ -11,6 +11,7 @@ from pathlib import Path
 from manyhands import text_files
 from manyhands.errors import BadInput, UnknownName
 from manyhands.number_checks import is_whole
+from manyhands.studies.budget import QUICK_S
 from manyhands.studies.built_in import studies
 from manyhands.studies.grid import Study, Value, overridden, parse, with_alternatives
 from manyhands.studies.words import counted
@@ -83,7 +84,7 @@ def _preset(name: str, workers: int | None, *, quick: bool, task: Mapping[str, V
     arguments = ({"quick": True} if quick else {}) | ({"task": task} if "task" in parameters else {})
     study = preset(workers, **arguments)
     assert isinstance(study, Study)
-    return study
+    return dataclasses.replace(study, budget_s=QUICK_S, limit_s=None) if quick else study
 
 
 def _at_most(study: Study, workers: int | None) -> Study:

@@ -1,7 +1,7 @@
 """A study's cells with every ``auto`` decided for this machine, and the predicted time of their steps.
 
-Each cell that trains is predicted once, before the first round, as `verbs.predict` does it. If that fails, the reason
-is stored and the study continues.
+Each cell that trains is predicted once, before its first run, by the cached model of `verbs.predict`. If that fails,
+the reason is stored and the study continues.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from manyhands.errors import BadInput
 from manyhands.plan import Decided
 from manyhands.studies.analysis import Chart, Point, Series
 from manyhands.studies.cell_summary import Line, cell_name
+from manyhands.studies.charts import MOST_CURVES
 from manyhands.studies.grid import Cell
 from manyhands.studies.grouping import group_by
 from manyhands.studies.rows import Row
@@ -93,7 +94,7 @@ def predict_all(
         if plan.cell.id in predictions:
             continue
         try:
-            guess = verbs.predict(*plan.decided(), data_dir=data_dir)
+            guess = verbs.predict(*plan.decided(), compute="measured", data_dir=data_dir)
             predictions[plan.cell.id] = {
                 "predicted_step_s": guess.summary.step_s.median,
                 "prediction_error": guess.error,
@@ -124,6 +125,22 @@ def prediction_sentences(lines: Sequence[Line]) -> tuple[str, ...]:
     return tuple(sentences)
 
 
+def _short(line: Line) -> str:
+    if line.workers == 1:
+        return f"one process with {counted(line.threads or 1, 'thread')}"
+    return cell_name(line.cell, line.workers, line.threads, line.transport if "transport" in line.cell.plan else None)
+
+
+def _prediction_dots(lines: Iterable[Line], title: str) -> Chart:
+    """A row for each plan, for more strategies than a legend can tell apart."""
+    ratios = sorted((1 + (line.prediction_off or 0.0), line.prediction_error or 0.0, _short(line)) for line in lines)
+    dots = Series("predicted", tuple(Point(name, y, y * max(0.0, 1 - bar), y * (1 + bar)) for y, bar, name in ratios))
+    ideal = Series("as measured", tuple(Point(p.x, 1.0) for p in dots.points), "ideal")
+    note = "Predictions were made before the runs, and bars are their own error bars."
+    axes = "plan", "predicted step / measured step"
+    return Chart("predicted-against-measured", title, *axes, (dots, ideal), "points", note=note)
+
+
 def prediction_charts(lines: Sequence[Line]) -> tuple[Chart, ...]:
     """Predicted against measured steps, with a series for each strategy, and the diagonal."""
     series: dict[str, list[Point]] = {}
@@ -140,6 +157,11 @@ def prediction_charts(lines: Sequence[Line]) -> tuple[Chart, ...]:
     ends = (min(values), max(values))
     errors = [abs(line.prediction_off) for line in lines if line.prediction_off is not None]
     title = f"Predictions are off by {rounded_percent(sum(errors) / len(errors))} on average"
+    if any(2 * line.noisy >= line.repeats for line in lines if line.prediction_off is not None):
+        title = "Predicted and measured steps, with disturbed runs"
+    known = {_short(line): line for line in lines if line.prediction_off is not None}
+    if len(series) > MOST_CURVES and len(known) == len(errors):
+        return (_prediction_dots(known.values(), title),)
     ideal = Series("ideal: as measured", tuple(Point(end, end) for end in ends), "ideal")
     shown = (*(Series(name, tuple(points)) for name, points in series.items()), ideal)
     note = (

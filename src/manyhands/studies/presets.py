@@ -8,6 +8,7 @@ from collections.abc import Mapping
 from manyhands.communication import futex
 from manyhands.consistency import strategies
 from manyhands.errors import ManyhandsError
+from manyhands.studies.budget import DEFAULT_S
 from manyhands.studies.grid import PER_WORKER, Grid, Study, Value, overridden
 
 Factors = dict[str, tuple[Value, ...]]
@@ -34,8 +35,8 @@ def default(most: int | None = None, *, quick: bool = False) -> Study:
     """One network under every strategy on 2 … cores workers, beside one process and the threads and gloo transports.
 
     The convolutional network of the 2018 slides trains for two epochs on 4,000 images of MNIST. This suffices for some
-    93 % accuracy and for steps long enough to profit from parallelism, and is short enough for three rounds (two or one
-    on a busy machine). One process runs with one thread and with all cores, which is what a user has without this
+    93 % accuracy and for steps long enough to profit from parallelism, and is short enough for three rounds (of fewer
+    plans if slower). One process runs with one thread and with all cores, which is what a user has without this
     library. The learning rate of plain SGD suits all strategies: with momentum 0.9 at 0.05, which suits lock-step,
     `asynchronous` and `downpour` learn nothing. ``quick``: one epoch on 1,000 images, and one round.
     """
@@ -59,7 +60,7 @@ def default(most: int | None = None, *, quick: bool = False) -> Study:
         plan={"threads": 1},
         grids=tuple(grids),
         repeats=1 if quick else 3,
-        limit_s=150,
+        budget_s=DEFAULT_S,
         evaluate="epoch",
     )
 

@@ -15,9 +15,10 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from manyhands.errors import BadInput
-from manyhands.studies.curves import Scale, default_target, last, reached_at, scale_of
+from manyhands.studies.curves import default_target, last, reached_at, scale_of
 from manyhands.studies.grouping import by_key
 from manyhands.studies.rows import Row, read
+from manyhands.studies.scales import Scale, final, first_scale
 from manyhands.task import Task
 
 #: Fields of a task that decide how much is learned from a sample.
@@ -36,8 +37,10 @@ class Reached:
 def samples_to_target(folder: str | os.PathLike[str], task: Task) -> Reached:
     """How many samples each plan of the study in ``folder`` needs to reach the target of ``task``.
 
-    The target is ``task.target_accuracy``; without one, what every run of one worker had at its end, less one point of
-    accuracy, or plus 2 % of a loss. Raises `BadInput` if the study has no such runs, or none that reached the target.
+    The target is ``task.target_accuracy``; without one, what every run of one worker had at its end, relaxed by one
+    point or 2 %, in the task's first metric if it has one (else see `scales`).
+
+    Raises `BadInput` if the study has no such runs, or none that reached the target.
     """
     asked = task.as_table()
     trained = [row for row in read(Path(folder)) if row.status == "done" and row.measure == "train" and row.measurement]
@@ -67,7 +70,7 @@ def samples_to_target(folder: str | os.PathLike[str], task: Task) -> Reached:
 def _target(rows: Sequence[Row], task: Task, folder: str | os.PathLike[str]) -> tuple[float, Scale]:
     if task.target_accuracy is not None:
         return task.target_accuracy, "test_accuracy"
-    scale = scale_of(rows)
+    scale = _asked_scale(rows, task, folder) or scale_of(rows)
     ends = [
         value
         for row in rows
@@ -79,6 +82,19 @@ def _target(rows: Sequence[Row], task: Task, folder: str | os.PathLike[str]) -> 
             "task a target_accuracy (--target-accuracy), or leave study out."
         )
     return default_target(ends, scale), scale
+
+
+def _asked_scale(rows: Sequence[Row], task: Task, folder: str | os.PathLike[str]) -> Scale | None:
+    """The task's first metric; None if it has none, or the same ones as the study."""
+    if not task.metrics or all(row.task.get("metrics") == task.as_table().get("metrics") for row in rows):
+        return None
+    scale = first_scale(task.metrics)
+    if all(final(row, scale) is None for row in rows):
+        raise BadInput(
+            f"{folder} did not measure {scale}: the task's first metric decides what counts as learned. Run the study "
+            "with the same --metrics, or leave them out here."
+        )
+    return scale
 
 
 def _task_of(row: Row) -> dict[str, object]:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import dataclasses
 import os
 import shlex
+import time
 from collections.abc import Iterable
 from dataclasses import dataclass
 from pathlib import Path
@@ -19,7 +20,8 @@ from rich.text import Text
 
 from manyhands.errors import BadInput, ManyhandsError
 from manyhands.studies import planned
-from manyhands.studies.analysis import Analysis
+from manyhands.studies.analysis import Analysis, Chart, Point, Series
+from manyhands.studies.budget import left_out
 from manyhands.studies.built_in import analyses
 from manyhands.studies.cell_summary import Line, summarize
 from manyhands.studies.grid import Study, parse
@@ -32,6 +34,8 @@ REPORT, FIGURES = "report.html", "figures"
 
 #: A terminal shows no table with more rows than this, about a screen.
 MOST_SHOWN = 40
+#: A report takes about as long as this many small charts: up to ten larger ones, and a margin.
+SMALL_CHARTS = 35
 
 
 @dataclass(frozen=True)
@@ -110,6 +114,7 @@ class StudyResult:
             "sentences": list(self.analysis.sentences),
             "verdicts": [dataclasses.asdict(verdict) for verdict in self.analysis.verdicts],
             "command": self.analysis.command,
+            "left_out": self.analysis.left_out,
             "tables": [dataclasses.asdict(listing) for listing in self.analysis.tables],
             "charts": [chart.name for chart in self.analysis.charts],
             "cells": [_plain(line) for line in self.summary],
@@ -118,7 +123,8 @@ class StudyResult:
 
     def _remarks(self) -> list[str]:
         recommended = [f"Recommended: {self.analysis.command}"] if self.analysis.command else []
-        return [*self.findings, *self.verdicts, *recommended]
+        missing = [self.analysis.left_out, f"To continue: {command(self.folder)}"] if self.analysis.left_out else []
+        return [*self.findings, *self.verdicts, *missing, *recommended]
 
 
 def result_of(study: Study, folder: Path, rows: Iterable[Row]) -> StudyResult:
@@ -132,6 +138,7 @@ def result_of(study: Study, folder: Path, rows: Iterable[Row]) -> StudyResult:
         analysis,
         charts=(*analysis.charts, *planned.prediction_charts(trained)),
         notes=(*analysis.notes, *planned.prediction_sentences(trained)),
+        left_out=left_out(study, own),
     )
     return StudyResult(study, folder, own, summary, analysis, table(summary))
 
@@ -172,6 +179,17 @@ def write_page(result: StudyResult) -> None:
         write(result.folder / FIGURES, f"{figure.name}.svg", figure.wide)
         write(result.folder / FIGURES, f"{figure.name}.csv", figure.csv)
     write(result.folder, REPORT, page)
+
+
+def report_s() -> float:
+    """The expected time of `write_page` on this machine as it is now, from drawing a small chart."""
+    from manyhands.studies.report import html
+
+    chart = Chart("trial", "", "x", "y", (Series("trial", tuple(Point(x, x) for x in range(5))),))
+    html.figures([chart])  # loads matplotlib and its fonts
+    began = time.monotonic()
+    html.figures([chart])
+    return SMALL_CHARTS * (time.monotonic() - began)
 
 
 def command(folder: Path, data_dir: str | os.PathLike[str] | None = None) -> str:

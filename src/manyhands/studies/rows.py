@@ -61,7 +61,7 @@ class Row:
     reason: str = ""
     traceback: str = ""
     disturbance: float | None = None  # calibration loop around this run / the study's quickest, see machine_noise
-    noisy: bool = False  # whether that exceeds the bound, even after a second attempt
+    noisy: bool = False  # whether other work disturbed it, even after a second attempt
     attempts: int = 1
     history: list[dict[str, Any]] = field(default_factory=list)  # see training.conclusion.record
     noise: dict[str, float] | None = None  # of a noise cell, see gradient_noise.Noise
@@ -71,6 +71,8 @@ class Row:
     simulated_on: str = ""  # the cluster of a simulated run, and the source of its costs
     engine: str | None = None  # as decided; None in rows older than engines
     measurement: Measurement | None = field(default=None)
+    contention: float | None = None  # 1 on free cores, 2 on shared ones, see machine_noise; None in older rows
+    higher_is_better: dict[str, bool] = field(default_factory=dict)  # for each of the task's metrics, in its order
 
     def as_dict(self) -> dict[str, Any]:
         """Plain values, ready for JSON."""

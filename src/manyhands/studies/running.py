@@ -17,19 +17,22 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from datetime import datetime
 from pathlib import Path
+from typing import Any
 
 from rich.console import Console
 
 from manyhands import verbs
 from manyhands.cluster.this_processor import processor
 from manyhands.errors import BadInput
+from manyhands.number_checks import is_positive
 from manyhands.studies import simulating
+from manyhands.studies.budget import Budget, OutOfTime
 from manyhands.studies.grid import Cell, Study, Value
 from manyhands.studies.grouping import by_key
 from manyhands.studies.lookup import find
 from manyhands.studies.machine_noise import Calibration, watched_cores
-from manyhands.studies.planned import decide, names, predict_all
-from manyhands.studies.reporting import StudyResult, command, result_of, write_page
+from manyhands.studies.planned import Planned, decide, names, predict_all
+from manyhands.studies.reporting import StudyResult, command, report_s, result_of, write_page
 from manyhands.studies.rows import Row, Rows, finished
 from manyhands.studies.single_run import Runner
 from manyhands.studies.study_progress import StudyProgress
@@ -57,6 +60,8 @@ def run(
     simulate: str | None = None,
     cluster: str | os.PathLike[str] | None = None,
     trace: bool = False,
+    budget_s: float | None = None,
+    spent_s: float = 0.0,
 ) -> StudyResult:
     """Run every plan of a study, and keep rows and report in a folder.
 
@@ -68,18 +73,27 @@ def run(
     - ``again``: run everything again; a new row replaces the old one unless it failed.
     - ``workers``: the largest number of workers.
     - ``repeats``: replaces the study's own number; a grid that sets its own keeps that.
-    - ``quick``: the short form of a built-in study.
+    - ``quick``: the short form of a built-in study, with a budget of 60 s.
     - ``task``: replaces the study's ``[task]``, key by key.
     - ``console``: gets a progress bar, or a line for each run if it is no terminal.
     - ``predict``: predict each plan's step before it runs (`planned`).
     - ``simulate``: e.g. ``"2..1024"``: continue with so many simulated workers on ``cluster`` (`simulating`).
     - ``trace``: write ``trace.json`` into each run's folder.
+    - ``budget_s``: end in this time, with fewer cells if necessary (`budget`); ``spent_s`` of it are already used.
 
     Ctrl-C writes a report of the rows so far and passes through. Raises `BadInput` if the study cannot be read or its
     folder cannot be written.
     """
+    began = time.monotonic() - spent_s
     study = asked(
-        name_or_file, workers=workers, repeats=repeats, quick=quick, task=task, simulate=simulate, cluster=cluster
+        name_or_file,
+        workers=workers,
+        repeats=repeats,
+        quick=quick,
+        task=task,
+        simulate=simulate,
+        cluster=cluster,
+        budget_s=budget_s,
     )
     if trace and study.keep != "runs":
         raise BadInput(
@@ -96,7 +110,14 @@ def run(
     with Rows(folder, study) as rows:
         try:
             with _without_repeated_notes():
-                _measure(rows, Runner(study, folder, data_dir, trace), again=again, console=console, predicts=predict)
+                _measure(
+                    rows,
+                    Runner(study, folder, data_dir, trace),
+                    again=again,
+                    console=console,
+                    predicts=predict,
+                    began=began,
+                )
             for row in simulating.rows(study, rows.all(), data_dir=data_dir):
                 rows.add(row)
         except KeyboardInterrupt:
@@ -117,9 +138,14 @@ def asked(
     task: Mapping[str, Value] | None = None,
     simulate: str | None = None,
     cluster: str | os.PathLike[str] | None = None,
+    budget_s: float | None = None,
 ) -> Study:
     """The study that `run` would run with these arguments."""
     study = find(name_or_file, workers=workers, quick=quick, task=task)
+    if budget_s is not None:
+        if not is_positive(budget_s):
+            raise BadInput(f"budget_s={budget_s!r}: it must be a positive number of seconds. E.g. --budget 300.")
+        study = dataclasses.replace(study, budget_s=budget_s, limit_s=None)
     if simulate is not None:
         study = simulating.extended(study, simulate, "" if cluster is None else os.fspath(cluster))
     elif cluster is not None:
@@ -162,7 +188,7 @@ def order(cells: Sequence[Cell]) -> Iterator[tuple[int, Cell]]:
     return ((repeat, cell) for repeat in range(1, most + 1) for cell in cells if repeat <= cell.repeats)
 
 
-def _measure(rows: Rows, runner: Runner, *, again: bool, console: Console | None, predicts: bool) -> None:
+def _measure(rows: Rows, runner: Runner, *, again: bool, console: Console | None, predicts: bool, began: float) -> None:
     """Check every cell, then predict and run those that are valid and have no finished row."""
     cells = [cell for cell in runner.study.cells() if cell.measure != "simulate"]
     decided = {cell.id: decide(cell) for cell in cells}
@@ -175,14 +201,16 @@ def _measure(rows: Rows, runner: Runner, *, again: bool, console: Console | None
     remaining = [(repeat, cell) for repeat, cell in runs if (cell.id, repeat) not in done]
     if not remaining:
         return
-    to_predict = [decided[cell.id] for _, cell in remaining if cell.measure == "train" and cell.timed]
-    predicted = predict_all(to_predict, before, data_dir=runner.data_dir) if predicts else {}
+    predicted = predict_all((), before) if predicts else {}
     data_before = by_key((_data_name(row), row.measurement.data) for row in before if row.measurement)
     quickest = f"calibration loop on {watched_cores()} cores of {processor()}, s"
     calibration = Calibration(quickest_s=rows.recall(quickest))
-    rounds = Rounds(runner.study.limit_s)
-    with StudyProgress([cell.id for _, cell in remaining], console) as progress:
-        for repeat, cell in remaining:
+    budget_s = runner.study.budget_s
+    rounds = Rounds(None if budget_s else runner.study.limit_s)
+    left_s = None if budget_s is None else budget_s - min(report_s(), budget_s / 3) - (time.monotonic() - began)
+    budget = Budget(left_s)
+    with StudyProgress([cell.id for _, cell in remaining], console, left_s) as progress:
+        for repeat, cell in budget.runs(remaining) if budget_s else remaining:
             if not rounds.may_run(repeat):
                 log.warning(
                     "repeat %d would end after the study's limit of %g s and is left out. To measure it too: %s",
@@ -193,13 +221,27 @@ def _measure(rows: Rows, runner: Runner, *, again: bool, console: Console | None
                 break
             run_name = f"{plan_names[cell.id]}, repeat {repeat}"
             progress.starts(run_name)
-            row = dataclasses.replace(runner.run(decided[cell.id], repeat, calibration), **predicted.get(cell.id, {}))
+            if predicts and cell.measure == "train" and cell.timed and cell.id not in predicted:
+                predicted |= _predicted(decided[cell.id], runner, budget)
+            try:
+                row = runner.run(decided[cell.id], repeat, calibration, budget)
+            except OutOfTime:
+                log.warning("%s was stopped: it took too much of the study's budget.", run_name)
+                continue
+            row = dataclasses.replace(row, **predicted.get(cell.id, {}))
             _check_data(row, data_before.get(_data_name(row), ()), rows.folder)
             rows.add(row)
             rows.remember(quickest, calibration.quickest_s)
             progress.ends(run_name, row)
             if row.status != "done" and (row.cell, row.repeat) in measured:
                 log.warning("%s %s, and its earlier measurement is kept: %s", run_name, row.status, row.reason)
+
+
+def _predicted(planned: Planned, runner: Runner, budget: Budget) -> dict[str, dict[str, Any]]:
+    if not budget.allows_extra(budget.expected_s(planned.cell)):
+        return {planned.cell.id: {"unpredicted": "the study's budget had no time for it"}}
+    with budget.extra():
+        return predict_all([planned], (), data_dir=runner.data_dir)
 
 
 def _data_name(row: Row) -> str:

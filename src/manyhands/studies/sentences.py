@@ -8,11 +8,13 @@ from collections.abc import Sequence
 from manyhands.contract import StepParts
 from manyhands.errors import BadInput
 from manyhands.plan import strategy_from
+from manyhands.studies import headlines
 from manyhands.studies.cell_summary import Line
 from manyhands.studies.contenders import ALIKE, NOISY, Contender, Ratio, by_task, plan_of, useless
 from manyhands.studies.curves import no_worse, tested
 from manyhands.studies.grouping import by_key
-from manyhands.studies.words import counted, percent
+from manyhands.studies.scales import ACCURACY, name_of, result_in_words, signed, value_text
+from manyhands.studies.words import counted
 
 #: An efficiency below this is worth a sentence.
 EFFICIENT = 0.5
@@ -35,28 +37,27 @@ def surprises(lines: Sequence[Line]) -> list[str]:
 
 def learning(lines: Sequence[Line]) -> list[str]:
     """Whether plans learn as much as one worker does."""
-    known = [line for line in lines if line.accuracy is not None]
-    if not known:
+    scale = next((line.scale for line in lines if line.scale), None)
+    if scale is None:
         return ["It is not known what was learned: no run was evaluated."] if any(x.measured for x in lines) else []
-    compared = [line for line in known if line.base is not None and line.base.accuracy is not None]
-    less = [line for line in compared if _learns_less(line)]
-    if less:
-        worst = min(less, key=lambda x: (x.accuracy or 0.0) - (x.base.accuracy or 0.0 if x.base else 0.0))
-        base = worst.base.accuracy if worst.base else None
+    compared = [line for line in lines if _results(line)]
+    if less := [line for line in compared if _learns_less(line)]:
+        worst = max(less, key=_shortfall)
         return [
             f"{counted(len(less), 'plan')} of {len(compared)} learn{'s' if len(less) == 1 else ''} less than one "
-            f"worker, {worst.name} least: {percent(worst.accuracy)} accuracy against {percent(base)}."
+            f"worker, {worst.name} least: {_against_base(worst)}."
         ]
-    low, high = (percent(pick(x.accuracy or 0.0 for x in known)) for pick in (min, max))
+    results = [line.result for line in lines if line.scale == scale and line.result is not None]
+    low, high = (value_text(pick(results), scale) for pick in (min, max))
+    ends = f"{name_of(scale)} at the end is " + (low if low == high else f"{low} to {high}")
     if not compared:
-        return [f"The accuracy at the end is {low} to {high}; there is no single worker to compare with."]
-    accuracy = low if low == high else f"{low} to {high}"
-    return [f"Every plan learns as much as one worker: the accuracy at the end is {accuracy}."]
+        return [f"The {ends}; there is no single worker to compare with."]
+    return [f"Every plan learns as much as one worker: the {ends}."]
 
 
 def limits(of: Contender | None) -> list[str]:
     """The largest part of a plan's step, and the shares of the others."""
-    if of is None:
+    if of is None or of.disturbed:
         return []
     step = of.parts_s
     shares = {
@@ -80,10 +81,14 @@ def trust(lines: Sequence[Line]) -> list[str]:
     runs, noisy = sum(line.repeats for line in done), sum(line.noisy for line in done)
     cores = max(line.cores for line in done)
     parts = [_repeats(done)]
+    slowest = max((line.disturbance or 1.0 for line in done if not line.noisy), default=1.0)
+    if slowest > NOISY:
+        parts.append(f"the machine's own speed varied by {slowest:.1f}×, which widens the ranges")
     if noisy:
-        parts.append(
-            f"{noisy} of {runs} runs were disturbed by other work, also when repeated, and their times are uncertain"
-        )
+        parts.append(f"{noisy} of {runs} runs were disturbed by other work, and their times are uncertain")
+    engines = sorted({line.engine for line in done if line.engine and "engine" not in line.cell.plan})
+    if len(engines) > 1:
+        parts.append(f"plans chose different engines ({', '.join(engines)}), which is part of their speed")
     worst = max(done, key=_noise)
     if _noise(worst) > NOISY:
         parts.append(f"repeats differ by up to {_noise(worst):.1f}× ({worst.name})")
@@ -143,41 +148,51 @@ def _brief(line: Line) -> str:
 
 def _fastest(plans: Sequence[Contender]) -> list[str]:
     able = [plan for plan in plans if not plan.oversubscribed and plan.speeds and not _learns_less(*plan.lines)]
-    single = max((plan for plan in able if plan.alone), key=lambda plan: plan.samples_per_s, default=None)
-    many = sorted((plan for plan in able if not plan.alone), key=lambda plan: -plan.samples_per_s)
-    if single is None or len(able) == 1:
+    singles, many = ([plan for plan in able if plan.alone == alone] for alone in (True, False))
+    if not singles or len(able) == 1:
         return []
+    single = max(singles, key=lambda plan: (not plan.disturbed, plan.samples_per_s))
     if not many:
-        return [f"Nothing here is faster than {single.name}."]
-    best, others = many[0], many[1:]
-    gain = best.speed_over(single, plans=len(many))
-    if gain is None:
+        return [_no_ranking(headlines.DISTURBED) if single.disturbed else f"Nothing here is faster than {single.name}."]
+    gains = [(plan, gain) for plan in many if (gain := plan.speed_over(single, plans=len(many)))]
+    if not gains:
         return []
-    if useless(gain):
-        text = f"{best.name} trains on {gain.value:.2f}× as many samples a second as {single.name}"
-        return [f"{text}, but its {gain.over} differ too much to be sure; more repeats (--repeats) would help."]
+    (best, gain), *others = sorted(gains, key=lambda pair: (pair[1].disturbed, -pair[1].value))
+    if objection := headlines.objection(gain, best.cores):
+        return [_no_ranking(objection)]
+    ranked = [plan for plan, other in others if not other.disturbed]
+    aside = len(others) - len(ranked) + sum(plan.disturbed for plan in singles if plan is not single)
+    return [_ranking(best, single, gain, ranked) + headlines.unranked(aside)]
+
+
+def _no_ranking(objection: str) -> str:
+    return f"These runs do not show which plan is fastest: {objection}. {headlines.AGAIN}"
+
+
+def _ranking(best: Contender, single: Contender, gain: Ratio, others: Sequence[Contender]) -> str:
+    times = headlines.times(gain, best.cores, interval=not useless(gain))
+    if useless(gain) or (_alike(gain) and max(*gain.drift, gain.value, 1 / gain.value) > NOISY):
+        why = "the machine's speed varied" if max(gain.drift) > 1 else f"its {gain.over} differ"
+        text = f"{best.name} trains on {times} as many samples a second as {single.name}"
+        return f"{text}, but {why} too much to be sure; more repeats (--repeats) would help."
     if _alike(gain):
-        return [f"{best.name} and {single.name} are equally fast: {_gain_text(gain)} in samples a second."]
+        return f"{best.name} and {single.name} are equally fast: {times} in samples a second."
     if gain.value < 1:
-        return [f"Nothing here is faster than {single.name}: {best.name} is {_gain_text(gain)} as fast."]
-    text = f"Fastest: {best.name}, {_gain_text(gain)} as fast as {single.name}"
-    accuracy = statistics.fmean(best.accuracies.values()) if best.accuracies else None
-    text += f", {percent(accuracy)} accuracy" if accuracy is not None else ""
+        return f"Nothing here is faster than {single.name}: {best.name} is {times} as fast."
+    text = f"Fastest: {best.name}, {times} as fast as {single.name}"
+    if scale := best.lines[0].scale:
+        text += f", {result_in_words(statistics.fmean(best.finals(scale).values()), scale)}"
     same = [plan.name for plan in others if (other_gain := best.speed_over(plan)) is not None and _alike(other_gain)]
     if same:
         text += f"; {same[0] if len(same) == 1 else counted(len(same), 'other plan')} "
         text += "is as fast" if len(same) == 1 else "are as fast"
-    return [f"{text}."]
+    return f"{text}."
 
 
 def _alike(gain: Ratio) -> bool:
     """Whether there is no clear difference: the interval contains 1, or, without one, the ratio is near 1."""
     within = gain.contains(1.0)
     return abs(gain.value - 1) <= ALIKE if within is None else within
-
-
-def _gain_text(gain: Ratio) -> str:
-    return f"{gain.value:.2f}×" + (f" [{gain.low:.2f} … {gain.high:.2f}]" if gain.ends else "")
 
 
 def _sentences(line: Line) -> list[str]:
@@ -188,11 +203,10 @@ def _sentences(line: Line) -> list[str]:
         runs = line.failures + line.repeats
         sentences.append(f"{line.name} failed in {line.failures} of {runs} runs: {line.reason}")
     if _learns_less(line):
-        base = line.base.accuracy if line.base else None
-        sentences.append(
-            f"{line.name} learns less: {percent(line.accuracy)} accuracy against {percent(base)} of one worker."
-        )
+        sentences.append(f"{line.name} learns less: {_against_base(line)} of one worker.")
     if line.base is None or line.speed_up is None or line.efficiency is None or line.cores_used == 1:
+        return sentences
+    if any(2 * x.noisy >= x.repeats for x in (line, line.base)):
         return sentences
     if line.speed_up < 1 - ALIKE:
         threads = counted(line.base.threads or 1, "thread")
@@ -240,17 +254,30 @@ def _whole_batch(line: Line) -> bool:
         return False
 
 
+def _results(line: Line) -> tuple[float, float] | None:
+    """What the line and its base have learned, if both are known on one scale."""
+    if line.result is None or line.base is None or line.base.result is None or line.scale != line.base.scale:
+        return None
+    return line.result, line.base.result
+
+
+def _shortfall(line: Line) -> float:
+    own, base = _results(line) or (0.0, 0.0)
+    return signed(line.scale, base - own)
+
+
+def _against_base(line: Line) -> str:
+    own, base = _results(line) or (0.0, 0.0)
+    return f"{result_in_words(own, line.scale or ACCURACY)} against {value_text(base, line.scale)}"
+
+
 def _learns_less(*lines: Line) -> bool:
-    """Whether the mean accuracy of the lines is below that of their bases by more than chance explains."""
-    known = [
-        (line.accuracy, line.base.accuracy)
-        for line in lines
-        if line.accuracy is not None and line.base is not None and line.base.accuracy is not None
-    ]
+    """Whether the mean result of the lines is worse than that of their bases by more than chance explains."""
+    known = [results for line in lines if (results := _results(line))]
     if not known:
         return False
     own, base = (statistics.fmean(values) for values in zip(*known, strict=True))
-    return not no_worse(own, base, "test_accuracy", tested(lines[0]))
+    return not no_worse(own, base, lines[0].scale or ACCURACY, tested(lines[0]))
 
 
 def _noise(line: Line) -> float:

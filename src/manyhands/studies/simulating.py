@@ -157,6 +157,7 @@ class Simulator:
         source = f"{cluster.name}; a step of one worker, {in_ms(base.step_s.median)} ms measured"
         if share != base_batch:
             source += f", is {in_ms(compute_s + update_s)} ms on its share of {share}"
+        source += "".join(f"; {text}" for text in simulation.approximations)
         # The engine is the one that the step was measured with.
         decided = dataclasses.replace(simulation.plan, engine=base.engine or EAGER)
         return decided, {"measurement": simulation.summary, "simulated_on": source}

@@ -11,7 +11,7 @@ import shutil
 import socket
 import time
 import traceback
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from pathlib import Path
@@ -20,14 +20,17 @@ from typing import Any
 from manyhands import verbs
 from manyhands.cluster.this_processor import processor
 from manyhands.communication import futex
+from manyhands.communication.transports import ALONE
 from manyhands.errors import BadInput, WorkerFailed
 from manyhands.plan import Plan
 from manyhands.plan.engines import AUTO
 from manyhands.studies import gradient_noise
+from manyhands.studies.budget import Budget, OutOfTime
 from manyhands.studies.grid import Study
-from manyhands.studies.machine_noise import BOUND, Calibration, load_average
+from manyhands.studies.machine_noise import BOUND, SLOWEST, Calibration, load_average
 from manyhands.studies.planned import Planned
 from manyhands.studies.rows import Row, lost
+from manyhands.studies.scales import directions
 
 log = logging.getLogger(__name__)
 
@@ -81,34 +84,47 @@ class Runner:
     data_dir: str | os.PathLike[str] | None
     trace: bool
 
-    def run(self, planned: Planned, repeat: int, calibration: Calibration) -> Row:
+    def run(self, planned: Planned, repeat: int, calibration: Calibration, budget: Budget | None = None) -> Row:
         """Run a cell between two calibrations. After a disturbance, run it again and keep the less disturbed row.
 
-        Runs whose times are not used, and measurements of noise, are not calibrated.
+        Runs whose times are not used, and measurements of noise, are not calibrated. A second attempt needs time in the
+        ``budget``. Raises `OutOfTime` if the budget ended the run.
         """
+        budget = budget or Budget(None)
         if planned.cell.measure == "noise":
             return record(self.study, planned, repeat, self._measure_noise)
 
         def once(out: Path | None) -> Row:
             calibration.begins()
-            return dataclasses.replace(self.train(planned, repeat, out), disturbance=calibration.ends())
+            # Threads that wait for each other on busy cores can be many times slower than any run before. Only one
+            # process is watched: a callback would make several workers meet, and change their times.
+            _, plan = planned.decided()
+            deadline = budget.deadline() if plan.workers == 1 and plan.threads > 1 and plan.transport == ALONE else None
+            row = self.train(planned, repeat, out, [deadline] if deadline else [])
+            if deadline and deadline.passed():
+                raise OutOfTime
+            row = dataclasses.replace(row, disturbance=calibration.ends(), contention=calibration.contention)
+            return dataclasses.replace(row, noisy=row.status == "done" and _disturbance(row) > 1)
 
         run_folder = RunFolder(self.folder, f"{planned.cell.id}-{repeat}") if self.study.keep == "runs" else None
         out = run_folder.begin() if run_folder else None
         first = once(out) if planned.cell.timed else self.train(planned, repeat, out)
-        if first.status != "done" or _disturbance(first) <= BOUND:
+        if not first.noisy or not budget.allows_extra(first.seconds):
             return first
-        done = [row for row in (first, once(run_folder.again() if run_folder else None)) if row.status == "done"]
+        attempts = [first]
+        with budget.extra(), contextlib.suppress(OutOfTime):
+            attempts.append(once(run_folder.again() if run_folder else None))
+        done = [row for row in attempts if row.status == "done"]
         better = min(done, key=_disturbance)
         if run_folder:
             run_folder.keep(first=better is first)
-        return dataclasses.replace(better, attempts=2, noisy=_disturbance(better) > BOUND)
+        return dataclasses.replace(better, attempts=2)
 
-    def train(self, planned: Planned, repeat: int, out: Path | None = None) -> Row:
+    def train(self, planned: Planned, repeat: int, out: Path | None = None, callbacks: Sequence[Any] = ()) -> Row:
         """Train once. A cell that is refused gives its row at once."""
-        return record(self.study, planned, repeat, functools.partial(self._train, out=out))
+        return record(self.study, planned, repeat, functools.partial(self._train, out=out, callbacks=callbacks))
 
-    def _train(self, planned: Planned, out: Path | None) -> Outcome:
+    def _train(self, planned: Planned, out: Path | None, callbacks: Sequence[Any]) -> Outcome:
         try:
             result = verbs.train(
                 *planned.decided(),
@@ -118,12 +134,14 @@ class Runner:
                 checkpoint="end",
                 keep=1,
                 progress=False,
+                callbacks=callbacks,
                 trace=out / TRACE if self.trace and out is not None else None,
             )
         except verbs.LastCheckpointNotWritten as e:
             log.warning("%s", e)
             result = e.result
-        return result.plan, {"measurement": result.summary, "history": result.history}
+        higher = directions(planned.decided()[0].metrics, result.summary.metrics if result.summary else ())
+        return result.plan, {"measurement": result.summary, "history": result.history, "higher_is_better": higher}
 
     def _measure_noise(self, planned: Planned) -> Outcome:
         task, plan = planned.decided()
@@ -131,7 +149,8 @@ class Runner:
 
 
 def _disturbance(row: Row) -> float:
-    return row.disturbance or 0.0
+    """The larger of contention and disturbance, each over its bound."""
+    return max((row.contention or 0.0) / BOUND, (row.disturbance or 0.0) / SLOWEST)
 
 
 @dataclass(frozen=True)

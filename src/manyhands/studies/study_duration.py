@@ -17,9 +17,10 @@ disturbance, and none ends early at its target.
 from __future__ import annotations
 
 import dataclasses
+import itertools
 import os
 import time
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -29,6 +30,7 @@ from manyhands.communication.transports import ALONE
 from manyhands.errors import BadInput, ManyhandsError
 from manyhands.plan import Plan
 from manyhands.studies import doctor, gradient_noise, simulating
+from manyhands.studies.budget import Budget
 from manyhands.studies.grid import Cell, Study
 from manyhands.studies.grouping import by_key, group_by
 from manyhands.studies.machine_noise import load_average
@@ -147,13 +149,13 @@ class DryRun:
             lines += [f"  {cell_names[expected.cell.id]:<{width}}  {expected}" for expected in cells]
         refused = sum(bool(expected.refused) for expected in self.cells)
         untimed = sum(bool(expected.untimed) for expected in self.cells)
-        limit = f"the study's limit of {self.study.limit_s or 0:g} s"
+        limit = f"the study's limit of {self.study.budget_s or self.study.limit_s or 0:g} s"
         notes = {
             f"{counted(refused, 'cell')} refused, for the reason beside the name.": refused,
             f"{counted(self.done, 'run')} done already.": self.done,
             f"{counted(self.left_out, 'run')} left out, as they would end after {limit}.": self.left_out,
             f"The first round alone takes {_duration(self.first_round_s)}, longer than {limit}: every plan is measured "
-            "once, whatever the limit.": self.study.limit_s is not None and self.first_round_s > self.study.limit_s,
+            "once, whatever the limit.": not self.study.budget_s and 0 < (self.study.limit_s or 0) < self.first_round_s,
             f"{counted(untimed, 'cell')} could not be timed and counted as 0 s.": untimed,
             f"The machine is busy: load average {self.load_average:.1f} on {counted(self.cores, 'core')}. Disturbed "
             "runs are repeated, so the study may take twice as long.": self.load_average > self.cores,
@@ -176,8 +178,13 @@ def estimate(
     all_runs = list(order([expected.cell for expected in cells if not expected.refused]))
     todo = [(repeat, cell) for repeat, cell in all_runs if (cell.id, repeat) not in done]
     clock = timings.first_start_s if todo else 0.0
-    rounds, runs, first_round_s = Rounds(study.limit_s, lambda: clock), 0, 0.0
-    for repeat, cell in todo:
+    rounds, runs, first_round_s = Rounds(None if study.budget_s else study.limit_s, lambda: clock), 0, 0.0
+    chosen: Iterable[tuple[int, Cell]] = todo
+    if study.budget_s:
+        simulated = [run for run in todo if run[1].measure == "simulate"]
+        budget = Budget(study.budget_s - clock, lambda: clock)
+        chosen = itertools.chain(budget.runs([run for run in todo if run not in simulated]), simulated)
+    for repeat, cell in chosen:
         if not rounds.may_run(repeat):
             break
         clock += seconds[cell.id]

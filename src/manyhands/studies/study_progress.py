@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import statistics
 import time
 from collections import Counter
@@ -19,11 +20,14 @@ from manyhands.studies.rows import Row
 class TimeLeft:
     """Estimates the time left: a run takes as long as its cell took so far, or as the mean cell if it is new."""
 
-    def __init__(self, cells: Sequence[str], clock: Callable[[], float] = time.monotonic) -> None:
+    def __init__(
+        self, cells: Sequence[str], clock: Callable[[], float] = time.monotonic, most_s: float | None = None
+    ) -> None:
         self._left = Counter(cells)
         self._took: dict[str, list[float]] = {}
         self._clock = clock
         self._began = clock()
+        self._end = math.inf if most_s is None else self._began + most_s
 
     def starts(self) -> None:
         """Call when a run begins."""
@@ -42,7 +46,7 @@ class TimeLeft:
         means = {cell: statistics.fmean(times) for cell, times in self._took.items()}
         other = statistics.fmean(means.values())
         total = sum(n_runs * means.get(cell, other) for cell, n_runs in self._left.items())
-        return max(0.0, total - (self._clock() - self._began))
+        return max(0.0, min(self._began + total, self._end) - self._clock())
 
 
 class _Left(ProgressColumn):
@@ -61,9 +65,9 @@ class _Left(ProgressColumn):
 class StudyProgress:
     """Prints progress before and after each run; ``cells`` has one entry per run. A context manager."""
 
-    def __init__(self, cells: Sequence[str], console: Console | None) -> None:
+    def __init__(self, cells: Sequence[str], console: Console | None, most_s: float | None = None) -> None:
         self._runs, self._ended, self._failed = len(cells), 0, 0
-        self._left = TimeLeft(cells)
+        self._left = TimeLeft(cells, most_s=most_s)
         self._console = console
         self._bar: Bar | None = None
         if console is not None and console.is_terminal and not console.is_dumb_terminal:
@@ -115,5 +119,5 @@ def _outcome(row: Row) -> str:
         return f"{row.status}: {row.reason.splitlines()[0] if row.reason else ''}"
     m = row.measurement
     accuracy = f", {100 * m.test_accuracy:.1f} % accuracy" if m.test_accuracy is not None else ""
-    disturbance = f", machine {row.disturbance:.1f} times slower than at best" if row.noisy and row.disturbance else ""
+    disturbance = ", disturbed by other work" if row.noisy else ""
     return f"{1e3 * m.step_s.median:.3g} ms a step{accuracy}{disturbance} {duration}"

@@ -12,6 +12,7 @@ from rich.text import Text
 
 from manyhands.studies.analysis import Listing
 from manyhands.studies.cell_summary import Line, family
+from manyhands.studies.scales import LOSS
 from manyhands.studies.words import NONE, counted, in_bytes, in_ms, or_none, percent
 
 _SHOWN = ("plan.strategy", "plan.workers", "plan.transport")  # factors that always have a column
@@ -104,6 +105,7 @@ def table(lines: Sequence[Line]) -> Table:
     compressed = any(line.compression_s is not None for line in lines)
     predicted = any(line.predicted_step_s is not None for line in lines)
     metrics = dict.fromkeys(name for line in lines for name in line.metrics if name != "accuracy")
+    classes = any(line.accuracy is not None for line in lines) or not any(line.scale for line in lines)
     columns: list[tuple[str, Callable[[Line], str]]] = [
         ("strategy", lambda line: line.strategy),
         ("workers", lambda line: or_none(line.workers or line.cell.plan.get("workers"))),
@@ -114,7 +116,8 @@ def table(lines: Sequence[Line]) -> Table:
         ("samples/s", lambda line: or_none(line.samples_per_s, "{:,.0f}")),
         ("speed-up", lambda line: or_none(line.speed_up, "{:.2f}×")),
         ("efficiency", lambda line: NONE if line.efficiency is None else f"{100 * line.efficiency:.0f} %"),
-        ("accuracy", lambda line: percent(line.accuracy)),
+        *([("accuracy", lambda line: percent(line.accuracy))] if classes else []),
+        *([("test loss", _test_loss)] if any(line.scale == LOSS for line in lines) else []),
         *((name, lambda line, name=name: or_none(line.metrics.get(name), "{:.4g}")) for name in metrics),
         ("sent/step", lambda line: in_bytes(line.sent_B_per_step)),
         ("sent/sample", lambda line: in_bytes(line.sent_B_per_sample)),
@@ -137,6 +140,10 @@ def _varying(lines: Sequence[Line]) -> list[str]:
 def _factor(line: Line, factor: str) -> str:
     decided = {"plan.threads": line.threads, "plan.engine": line.engine}.get(factor)
     return or_none(line.cell.value(factor) if decided is None else decided)
+
+
+def _test_loss(line: Line) -> str:
+    return or_none(line.result if line.scale == LOSS else None, "{:.4g}")
 
 
 def _step(line: Line) -> str:
@@ -178,10 +185,7 @@ def _remarks(lines: Sequence[Line]) -> tuple[str, ...]:
             "Predicted: the time of a step as predicted before the run, ± its error bar (and the actual error)."
         )
     if any(line.noisy for line in lines):
-        remarks.append(
-            "Disturbed: cores were busy with other work, also when the run was repeated; ratios leave out such runs if "
-            "two others remain."
-        )
+        remarks.append("Disturbed: cores were busy with other work; ratios leave out such runs if two others remain.")
     compared = [line for line in lines if line.base is not None]
     if compared:
         method = ", median of each round's ratio" if repeats > 1 else ""

@@ -17,10 +17,11 @@ from manyhands.studies.analysis import Analysis, Chart, Listing, Point, Role, Se
 from manyhands.studies.cell_summary import Line
 from manyhands.studies.charts import slug
 from manyhands.studies.compression.settings import SETTINGS
-from manyhands.studies.curves import AXES, Scale, crossing, mean_curve, scale_of
+from manyhands.studies.curves import crossing, mean_curve, scale_of
 from manyhands.studies.grid import Study
 from manyhands.studies.grouping import by_key
 from manyhands.studies.rows import Row
+from manyhands.studies.scales import IN_POINTS, Scale, axis_of, name_of, signed
 from manyhands.studies.sentences import trust, wrong
 from manyhands.studies.words import NONE, in_bytes, in_ms
 
@@ -96,11 +97,11 @@ def analyse(study: Study, rows: Sequence[Row], lines: Sequence[Line]) -> Analysi
 
 
 def _scale(lines: Sequence[Line], rows: Sequence[Row]) -> Scale | None:
-    """Accuracy or test loss, as `SETTINGS` judges the task."""
+    """The task's own metric; else accuracy or test loss, as `SETTINGS` judges the task."""
     cells = {line.cell.id for line in lines}
     scale = scale_of(row for row in rows if row.cell in cells)
     by_loss = lines[0].cell.task.get("model") == SETTINGS["gpt"].task["model"]
-    return "test_loss" if scale is not None and by_loss else scale
+    return "test_loss" if scale is not None and by_loss and "metrics" not in lines[0].cell.task else scale
 
 
 def _runs(lines: Sequence[Line], rows: Sequence[Row], scale: Scale) -> list[Run]:
@@ -132,11 +133,12 @@ def _difference(run: Run, dense: Sequence[Run], scale: Scale) -> tuple[float, bo
 
     The dense run is that of the same optimizer, or the first.
     """
-    bases = {s.compress: s.base for s in SETTINGS["gpt" if scale == "test_loss" else "cnn"].schemes}
+    text = run.line.cell.task.get("model") == SETTINGS["gpt"].task["model"]
+    bases = {s.compress: s.base for s in SETTINGS["gpt" if text else "cnn"].schemes}
     optimizer = bases.get(run.compress, run.optimizer)
     base = next((dense_run for dense_run in dense if dense_run.optimizer == optimizer), dense[0]).last
-    difference = run.last - base if scale == "test_accuracy" else 1 - run.last / base
-    return difference, difference >= -(POINTS if scale == "test_accuracy" else LOSS_SHARE)
+    difference = signed(scale, run.last - base) / (1.0 if scale in IN_POINTS else abs(base) or 1.0)
+    return difference, difference >= -(POINTS if scale in IN_POINTS else LOSS_SHARE)
 
 
 def _sentences(task: str, runs: Sequence[Run], dense: Sequence[Run], scale: Scale) -> list[str]:
@@ -150,16 +152,18 @@ def _sentences(task: str, runs: Sequence[Run], dense: Sequence[Run], scale: Scal
         least = min(good, key=lambda run: run.sent_B)
         fewer = dense[0].sent_B / least.sent_B if least.sent_B else float("inf")
         quickest = min(good, key=lambda run: run.on(LINK))
-        sentences.append(
-            f"Of these {least.compress} sends least, {fewer:,.3g} times fewer bytes; on {LINK_NAME} a step would be "
-            f"quickest with {quickest.compress}, as computed: {in_ms(quickest.on(LINK))} ms against "
-            f"{in_ms(dense[0].on(LINK))} ms dense."
+        speed = (
+            f"on {LINK_NAME} a step would be quickest with {quickest.compress}, as computed: "
+            f"{in_ms(quickest.on(LINK))} ms against {in_ms(dense[0].on(LINK))} ms dense"
         )
+        if any(run.line.noisy for run in (dense[0], *good)):
+            speed = "which is quickest is not known, as other work disturbed the runs"
+        sentences.append(f"Of these {least.compress} sends least, {fewer:,.3g} times fewer bytes; {speed}.")
     return sentences
 
 
 def _listing(task: str, runs: Sequence[Run], dense: Sequence[Run], scale: Scale) -> Listing:
-    unit = "accuracy, %" if scale == "test_accuracy" else "test loss"
+    unit = "accuracy, %" if scale == "test_accuracy" else name_of(scale)
     head = ("scheme", unit, "against dense", "sent/step", "fewer bytes", "error", f"ms a step on {LINK_NAME}")
     body = []
     for run in runs:
@@ -177,7 +181,7 @@ def _listing(task: str, runs: Sequence[Run], dense: Sequence[Run], scale: Scale)
             )
         )
     note = (
-        f"All schemes see the same samples in the same order. Against dense: in points, or per cent of the test loss; "
+        f"All schemes see the same samples in the same order. Against dense: in points, or per cent of a loss; "
         f"above 0 is better. On {LINK_NAME}: computed, see the figures."
     )
     return Listing(task, head, tuple(body), note)
@@ -185,7 +189,7 @@ def _listing(task: str, runs: Sequence[Run], dense: Sequence[Run], scale: Scale)
 
 def _charts(task: str, family: str, runs: Sequence[Run], scale: Scale) -> Iterator[Chart]:
     """Learning against bytes, and against time on the link."""
-    goal, axis = f"{_tolerance(scale)} of dense exchange ({task})", AXES[scale][0]
+    goal, axis = f"{_tolerance(scale)} of dense exchange ({task})", axis_of(scale)[0]
     note = "All end after equal samples; further left is cheaper."
     series, first = _series(runs, scale, lambda run: run.sent_B / 1e6, "measured")
     title = f"{family.capitalize()}: {first} needs the fewest bytes to {goal}"
@@ -193,6 +197,8 @@ def _charts(task: str, family: str, runs: Sequence[Run], scale: Scale) -> Iterat
 
     series, first = _series(runs, scale, lambda run: run.on(LINK), "computed")
     title = f"{family.capitalize()}: on {LINK_NAME} {first} would be first at {goal}"
+    if any(run.line.noisy for run in runs):
+        title = f"{family.capitalize()} on {LINK_NAME}, from disturbed runs ({task})"
     note = (
         "Computed, not measured: computing, updating and compressing as measured on shared memory, with "
         f"{LINK.latency} a round and {LINK.bandwidth} of the link. {note}"
@@ -205,8 +211,8 @@ def _series(
     runs: Sequence[Run], scale: Scale, step_cost: Callable[[Run], float], role: Role
 ) -> tuple[tuple[Series, ...], str]:
     """Each scheme's learning against its cost, and the scheme that first comes close to dense exchange."""
-    _, unit = AXES[scale]
-    target = runs[0].last - POINTS if scale == "test_accuracy" else runs[0].last * (1 + LOSS_SHARE)
+    _, unit = axis_of(scale)
+    target = runs[0].last - signed(scale, POINTS if scale in IN_POINTS else LOSS_SHARE * abs(runs[0].last))
     series, reached = [], {}
     for run in runs:
         curve = [(step * step_cost(run), value) for step, value in run.curve]
@@ -218,4 +224,4 @@ def _series(
 
 
 def _tolerance(scale: Scale) -> str:
-    return f"{100 * POINTS:g} points" if scale == "test_accuracy" else f"{100 * LOSS_SHARE:g} % of the test loss"
+    return f"{100 * POINTS:g} points" if scale in IN_POINTS else f"{100 * LOSS_SHARE:g} % of the {name_of(scale)}"

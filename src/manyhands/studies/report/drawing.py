@@ -16,7 +16,19 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from manyhands.studies.analysis import Chart, Point, Series
-from manyhands.studies.report.picture import COLOURS, GREY, INK, PAPER, SIZE, SOFT, printable, settings, svg
+from manyhands.studies.report.picture import (
+    COLOURS,
+    GREY,
+    INK,
+    MORE_COLOURS,
+    PAPER,
+    SHADES,
+    SIZE,
+    SOFT,
+    printable,
+    settings,
+    svg,
+)
 from manyhands.studies.words import number
 
 if TYPE_CHECKING:
@@ -31,6 +43,7 @@ MANY = 16
 #: The largest value drawn; Matplotlib overflows somewhere beyond it, and below its inverse on a logarithmic axis.
 LARGEST = 1e100
 
+_PALETTE = (*COLOURS, *MORE_COLOURS)
 _MARKERS = "osD^vPX"
 _HATCHES = ("", "////", "\\\\\\\\", "----", "||||", "xxxx", "++++")
 _LINES = {"measured": "-", "ideal": "--", "fit": ":", "published": "-.", "simulated": "--", "computed": (0, (9, 3))}
@@ -40,7 +53,7 @@ _ROW, _LETTER = 1.6 * SIZE, 0.55 * SIZE
 def strategy_colours(strategies: Sequence[str]) -> dict[str, str]:
     """A colour for each strategy, the same in all charts; empty for a single strategy."""
     names = dict.fromkeys(strategies)
-    return {name: COLOURS[i % len(COLOURS)] for i, name in enumerate(names)} if len(names) > 1 else {}
+    return dict(zip(names, itertools.cycle(_PALETTE))) if len(names) > 1 else {}
 
 
 def draw(chart: Chart, *, width: float = WIDE, prefix: str = "", colours: Mapping[str, str] | None = None) -> str:
@@ -50,7 +63,9 @@ def draw(chart: Chart, *, width: float = WIDE, prefix: str = "", colours: Mappin
     shown, left_out = drawable(chart)
     if _says_little_as_lines(shown):
         shown = _beside_dots(shown)
-    names = _names(shown)
+        names = _names(dataclasses.replace(shown, series=shown.series[::-1]))  # in the order of the last place
+    else:
+        names = _names(shown)
     with settings():
         figure = Figure((width / 72, 90 / 72), layout="constrained")
         if shown.series:
@@ -117,15 +132,17 @@ def _places(chart: Chart) -> list[float]:
 
 
 def _says_little_as_lines(chart: Chart) -> bool:
-    """Whether several measured lines have only one or two distinct x."""
+    """Whether several measured lines have only one or two distinct x, or a crowd of them at most four."""
     if chart.kind != "lines" or _names(chart) or not {s.role for s in chart.series} <= {"measured", "ideal"}:
         return False
-    return len(chart.series) > 1 and 1 <= len(_places(chart)) <= 2
+    crowd = sum(s.role == "measured" for s in chart.series) > len(COLOURS)
+    return len(chart.series) > 1 and 1 <= len(_places(chart)) <= (4 if crowd else 2)
 
 
 def _beside_dots(chart: Chart) -> Chart:
     """The same chart with a row of dots for each line, and the line's name beside it."""
     rows = [s for s in chart.series if s.role != "ideal"]
+    rows.sort(key=lambda s: max((p.x, p.y) for p in s.points), reverse=True)
     places = _places(chart)
     series = [
         Series(
@@ -137,6 +154,8 @@ def _beside_dots(chart: Chart) -> Chart:
     for ideal in (s for s in chart.series if s.role == "ideal"):
         ends = [p.y for p in ideal.points if p.x == places[-1]]
         series.append(Series(ideal.name, tuple(Point(s.name, y) for s in rows for y in ends), "ideal"))
+        if (start := ideal.points[0]).y not in ends:  # e.g. a speed-up of 1; a name with _ stays out of the legend
+            series.append(Series("_start", tuple(Point(s.name, start.y) for s in rows), "ideal"))
     return dataclasses.replace(chart, kind="points", x="", series=tuple(s for s in series if s.points))
 
 
@@ -165,8 +184,8 @@ def _over_numbers(axes: Axes, chart: Chart, width: float, colours: Mapping[str, 
     for i, s in enumerate(chart.series):
         # The measured series that this one belongs to, such as a fit's.
         kin = [k for k, m in enumerate(measured) if m is s or (m.name and m.name in s.name)]
-        nth = kin[-1] if kin else i
-        colour = _colour(s.name, colours, COLOURS[nth % len(COLOURS)])
+        nth = max(kin, key=lambda k: (measured[k] is s, len(measured[k].name)), default=i)
+        colour = _colour(s.name, colours, _PALETTE[nth % len(_PALETTE)])
         if s.role == "ideal" or (s.role == "published" and not kin):
             colour = GREY
         points = sorted(s.points, key=lambda p: p.x)
@@ -206,24 +225,26 @@ def _beside_names(axes: Axes, chart: Chart, names: Sequence[str], width: float, 
     sums: dict[tuple[str, bool], float] = {}  # lengths of a stack to the right and to the left of zero
     for s in chart.series:
         rows, values = [names.index(str(p.x)) for p in s.points], [p.y for p in s.points]
+        if s.role == "ideal" and len(set(values)) == 1 and len(rows) == len(names):
+            style = "-" if s.name.startswith("_") else "--"
+            axes.axvline(values[0], color=GREY, linestyle=style, linewidth=1.2, label=s.name, zorder=1)
+            continue
         if s.role != "measured":
             axes.plot(values, rows, "|", color=GREY, markersize=_ROW, markeredgewidth=2, label=_label(s))
             continue
         nth, errors = measured.index(s), _errors(s.points)
         one = len(measured) == 1 or chart.kind == "points"
-        own = [_colour(str(p.x), colours, COLOURS[0]) if one else COLOURS[nth % len(COLOURS)] for p in s.points]
+        palette = SHADES if chart.kind == "stack" and colours else COLOURS
+        of_series = _colour(s.name, colours, palette[nth % len(palette)])
+        own = [_colour(str(p.x), colours, COLOURS[0]) if one else of_series for p in s.points]
         if chart.kind == "points":
-            look: dict[str, Any] = {"marker": _MARKERS[nth % len(_MARKERS)], "markersize": 8, "linestyle": "none"}
-            look |= {} if s is measured[-1] else {"markerfacecolor": PAPER}
-            for x, y, low, high, colour in zip(values, rows, *errors, own, strict=True):
-                axes.errorbar(x, y, xerr=[[low], [high]], color=colour, **look)
-            axes.plot([], [], color=SOFT, label=s.name, **look)
+            _dots(axes, s, rows, own, len(measured) - 1 - nth)
             continue
         starts = [sums.get((str(p.x), p.y < 0), 0.0) if chart.kind == "stack" else 0.0 for p in s.points]
         sums |= {(str(p.x), p.y < 0): start + p.y for p, start in zip(s.points, starts, strict=True)}
         thick = 0.75 / beside
         at = [row + (nth % beside - (beside - 1) / 2) * thick for row in rows]
-        look = {"hatch": _HATCHES[nth % len(_HATCHES)], "edgecolor": PAPER, "error_kw": {"ecolor": INK}}
+        look: dict[str, Any] = {"hatch": _HATCHES[nth % len(_HATCHES)], "edgecolor": PAPER, "error_kw": {"ecolor": INK}}
         bars = axes.barh(at, values, thick, starts, color=own, xerr=errors, label=s.name, **look)
         if chart.kind == "bars":
             axes.bar_label(bars, [number(value, 3) for value in values], padding=5)
@@ -231,15 +252,41 @@ def _beside_names(axes: Axes, chart: Chart, names: Sequence[str], width: float, 
         if chart.kind == "stack" and not below_zero:
             axes.annotate(number(total, 3), (total, names.index(name)), (5, -4), textcoords="offset points")
     axes.set_xscale("log" if chart.log_y else "linear")
-    _scale(axes.xaxis, chart.log_y, [p.y for s in chart.series for p in s.points])
-    wrapped = [_wrap(name, int(0.4 * width / _LETTER)) for name in names]
+    _scale(axes.xaxis, chart.log_y, [p.y for s in chart.series for p in s.points], 6 if width > NARROW else 3)
+    labels, common = _without_common_words(names)
+    wrapped = [_wrap(label, int(0.4 * width / _LETTER)) for label in labels]
     axes.set_yticks(range(len(names)), wrapped, color=INK)
     axes.set_ylim(len(names) - 0.4, -0.6)
-    axes.margins(x=0.12)
-    axes.grid(axis="y", visible=False)
+    axes.margins(x=0.08 if chart.kind == "points" else 80 / width)
+    axes.grid(axis="y", visible=chart.kind == "points")
+    axes.tick_params(axis="y", length=0)
+    axes.spines["left"].set_visible(chart.kind != "points")
     axes.set_xlabel(_wrap(chart.y, int(0.55 * width / _LETTER)))
-    axes.set_title(chart.x)
-    return 80 + _ROW * sum(max(name.count("\n") + 1, 0.3 + 0.8 * beside) for name in wrapped)
+    axes.set_title(_wrap(f"{chart.x}{common}".strip(), int(0.5 * width / _LETTER)))
+    lines = max(name.count("\n") + 1 for name in wrapped)  # rows are equally high
+    return 80 + _ROW * len(names) * max(0.75 * lines + 0.1, 0.4 + 0.8 * beside)
+
+
+def _dots(axes: Axes, series: Series, rows: Sequence[int], colours: Sequence[str], from_last: int) -> None:
+    """Draw a dot in each row. Those of the last series are filled, and their values stand at the right."""
+    look: dict[str, Any] = {"marker": _MARKERS[from_last % len(_MARKERS)], "markersize": 8, "linestyle": "none"}
+    look |= {"markerfacecolor": PAPER, "markersize": 6} if from_last else {}
+    for p, row, colour in zip(series.points, rows, colours, strict=True):
+        if p.low is not None and p.high is not None:
+            axes.plot([p.low, p.high], [row, row], color=colour, linewidth=3, alpha=0.45, solid_capstyle="round")
+        axes.plot(p.y, row, color=colour, **look)
+        if not from_last:
+            text = f"{p.y:#.3g}" if 1 <= p.y < 99.95 else number(p.y, 3)
+            axes.annotate(text, (1, row), (6, -4), xycoords=("axes fraction", "data"), textcoords="offset points")
+    axes.plot([], [], color=SOFT, label=series.name, **look)
+
+
+def _without_common_words(names: Sequence[str]) -> tuple[list[str], str]:
+    """The names of many plans without the number of workers that they all have, and these words."""
+    counts = [words for name in names for words in re.findall(r" with [\d,]+ workers?(?: of \d+ threads?)?", name)]
+    if len(counts) < 3 or len(set(counts)) > 1:
+        return list(names), ""
+    return [name.replace(counts[0], "") for name in names], counts[0]
 
 
 def _wrap(text: str, letters: int) -> str:
@@ -248,7 +295,7 @@ def _wrap(text: str, letters: int) -> str:
     return "\n".join(line.strip() for line in lines)
 
 
-def _scale(axis: Axis, log: bool, values: Sequence[float]) -> None:
+def _scale(axis: Axis, log: bool, values: Sequence[float], ticks: int = 6) -> None:
     """Set round ticks, with numbers written as in the rest of the report."""
     from matplotlib import ticker
 
@@ -259,7 +306,7 @@ def _scale(axis: Axis, log: bool, values: Sequence[float]) -> None:
         axis.set_minor_locator(ticker.NullLocator())
     else:
         whole = all(value == int(value) for value in values)
-        axis.set_major_locator(ticker.MaxNLocator(6, steps=[1, 2, 5, 10], integer=whole))
+        axis.set_major_locator(ticker.MaxNLocator(ticks, steps=[1, 2, 5, 10], integer=whole))
     axis.set_major_formatter(ticker.FuncFormatter(lambda value, _: number(value, 6)))
 
 
@@ -274,5 +321,7 @@ def _legend(figure: Figure, axes: Axes, width: float) -> float:
     if len(labels) < 2:
         return 0.0
     columns = max(1, int(width / (_LETTER * max(map(len, labels)) + 45)))
+    labels = [_wrap(label, int((width - 45) / _LETTER)) for label in labels]
     figure.legend(handles, labels, loc="outside upper left", ncols=columns, borderaxespad=0, columnspacing=1.2)
-    return _ROW * -(-len(labels) // columns)
+    lines: int = sum(label.count("\n") + 1 for label in labels)
+    return _ROW * -(-lines // columns)

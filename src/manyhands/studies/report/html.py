@@ -103,6 +103,9 @@ def page(
     template = _environment().get_template("report.html.j2")
     text = template.render(
         study=study,
+        subject=provenance.subject(rows),
+        machine=provenance.machine(rows),
+        command=command,
         date=provenance.span(rows),
         scope=_scope(study, rows, lines),
         analysis=analysis,

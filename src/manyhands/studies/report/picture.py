@@ -23,6 +23,13 @@ SIZE = 12  # font size in CSS pixels
 INK, SOFT, GREY, GRID, PAPER = "#1f2328", "#59636e", "#7d8590", "#e4e7eb", "#ffffff"
 #: Okabe and Ito 2008, safe for colour-blind readers. For dark mode style.css replaces each of them.
 COLOURS = ("#0072b2", "#d55e00", "#009e73", "#b0568d", "#56b4e9", "#e69f00")
+#: For further strategies, of a lightness that shows on white and on dark paper. Names always stand beside them.
+MORE_COLOURS = (
+    *("#7b5cd6", "#d62f4b", "#7f9a1e", "#9c6644", "#12a5b8", "#ee74b8", "#4c6ef5", "#3d8040"),
+    *("#c238d0", "#f08a6c", "#a394e8", "#5fc05a", "#a8861a", "#3c7f86", "#c79a94", "#7fb5a2"),
+)
+#: For the parts of a stack, where colours stand for strategies.
+SHADES = ("#b4bcc5", INK, GREY, SOFT, GRID)
 
 _FONTS = "system-ui, -apple-system, 'Segoe UI', Roboto, 'Helvetica Neue', Arial, sans-serif"
 _SETTINGS = {

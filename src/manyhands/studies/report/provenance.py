@@ -10,6 +10,7 @@ from collections.abc import Iterable, Sequence
 from manyhands.studies.grid import Grid, Study
 from manyhands.studies.grouping import by_key
 from manyhands.studies.rows import Row
+from manyhands.studies.words import counted
 
 Facts = tuple[tuple[str, str], ...]
 
@@ -40,6 +41,18 @@ COLUMNS: Facts = (
 )
 
 
+def subject(rows: Sequence[Row]) -> str:
+    """What was trained, e.g. ``cnn on mnist``; empty unless all rows agree."""
+    measured = [row.measurement for row in rows if row.measurement is not None]
+    tasks = {f"{m.model.partition('(')[0]} on {m.data.partition('(')[0]}" for m in measured}
+    return tasks.pop() if len(tasks) == 1 else ""
+
+
+def machine(rows: Sequence[Row]) -> str:
+    """Cores and processor."""
+    return _all(f"{counted(row.cores, 'core')} of {row.processor}" for row in rows)
+
+
 def design(study: Study) -> Facts:
     """The number of cells, repeats and evaluations, and the time limit."""
     cells = study.cells()
@@ -49,7 +62,9 @@ def design(study: Study) -> Facts:
         ("repeats", f"{study.repeats}, taking turns"),
         ("evaluated", f"every {study.evaluate} steps" if isinstance(study.evaluate, int) else when[study.evaluate]),
     ]
-    if study.limit_s is not None:
+    if study.budget_s is not None:
+        head.append(("budget", f"{study.budget_s:g} s"))
+    elif study.limit_s is not None:
         head.append(("limit", f"{study.limit_s:g} s"))
     return tuple(head)
 
@@ -119,8 +134,8 @@ def runs(rows: Sequence[Row]) -> str:
     """The number of runs by status, and their total time."""
     if not rows:
         return "none"
-    counted = {status: sum(row.status == status for row in rows) for status in ("done", "failed", "refused")}
-    text = ", ".join(f"{count:,} {status}" for status, count in counted.items() if count)
+    counts = {status: sum(row.status == status for row in rows) for status in ("done", "failed", "refused")}
+    text = ", ".join(f"{count:,} {status}" for status, count in counts.items() if count)
     return f"{text}; {_duration(sum(row.seconds for row in rows))} in all"
 
 

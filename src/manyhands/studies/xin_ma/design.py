@@ -35,6 +35,7 @@ LEARNING_OPTIMIZER = "sgd(lr=0.05, momentum=0.9)"
 TIME_NODES, TIME_BATCH = "time against nodes", "time against batch"
 SAMPLES, UPDATES = "accuracy against batch, equal samples", "accuracy against batch, equal updates"
 ACCURACY_NODES, NOISE, LEARNING = "accuracy against nodes", "noise of an update", "learning"
+_PRIORITY = {SAMPLES: 4, NOISE: 3, ACCURACY_NODES: 2, TIME_BATCH: 1}
 
 
 @dataclass(frozen=True)
@@ -117,7 +118,10 @@ def _cell(
     plan = {"strategy": variant.strategy, "workers": nodes} | ({"transport": transport} if transport else {})
     factors = {f"task.{k}": v if isinstance(v, tuple) else (v,) for k, v in task_table.items()}
     factors |= {f"plan.{k}": (v,) for k, v in plan.items()}
-    return Grid(factors, name, **head)
+    # Within a budget, one cheap network answers the questions one after the other before the rest runs.
+    first = setting is (ANN_50 if name == TIME_BATCH else ANN_50_CE) and variant is U1 and batch in (SMALL, LARGE)
+    first |= setting is ANN_50_CE and name == SAMPLES
+    return Grid(factors, name, priority=_PRIORITY.get(name, 0) if first else 0, **head)
 
 
 def _time(size: Size) -> Iterator[Grid]:

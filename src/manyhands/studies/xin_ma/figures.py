@@ -51,6 +51,10 @@ def time_against_nodes(runs: Sequence[Trial], setting: str) -> Chart | None:
     title = (
         f"two nodes do twice the work of one in {_named_range(ratios)} its time" if ratios else "one node beside two"
     )
+    if any(t.row.noisy for t in cells):
+        title = "one node beside two, with disturbed runs"
+    elif min(ratios.values(), default=1.0) * cells[0].row.cores < 2:
+        title = "one node beside two; ratios above the cores are doubtful"
     return Chart(
         f"time-against-nodes-{slug(setting)}",
         f"{setting}: {title}",
@@ -80,10 +84,11 @@ def time_against_batch(runs: Sequence[Trial]) -> Chart | None:
     shape = {batch: s / PUBLISHED_S[SMALL] for batch, s in PUBLISHED_S.items()}
     series.append(Series("slides, 2018", tuple(Point(b, y) for b, y in shape.items()), "published"))
     at_large = [p.y for s in series[:-1] for p in s.points if p.x == LARGE]
+    quiet = not any(t.row.noisy for t in of(runs, design.TIME_BATCH))
     text = f"An epoch at batch {LARGE} takes {_from_to(at_large)} of its time at batch {SMALL}; on the slides it took "
     return Chart(
         "time-against-batch",
-        f"{text}{shape[LARGE]:.2f}" if at_large else "Time for an epoch against the batch size",
+        f"{text}{shape[LARGE]:.2f}" if at_large and quiet else "Time for an epoch against the batch size",
         "batch size of a node",
         f"time per epoch, over that at batch {SMALL}",
         tuple(series),

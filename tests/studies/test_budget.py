@@ -1,0 +1,135 @@
+"""A budget takes fewer cells, the most telling first. All clocks here are made up."""
+
+import dataclasses
+import types
+
+import pytest
+
+from manyhands import studies, verbs
+from manyhands.communication import futex
+from manyhands.errors import BadInput
+from manyhands.studies import machine_noise, reporting, running
+from manyhands.studies.budget import Budget, Deadline, most_telling_first
+from manyhands.studies.grid import Cell, parse
+from manyhands.studies.lookup import find
+from tests.studies.made import TINY, measurement, row, study
+
+SHORT = ("default", "compare", "scaling", "spectrum", "compression", "xin-ma")
+
+
+@pytest.fixture(autouse=True)
+def two_cores(monkeypatch):
+    monkeypatch.setattr(futex, "cores", lambda: 2)
+
+
+def chosen(of, run_s):
+    runs = []
+    budget = Budget(of.budget_s, lambda: run_s * len(runs))
+    for run in budget.runs(list(running.order(of.cells()))):
+        runs += [run]
+    return runs
+
+
+@pytest.mark.parametrize("name", SHORT)
+def test_a_short_form_keeps_its_minute_at_any_speed(name):
+    short = find(name, quick=True)
+    assert parse(short.to_toml()) == short
+    assert len(chosen(short, 0.01)) == sum(cell.repeats for cell in short.cells())
+    for run_s in (9, 25):
+        assert 60 - 2 * run_s <= run_s * len(chosen(short, run_s)) <= 60
+
+
+@pytest.mark.parametrize("name", SHORT[:4])
+def test_the_first_two_runs_compare_one_process_with_all_cores(name, monkeypatch):
+    monkeypatch.setattr(futex, "cores", lambda: 8)
+    (_, one), (_, many) = chosen(find(name, workers=8, quick=True), 1000)
+    assert (one.plan["workers"], many.plan["workers"], one.task) == (1, 8, many.task)
+
+
+def test_a_slow_machine_repeats_a_few_plans_of_different_families():
+    runs = chosen(find("default"), 12)
+    once, twice = ([cell for repeat, cell in runs if repeat == n] for n in (1, 2))
+    assert once == twice
+    assert {cell.strategy for cell in once} == {"synchronous", "local", "hogwild", "gossip"}
+
+
+def test_predictions_and_second_attempts_get_only_spare_time():
+    now = [0.0]
+    assert not Budget(20, lambda: now[0]).allows_extra(1)
+    budget = Budget(200, lambda: now[0])
+    assert budget.allows_extra(1)
+    with budget.extra():
+        now[0] = 10
+    assert not budget.allows_extra(1)
+    now[0] = 50
+    assert budget.allows_extra(1)
+    assert not budget.allows_extra(100)
+
+
+def test_a_grid_of_higher_priority_runs_first():
+    own = parse("[[grid]]\nplan.workers = 1\n[[grid]]\nplan.workers = 2\npriority = 1")
+    assert [cell.plan["workers"] for cell in most_telling_first(own.cells())] == [2, 1]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", SHORT)
+def test_every_report_works_wherever_the_budget_ends(name, tmp_path):
+    short = find(name, quick=True)
+    history = [{"step": 4, "samples": 400, "train_s": 1.0, "test_accuracy": 0.95}]
+    noise = {"batch": 50, "workers": 1, "draws": 64, "variance": 0.4, "mean_square": 0.5, "square_of_mean": 0.1}
+    rows = []
+    for cell in most_telling_first(short.cells())[:-1][:60]:
+        found = {"noise": noise, "measurement": None} if cell.measure == "noise" else {"history": history}
+        rows.append(dataclasses.replace(row(cell), measure=cell.measure, **found))
+        assert f"{len(short.cells()) - len(rows)} of " in reporting.result_of(short, tmp_path, rows).analysis.left_out
+
+
+@pytest.fixture
+def clock(monkeypatch, undrawn):
+    """A budget is 110 s; a run takes 30 s, or 1,000 s with several threads."""
+    now = types.SimpleNamespace(s=0.0)
+
+    def train(task, plan, *, callbacks, **_):
+        for _ in range(30 if plan.threads == 1 else 1000):
+            now.s += 1
+            if any(callback.on_step(None) for callback in callbacks):
+                break
+        return verbs.Result(None, plan, measurement(plan.workers), [], None)
+
+    monkeypatch.setattr(verbs, "train", train)
+    monkeypatch.setattr(machine_noise, "loop_s", lambda: 1.0)
+    monkeypatch.setattr(running, "Budget", lambda _: Budget(110, lambda: now.s))
+    return now
+
+
+def test_what_is_left_out_is_named_and_a_second_start_adds_it(tmp_path, clock):
+    grid = {"plan.strategy": ["elastic", "gossip", "local", "synchronous"], "plan.workers": [2]}
+    result = studies.run(study(grid, repeats=1), out=tmp_path, budget_s=110)
+    sentence = "Left out within the budget of 110 s: 1 of 4 cells (elastic)."
+    assert result.as_dict()["left_out"] == sentence
+    assert sentence in result.table
+    assert sentence in result.report.read_text()
+    assert not studies.run(tmp_path / "study.toml", out=tmp_path).analysis.left_out
+
+
+def test_threads_that_crawl_are_stopped_and_leave_no_row(tmp_path, clock):
+    result = studies.run("default", quick=True, out=tmp_path)
+    assert [(r.workers, r.threads) for r in result.rows] == [(1, 1), (2, 1)]
+    assert 60 < clock.s < 110
+    assert "threads=2" in result.analysis.left_out
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("now_s", "steps"), [(0.0, 4), (2.0, 1)])
+def test_a_deadline_ends_a_real_run(now_s, steps):
+    task, plan = Cell(TINY | {"epochs": 1}, {"workers": 1, "threads": 2}).make()
+    result = verbs.train(task, plan, progress=False, callbacks=[Deadline(1.0, lambda: now_s)])
+    assert result.summary.steps == steps
+
+
+def test_bad_budgets_and_priorities_are_refused():
+    with pytest.raises(BadInput, match="--budget 300"):
+        running.asked(budget_s=0)
+    for text in ("[study]\nbudget_s = nan", "[grid]\npriority = 'high'"):
+        with pytest.raises(BadInput, match="it must be"):
+            parse(text)

@@ -1,0 +1,54 @@
+"""No headline from disturbed runs or above the cores; a machine of changing speed only widens ranges."""
+
+import dataclasses
+import re
+
+import pytest
+
+from manyhands.studies import compare, general
+from tests.studies.made import study
+from tests.studies.made_curves import Runs
+
+pytestmark = pytest.mark.parametrize("kind", [general, compare], ids=["general", "compare"])
+
+
+def analysed(kind, runs, where=lambda row: True, **fields):
+    runs.rows = [dataclasses.replace(row, **fields) if where(row) else row for row in runs.rows]
+    return kind.analyse(study(), runs.rows, runs.lines)
+
+
+def ratios(analysis):
+    text = " ".join([analysis.sentences[0], *(chart.title for chart in analysis.charts)])
+    return [float(x) for x in re.findall(r"([\d.]+)×", text)]
+
+
+def test_a_ratio_above_the_cores_is_no_headline(kind):
+    analysis = analysed(kind, Runs().add().add(workers=2, speed=64.9))
+    assert "faster than 2 cores can explain" in analysis.sentences[0]
+    assert (ratios(analysis), analysis.command) == ([], "")
+
+
+@pytest.mark.parametrize("workers", [1, 2])
+def test_disturbed_runs_are_no_headline(kind, workers):
+    analysis = analysed(kind, Runs().add().add(workers=2, speed=1.6), lambda r: r.workers == workers, noisy=True)
+    assert "disturbed the runs" in analysis.sentences[0]
+    assert (ratios(analysis), analysis.command) == ([], "")
+
+
+def test_a_disturbed_plan_is_set_aside_and_the_others_are_ranked(kind):
+    runs = Runs().add().add(workers=2, speed=1.5).add("local", 2, speed=1.9)
+    headline = analysed(kind, runs, lambda r: r.plan["strategy"] == "local", noisy=True).sentences[0]
+    assert re.match(r"(Use|Fastest:) synchronous with 2 .* Not ranked.*: 1 plan\.$", headline)
+
+
+def test_changing_speed_widens_the_range_and_keeps_the_headline(kind):
+    runs = Runs().add(spread=0).add(workers=2, speed=1.8, spread=0)
+    assert "1.80× [1.80 … 1.80" in analysed(kind, runs).sentences[0]
+    assert re.match(r"(Use|Fastest).* 1.80× \[1.21 … 2.00", analysed(kind, runs, disturbance=2.0).sentences[0])
+
+
+def test_a_ratio_that_a_slow_moment_explains_is_a_range_up_to_the_cores(kind):
+    runs = Runs().add(runs=1, spread=0).add(workers=2, speed=3.0, runs=1, spread=0)
+    analysis = analysed(kind, runs, lambda r: r.workers == 1, disturbance=2.0)
+    assert "1.20 to 2× as fast" in analysis.sentences[0]
+    assert max(ratios(analysis)) == 2
