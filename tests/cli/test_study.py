@@ -58,6 +58,7 @@ def trained(monkeypatch):
     monkeypatch.setattr(verbs, "train", train)
     monkeypatch.setattr(verbs, "predict", predict)
     monkeypatch.setattr(machine_noise, "loop_s", lambda: 1.0)
+    monkeypatch.setattr(machine_noise, "contention", lambda: 1.0)
     return calls
 
 

@@ -13,7 +13,7 @@ import sys
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from manyhands.cli import options, output
+from manyhands.cli import options, output, scaling
 from manyhands.cli.output import Answer as Answer
 from manyhands.cli.request import RUN, requested
 from manyhands.errors import BadInput, ManyhandsError
@@ -40,6 +40,15 @@ def train(args: argparse.Namespace) -> Answer:
     if result.summary is None:  # a rank beside rank 0, under a launcher
         return Answer(None, status=status)
     return Answer(result.summary.as_dict(), lambda: summary.trained(task, result), status)
+
+
+def join(args: argparse.Namespace) -> Answer:
+    """Add a worker to a run that is going."""
+    from manyhands.training.workers.join_requests import request_worker
+
+    answer = request_worker(args.folder, **_given(args, "timeout_s"))
+    line = "A worker has joined at step {step}, after a pause of {pause_s:.2f} s; there are {workers} now."
+    return Answer(answer, lambda: [line.format(**answer)])
 
 
 def run_script(args: argparse.Namespace) -> Answer:
@@ -89,12 +98,12 @@ def simulate(args: argparse.Namespace) -> Answer:
     task, split, run = requested(args)
     run = {"evaluate": run["evaluate"]} if "evaluate" in run else {}
     names = ("compute_s", "update_s", "stragglers", "failures", "sizes", "trace", "evaluate", "data_dir", "cluster")
-    simulation = verbs.simulate(task, split, **run | _given(args, *names))
+    simulation = verbs.simulate(task, split, **run | _given(args, *names, "exact"))
     return Answer(simulation.as_dict(), lambda: summary.simulated(task, simulation))
 
 
 def predict(args: argparse.Namespace) -> Answer:
-    """Predict what one plan costs; nothing is trained."""
+    """Predict what one plan costs."""
     with importing():
         from manyhands import verbs
     from manyhands.cli import summary
@@ -173,12 +182,15 @@ def plan(args: argparse.Namespace) -> Answer:
 
 def study(args: argparse.Namespace) -> Answer:
     """Run many plans and compare them."""
+    import time
+
+    began = time.monotonic()  # loading torch counts towards the budget
     from rich.console import Console
 
     from manyhands import studies
 
     task = _given(args, *options.STUDY_TASK)
-    settings = {**_given(args, "workers", "repeats", "quick", "simulate", "cluster"), "task": task}
+    settings = {**_given(args, "workers", "repeats", "quick", "simulate", "cluster", "budget_s"), "task": task}
     if "dry_run" in args:
         return _dry_run(args, settings)
     if "again" in args and "out" not in args:
@@ -187,7 +199,7 @@ def study(args: argparse.Namespace) -> Answer:
         )
     console = None if "no_progress" in args else Console(stderr=True)
     run = {"predict": "no_predict" not in args, **_given(args, "out", "data_dir", "again", "trace")}
-    result = studies.run(args.name, console=console, **settings, **run)
+    result = studies.run(args.name, console=console, spent_s=time.monotonic() - began, **settings, **run)
     return Answer(result.as_dict(), result.lines, result.exit_code)
 
 
@@ -245,11 +257,13 @@ def doctor(args: argparse.Namespace) -> Answer:
 
 COMMANDS = {
     "train": train,
+    "join": join,
     "run": run_script,
     "advise": advise,
     "predict": predict,
     "search": search,
     "simulate": simulate,
+    "scale": scaling.scale,
     "calibrate": calibrate,
     "operators": tune_operators,
     "plan": plan,

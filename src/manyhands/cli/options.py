@@ -15,6 +15,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
+from manyhands.cli import scaling
 from manyhands.cli.parser import Parser, Version
 from manyhands.cli.values import integer, integers, name_list, number, when
 from manyhands.errors import BadInput, UnknownName
@@ -73,11 +74,13 @@ def declare() -> tuple[Parser, dict[str, Parser]]:
     known = {}
     for name, add_options, about in (
         ("train", _train, "train a model with one plan, on this machine or under a launcher"),
+        ("join", _join, "add a worker to a run that is going on this machine"),
         ("run", _run, "run a script with its own training loop (mh.join) on several workers"),
         ("advise", _advise, "time a training script as it is, and say what more workers would make of it"),
         ("predict", _predict, "predict what a plan costs before it runs: time of a step, bytes, memory"),
         ("search", _search, "find the fastest of many plans, and how many workers are worth it"),
         ("simulate", _simulate, "simulate a plan on a cluster that you do not have"),
+        ("scale", _scale, "simulate the time and money that a result takes as workers grow"),
         ("calibrate", _calibrate, "measure this machine for predictions, in two minutes"),
         ("operators", _operators, "choose the fastest algorithm for each layer, within a workspace or a deadline"),
         ("plan", _plan, "show what each worker would hold and send, without training"),
@@ -175,20 +178,13 @@ def _script(parser: Parser) -> None:
     parser.add_argument("arguments", nargs=argparse.REMAINDER, metavar="…", help="the script's own").required = False
 
 
-def _simulate(parser: Parser) -> None:
-    _task_and_plan(parser)
+def _simulated_times(parser: Parser, source: str) -> None:
     cost = parser.add_argument_group("cluster and times")
     _option(cost, "--cluster", "NAME|FILE", "a cluster's name or its TOML file (default: ethernet_10g)")
-    _option(cost, "--compute-s", "S", "seconds of a worker's forward and backward (default: measured here)", number)
+    _option(cost, "--compute-s", "S", f"seconds of a worker's forward and backward (default: {source})", number)
     _option(cost, "--update-s", "S", "seconds of its update, with --compute-s (default: 0; measured with it)", number)
-    _option(
-        cost,
-        "--stragglers",
-        "KIND",
-        'slow workers: "lognormal(sigma=0.3)", exponential, "pareto(alpha=2.5)" or "slow(workers=1, factor=3)"; may be '
-        "repeated",
-        action="append",
-    )
+    kinds = '"lognormal(sigma=0.3)", exponential, "pareto(alpha=2.5)" or "slow(workers=1, factor=3)"'
+    _option(cost, "--stragglers", "KIND", f"slow workers: {kinds}; may be repeated", action="append")
     _option(
         cost,
         "--failures",
@@ -196,7 +192,21 @@ def _simulate(parser: Parser) -> None:
         'failures of workers: "failures(mtbf_s=2.6e6, checkpoint_s=30, restart_s=120)"; every_s: time between '
         "checkpoints",
     )
+
+
+def _scale(parser: Parser) -> None:
+    _task(parser)
+    scaling.add_options(parser)
+    _simulated_times(parser, "predicted")
+    _file_options(parser.add_argument_group("the run"))
+    _progress_option(parser)
+
+
+def _simulate(parser: Parser) -> None:
+    _task_and_plan(parser)
+    _simulated_times(parser, "measured here")
     run = parser.add_argument_group("the run")
+    _switch(run, "--exact", "with --sizes: do not approximate large runs, however long they take")
     _switch(run, "--sizes", "compute no numbers, only times and traffic; for thousands of workers")
     _trace_option(run)
     _option(run, "--evaluate", "WHEN", "epoch, never, or a number of steps (default: epoch)", when)
@@ -290,6 +300,7 @@ def _task_and_plan(parser: Parser) -> None:
     _placement_options(plan)
     fetchers = "processes that fetch samples for each worker (default: auto, some if fetching is slow)"
     _option(plan, "--fetchers", "N", fetchers, when)
+    _option(plan, "--shares", "SHARES", "how workers divide a batch: equal, auto (by speed), e.g. 2,1 (default: equal)")
     _option(plan, "--timeout", "SECONDS", "longest wait for another worker (default: 60.0)", number, dest="timeout_s")
     _precision_option(plan)
 
@@ -314,7 +325,7 @@ def _split_options(plan: argparse._ArgumentGroup) -> None:
 
 
 def _precision_option(group: argparse._ArgumentGroup) -> None:
-    _option(group, "--precision", "P", "float32, bfloat16 (autocast) or flexpoint (simulated) (default: float32)")
+    _option(group, "--precision", "P", "float32, bfloat16, float16, tf32 or flexpoint (simulated) (default: float32)")
 
 
 def _placement_options(group: argparse._ArgumentGroup) -> None:
@@ -323,7 +334,7 @@ def _placement_options(group: argparse._ArgumentGroup) -> None:
     _option(group, "--transport", "T", transport)
     _option(group, "--device", "D", "auto, cpu or cuda (default: auto)")
     _option(group, "--allocator", "A", "tuned, or plain for glibc's malloc as it is (default: tuned)")
-    _option(group, "--engine", "E", "what computes gradients: auto, eager, native or compiled (default: auto)")
+    _option(group, "--engine", "E", "what computes gradients: auto, eager, native, compiled, graph (default: auto)")
 
 
 def _study(parser: Parser) -> None:
@@ -331,7 +342,8 @@ def _study(parser: Parser) -> None:
     _option(parser, "--out", "DIR", "folder for rows and report; a study that has rows there continues", Path)
     _option(parser, "--repeats", "N", "runs of each plan, unless its grid sets this (default: the study's)", integer)
     _option(parser, "--workers", "N", "largest number of workers (default: as the study says)", integer)
-    _switch(parser, "--quick", "the short form of a built-in study")
+    _switch(parser, "--quick", "the short form of a built-in study: what fits into 60 s")
+    _option(parser, "--budget", "S", "end in this many seconds, with fewer plans if necessary", number, dest="budget_s")
     _switch(parser, "--dry-run", "only print what would run and how long that would take")
     _switch(parser, "--again", "also repeat the runs that --out already has")
     _switch(parser, "--no-predict", "do not predict each plan's step before it runs")
@@ -343,6 +355,11 @@ def _study(parser: Parser) -> None:
     _progress_option(parser)
     task = parser.add_argument_group("what to learn, instead of the study's own task")
     _task_options(task, default=lambda _: "")
+
+
+def _join(parser: Parser) -> None:
+    parser.add_argument("folder", type=Path, metavar="RUN", help="the run's folder, its --out")
+    _option(parser, "--timeout", "SECONDS", "longest wait for the new worker (default: 120)", number, dest="timeout_s")
 
 
 def _report(parser: Parser) -> None:
@@ -369,7 +386,7 @@ def _doctor(parser: Parser) -> None:
 
 def _cost_options(cost: argparse._ArgumentGroup) -> None:
     _option(cost, "--cluster", "NAME|FILE", "a cluster's name or its TOML file (default: this machine, as calibrated)")
-    sources = "source of computing times: measured, operators or roofline (default: the best there is)"
+    sources = "model steps instead of running them; computing times are: measured, operators or roofline"
     _option(cost, "--compute", "SOURCE", sources)
     _switch(cost, "--fresh", "measure again what was measured within the last day")
 
