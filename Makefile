@@ -63,18 +63,18 @@ docs: .venv/.docs ## the manual as a site: open site/index.html
 	@echo "site/index.html"
 
 bench: native ## every benchmark of benchmarks/, one after the other
-	@set -e; for file in benchmarks/[!_]*.py; do echo "== $$file"; $(BIN)/python "$$file" $(ARGS); done
+	@set -e; for file in $(filter-out benchmarks/gpu.py,$(sort $(wildcard benchmarks/[!_]*.py))); do echo "== $$file"; $(BIN)/python "$$file" $(ARGS); done
 
 # Without a device the benchmark says so, and nothing else runs. ARGS go to the benchmark.
-gpu: .venv/.stamp ## on a CUDA device: the tests marked gpu, then the operators against cuDNN
+gpu: .venv/.stamp ## on a CUDA device: tests, open questions and benchmarks, into gpu-results/results.md
 	@if $(BIN)/python -c 'import sys, torch; sys.exit(not torch.cuda.is_available())'; then \
-		$(MAKE) --no-print-directory .venv/.triton native && $(BIN)/pytest -m gpu; fi
-	@$(BIN)/python benchmarks/gpu_operators.py $(ARGS)
+		$(MAKE) --no-print-directory .venv/.triton native; fi
+	@$(BIN)/python benchmarks/gpu.py $(ARGS)
 
-# Of a machine that does nothing else; half an hour. Published tables lie in the folder MANYHANDS_MEASURED.
+# Of a machine that does nothing else; an hour and a half. Published tables lie in the folder MANYHANDS_MEASURED.
 validate: native ## predictions against what was measured here and published
 	$(BIN)/manyhands calibrate
-	@set -e; for part in measured operators memory asynchronous published costs; do echo "== $$part"; $(BIN)/python -m validation.$$part $(ARGS); done
+	@set -e; for part in trials search scale measured operators memory asynchronous published costs; do echo "== $$part"; $(BIN)/python -m validation.$$part $(ARGS); done
 
 # The second line serves systems whose Python comes without ensurepip.
 .venv/.stamp: pyproject.toml constraints.txt

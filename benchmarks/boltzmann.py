@@ -53,7 +53,7 @@ def rbm(way: str, hidden: int) -> Step:
 def backpropagation(way: str, hidden: int) -> Step:
     """The gradient of the cross-entropy."""
     name, form = "perceptron" if way == AUTOGRAD else "backpropagation", ", form=samples" if way == SAMPLES else ""
-    model = build(f"{name}(hidden={hidden}{form})", inputs=(PIXELS,), classes=10)
+    model = build(f"{name}(hidden={hidden}{form})", inputs=(PIXELS,), classes=10).to(torch.get_default_device())
     x, labels, parameters = torch.rand(BATCH, PIXELS), torch.arange(BATCH) % 10, list(model.parameters())
     return lambda: torch.autograd.grad(F.cross_entropy(model(x), labels), parameters)
 
