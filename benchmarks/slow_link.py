@@ -41,10 +41,15 @@ DDP = (
 )
 OURS = (
     *("none", "bfloat16", "int8", "one_bit", "two_bit(threshold=0.001)", "top_k(ratio=0.01)", "top_k(ratio=0.001)"),
-    *("strom(threshold=0.001)", "entropy(of='strom(threshold=0.001)')", "dgc(ratio=0.001, momentum=0.0)", "random_k"),
+    *(
+        "strom(threshold=0.001)",
+        "entropy(of='strom(threshold=0.001)')",
+        "dgc(ratio=0.001, momentum=0.0)",
+        "random_k(ratio=0.01)",
+    ),
     *("powersgd(rank=1)", "powersgd(rank=2)", "powersgd(rank=4)"),
 )
-QUICK = ("top_k(ratio=0.001)", "dgc(ratio=0.001, momentum=0.0)", "random_k", "powersgd(rank=1)")
+QUICK = ("top_k(ratio=0.001)", "dgc(ratio=0.001, momentum=0.0)", "random_k(ratio=0.01)", "powersgd(rank=1)")
 
 
 # -- in a namespace ----------------------------------------------------------------------------------------------------

@@ -25,6 +25,7 @@ from tests.matrices import halved
 #: A row each: the schemes as they come, and the variants that take another path.
 ROWS = (
     *("strom(threshold=0.5)", "strom_adaptive(threshold=0.5)", "strom_adaptive(threshold=0.01, clip_every=0, shake=3)"),
+    *("strom", "strom_adaptive", "two_bit", "entropy", "dgc(momentum=0.0)"),
     *("top_k(ratio=0.1)", "top_k(ratio=0.9)", "random_k(ratio=0.1)", "random_k(ratio=0.2, feedback=False)"),
     *("dgc(ratio=0.05, momentum=0.0)", "dgc(ratio=0.05, warmup=4, clip=1.0)", "one_bit", "one_bit(feedback=False)"),
     *("sign_sgd", "sign_sgd(feedback=True)", "terngrad", "terngrad(clip=0.0)", "qsgd", "two_bit(threshold=1.0)"),

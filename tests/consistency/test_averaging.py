@@ -180,7 +180,7 @@ def naive_diloco(spec: dict, size: int, inner: int, lr: float, momentum: float) 
     return naive
 
 
-def naive_elastic(spec: dict, size: int, every: int, alpha: float, mode: str) -> tuple[Naive, torch.Tensor]:
+def naive_elastic(spec, size, every, alpha, mode, *, centre_first):
     naive = Naive(spec, size)
     centre = naive.vectors()[0]
     for step, shares in naive.steps():
@@ -190,8 +190,11 @@ def naive_elastic(spec: dict, size: int, every: int, alpha: float, mode: str) ->
             seen, moved = centre.clone(), centre.clone()
             for rank, new in enumerate(naive.vectors()):
                 difference = alpha * (old[rank] - (moved if mode == "round_robin" else seen))
-                naive.put(rank, new - difference)
                 moved = moved + difference
+                if centre_first:
+                    at_once = seen + sum(alpha * (x - seen) for x in old)
+                    difference = alpha * (old[rank] - (moved if mode == "round_robin" else at_once))
+                naive.put(rank, new - difference)
             centre = moved
     return naive, centre
 
@@ -544,7 +547,9 @@ def test_workers_on_springs_of_no_strength_are_independent_bit_for_bit(mode, on)
 )
 def test_elastic_is_the_naive_loop_over_p_models(every, alpha, optimizer, mode):
     spec = problem(optimizer=optimizer, batches=STEPS, shares="uneven")
-    naive, centre = naive_elastic(spec, 3, every, BETA / 3 if alpha is None else alpha, mode)
+    naive, centre = naive_elastic(
+        spec, 3, every, BETA / 3 if alpha is None else alpha, mode, centre_first=alpha is None
+    )
     results = run(f"elastic(alpha={alpha}, every={every}, mode={mode!r})", "simulated", 3, spec)
     assert_same(results, naive.history)
     assert all((r["consensus"] - centre).abs().max() <= JOINED for r in results)

@@ -179,7 +179,7 @@ def test_a_resume_is_exact_with_all_that_was_not_sent_yet(compress, tmp_path):
 
 
 def test_a_plans_compress_is_an_option_of_its_strategy():
-    decided = resolve(Plan(compress="strom(threshold=1e-3)", workers=2), Facts(cores=2, batch_size=10)).plan
+    decided = resolve(Plan(compress="strom(feedback=True)", workers=2), Facts(cores=2, batch_size=10)).plan
     assert str(decided.strategy) == "synchronous(update='replicated', compress='strom')"
     assert decided.compress == "strom"
     again = resolve(decided, Facts(cores=2, batch_size=10)).plan

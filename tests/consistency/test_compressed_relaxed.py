@@ -173,7 +173,7 @@ def test_payloads_and_residual_are_all_that_was_given_across_a_resume(text):
     assert left.any()
 
 
-def springs(comm: Communicator, text: str) -> list[torch.Tensor]:
+def springs(comm: Communicator, text: str, centres_weight: float) -> list[torch.Tensor]:
     """What elastic averaging leaves as it is, before and after some pulls without gradients."""
     replica = replica_of(comm)
     worker = strategy_from(text).start(replica, comm)
@@ -182,7 +182,7 @@ def springs(comm: Communicator, text: str) -> list[torch.Tensor]:
 
     def total() -> torch.Tensor:
         left = worker.state_dict()["compression"][0]["tensors"]["residual"]
-        return flats[0] + left + (worker._centre[0] if comm.rank == 0 else 0)
+        return flats[0] + left + (centres_weight * worker._centre[0] if comm.rank == 0 else 0)
 
     before = total().clone()
     for _ in range(5):
@@ -191,10 +191,10 @@ def springs(comm: Communicator, text: str) -> list[torch.Tensor]:
     return [before, total(), worker._centre[0]]
 
 
-def test_springs_conserve_workers_centre_and_residuals():
-    before, after, centres = zip(
-        *run_ranks(springs, 3, on="simulated", args=("elastic(compress=top_k(ratio=0.1))",)), strict=True
-    )
+@pytest.mark.parametrize(("centre_first", "centres_weight"), [(False, 1.0), (True, 0.1)])
+def test_springs_conserve_workers_centre_and_residuals(centre_first, centres_weight):
+    text = f"elastic(compress=top_k(ratio=0.1), centre_first={centre_first})"
+    before, after, centres = zip(*run_ranks(springs, 3, on="simulated", args=(text, centres_weight)), strict=True)
     assert (sum(before) - sum(after)).abs().max() <= CLOSE * 10
     assert all(torch.equal(c, centres[0]) for c in centres)
 

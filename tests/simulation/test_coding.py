@@ -112,5 +112,5 @@ def test_a_payload_that_depends_on_values_is_that_of_a_normal_vector_of_which_on
     layout = Layout(((400, 400),))
     assert typical_B(compressor_from("strom(threshold=3.0)"), layout) == pytest.approx(4 * 1600, rel=0.15)
     assert typical_B(compressor_from("top_k"), layout) == 8 * 1600
-    coded = typical_B(compressor_from("entropy(of='strom')"), layout)
+    coded = typical_B(compressor_from("entropy(of='strom(threshold=3.0)')"), layout)
     assert coded == pytest.approx(9.1 / 8 * 1600, rel=0.2)  # log₂ 100 + 1.44 bits an index, and a sign

@@ -4,7 +4,12 @@
 
 Both use the *old* x_p and c, in every k-th step; in the others x_p ← u(x_p, g_p). x_p are the parameters of worker p, c
 the centre, u the user's optimizer, g_p the gradient of its share, k = ``every`` (the paper's τ), and α the stiffness
-(its ηρ). By default α is 0.9/P, as in the paper's experiments (β = Pα = 0.9). The springs conserve the sum Σ x_p + c.
+(its ηρ). By default α is 0.9/P, as in the paper's experiments (β = Pα = 0.9). The springs conserve the sum Σ x_p + c,
+so the centre is dragged along as one more worker, and all advance at only P/(P + 1) of the speed of SGD.
+
+``centre_first`` moves the centre first, and pulls the workers towards the new one. The centre then weighs only 1 − Pα
+of a worker (1 − α with ``round_robin``). This is not in the paper. It is the default, unless ``alpha`` or ``momentum``
+is given.
 
     synchronous   all workers at once: one all-reduce, and every worker keeps the same centre
     round_robin   one after the other: the centre goes from worker to worker in rank order. Each does
@@ -22,7 +27,7 @@ Pα ≤ (4 − 2η − 2α)/(2 − η) if they pull together (the larger eigenva
 are weakest as η → 0: α ≤ 1 and α ≤ 2/(P + 1) are necessary at any learning rate, and plans are checked for these.
 
 ``compress`` (only with ``synchronous``) sends compressed pulls, of α (x_p − c) plus the residual e_p. A worker moves by
-its whole pull and the centre by what has arrived, so Σ x_p + c + Σ e_p is conserved (`consistency.compressed`).
+its whole pull and the centre by what has arrived, so the sum is conserved with Σ e_p (`consistency.compressed`).
 
 The consensus is the centre. Payload per rank in every k-th step: 2(P−1)/P · n elements with ``synchronous``, n with
 ``round_robin``; with compression what the compressor declares, which is an upper bound where it depends on the values.
@@ -73,7 +78,7 @@ def stable_alpha(lr: float, workers: int, *, together: bool) -> float:
 class Elastic(Compressing):
     """Every ``every`` steps springs pull workers towards a common centre, and the centre towards them; options:
     ``alpha`` (the springs' stiffness), ``mode`` (all workers at once or one after the other), ``momentum`` (above 0:
-    EAMSGD), ``compress`` (what is sent instead of the pulls).
+    EAMSGD), ``compress`` (what is sent instead of the pulls), ``centre_first`` (the centre moves before the workers).
     """
 
     name: ClassVar[str] = "elastic"
@@ -93,6 +98,7 @@ class Elastic(Compressing):
     mode: Literal["synchronous", "round_robin"] = "synchronous"
     momentum: float = 0.0
     compress: str = "none"
+    centre_first: bool | None = None
 
     def __post_init__(self) -> None:
         self._read_compress()
@@ -104,6 +110,8 @@ class Elastic(Compressing):
             )
         check_whole("every", self.every, 1, "the steps from one pull to the next")
         check_choice("mode", self.mode, ("synchronous", "round_robin"))
+        if not (self.centre_first is None or isinstance(self.centre_first, bool)):
+            raise ValueError(f"centre_first={self.centre_first!r}: it must be True or False")
         if not (_is_zero(momentum) or (is_positive(momentum) and momentum < 1)):
             raise ValueError(
                 f"momentum={momentum}: it must be at least 0 and below 1, else the velocity grows without bound"
@@ -118,6 +126,11 @@ class Elastic(Compressing):
     def lockstep(self) -> bool:
         """False with ``round_robin``."""
         return super().lockstep and self.mode == "synchronous"
+
+    @property
+    def pulls_to_new_centre(self) -> bool:
+        """``centre_first``, or its default."""
+        return self.alpha is None and not self.momentum if self.centre_first is None else self.centre_first
 
     def stiffness(self, size: int) -> float:
         """α for ``size`` workers."""
@@ -219,18 +232,22 @@ class ElasticWorker(IndependentWorker):
     def _exchange(self, flats: Sequence[Tensor]) -> list[Tensor]:
         """Move the centre, and return what the springs subtract from this worker."""
         weight = math.inf if self.stands_still else 1.0
-        pulls = [pull(x, c, alpha) for x, c, alpha in zip(flats, self._centre, self._alphas, strict=True)]
+        centre_first = self._strategy.pulls_to_new_centre
+        pulls = [] if centre_first and self.compressed_mean is None else self._pulls(flats)
         if self.compressed_mean is not None:
             arrived = [spring_pull.clone() for spring_pull in pulls]
             self.compressed_mean.average_(arrived, self.agreed_weights(arrived, weight))
             for centre, mean, group in zip(self._centre, arrived, self.groups, strict=True):
                 centre.add_(mean, alpha=group.size)
-            return pulls
-        copy_all_(self._means, flats)
-        self.average_(self._means, weight)
-        for centre, mean, alpha, group in zip(self._centre, self._means, self._alphas, self.groups, strict=True):
-            centre.add_(mean.sub_(centre), alpha=alpha * group.size)
-        return pulls
+        else:
+            copy_all_(self._means, flats)
+            self.average_(self._means, weight)
+            for centre, mean, alpha, group in zip(self._centre, self._means, self._alphas, self.groups, strict=True):
+                centre.add_(mean.sub_(centre), alpha=alpha * group.size)
+        return self._pulls(flats) if centre_first else pulls
+
+    def _pulls(self, flats: Sequence[Tensor]) -> list[Tensor]:
+        return [pull(x, c, alpha) for x, c, alpha in zip(flats, self._centre, self._alphas, strict=True)]
 
     def consensus(self) -> Parameters:
         """The centre; for a single worker, its parameters."""
@@ -269,7 +286,7 @@ class RoundRobinWorker(ElasticWorker):
             spring_pull = pull(x, centre, 0.0 if self.stands_still else alpha)
             centre.add_(spring_pull)
             work = group.send(centre, (group.rank + 1) % group.size, tag=i)
-            pulls.append(spring_pull)
+            pulls.append(spring_pull.mul_(1 - alpha) if self._strategy.pulls_to_new_centre else spring_pull)
             if group.rank == group.size - 1:
                 self._returning.append(work)  # the first worker takes it when it needs it
             else:

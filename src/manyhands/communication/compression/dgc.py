@@ -8,7 +8,8 @@ g is this worker's gradient (scaled down if its norm exceeds ``clip``/√P), m =
   had.
 - Momentum factor masking: where an entry was sent, its velocity starts again from 0.
 - Warm-up: in the first ``warmup`` steps more is sent: ¼, 1/16, 1/64 … of the values, for a quarter of the warm-up each,
-  down to ``ratio``.
+  down to ``ratio``. With neither ``ratio`` nor ``warmup`` the share follows the run's length down to the paper's
+  0.001 (`threshold.density`).
 
 The momentum is applied here, so the optimizer must have none: plain SGD. One worker is SGD with momentum m.
 
@@ -28,6 +29,7 @@ import torch
 from torch import Tensor
 
 from manyhands.communication.communicator import Communicator
+from manyhands.communication.compression import threshold
 from manyhands.communication.compression.compressor import Paper
 from manyhands.communication.compression.entries import Sparsifier, check_ratio, entries, largest, pack, unpack
 from manyhands.communication.compression.layout import Layout
@@ -37,6 +39,8 @@ from manyhands.number_checks import is_positive, is_whole
 
 #: The share of values sent in the first quarter of a warm-up; each further quarter sends this share of the one before.
 WARM = 0.25
+#: The share that the paper sends after its warm-up.
+RATIO = 0.001
 
 
 @dataclass(frozen=True)
@@ -52,14 +56,15 @@ class DeepGradientCompression(Sparsifier):
     )
     replaces_optimizer = True
 
-    ratio: float = 0.001
+    ratio: float | None = None
     momentum: float = 0.9
     warmup: int = 0
     clip: float | None = None
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        check_ratio(self.ratio)
+        if self.ratio is not None:
+            check_ratio(self.ratio)
         if not self.feedback:
             raise ValueError(
                 "feedback=False: this scheme always uses feedback, because it sends accumulated velocities"
@@ -75,11 +80,14 @@ class DeepGradientCompression(Sparsifier):
     @property
     def variable(self) -> bool:
         """True if there is a warm-up."""
-        return self.warmup > 0
+        return self.warmup > 0 or self.ratio is None
 
     def density(self, step: int) -> float:
         """The share of the values that is sent in step ``step``."""
-        return max(self.ratio, WARM ** (1 + 4 * step // self.warmup)) if step < self.warmup else self.ratio
+        if self.ratio is None and not self.warmup:
+            return threshold.density(step, RATIO)
+        ratio = self.ratio or RATIO
+        return max(ratio, WARM ** (1 + 4 * step // self.warmup)) if step < self.warmup else ratio
 
     def payload_B(self, layout: Layout) -> int:
         """An index and a value per entry, in the first step."""

@@ -100,7 +100,8 @@ class Entropy(OneShot):
     def encode(self, x: Tensor, state: State) -> Tensor:
         payload = self.inner.encode(x, state).numpy()
         if isinstance(self.inner, Strom):
-            kind, coded = GAPS, _code_words(payload)
+            head_B = self.inner.head_B
+            kind, coded = GAPS, as_bytes(payload[:head_B], _code_words(payload[head_B:]))
         elif isinstance(self.inner, TopK):
             k = payload.size // (4 + state.layout.itemsize)
             indices = payload[: 4 * k].view(np.uint32).astype(np.int64)
@@ -133,7 +134,8 @@ class Entropy(OneShot):
         kind, coded = int(coded[0]), coded[1:]
         numel, most = state.layout.numel, self.inner.payload_B(state.layout)
         if kind == GAPS and isinstance(self.inner, Strom):
-            coded = _decode_words(coded, numel)
+            head_B = self.inner.head_B
+            coded = as_bytes(coded[:head_B], _decode_words(coded[head_B:], numel))
         elif kind == GAPS:
             if coded.size < 4 or int(coded[:4].view(np.uint32)[0]) > coded.size - 4:
                 raise DamagedPayload(f"entropy: {coded.size} bytes are too few for the gaps and values")

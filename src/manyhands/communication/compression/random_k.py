@@ -7,6 +7,9 @@ Richtárik 2018):
 
 With feedback s = 1. Without it s = n/k, which makes C unbiased but gives it a variance of (n/k − 1) ‖x‖².
 
+With feedback a value waits 1/ratio steps on average, however large it is. At learning rates that suit dense exchange a
+wait of 100 steps diverges, in a run of any length; hence the default of a tenth.
+
 Payload: 4 bytes per entry (8 in float64) and no indices, all-reduced: 2(P−1)/P · 4k.
 Guarantee: E ‖x − C(x)‖² = (1 − k/n) ‖x‖² with feedback; sent values and residual add up to the gradients.
 
@@ -47,7 +50,7 @@ class RandomK(Compressor):
     summable = True
     unbiased = True
 
-    ratio: float = 0.01
+    ratio: float = 0.1
     seed: int = 0
 
     def __post_init__(self) -> None:

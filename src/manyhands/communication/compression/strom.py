@@ -5,6 +5,9 @@
 g is the gradient, r the residual, τ = ``threshold``. Each entry sends one τ per step; what exceeds it stays for the
 next steps. τ is *subtracted*. Public descriptions clear r_i instead, which loses the excess.
 
+Without ``threshold`` each worker chooses τ in every step and sends it along (`threshold.best`): at most an eighth of
+the values reach it at first, and `LEAST` of them after 8,000 steps.
+
 Payload: 4 bytes per entry, 31 bits of index and one of sign; so a vector has at most 2³¹ values. Gathered, it is
 smaller than a dense exchange while fewer than 2/P of the values exceed τ; above that the decoded vector is all-reduced.
 Guarantee: an approximation; what was sent and the residual add up to the gradients. Nothing is guaranteed of a single
@@ -25,15 +28,19 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
+from manyhands.communication.compression.bits import as_payload
 from manyhands.communication.compression.compressor import Paper
 from manyhands.communication.compression.entries import Sparsifier, beyond, check_indices
 from manyhands.communication.compression.layout import Layout
 from manyhands.communication.compression.one_shot import Entries
 from manyhands.communication.compression.state import State
+from manyhands.communication.compression.threshold import HEAD_B, best, density, head_of
 from manyhands.errors import DamagedPayload
 from manyhands.number_checks import is_positive
 
 SIGN = np.uint32(1 << 31)
+#: The share of the values that a chosen threshold lets through late in a run.
+LEAST = 1e-3
 
 
 def encode(x: NDArray[Any], threshold: float) -> NDArray[np.uint32]:
@@ -67,18 +74,28 @@ class Strom(Sparsifier):
     paper = Paper("Strom", "Scalable distributed DNN training using commodity GPU cloud computing", 2015, "Interspeech")
     variable = True  # the number of entries depends on the values
 
-    threshold: float = 1e-3
+    threshold: float | None = None
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        self._require("threshold", is_positive(self.threshold), "above 0, in units of the gradient")
+        valid = self.threshold is None or is_positive(self.threshold)
+        self._require("threshold", valid, "above 0, in units of the gradient, or left out")
+
+    @property
+    def head_B(self) -> int:
+        """The bytes before a payload's words."""
+        return HEAD_B if self.threshold is None else 0
 
     def payload_B(self, layout: Layout) -> int:
-        """At most 4 bytes per value."""
-        return 4 * layout.numel
+        """At most 4 bytes per value, and a chosen threshold."""
+        return self.head_B + 4 * layout.numel
 
     def encode(self, x: Tensor, state: State) -> Tensor:
-        return torch.from_numpy(encode(x.numpy(), self.threshold).view(np.uint8))
+        if self.threshold is not None:
+            return torch.from_numpy(encode(x.numpy(), self.threshold).view(np.uint8))
+        tau = best(x.numpy(), density(state.count(), LEAST)) or 1.0
+        return as_payload(np.array([tau]), encode(x.numpy(), tau))
 
     def entries(self, payload: Tensor, state: State) -> Entries:
-        return entries_of(payload.numpy(), self.threshold, state.layout, self.name)
+        tau = self.threshold or head_of(payload, state.layout, self.name)
+        return entries_of(payload.numpy(), tau, state.layout, self.name, head_B=self.head_B)

@@ -2,7 +2,8 @@
 
     τ ← τ / a  if more than ``most`` of the values were sent;   τ ← τ · a  if fewer than ``least``      a = ``adapt``
 
-Each worker has its own τ and sends it along.
+Each worker has its own τ and sends it along. It begins at ``threshold``. Without that, τ does not creep but is chosen
+anew in every step, as by `strom`; the share that may be sent then falls to ``most``, and nothing is clipped.
 
 - Coding: a word of 4 bytes per entry, or two bits for every value of the vector, whichever is shorter. So a payload
   never exceeds n/4 + 8 bytes.
@@ -36,7 +37,7 @@ from manyhands.communication.compression.entries import Sparsifier, check_ratio
 from manyhands.communication.compression.layout import Layout
 from manyhands.communication.compression.one_shot import Entries, check_length
 from manyhands.communication.compression.state import State
-from manyhands.errors import DamagedPayload
+from manyhands.communication.compression.threshold import HEAD_B, best, density, head_of
 from manyhands.number_checks import is_positive, is_whole
 
 
@@ -53,7 +54,7 @@ class StromAdaptive(Sparsifier):
     )
     variable = True  # the number of entries depends on the values
 
-    threshold: float = 1e-3
+    threshold: float | None = None
     least: float = 1e-4
     most: float = 1e-2
     adapt: float = 0.966  # 2^(−1/20)
@@ -67,7 +68,7 @@ class StromAdaptive(Sparsifier):
             raise ValueError(
                 "feedback=False: this scheme needs the residual, in which small gradients add up to the threshold"
             )
-        if not is_positive(self.threshold):
+        if self.threshold is not None and not is_positive(self.threshold):
             raise ValueError(
                 f"threshold={self.threshold!r}: the first threshold must be above 0, in units of the gradient"
             )
@@ -85,11 +86,11 @@ class StromAdaptive(Sparsifier):
 
     def payload_B(self, layout: Layout) -> int:
         """At most two bits per value, and the threshold."""
-        return 8 + min(4 * layout.numel, planes_B(layout.numel, 2))
+        return HEAD_B + min(4 * layout.numel, planes_B(layout.numel, 2))
 
     def prepare(self, state: State) -> None:
         super().prepare(state)
-        state.numbers.update(threshold=self.threshold, clipped=0.0)
+        state.numbers.update(threshold=self.threshold or 1.0, clipped=0.0)
 
     def aggregate(self, gradient: Tensor, comm: Communicator, state: State) -> Tensor:
         """See `Compressor.aggregate`; every ``clip_every`` steps it also clips the residual."""
@@ -100,7 +101,7 @@ class StromAdaptive(Sparsifier):
 
     def trim(self, state: State) -> None:
         """See `OneShot.trim`; clips the residual every ``clip_every`` steps."""
-        if self.clip_every and state.numbers["step"] % self.clip_every == 0:
+        if self.threshold is not None and self.clip_every and state.numbers["step"] % self.clip_every == 0:
             residual, bound = state.tensors["residual"], self.clip * state.numbers["threshold"]
             before = float(residual.abs().sum(dtype=torch.float64))
             residual.clamp_(-bound, bound)
@@ -109,6 +110,8 @@ class StromAdaptive(Sparsifier):
     def encode(self, x: Tensor, state: State) -> Tensor:
         """See `OneShot.encode`; then adapts the threshold."""
         step, values = state.count(), x.numpy()
+        if self.threshold is None:
+            state.numbers["threshold"] = best(values, density(step, self.most)) or 1.0
         shaken = self.shake and step % self.shake == self.shake - 1
         # Rounded to the values' dtype, so that the threshold that is sent equals the one that is subtracted.
         tau = float(values.dtype.type(state.numbers["threshold"] / (3 if shaken else 1)))
@@ -126,28 +129,16 @@ class StromAdaptive(Sparsifier):
 
     def entries(self, payload: Tensor, state: State) -> Entries | None:
         """See `OneShot.entries`; None if the payload has two bits per value."""
-        coded, layout, header = payload.numpy(), state.layout, _header(payload, state.layout)
+        coded, layout, header = payload.numpy(), state.layout, head_of(payload, state.layout, self.name)
         if header < 0:
             return None
-        return strom.entries_of(coded, header, layout, self.name, head_B=8)
+        return strom.entries_of(coded, header, layout, self.name, head_B=HEAD_B)
 
     def add_(self, out: Tensor, payload: Tensor, state: State, sign: int = 1) -> None:
-        header, values = _header(payload, state.layout), out.numpy()
+        header, values = head_of(payload, state.layout, self.name), out.numpy()
         if header > 0:
             super().add_(out, payload, state, sign)
             return
-        coded = payload.numpy()[8:]
+        coded = payload.numpy()[HEAD_B:]
         check_length(coded, planes_B(values.size, 2), "strom_adaptive")
         values += values.dtype.type(-sign * header) * from_signed_planes(coded, values.size)
-
-
-def _header(payload: Tensor, layout: Layout) -> float:
-    """The threshold; negative if two bits per value follow."""
-    if payload.numel() < 8:
-        raise DamagedPayload(f"strom_adaptive: the payload has {payload.numel()} bytes; the threshold alone needs 8")
-    header = float(payload.numpy()[:8].view(np.float64)[0])
-    if not is_positive(abs(header)) or abs(header) > float(np.finfo(layout.scalar).max):
-        raise DamagedPayload(
-            f"strom_adaptive: the payload has a threshold of {abs(header)}; it must be finite and above 0"
-        )
-    return header

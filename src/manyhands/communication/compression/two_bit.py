@@ -3,7 +3,8 @@
     C(x)_i = t  if x_i ≥ t,   −t  if x_i ≤ −t,   else 0          t = ``threshold``
 
 The dense form of `strom`: always n/4 bytes, however many values exceed t. MXNet's default, t = 0.5, is meant for
-gradients that are sums over a batch; those of a mean are smaller.
+gradients that are sums over a batch. Without ``threshold`` each payload has the t that suits its values best
+(`threshold.best`), in 8 bytes more.
 
 Payload: n/4 bytes. With more than two workers each slice is quantized for its owner, and the mean is quantized again,
 each with its own residual.
@@ -16,14 +17,16 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+import numpy as np
 import torch
 from torch import Tensor
 
-from manyhands.communication.compression.bits import from_signed_planes, planes_B, signed_planes
+from manyhands.communication.compression.bits import as_payload, from_signed_planes, planes_B, signed_planes
 from manyhands.communication.compression.compressor import Paper
 from manyhands.communication.compression.layout import Layout
 from manyhands.communication.compression.one_shot import OneShot, check_length
 from manyhands.communication.compression.state import State
+from manyhands.communication.compression.threshold import HEAD_B, best, head_of
 from manyhands.number_checks import is_positive
 
 
@@ -35,21 +38,30 @@ class TwoBit(OneShot):
     paper = Paper("Apache MXNet", "Gradient compression", 2017, "mxnet.apache.org, faq")
     scatters = True
 
-    threshold: float = 0.5
+    threshold: float | None = None
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        self._require("threshold", is_positive(self.threshold), "above 0, in units of the gradient")
+        valid = self.threshold is None or is_positive(self.threshold)
+        self._require("threshold", valid, "above 0, in units of the gradient, or left out")
+
+    @property
+    def head_B(self) -> int:
+        """The bytes before a payload's bits."""
+        return HEAD_B if self.threshold is None else 0
 
     def payload_B(self, layout: Layout) -> int:
-        """Two bits per value."""
-        return planes_B(layout.numel, 2)
+        """Two bits per value, and a chosen threshold."""
+        return self.head_B + planes_B(layout.numel, 2)
 
     def encode(self, x: Tensor, state: State) -> Tensor:
         values = x.numpy()
-        return torch.from_numpy(signed_planes(values >= self.threshold, values <= -self.threshold))
+        t = self.threshold or best(values) or 1.0
+        planes = signed_planes(values >= t, values <= -t)
+        return as_payload(np.array([t]), planes) if self.head_B else torch.from_numpy(planes)
 
     def add_(self, out: Tensor, payload: Tensor, state: State, sign: int = 1) -> None:
         values = out.numpy()
         check_length(payload, self.payload_B(state.layout), self.name)
-        values += values.dtype.type(sign * self.threshold) * from_signed_planes(payload.numpy(), values.size)
+        t = self.threshold or head_of(payload, state.layout, self.name)
+        values += values.dtype.type(sign * t) * from_signed_planes(payload.numpy()[self.head_B :], values.size)

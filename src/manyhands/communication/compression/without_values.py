@@ -1,7 +1,7 @@
 """Imitates an exchange of compressed vectors that have no values: the same operations with the same lengths.
 
 If a payload's length depends on the values, that of a normally distributed vector is assumed, of which one value in a
-hundred exceeds the threshold.
+hundred exceeds the threshold. A share that falls during the run is taken at step `STEP`, where it is a hundredth.
 """
 
 from __future__ import annotations
@@ -22,6 +22,7 @@ from manyhands.communication.topology import shares
 SAMPLE = 1 << 14
 #: A normal variable exceeds this many standard deviations once in a hundred times.
 ONE_IN_A_HUNDRED = 2.576
+STEP = 800
 #: Cached, since every step asks for the same bounds, of possibly 100,000 ranks.
 _shares = functools.lru_cache(maxsize=4)(shares)
 
@@ -29,7 +30,7 @@ _shares = functools.lru_cache(maxsize=4)(shares)
 def sample(compressor: Compressor, numel: int) -> Tensor:
     """A normally distributed vector of which one value in a hundred exceeds the scheme's threshold, if it has one."""
     inner = compressor_from(getattr(compressor, "of", compressor))
-    deviation = getattr(inner, "threshold", 1e-3 * ONE_IN_A_HUNDRED) / ONE_IN_A_HUNDRED
+    deviation = (getattr(inner, "threshold", None) or 1e-3 * ONE_IN_A_HUNDRED) / ONE_IN_A_HUNDRED
     return torch.from_numpy(np.random.Generator(np.random.SFC64(0)).normal(0, deviation, numel).astype(np.float32))
 
 
@@ -44,6 +45,7 @@ def typical_B(compressor: Compressor, layout: Layout) -> int:
 @functools.lru_cache(maxsize=64)
 def _bytes_per_value(compressor: OneShot) -> float:
     state = Compressor.start(compressor, Layout(((SAMPLE,),)), 0, 2)
+    state.numbers["step"] = STEP
     return compressor.encode(sample(compressor, SAMPLE), state).numel() / SAMPLE
 
 

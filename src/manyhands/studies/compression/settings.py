@@ -107,7 +107,7 @@ SETTINGS: Mapping[str, Settings] = {
             ),
             *_settings(_WIDE, _WIDE, "top_k", "terngrad", "qsgd(coding='elias')", "powersgd"),
             *_settings(_WIDE, _WIDE, "int8", "float16", "bfloat16", "flexpoint"),
-            Setting("dgc", "sgd(lr=0.1)", _WIDE),
+            Setting("dgc(ratio=0.001)", "sgd(lr=0.1)", _WIDE),
         ),
     ),
     "gpt": Settings(

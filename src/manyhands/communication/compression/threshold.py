@@ -1,0 +1,66 @@
+"""Chooses a threshold from the values themselves, for schemes that send ±τ wherever |x| ≥ τ.
+
+    gain(τ) = ‖x‖² − ‖x − C(x)‖² = Σ (2 |x_i| τ − τ²)      over all i with |x_i| ≥ τ
+
+The τ with the largest gain leaves the least error. It scales with x, so it needs no unit. It is chosen among four
+values per power of two, for which one histogram gives exact counts and sums.
+
+A share of the values that follows the run's length is `density`: what waits to be sent is then a small part of all
+that has been learned so far, in a short run as in a long one.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+from torch import Tensor
+
+from manyhands.communication.compression.layout import Layout
+from manyhands.errors import DamagedPayload
+from manyhands.number_checks import is_positive
+
+#: The bytes of a threshold at the head of a payload.
+HEAD_B = 8
+#: Bits of the mantissa that tell candidates apart.
+BITS = 2
+#: The density begins at `DENSEST`, and falls as `SENDINGS` / step. Both are fitted to five small tasks of the tests.
+DENSEST, SENDINGS = 1 / 8, 8
+
+
+def density(step: int, least: float) -> float:
+    """The share of the values to send in ``step``; it falls to ``least``."""
+    return max(least, min(DENSEST, SENDINGS / (step + 1)))
+
+
+def best(x: NDArray[Any], share: float = 1.0) -> float:
+    """The threshold that leaves the least error if at most ``share`` of the values may reach it; 0 if x is all zero.
+
+    More values reach it only if so many are nearly equal to the largest.
+
+    >>> best(np.array([4.0, -4.0, 0.1, 0.1])), best(np.array([4.0, -3.0, 3.0, 3.0]), share=0.25)
+    (4.0, 4.0)
+    """
+    magnitudes, whole = np.abs(x), np.dtype(f"i{x.itemsize}")
+    shift = np.finfo(x.dtype).nmant - BITS
+    bins = magnitudes.view(whole) >> shift  # the bits of positive floats ascend as their values do
+    counts, sums = np.bincount(bins), np.bincount(bins, magnitudes)
+    used = np.flatnonzero(counts[1:])[::-1] + 1
+    if not used.size:
+        return 0.0
+    candidates = (used.astype(whole) << shift).view(x.dtype).astype(np.float64)
+    sent, unit = np.cumsum(counts[used]), candidates[0]  # in that unit no square overflows
+    gains = candidates / unit * (2 * np.cumsum(sums[used] / unit) - sent * (candidates / unit))
+    allowed = max(int(np.searchsorted(sent, share * x.size, side="right")), 1)
+    return float(candidates[np.argmax(gains[:allowed])])
+
+
+def head_of(payload: Tensor, layout: Layout, name: str) -> float:
+    """The number at the head of a payload: a threshold, or its negative."""
+    if payload.numel() < HEAD_B:
+        raise DamagedPayload(f"{name}: the payload has {payload.numel()} bytes; the threshold alone needs {HEAD_B}")
+    head = float(payload.numpy()[:HEAD_B].view(np.float64)[0])
+    if not is_positive(abs(head)) or abs(head) > float(np.finfo(layout.scalar).max):
+        raise DamagedPayload(f"{name}: the payload has a threshold of {abs(head)}; it must be finite and above 0")
+    return head
