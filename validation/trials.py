@@ -110,22 +110,25 @@ def report(rows: Sequence[Row]) -> dict[str, tuple[str, bool]]:
 
 
 def parts(turns: int) -> None:
-    """Print by how much each part of a modelled mean step differs from the real one, in percent of the real step."""
+    """Print by how much each part of a modelled step differs from the real one, in percent of the real step.
+
+    Parts are means, and the step is a median, so they need not add up.
+    """
     differences = defaultdict(list)
     for _, network, workers in itertools.product(range(turns), unseen.NETWORKS, (1, 2)):
         task = task_of(network, unseen.BATCH_SIZES[0])
         guess = mh.predict(task, mh.Plan(workers=workers), compute="measured", memory=False, fresh=True)
         run = trained(task, guess.plan, guess.step_s)
-        real_s, modelled_s = (task.batch_size / summary.samples_per_s for summary in (run, guess.summary))
+        real_s = run.step_s.median
         each = [getattr(guess.summary.step_parts_s, part) - getattr(run.step_parts_s, part) for part in PARTS]
-        whole = modelled_s - real_s
+        whole = guess.step_s - real_s
         group = str(workers), "under 1 ms" if real_s < 1e-3 else "longer"
-        differences[group].append([100 * s / real_s for s in (*each, whole - sum(each), whole)])
+        differences[group].append([100 * s / real_s for s in (*each, whole, abs(whole))])
     lines = [
         [*group, str(len(rows)), *(f"{statistics.fmean(column):+.0f}" for column in zip(*rows, strict=True))]
         for group, rows in sorted(differences.items())
     ]
-    print(*table(["workers", "steps", "n", *PARTS, "fetch and loop", "all"], lines), sep="\n")
+    print(*table(["workers", "steps", "n", *PARTS, "bias of the step", "its error"], lines), sep="\n")
 
 
 def main() -> None:

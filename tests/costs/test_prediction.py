@@ -288,9 +288,8 @@ def test_steps_whose_times_are_not_kept_count_as_steps_that_exchange():
         fetchers=0,
         sampler=SimpleNamespace(batches=lambda **_: itertools.repeat(share)),
         replica=SimpleNamespace(compute_s=0.0, update_s=0.0, updated=0),
-        worker=SimpleNamespace(step=lambda _: mirror.all_reduce(torch.zeros(10)).wait()),
     )
-    steps = profiles.Steps(run, mirror, None)
+    steps = profiles.Steps(run, mirror, None, lambda *_: mirror.all_reduce(torch.zeros(10)).wait())
     steps.take(0.0, skipped=2)
     told = steps.record()
     assert len(told["rows"]) == profiles.FEWEST_STEPS - 2

@@ -13,18 +13,17 @@ from manyhands.communication import futex
 from manyhands.contract import Spread
 from manyhands.costs import calibration
 from manyhands.costs.prediction.extrapolation import ShortRun, error_of
-from manyhands.training import environment
+from manyhands.training import environment, short_run
 from manyhands.verbs import deciding, trial
 from validation import trials, unseen
 
 TASK = mh.Task(model="perceptron(hidden=8)", data="digits", steps=1000)
 ALONE = mh.Plan(workers=1, threads=1, engine="eager")
-steps_in = trial.steps_in
 
 
 @pytest.fixture(autouse=True)
 def brief(monkeypatch):
-    monkeypatch.setattr(trial, "steps_in", lambda *_: 8)
+    monkeypatch.setattr(trial, "MOST_STEPS", 8)
     monkeypatch.setattr(trial, "RUNS", 2)
 
 
@@ -56,8 +55,40 @@ def test_nine_in_ten_further_runs_lie_within_the_bar(runs):
     assert 0.9 <= np.mean(within) < 0.99
 
 
+def looks(step_s, period=1, warm_up=5):
+    """The steps at which a run of 0.2 s looks at the clock; ``step_s`` gives the time of a step by its number."""
+    steps = [short_run.FIRST_LOOK]
+    while look := short_run.next_look([step_s(n) for n in range(steps[-1])], warm_up, 0.2, period):
+        steps.append(look)
+    return steps
+
+
 def test_a_run_takes_whole_periods_if_there_is_time():
-    assert [steps_in(0.2, 0.01, period) for period in (1, 8, 100, 1000)] == [25, 32, 100, 25]
+    assert [looks(lambda _: 1 / 128, period)[-1] for period in (1, 8, 100, 1000)] == [31, 32, 100, 31]
+
+
+def test_a_run_of_quick_steps_looks_at_the_clock_only_a_few_times():
+    assert looks(lambda _: 2**-14) == [2, 8, 64, 512, 3282]
+
+
+def test_a_run_whose_first_steps_were_quick_by_luck_does_not_go_on_for_long():
+    assert looks(lambda n: 1e-5 if n < 8 else 0.01) == [2, 8, 64]
+
+
+def test_a_run_of_slow_steps_takes_few(monkeypatch):
+    assert looks(lambda _: 5.0, warm_up=2) == [2, 3]
+    monkeypatch.setattr(short_run, "SLOW_S", 0.0)
+    monkeypatch.setattr(short_run, "LONG_S", 0.0)
+    monkeypatch.setattr(trial, "RUN_S", 1e-9)
+    seen = []
+
+    def counting(outputs, target):
+        seen.append(len(target))
+        return torch.nn.functional.cross_entropy(outputs, target)
+
+    guess = mh.predict(dataclasses.replace(TASK, loss=counting), ALONE, memory=False)
+    assert seen.count(TASK.batch_size) == 3 * guess.runs
+    assert guess.summary.step_parts_s.compute > 0
 
 
 @pytest.mark.parametrize("by_factory", [False, True])

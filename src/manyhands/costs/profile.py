@@ -18,8 +18,10 @@ see `profile_cache`.
 from __future__ import annotations
 
 import dataclasses
+import functools
 import time
 from collections.abc import Callable, Sequence
+from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -33,7 +35,6 @@ from manyhands.communication.transports import between_processes
 from manyhands.communication.transports.events import Operation
 from manyhands.communication.transports.single import SingleCommunicator
 from manyhands.consistency.synchronous import Synchronous
-from manyhands.contract import Batch
 from manyhands.costs import profile_cache, visits
 from manyhands.costs.exchanges import curves_here
 from manyhands.costs.lone_stage import LoneHandover, feed
@@ -48,11 +49,14 @@ from manyhands.simulation.folded import NotAlike
 from manyhands.simulation.mirror import MirrorCommunicator
 from manyhands.task import Task
 from manyhands.training.evaluation import to_device
-from manyhands.training.loop import advance
+from manyhands.training.loop import Loop
 from manyhands.training.model_division import workload
 from manyhands.training.preparation import build_model, prepare
+from manyhands.training.progress import Progress
 from manyhands.training.run import Options, Run, device_of, replicas
+from manyhands.training.run_log import MetricsLog
 from manyhands.training.samples.feeding import batches
+from manyhands.training.samples.sampler import Share
 from manyhands.training.workers.member import Member
 from manyhands.training.workers.team import Team, team
 
@@ -63,6 +67,9 @@ FEWEST_STEPS = 8
 MOST_STEPS = 1000
 #: Extra time allowed for building model and data in every worker.
 BUILDING_S = 60.0
+
+#: Takes a step from its share, inputs, target and the time at which fetching began.
+Step = Callable[[Share, Any, Any, float], None]
 
 
 def profile(task: Task, plan: Decided, cluster: Cluster, **options: Any) -> Profile:
@@ -160,7 +167,10 @@ def steps_on_mirror(member: Member, task: Task, plan: Decided, cluster: Cluster 
     mirror.really = None
     if _is_served(plan) and any(piece.width for piece in run.replica.pieces):
         raise NotAlike("rows of a table")  # the rows depend on the batch; the simulation exchanges whole tables
-    return Steps(run, mirror, _feed_pipeline(run, mirror) if piped else None)
+    # The loop's own work counts, too. Ranks other than 0 write no log and show no progress.
+    loop = Loop(run, MetricsLog(Path(), rank=1), Member(mirror, None), reads_late=False)
+    step = functools.partial(loop.take, progress=Progress(0, rank=1))
+    return Steps(run, mirror, _feed_pipeline(run, mirror) if piped else None, step)
 
 
 def _is_served(plan: Decided) -> bool:
@@ -199,9 +209,10 @@ def _feed_pipeline(run: Run, mirror: MirrorCommunicator) -> LoneHandover:
 
 
 class Steps:
-    """Runs steps as the training loop does, and times the parts of each."""
+    """Runs steps, each by ``step`` as `Loop.take`, and times their parts."""
 
-    def __init__(self, run: Run, mirror: MirrorCommunicator, handover: LoneHandover | None) -> None:
+    def __init__(self, run: Run, mirror: MirrorCommunicator, handover: LoneHandover | None, step: Step) -> None:
+        self._step = step
         self._run, self._mirror, self._handover = run, mirror, handover
         self._batches = batches(run, run.sampler.batches(epochs=10**9, steps=None))
         self.begin()
@@ -227,10 +238,7 @@ class Steps:
             began = clock()
             share, inputs, target = next(self._batches)
             inputs, target = to_device((inputs, target), device)
-            run.comm.step = share.before.step
-            run.worker.step(Batch(inputs, target, len(share.indices), share.global_count))
-            if run.schedule is not None:
-                advance(run.schedule)
+            self._step(share, inputs, target, began)
             step_s = clock() - began
             compute_s, update_s = self._computed_s - before[0], replica.update_s - before[1] if separate else 0.0
             mirrored_s = cut.here_s + spent.here_s - before[3]

@@ -32,7 +32,7 @@ from manyhands.training.conclusion import versions
 #: How long a measurement is valid: other load on the host changes.
 FRESH_S = 24 * 3600.0
 #: Version of a profile's fields; raise it when a field changes its meaning.
-MEANING = 2
+MEANING = 3
 #: The parts of a task that are either text or live objects.
 _PARTS = ("model", "data", "loss", "optimizer", "schedule")
 

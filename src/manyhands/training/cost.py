@@ -28,6 +28,7 @@ class Cost:
     trained_before_s: float
     sent_before_B: int
     parts_before: tuple[float, ...]
+    warm_up: int = WARM_UP
     parts_from: int = 0  # the step from which parts are counted
     times: list[float] = field(default_factory=list)
     idle: list[float] = field(default_factory=list)  # in a pipeline: the share of each step without compute or update
@@ -55,8 +56,13 @@ class Cost:
                 busy_s = _busy_s(run)
                 self.idle.append(1 - (busy_s - self.busy_before_s) / step_s)
                 self.busy_before_s = busy_s
-            if len(self.times) == WARM_UP and run.cursor.step + 1 != run.task.steps:  # else no step would count
-                self.parts_before, self.parts_from = _part_times_s(run), WARM_UP
+            if len(self.times) == self.warm_up and run.cursor.step + 1 != run.task.steps:  # else no step would count
+                self.end_warm_up(run)
+
+    def end_warm_up(self, run: Run) -> None:
+        """Count times and their parts from the next step on."""
+        self.parts_before = _part_times_s(run)
+        self.warm_up = self.parts_from = len(self.times)
 
     @contextlib.contextmanager
     def aside(self, run: Run) -> Iterator[None]:

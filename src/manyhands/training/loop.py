@@ -40,6 +40,7 @@ from manyhands.training.run_log import MetricsLog, Sink
 from manyhands.training.samples.balancing import balanced
 from manyhands.training.samples.feeding import fed
 from manyhands.training.samples.sampler import Cursor, Share
+from manyhands.training.short_run import Stopwatch
 from manyhands.training.step_log import StepLog
 from manyhands.training.trackers import trackers
 from manyhands.training.workers.member import Member
@@ -97,13 +98,14 @@ def logged(run: Run) -> Iterator[MetricsLog]:
 class Loop:
     """The steps of a run on one rank, and what happens between them."""
 
-    def __init__(self, run: Run, metrics: MetricsLog, member: Member) -> None:
+    def __init__(self, run: Run, metrics: MetricsLog, member: Member, *, reads_late: bool = True) -> None:
+        """``reads_late``: a GPU's losses may wait in a `Backlog`."""
         self._run, self._metrics, self._member = run, metrics, member
         policy = run.plan.buffers if run.plan.strategy.identical else "local"
         self._state = running_state(lambda: run.replica.places, replicas(run.comm), policy)
         self._recorder = None if run.options.trace is None else Recorder.of(run)
         self._cost = Cost.begun(run)
-        self._backlog = backlog_of(run, metrics, self._cost)
+        self._backlog = backlog_of(run, metrics, self._cost) if reads_late else None
         self._failed = None if self._backlog is None else self._backlog.failed
         self._good = Kept() if self._backlog is None else self._backlog.buffers  # as they were before the current step
         self._good.take(run.replica.places)
@@ -132,11 +134,19 @@ class Loop:
         outcome = conclude(run, measured, self._metrics, self._member)
         return outcome and outcome | {"untraced": untraced, "mean_step_s": cost.mean_s}
 
+    def take(self, share: Share, inputs: Any, target: Any, began: float, progress: Progress) -> None:
+        """Take one step with its book-keeping, for a caller who fetches the samples and measures the time."""
+        self._run.comm.step = share.before.step
+        loss = self._step(share, inputs, target, began)
+        if self._run.schedule is not None:
+            advance(self._run.schedule)
+        self._count(share, loss, time.perf_counter() - began, progress)
+
     def _all_steps(self) -> bool:
         """Take the remaining steps; False if the launcher has interrupted them."""
         run, cost, comm = self._run, self._cost, self._run.comm
         length, rank = total_steps(run.task, run.sampler), comm.rank if run.options.progress else 1
-        step = balanced(self._step, run, self._metrics, self._meet)
+        step, stopwatch = balanced(self._step, run, self._metrics, self._meet), Stopwatch(run, cost)
         with (
             contextlib.closing(fed(run)) as steps,
             Progress(length, epochs=run.task.length["epochs"], first_step=cost.first_step, rank=rank) as progress,
@@ -152,7 +162,9 @@ class Loop:
                 checkpoint_due = _checkpoint_is_due(run.options.checkpoint, share.after, at_end=at_end)
                 together = record_due or checkpoint_due
                 loss = step(share, inputs, target, began)
-                meets = together or _time_check_is_due(run, share.after) or run.callbacks.meet_at(share.after.step)
+                timed = share.after.step == stopwatch.due
+                looks_at_clock = timed or _time_check_is_due(run, share.after)
+                meets = together or looks_at_clock or run.callbacks.meet_at(share.after.step)
                 if meets:
                     self._meet()
                 if run.average is not None and not run.worker.stands_still and loss is not None:
@@ -164,7 +176,7 @@ class Loop:
                 if self._backlog is not None and (meets or self._backlog.due or self._recorder is not None):
                     self._catch_up(progress)
                 reason = self._look(share, record_due=record_due, checkpoint_due=checkpoint_due) if together else ""
-                reason = reason or ("seconds" if _out_of_time(run) else "")
+                reason = reason or ("seconds" if _out_of_time(run) or (timed and stopwatch.ends()) else "")
                 if reason or run.callbacks.end(run.comm, run.cursor.step, together=together):
                     self._metrics.event("ended_early", step=run.cursor.step, why=reason or "callback")
                     break

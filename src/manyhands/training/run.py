@@ -43,6 +43,7 @@ class Options:
     log: list[str] | None = None  # trackers; None: TensorBoard, if it is installed
     trace: str | None = None  # file that will show what each worker did when
     first_steps: int | None = None  # take this many steps instead of the task's, with the task's schedule
+    short_s: float | None = None  # end when steps have been timed for this long (`training.short_run`)
     warned: bool = False  # the launcher has warned that there is no accuracy to reach
     handover: dict[str, Any] | None = None  # from the previous team, if a worker has joined (`training.handover`)
 

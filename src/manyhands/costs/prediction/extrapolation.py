@@ -46,11 +46,11 @@ def error_of(times_s: Sequence[float]) -> float:
     return math.expm1(math.hypot(STUDENT[min(runs - 2, len(STUDENT) - 1)] * spread, FLOOR))
 
 
-def extrapolated(given: Given, plan: Decided, runs: Sequence[ShortRun]) -> Prediction:
-    """The cost of the task's whole run, if it goes on as ``runs`` began."""
+def extrapolated(given: Given, plan: Decided, runs: Sequence[ShortRun], mean_s: float = 0.0) -> Prediction:
+    """The cost of the task's whole run, if it goes on as ``runs`` began; ``mean_s``: a better figure of their step."""
     ordered = sorted((run.summary for run in runs), key=lambda summary: summary.step_s.median)
     middle, times_s = ordered[len(runs) // 2], [summary.step_s.median for summary in ordered]
-    mean_s, error = statistics.median(run.mean_s for run in runs), error_of(times_s)
+    mean_s, error = mean_s or statistics.median(run.mean_s for run in runs), error_of(times_s)
     steps, step_samples = given.steps, given.epoch_samples / given.steps_per_epoch
     summary = dataclasses.replace(
         middle,
