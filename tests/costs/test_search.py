@@ -1,7 +1,9 @@
 """Searching plans: the space, refusals, the order and its ties, how many workers are worth it; and one real search."""
 
 import dataclasses
+import itertools
 
+import numpy as np
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -11,7 +13,8 @@ from manyhands.cli import searching
 from manyhands.cluster import load
 from manyhands.contract import Measurement, Spread, StepParts
 from manyhands.costs.prediction import Prediction
-from manyhands.costs.search import costs, ranker, ranking, space
+from manyhands.costs.search import costs, race, ranker, ranking, space
+from manyhands.costs.search.findings import Findings
 from manyhands.costs.search.ranking import Point, Ranked, Refused
 from manyhands.errors import BadInput, InvalidPlan, Problem
 from manyhands.plan import Facts, Plan, resolve
@@ -78,8 +81,15 @@ def decide(plan):
     return resolve(plan, FACTS)
 
 
-def search(plans, pricer, **more):
-    return ranker.search(plans, decide, pricer, **more)
+def priced(plans, pricer, samples=None):
+    findings = Findings(samples)
+    findings.decide(plans, decide)
+    list(ranker.price(findings, pricer))
+    return findings
+
+
+def search(plans, pricer, samples=None, **more):
+    return dataclasses.replace(ranker.with_memory(priced(plans, pricer, samples).ranking("made"), pricer), **more)
 
 
 def some(*strategies, workers=(1, 2, 4)):
@@ -296,21 +306,82 @@ def test_the_knee_is_on_the_curve_and_all_up_to_it_gain_enough(points):
 # -- measured ----------------------------------------------------------------------------------------------------------
 
 
-def test_the_first_are_run_and_put_in_the_order_of_what_they_took():
-    times = {1: 1.0, 2: 1.1, 4: 1.2, 8: 5.0}
-    found = search(some("synchronous", workers=times), Fake(lambda p: times[p.workers]))
-    taken = {1: [0.13, 0.12, 0.11], 2: [0.1, 0.1, 0.1], 4: []}
+def after_runs(modelled, measured, error=0.02):
+    """The ranking after plans have run; both are seconds of an epoch by the number of workers."""
+    findings = priced(some("synchronous", workers=modelled), Fake(lambda p: modelled[p.workers]))
+    for entry in findings.entries:
+        if entry.plan.workers in measured:
+            findings.add(dataclasses.replace(prediction(entry.plan, measured[entry.plan.workers], error), runs=3))
+    return findings.ranking("made")
 
-    def run(plans):
-        assert [round(s, 3) for s in plans.values()] == [0.1, 0.11, 0.12]  # ten steps an epoch
-        return {plan: taken[plan.workers] for plan in plans}
 
-    ranked = ranker.measured(found, run, 3)
-    assert [each.plan.workers for each in ranked.ranked] == [2, 1, 4, 8]
-    assert ranked.ranked[0].timed.epoch_s == pytest.approx(1.0)
-    assert ranked.ranked[1].timed.spread == pytest.approx(0.02 / 0.24)
-    assert ranked.regret == pytest.approx(0.2)
-    assert ranked.notes == ("1 of the first 3 plans could not be measured",)
+def test_what_was_measured_replaces_what_was_modelled_everywhere():
+    found = after_runs({1: 1.0, 2: 1.1, 4: 1.2, 8: 5.0}, {1: 1.2, 2: 0.6})
+    assert [each.plan.workers for each in found.ranked] == [2, 1, 4, 8]
+    assert (found.choice.epoch_s, found.choice.timed.epoch_s, found.choice.modelled_s) == (0.6, 0.6, 1.1)
+    assert (found.speed_up, found.regret) == (2.0, 1.0)
+    assert [(point.workers, point.epoch_s) for point in found.worth.points[:2]] == [(1, 1.2), (2, 0.6)]
+    assert found.worth.knee.workers == found.worth.fastest.workers == 2
+    first = found.as_dict()["ranked"][0]
+    assert first["epoch_s"] == first["measured_epoch_s"] == first["prediction"]["wall_s"] == 0.6
+    assert "3 runs (the model said +83%)" in "\n".join(searching.lines(mh.Task(), found))
+
+
+def test_a_model_that_nothing_has_confirmed_does_not_beat_a_run():
+    assert after_runs({1: 1.0, 2: 0.1}, {1: 1.0}).choice.plan.workers == 1
+
+
+@pytest.mark.parametrize(
+    ("with_two_s", "error", "advice"),
+    [
+        (1.5, 0.02, "Stay with one worker: the best plan with more takes 1.50 times as long."),
+        (0.99, 0.02, "Stay with one worker: the best plan with more is not clearly faster."),
+        (0.9, 0.4, "Stay with one worker: the best plan with more is not clearly faster."),
+        (0.9, 0.02, "Take 2 workers: 1.11 times as fast as one. A run of this length saves only 100 ms"),
+    ],
+)
+def test_more_workers_are_advised_only_if_they_are_clearly_faster(with_two_s, error, advice):
+    found = after_runs({1: 1.0, 2: 0.5}, {1: 1.0, 2: with_two_s}, error)
+    assert searching.lines(mh.Task(), found)[2].startswith(advice)
+    assert (found.choice.plan.workers == 1) == advice.startswith("Stay")
+
+
+def test_a_plan_beats_another_that_met_a_faster_machine():
+    laps = [race.Lap("slow", 0, 1.2)]  # alone, while the machine was twice as fast
+    for number in range(1, 5):
+        laps += [race.Lap("slow", number, 2.4), race.Lap("fast", number, 2.2)]
+    laps += [race.Lap("slow", 5, 1.2), race.Lap("third", 5, 1.5)]
+    standings = race.standings(laps)
+    assert standings["fast"].step_s < standings["slow"].step_s < standings["third"].step_s
+
+
+def raced(true_s, noise, seed):
+    """The ranking after a race of plans with these steps, by workers, on a machine whose speed changes."""
+    draw, findings, laps = np.random.default_rng(seed), Findings(), []
+    findings.decide(some("synchronous", workers=true_s), decide)
+    plans = list(findings.waiting)
+    for number in itertools.count():
+        if not plans:
+            return findings.ranking("made")
+        speed = draw.choice([1.0, 1.5])
+        laps += [race.Lap(plan, number, true_s[plan.workers] * speed * draw.lognormal(0, noise)) for plan in plans]
+        for plan, (step_s, bar) in race.standings(laps).items():
+            runs = sum(lap.plan == plan for lap in laps)
+            findings.add(dataclasses.replace(prediction(plan, step_s, bar), runs=runs))
+        plans = race.next_round(findings.ranked)
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_a_race_finds_the_fastest_and_spends_its_runs_on_the_close_ones(seed):
+    found = raced({1: 3.0, 2: 1.12, 3: 1.0, 4: 1.3, 5: 1.35, 6: 9.0}, 0.05, seed)
+    runs = {entry.plan.workers: entry.timed.runs for entry in found.ranked}
+    assert found.choice.plan.workers == 3
+    assert runs[1] == runs[6] == 1 < race.FEWEST_RUNS <= runs[3]
+
+
+def test_a_race_of_equals_ends():
+    found = raced({2: 1.0, 3: 1.0}, 0.0, 0)
+    assert [entry.timed.runs for entry in found.ranked] == [race.MOST_RUNS] * 2
 
 
 # -- parts -------------------------------------------------------------------------------------------------------------
@@ -363,17 +434,18 @@ def test_a_person_is_told_the_best_what_ties_what_was_refused_and_how_many_worke
     ):
         assert said in text
     alone = search([], Fake(lambda _: 1.0))
+    assert "Take 4 workers: 4.00 times as fast as one." in text
     assert "no plan can be ranked" in "\n".join(searching.lines(mh.Task(), alone))
 
 
 # -- for real ----------------------------------------------------------------------------------------------------------
 
 
-def test_a_small_search_of_this_machine_prices_what_predict_prices():
+def test_a_small_search_by_the_model_prices_what_predict_prices():
     task = mh.Task(model="perceptron(hidden=8)", data="digits(limit=300)", batch_size=60)
     found = mh.search(
         task, workers=[1, 2], threads=[1], strategies=["synchronous", "gossip"], meshes=["data"],
-        compressors=["none", "top_k"], micro_batches=[1], price_per_worker_hour=1.0,
+        compressors=["none", "top_k"], micro_batches=[1], price_per_worker_hour=1.0, compute="measured",
     )  # fmt: skip
     assert {(each.plan.workers, each.plan.strategy.name) for each in found.ranked} == {
         (1, "synchronous"),

@@ -18,8 +18,12 @@ from manyhands.cli.output import Answer as Answer
 from manyhands.cli.request import RUN, requested
 from manyhands.errors import BadInput, ManyhandsError
 from manyhands.importing import importing
+from manyhands.number_checks import is_positive
 from manyhands.training import environment
 from manyhands.training.workers.interruption import terminating
+
+#: The exit status after Ctrl-C, as shells have it.
+INTERRUPTED = 130
 
 
 def train(args: argparse.Namespace) -> Answer:
@@ -114,7 +118,10 @@ def predict(args: argparse.Namespace) -> Answer:
 
 
 def search(args: argparse.Namespace) -> Answer:
-    """Rank many plans by their predicted time."""
+    """Rank many plans by their time; after Ctrl-C, answer with what is known."""
+    import time
+
+    began = time.monotonic()  # loading torch counts towards --seconds
     with importing():
         from manyhands import verbs
     from manyhands.cli import searching
@@ -131,14 +138,19 @@ def search(args: argparse.Namespace) -> Answer:
         reached = samples_to_target(args.study, task)
     space = {name: getattr(args, f"some_{name}") for name in options.SPACE if f"some_{name}" in args}
     space |= {"recompute": (False, True)} if "some_recompute" in args else {}
+    spent_s, seconds = time.monotonic() - began, getattr(args, "search_s", None)
+    names = ("cluster", "compute", "fresh", "measure", "limit", "price_per_worker_hour", "data_dir", "target")
     ranking = verbs.search(
         task,
         plan=base,
         study=None if reached is None else reached.samples,
+        seconds=max(seconds - spent_s, 1e-3) if is_positive(seconds) else seconds,
+        on_answer=None if "no_progress" in args else lambda answer: output.note(searching.so_far(answer, spent_s)),
         **space,
-        **_given(args, "cluster", "compute", "fresh", "measure", "limit", "price_per_worker_hour", "data_dir"),
+        **_given(args, *names),
     )
-    return Answer(ranking.as_dict(), lambda: searching.lines(task, ranking, reached))
+    status = INTERRUPTED if ranking.interrupted else 0
+    return Answer(ranking.as_dict(), lambda: searching.lines(task, ranking, reached), status)
 
 
 def calibrate(args: argparse.Namespace) -> Answer:
@@ -297,7 +309,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     except KeyboardInterrupt:
         output.to_stderr("manyhands: interrupted")
         output.print_how_to_continue(args)
-        return 130
+        return INTERRUPTED
     except BrokenPipeError:  # the reader closed the pipe; the flush at exit must not fail
         os.dup2(os.open(os.devnull, os.O_WRONLY), 1)
         return 0

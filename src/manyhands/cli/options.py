@@ -111,8 +111,8 @@ def _switch(group: Any, name: str, help_text: str, **more: Any) -> None:
     group.add_argument(name, action="store_true", help=help_text, **more)
 
 
-def _task_options(task: argparse._ArgumentGroup, *, default: Callable[[str], str]) -> None:
-    """Add the options of a task; ``default`` turns a default value into help text."""
+def _task_options(task: argparse._ArgumentGroup, *, default: Callable[[str], str], without: str = "") -> None:
+    """Add the options of a task, ``without`` one of them; ``default`` turns a default value into help text."""
     _option(task, "--model", "MODEL", "a name, or name(option=value, …)" + default("perceptron"))
     _option(task, "--data", "DATA", "data set; auto is MNIST if its files are found, else digits" + default("auto"))
     _option(task, "--loss", "LOSS", "none if the model returns its own loss" + default("cross_entropy"))
@@ -125,7 +125,8 @@ def _task_options(task: argparse._ArgumentGroup, *, default: Callable[[str], str
     length = task.add_mutually_exclusive_group()
     _option(length, "--epochs", "N", "passes over the data" + default("1"), integer)
     _option(length, "--steps", "N", "number of steps, instead of epochs", integer)
-    _option(task, "--seconds", "S", "stop after this much training", number)
+    if without != "--seconds":
+        _option(task, "--seconds", "S", "stop after this much training", number)
     _option(task, "--target-accuracy", "A", "stop at this accuracy on the test set, from 0 to 1", number)
     _option(task, "--seed", "N", "seed of the first weights and of the order of samples" + default("0"), integer)
     _option(task, "--metrics", "M,…", "more metrics of the test set, e.g. f1,top5 (see: manyhands list metrics)")
@@ -220,7 +221,13 @@ def _predict(parser: Parser) -> None:
 
 
 def _search(parser: Parser) -> None:
-    _task(parser)
+    goal = parser.add_argument_group("the search")
+    _option(
+        goal, "--seconds", "S", "time for it (default: 50); Ctrl-C also keeps the best so far", number, dest="search_s"
+    )
+    _option(goal, "--target", "FIGURE=X", "rank by the time to this result, e.g. accuracy=0.97, loss=0.3 or f1=0.9")
+    _progress_option(goal)
+    _task(parser, without="--seconds")
     lists = parser.add_argument_group("which plans to compare; each option is a list")
     for name, key, help_text in (
         ("--workers", "workers", "e.g. 1,2,4 (default: powers of two up to the cores, or 8 nodes of a cluster)"),
@@ -241,7 +248,7 @@ def _search(parser: Parser) -> None:
     _placement_options(same)
     cost = parser.add_argument_group("cluster and times")
     _cost_options(cost)
-    _option(cost, "--measure", "N", "also run the best N plans for some seconds, and rank by these times", integer)
+    _option(cost, "--measure", "N", "run the best N plans three times at least, also if they were modelled", integer)
     _option(cost, "--study", "DIR", "rank by the time to the target, known from the runs of this study", Path)
     _option(cost, "--price", "P", "price of a worker for an hour", number, dest="price_per_worker_hour")
     _file_options(parser.add_argument_group("the run"))
@@ -284,9 +291,9 @@ def _file_options(group: argparse._ArgumentGroup) -> None:
     _option(group, "--data-dir", "DIR", "folder of the data (default: $MANYHANDS_DATA)", Path)
 
 
-def _task(parser: Parser) -> None:
+def _task(parser: Parser, *, without: str = "") -> None:
     task = parser.add_argument_group("what to learn")
-    _task_options(task, default=lambda value: f" (default: {value})")
+    _task_options(task, default=lambda value: f" (default: {value})", without=without)
     _option(task, "--lr", "RATE", "learning rate, instead of the optimizer's", number)
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
@@ -20,34 +21,88 @@ if TYPE_CHECKING:
 
 #: How many plans of unmeasured learning, and how many reasons for a refusal, are printed.
 APART, REASONS = 5, 8
+#: About how much longer a command with worker processes takes to start: they import torch, too.
+START_S = 1.0
 
 
 def lines(task: Task, result: Ranking, reached: Reached | None = None) -> list[str]:
-    """The whole answer, line by line, the best plans first."""
+    """The whole answer, line by line: the advice, then the best plans."""
     took = f"{seconds(result.took_s)}, of which {seconds(result.measuring_s)} measuring steps"
     head = (
         f"{described(task.model)} on {described(task.data)}, batch {task.batch_size}, on {result.cluster}: "
         f"{result.looked_at:,} plans, {len(result.ranked):,} ranked, {len(result.apart):,} listed "
         f"separately, {len(result.refused):,} refused, in {took}"
     )
-    text = [head]
+    text = [head, *(["Interrupted: this is the best so far."] if result.interrupted else []), "", *_advice(result), ""]
     if reached is not None and result.by == "target":
-        text.append(
-            f"ranked by the time to reach {reached.scale} {reached.target:.4g}, with as many samples as in the study"
-        )
+        text.append(f"By the time to reach {reached.scale} {reached.target:.4g}, with as many samples as in the study:")
+    elif result.target is not None:
+        text.append(f"By the time to reach {result.target}, with as many samples as in a simulation with this seed:")
     elif result.ranked:
-        text.append("ranked by the time of an epoch; all of these learn as much from a sample as one process does")
+        text.append("By the time of an epoch; all of these learn as much from a sample as one process does:")
     text += _table(result.ranked[:SHOWN], result.by)
     text += _comparison(result)
     if result.apart:
-        text += [
-            "",
-            "Listed separately, by time of an epoch: it is not known how much these learn from a sample (--study DIR "
-            "takes it from a study).",
-        ]
-        text += _table(result.apart[:APART], "epoch")
+        why = (
+            "it is not known how much these learn from a sample; --target accuracy=0.97 finds that out"
+            if result.by == "epoch"
+            else "these are not known to reach the target"
+        )
+        text += ["", f"Listed separately, by the time of an epoch: {why}.", *_table(result.apart[:APART], "epoch")]
     text += _refused(result.refused)
     return [*text, *_worker_counts(result), *(f"  {note}" for note in result.notes)]
+
+
+def so_far(result: Ranking, before_s: float = 0.0) -> str:
+    """One line for an answer that may still change; the search began ``before_s`` after the command."""
+    assert result.choice is not None
+    cost = "to the target" if result.by == "target" else "an epoch"
+    plan, time = plan_text(result.choice.plan), seconds(ranking.key(result.choice)[0])
+    return f"best after {before_s + result.took_s:.1f} s: {plan}: {time} {cost}"
+
+
+def _advice(result: Ranking) -> list[str]:
+    choice, alone = result.choice, result.alone
+    if choice is None:
+        return ["No plan can be advised."]
+    others = [entry for entry in result.ranked if entry.plan.workers > 1]
+    if choice is alone and others:
+        ratio = ranking.key(others[0])[0] / ranking.key(choice)[0]
+        why = f"takes {ratio:.2f} times as long" if ratio > 1.005 else "is not clearly faster"
+        text = [f"Stay with one worker: the best plan with more {why}."]
+    elif alone is not None and choice is not alone:
+        text = [f"Take {counted(choice.plan.workers, 'worker')}: {result.speed_up:.2f} times as fast as one."]
+        saved_s = _run_s(alone) - _run_s(choice)
+        if choice.timed is not None and saved_s < START_S:
+            text[0] += f" A run of this length saves only {seconds(saved_s)}, less than it takes to start them."
+    else:
+        text = [f"Take {counted(choice.plan.workers, 'worker')}."]
+    return [*text, f"  Add to train: {options_text(choice.plan)}"]
+
+
+def _run_s(entry: Ranked) -> float:
+    return entry.prediction.summary.wall_s if entry.target_s is None else entry.target_s
+
+
+def options_text(plan: Plan) -> str:
+    """The options of ``train`` for what a search has chosen, as a shell takes them.
+
+    >>> options_text(Plan(strategy="local(every=4)", workers=2, threads=1))
+    '--workers 2 --threads 1 --strategy "local(every=4)"'
+    """
+    table, usual = plan.as_table(), Plan(micro_batches=1, mesh=Mesh(data=plan.workers or 1)).as_table()
+    names = ["workers", "threads", "engine", "mesh", "tensor", "pipeline", "micro_batches"]
+    if plan.workers != 1 or table["strategy"].partition("(")[0] != usual["strategy"]:
+        names.append("strategy")
+    changed = (name for name in names if table.get(name) != usual.get(name))
+    options = [f"--{name.replace('_', '-')} {_quoted(str(table[name]))}" for name in changed]
+    return " ".join([*options, *(["--recompute"] if plan.recompute else [])])
+
+
+def _quoted(word: str) -> str:
+    """Strategies have single quotes inside, which read better between double ones."""
+    quoted = shlex.quote(word)
+    return quoted if quoted == word or set(word) & set('"$`\\!') else f'"{word}"'
 
 
 def plan_text(plan: Plan) -> str:
@@ -70,24 +125,25 @@ def plan_text(plan: Plan) -> str:
 
 def _table(ranked: Sequence[Ranked], by: str) -> list[str]:
     criterion = "to target" if by == "target" else "epoch"
-    rows = [("", "plan", criterion, "step", "largest part", "sent per step", "memory", "measured")]
+    rows = [("", "plan", criterion, "samples", "step", "largest part", "sent per step", "memory", "from")]
     for i, entry in enumerate(ranked, 1):
         run = entry.prediction.summary
         part, share = bound(run.step_parts_s)
-        measured = ""
-        if entry.timed is not None:
-            off = entry.epoch_s / entry.timed.epoch_s - 1
-            measured = f"{seconds(entry.timed.epoch_s)} ± {entry.timed.spread:.0%} (predicted {off:+.0%})"
+        source = "a model" if entry.timed is None else counted(entry.timed.runs, "run")
+        if entry.modelled_s is not None:
+            source += f" (the model said {entry.modelled_s / entry.epoch_s - 1:+.0%})"
+        samples = "" if entry.samples_to_target is None else f"{entry.samples_to_target:,.0f}"
         rows.append(
             (
                 f"{i}.",
                 plan_text(entry.plan),
                 f"{seconds(ranking.key(entry)[0])} ± {entry.prediction.error:.0%}",
+                "too many" if entry.learning == "missed" else samples,
                 seconds(run.wall_s / run.steps),
                 f"{part} {share:.0%}",
                 size(run.sent_B_per_step),
                 "" if entry.needed_B is None else size(entry.needed_B),
-                measured,
+                source,
             )
         )
     filled_columns = [column for column in zip(*rows, strict=True) if any(column[1:])]
@@ -101,8 +157,10 @@ def _comparison(result: Ranking) -> list[str]:
     remarks = []
     if result.regret is not None:
         remarks.append(
-            f"  measured: the plan with the best prediction takes {result.regret:.1%} longer than the fastest one"
+            f"  measured: the plan that the model put first takes {result.regret:.1%} longer than the fastest one"
         )
+    if len(result.ranked) == 1:
+        return remarks
     if not result.ties:
         return [
             *remarks,

@@ -47,6 +47,7 @@ class Options:
     evaluate: str | int = "epoch"
     traced: bool = False
     exact: bool = False
+    watcher: values.Watcher | None = None
 
     def check(self) -> None:
         """Raise `InvalidPlan` for impossible values."""
@@ -142,7 +143,9 @@ def simulated(
                 outcome = large.run(sized_run, cluster)
         else:
             delays = Delays(options.stragglers, workers, task.seed)
-            valued_run = values.Valued(task, plan, splits, cost, delays, shares_memory, options.evaluate, model)
+            valued_run = values.Valued(
+                task, plan, splits, cost, delays, shares_memory, options.evaluate, model, options.watcher
+            )
             outcome = values.run(valued_run, large.prices_for(strategy, cluster, workers), spans)
     failure_times = None
     if options.failures is not None:

@@ -15,8 +15,9 @@ training on shared memory, bit for bit (with `batched` gradients, from `batched.
 from __future__ import annotations
 
 import functools
+from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, Protocol
 
 import torch
 from torch import Tensor
@@ -60,6 +61,16 @@ class SharedSampler(Sampler):
         return _order(self.n, self.seed, epoch)
 
 
+class Watcher(Protocol):
+    """Chooses when a run is evaluated, and sees each record. It may end the run by raising one of our errors."""
+
+    def is_due(self, step: int) -> bool:
+        """Whether to evaluate after ``step``; every worker asks, and all must get the same answer."""
+
+    def see(self, record: Mapping[str, Any]) -> None:
+        """Note an evaluation."""
+
+
 @dataclass(frozen=True)
 class Valued:
     """The settings of a run with values."""
@@ -72,6 +83,7 @@ class Valued:
     shares_memory: bool
     evaluate: str | int
     model: torch.nn.Module | None = None  # as the caller has built it from the task
+    watcher: Watcher | None = None  # replaces ``evaluate``
 
 
 def _unshared(model: torch.nn.Module, built_before: torch.nn.Module | None) -> torch.nn.Module:
@@ -212,7 +224,9 @@ class _Rank:
             shared.outcome.samples += share.global_count
 
     def _is_due(self, share: Share) -> bool:
-        every = self._settings.evaluate
+        every, watcher = self._settings.evaluate, self._settings.watcher
+        if watcher is not None:
+            return watcher.is_due(share.after.step)
         return share.after.epoch != share.before.epoch if isinstance(every, str) else share.after.step % every == 0
 
     def _agree(self, ends: bool) -> None:
@@ -240,7 +254,7 @@ class _Rank:
             if settings.splits.test is not None and settings.evaluate != "never":
                 with self.replica.using(parameters, agreed):
                     accuracy, test_loss = evaluate(
-                        self._model, self._loss, settings.splits.test, SingleCommunicator(), figures=figures
+                        self.replica.answering, self._loss, settings.splits.test, SingleCommunicator(), figures=figures
                     )
             shared.outcome.history.append(
                 {
@@ -254,6 +268,8 @@ class _Rank:
                     **({"metrics": figures.found} if figures.found else {}),
                 }
             )
+            if settings.watcher is not None:
+                settings.watcher.see(shared.outcome.history[-1])
         reached = target is not None and comm.rank == 0 and (shared.outcome.history[-1]["test_accuracy"] or 0) >= target
         out_of_time = settings.task.seconds is not None and now >= settings.task.seconds
         self._agree(reached or out_of_time)

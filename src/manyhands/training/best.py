@@ -30,12 +30,17 @@ def best_of(history: Sequence[Mapping[str, Any]], name: str, metrics: Mapping[st
     higher = more_is_better(name, metrics)
     best: Best | None = None
     for i, record in enumerate(history):
-        value = record.get(name) if name in OWN else record.get("metrics", {}).get(name)
-        if value is None or value != value:
+        if (value := figure_in(record, name)) is None:
             continue
         if best is None or (value > best.value if higher else value < best.value):
             best = Best(name, value, record["step"], len(history) - 1 - i)
     return best
+
+
+def figure_in(record: Mapping[str, Any], name: str) -> float | None:
+    """Return the figure ``name`` of an evaluation; None if it has none, or NaN."""
+    value = record.get(name) if name in OWN else record.get("metrics", {}).get(name)
+    return None if value is None or value != value else float(value)
 
 
 def more_is_better(name: str, metrics: Mapping[str, Metric]) -> bool:

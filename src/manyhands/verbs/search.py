@@ -1,36 +1,48 @@
-"""Search: rank many plans, and find how many workers are worth it."""
+"""Search: rank many plans, and find how many workers are worth it. It has an answer early, and improves it."""
 
 from __future__ import annotations
 
 import dataclasses
 import functools
+import itertools
+import math
 import os
-from collections.abc import Mapping, Sequence
+import time
+from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from manyhands.communication import futex
+from manyhands.communication import futex, transport_named
 from manyhands.contract import Strategy
-from manyhands.errors import BadInput, ManyhandsError, UnknownName
-from manyhands.plan import Decided, Plan, Resolved, resolve
+from manyhands.data.stream import Stream
+from manyhands.errors import BadInput, UnknownName
+from manyhands.models import metric_functions, metrics
+from manyhands.plan import Plan, Resolved, resolve
 from manyhands.plan.engines import AUTO, EAGER
 from manyhands.plan.shares import check_equal
 from manyhands.task import Task
 from manyhands.training import environment
-from manyhands.training.model_division import rehearsed
+from manyhands.training.best import OWN, more_is_better
+from manyhands.training.workers import fork_server
+from manyhands.training.workers.interruption import Terminated
 from manyhands.verbs.borrowing import borrowing
 from manyhands.verbs.building import built, with_its_batches
-from manyhands.verbs.deciding import facts, log, priced_machine, with_engine
-from manyhands.verbs.train import train
+from manyhands.verbs.deciding import facts, priced_machine, with_engine
+from manyhands.verbs.fetchers import with_fetchers
+from manyhands.verbs.judging import judged, with_best
 
 if TYPE_CHECKING:
     from manyhands.cluster import Cluster
+    from manyhands.costs.given import Given
     from manyhands.costs.prediction import Source
-    from manyhands.costs.search.ranker import Samples
+    from manyhands.costs.search.findings import Samples
     from manyhands.costs.search.ranking import Ranking
+    from manyhands.costs.search.target import Target
 
-#: Seconds of training for each measured plan in a round, and the number of rounds over all plans.
-BRIEF_S, ROUNDS = 0.7, 3
+#: The default time of a search, for up to `PLANS` plans. With the start of Python it stays under a minute.
+SECONDS, PLANS = 50.0, 1000
+#: A search looks at most this often whether its answer has changed; sorting a thousand plans takes milliseconds.
+ANSWER_EVERY_S = 0.05
 
 
 @borrowing
@@ -53,29 +65,40 @@ def search(
     compute: Source | None = None,
     fresh: bool = False,
     data_dir: str | os.PathLike[str] | None = None,
+    seconds: float | None = None,
+    target: str | None = None,
+    on_answer: Callable[[Ranking], None] | None = None,
 ) -> Ranking:
     """Rank the plans for ``task`` on ``cluster`` (default: this machine), and find how many workers are worth it.
 
-        ranking = mh.search(mh.Task(model="cnn", data="mnist"))
+        ranking = mh.search(mh.Task(model="cnn", data="mnist"), target="accuracy=0.97")
         ranking.choice.plan, ranking.ties, ranking.worth.knee.workers
 
     Candidates are all combinations of the lists, each of which has a default (`costs.search.space`). Plans that cannot
-    work or do not fit into memory are in ``refused`` with the reason. The others are ranked by the predicted time of an
-    epoch.
+    work or do not fit into memory are in ``refused`` with the reason. The others are ranked by the time of an epoch. On
+    this machine they are run for a moment, the fastest several times; with ``cluster`` or ``compute`` they are
+    modelled. Your model stays untrained. Ctrl-C returns the answer so far, with ``interrupted`` set.
 
-    plan     options that all plans have in common
-    limit    the largest number of plans
-    measure  run this many of the best plans for a few seconds each on this machine, and order them by the time measured
-    study    samples that each strategy needs to reach the target (strategy → workers → samples,
-             `studies.samples_to_target`); plans are then ranked by the time to the target
-    fresh    measure steps of the task again, a quarter of a second each; otherwise measurements are reused for a day
+    seconds    how long the search may take (default: 50); it ends earlier when the answer is clear
+    target     rank by the time to a result on the test set: ``accuracy=0.97``, ``loss=0.3`` or a metric; by default the
+               task's ``target_accuracy``. The samples that each strategy needs are simulated on your data
+    on_answer  called with the first answer, and whenever another plan takes the lead
+    plan       options that all plans have in common
+    limit      the largest number of plans
+    measure    run this many of the best plans three times at least
+    study      the samples to a target as a study has measured them (`studies.reached.samples_to_target`)
+    fresh      measure the steps of a model again; otherwise they are reused for a day. Runs are never reused
 
     Raises `BadInput` before anything is measured; one plan that cannot work raises nothing.
     """
     from manyhands.costs import engine_choice, prediction
     from manyhands.costs.given import Given
     from manyhands.costs.search import costs, ranker, space
+    from manyhands.costs.search.findings import Findings
+    from manyhands.costs.search.target import parse
+    from manyhands.verbs.search_stages import Stages
 
+    began = time.monotonic()
     check_equal(plan)
     if compute is not None and compute not in prediction.SOURCES:
         raise UnknownName("source of the computing time", compute, prediction.SOURCES)
@@ -83,11 +106,18 @@ def search(
         raise BadInput(
             "search under a launcher: one process considers any number of workers. Start it without a launcher."
         )
-    target, local, assumptions = priced_machine(cluster)
-    notes = list(assumptions)
+    machine, local, assumptions = priced_machine(cluster)
     ranker.check(
-        measure=measure, limit=limit, price=price_per_worker_hour, here=local, cluster=target.name, study=study
+        measure=measure,
+        limit=limit,
+        price=price_per_worker_hour,
+        here=local,
+        cluster=machine.name,
+        study=study,
+        seconds=seconds,
+        target=target,
     )
+    goal = None if target is None else parse(target)
     lists = space.check(
         workers=workers,
         threads=threads,
@@ -97,58 +127,104 @@ def search(
         micro_batches=micro_batches,
         recompute=recompute,
     )
-    base = plan or Plan()
-    plans = space.asked(lists, target, here=local, cores=futex.cores(), most=task.batch_size, base=base, limit=limit)
-    data_folder = None if data_dir is None else Path(data_dir)
-    facts_for = functools.lru_cache(maxsize=None)(lambda nodes: facts(task, nodes=nodes))
-    facts_for(None)  # refuses what is wrong with the task itself
-    model, splits = built(task, data_folder)
+    base, by_runs = plan or Plan(), cluster is None and compute is None
+    plans = space.asked(lists, machine, here=local, cores=futex.cores(), most=task.batch_size, base=base, limit=limit)
+    facts(task)  # refuses what is wrong with the task itself
+    forks = base.transport == AUTO or transport_named(base.transport).forked()
+    if by_runs and forks and any(each.workers != 1 for each in plans):
+        fork_server.start()  # in parallel to what this process does first
+    model, splits = built(task, None if data_dir is None else Path(data_dir))
     task = with_its_batches(task, splits)
     if base.engine not in (AUTO, EAGER):
         engine_choice.check(task, base, model, splits)
+    given = Given(task, machine, model, splits, local, None if data_dir is None else os.fspath(data_dir))
+    notes: list[str] = []
+    if goal is not None:
+        given, goal = _checked(given, goal)
+    elif study is None and task.target_accuracy is not None:
+        try:
+            given, goal = _checked(given, parse(f"accuracy={task.target_accuracy}"))
+        except BadInput as e:  # the task may be meant for `train`, where this is no error either
+            notes.append(f"plans are ranked by the time of an epoch. {e}")
+    findings, pricer = Findings(study), costs.Costs(given, compute=compute, fresh=fresh)
+    findings.decide(plans, _decider(given, notes, by_runs=by_runs, runs=by_runs or measure > 0))
+    seconds = seconds or SECONDS * max(1.0, len(plans) / PLANS)
+    stages = Stages(given, findings, pricer, began + seconds, any_engine=by_runs and base.engine == AUTO)
 
+    def answer(not_reached: str) -> Ranking:
+        ranking = findings.ranking(machine.name, not_reached)
+        assumed = assumptions if any(entry.timed is None for entry in findings.entries) else ()
+        return dataclasses.replace(
+            ranking,
+            price_per_worker_hour=price_per_worker_hour,
+            notes=(*assumed, *notes, *stages.notes),
+            took_s=time.monotonic() - began,
+            measuring_s=stages.running_s + pricer.measuring_s,
+            here=local,
+            target=str(goal) if goal is not None and ranking.by == "target" else None,
+        )
+
+    work = itertools.chain(stages.by_runs(goal) if by_runs else stages.by_model(goal), stages.run_best(measure))
+    try:
+        _announcing(work, lambda: answer("its turn has not come yet."), on_answer)
+        if stages.hurried:
+            notes.append(
+                "the time was too short for all of the search; more seconds (--seconds) may find a better plan"
+            )
+        return ranker.with_memory(answer("the search had no time left. Give it more seconds (--seconds)."), pricer)
+    except KeyboardInterrupt as e:
+        if isinstance(e, Terminated) or not findings.entries:
+            raise
+        return dataclasses.replace(answer("the search was interrupted."), interrupted=True)
+
+
+def _announcing(work: Iterable[None], answer: Callable[[], Ranking], tell: Callable[[Ranking], None] | None) -> None:
+    """Do ``work``, and ``tell`` each answer whose first plan, or whose criterion, is another than before."""
+    told, looked_at = None, -math.inf
+    for _ in work:
+        if tell is None or time.monotonic() < looked_at + ANSWER_EVERY_S:
+            continue
+        ranking, looked_at = answer(), time.monotonic()
+        if ranking.choice is not None and (ranking.choice.plan, ranking.by) != told:
+            told = ranking.choice.plan, ranking.by
+            tell(ranking)
+
+
+def _decider(given: Given, notes: list[str], *, by_runs: bool, runs: bool) -> Callable[[Plan], Resolved]:
+    """A function that decides a plan as `train` would; ``by_runs``: but for its engine. ``runs``: it may be run."""
+    task = given.task
+    facts_for = functools.cache(lambda nodes: facts(task, nodes=nodes))
     engine_of_threads: dict[int, str] = {}
 
     def decide(asked: Plan) -> Resolved:
-        resolved = resolve(asked, facts_for(None if local else target.nodes_for(asked.workers or 1)))
-        if resolved.plan.engine == AUTO:  # a trial for each share of the batch would take longer than the search
-            threads = resolved.plan.threads
-            if threads not in engine_of_threads:
-                trial = with_engine(task, resolved, model, splits)
-                engine_of_threads[threads] = trial.plan.engine
-                notes.extend(trial.notes[len(resolved.notes) :])
-            plan = dataclasses.replace(resolved.plan, engine=engine_of_threads[threads])
-            return dataclasses.replace(resolved, plan=plan)
-        return resolved
+        resolved = resolve(asked, facts_for(None if given.here else given.cluster.nodes_for(asked.workers or 1)))
+        if runs:
+            resolved = with_fetchers(resolved, task, given.splits)
+        if by_runs or resolved.plan.engine != AUTO:
+            return resolved
+        threads = resolved.plan.threads
+        if threads not in engine_of_threads:  # a trial for each share of the batch would take longer than the search
+            trial = with_engine(task, resolved, given.model, given.splits)
+            engine_of_threads[threads] = trial.plan.engine
+            notes.extend(trial.notes[len(resolved.notes) :])
+        return dataclasses.replace(resolved, plan=dataclasses.replace(resolved.plan, engine=engine_of_threads[threads]))
 
-    folder = None if data_folder is None else str(data_folder)
-    pricer = costs.Costs(Given(task, target, model, splits, local, folder), compute=compute, fresh=fresh)
-    ranking = ranker.search(
-        plans,
-        decide,
-        pricer,
-        rehearse=lambda resolved: rehearsed(resolved, model, task, splits.train),
-        cluster=target.name,
-        samples=study,
-        price_per_worker_hour=price_per_worker_hour,
-        notes=notes,
-        here=local,
-    )
-    return ranker.measured(ranking, functools.partial(_run_briefly, task, folder), measure) if measure else ranking
+    return decide
 
 
-def _run_briefly(task: Task, data_dir: str | None, plans: Mapping[Decided, float]) -> dict[Decided, list[float]]:
-    """Train briefly by each plan, given its predicted step time; return its measured step times, one for each run."""
-    measured_s: dict[Decided, list[float]] = {plan: [] for plan in plans}
-    for _ in range(ROUNDS):
-        for plan, step_s in plans.items():
-            steps = max(20, min(round(BRIEF_S / step_s), 20_000))
-            brief = dataclasses.replace(task, epochs=None, steps=steps, seconds=None, target_accuracy=None)
-            try:
-                summary = train(brief, plan, evaluate="never", progress=False, data_dir=data_dir).summary
-            except ManyhandsError as e:
-                log.warning("%s could not be measured: %s", plan, e)
-                continue
-            if summary is not None and summary.samples_per_s:
-                measured_s[plan].append(task.batch_size / summary.samples_per_s)
-    return {plan: times for plan, times in measured_s.items() if times}
+def _checked(given: Given, target: Target) -> tuple[Given, Target]:
+    """The task with the target's metric, and the target with its direction; `BadInput` if it cannot be simulated."""
+    task, figure, asked = with_best(given.task, target.figure), target.figure, f"target {target}"
+    if isinstance(given.splits.train, Stream):
+        raise BadInput(
+            f"{asked} with data {given.splits.name}, a stream: learning is simulated on numbered samples. Use a data "
+            "set that has them, or leave the target out."
+        )
+    found = judged(task, given.model, given.splits)
+    if lack := found.blind or (found.no_accuracy if figure == "test_accuracy" else ""):
+        cure = "Give data=(train, test)" if found.blind else "Use e.g. target loss=0.3"
+        raise BadInput(f"{asked}: it is a figure of the test set, and {lack}. {cure}, or leave the target out.")
+    if figure not in OWN and found.metrics is not None and figure not in found.metrics:
+        raise UnknownName("figure for a target", figure, dict.fromkeys(("accuracy", "loss", *metric_functions)))
+    higher = more_is_better(figure, metrics.build(task.metrics))
+    return dataclasses.replace(given, task=task), dataclasses.replace(target, higher=higher)

@@ -1,7 +1,9 @@
-"""Ranks many plans by their predicted cost, before any is run.
+"""Ranks many plans by their measured or modelled cost.
 
 space      which plans to look at: lists of options, and their product
-costs      how long their steps compute, from a few measured ones
-ranker     decides the plans, checks their memory, prices and ranks them
+findings   what is known of each plan so far
+race       which plans to run again, and the error bars of their runs
+ranker     prices plans by a model: `room` checks their memory, `costs` interpolates a few measured steps
+target     how many samples a plan needs to reach a result
 ranking    the order, ties, and how many workers are worth it
 """

@@ -16,6 +16,7 @@ from __future__ import annotations
 import dataclasses
 import functools
 import math
+import time
 from collections.abc import Sequence
 from typing import NamedTuple
 
@@ -72,9 +73,11 @@ class Costs(Room, Pricer):
         self._compute: Source = compute or ("measured" if given.on_cores else "roofline")
         self._knots: dict[Crowd, list[Knot]] = {}
         self._how = functools.cache(_how)
+        self.measuring_s = 0.0
 
     def begin(self, plans: Sequence[Decided]) -> None:
         """Measure the steps that the prices of ``plans`` need."""
+        began = time.perf_counter()
         needed: dict[Crowd, dict[int, Decided]] = {}
         for plan in plans:
             needed.setdefault(self._crowd(plan), {}).setdefault(self._pass_samples(plan), plan)
@@ -82,6 +85,7 @@ class Costs(Room, Pricer):
             chosen = spread_out(sorted(shares), KNOTS)
             whole = [plan for plan in shares.values() if not cut_of(plan).divides]  # only these may use a faster engine
             self._knots[crowd] = self._measured_knots(crowd, chosen, next(iter(whole or shares.values())))
+        self.measuring_s += time.perf_counter() - began
 
     def effort(self, plan: Decided) -> tuple[str, float]:
         how = "numbers" if cut_of(plan).divides else self._how(plan.strategy, min(plan.workers, 2))

@@ -1,9 +1,8 @@
-"""Searches for the best plan: decides each plan, checks its memory, prices the cheap ones first, and ranks them.
+"""Prices the plans of a search by a model, the cheap ones first; and checks a search's options.
 
-    1  decide each plan as training would; a plan that cannot work is refused with training's own message
-    2  refuse plans that do not fit into memory with a margin
-    3  price the plans that need only a simulation of some milliseconds
-    4  sort the costly ones (their own step must be measured, or their ranks run one by one) by the least time they
+    1  refuse plans that do not fit into memory with a margin
+    2  price the plans that need only a simulation of some milliseconds
+    3  sort the costly ones (their own step must be measured, or their ranks run one by one) by the least time they
        could take if exchanges were free. Refuse those that could not be the fastest even then, and those beyond the
        `Pricer`'s budget. Rehearse the others on the model, then measure or simulate them
 
@@ -12,37 +11,19 @@ An error never ends a search: what training or measuring a plan would raise beco
 
 from __future__ import annotations
 
-import contextlib
 import dataclasses
-import statistics
-import time
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Protocol
 
-from manyhands.contract import Setting
 from manyhands.costs.prediction import Prediction
-from manyhands.costs.search.ranking import (
-    SHOWN,
-    Learning,
-    Ranked,
-    Ranking,
-    Refused,
-    Timed,
-    Why,
-    in_order,
-    key,
-    with_times,
-)
-from manyhands.errors import BadInput, InvalidPlan, ManyhandsError, Problem
+from manyhands.costs.search.findings import Findings, Samples
+from manyhands.costs.search.ranking import SHOWN, Ranked, Ranking
+from manyhands.errors import BadInput, InvalidPlan, Problem
 from manyhands.number_checks import is_positive, is_whole
-from manyhands.plan import Decided, Plan, Resolved
-from manyhands.plan.description import strategy_from
+from manyhands.plan import Decided, Resolved
 
 #: Fraction of memory left free, for the error of the prediction and for other programs.
 MARGIN = 0.10
-
-#: strategy → workers → samples until the target, as measured by a study of this task.
-Samples = Mapping[str, Mapping[int, float]]
 
 
 class Pricer(Protocol):
@@ -67,171 +48,92 @@ class Pricer(Protocol):
         """Bytes of memory, or None if unknown. May take a tenth of a second."""
 
 
-def search(
-    plans: Iterable[Plan],
-    decide: Callable[[Plan], Resolved],
-    pricer: Pricer,
-    *,
-    rehearse: Callable[[Resolved], Resolved] = lambda resolved: resolved,
-    cluster: str = "",
-    samples: Samples | None = None,
-    price_per_worker_hour: float | None = None,
-    notes: Sequence[str] = (),
-    here: bool = True,
-) -> Ranking:
-    """Ranks ``plans``; the file's head lists the steps.
+def price(
+    findings: Findings, pricer: Pricer, rehearse: Callable[[Resolved], Resolved] = lambda resolved: resolved
+) -> Iterator[None]:
+    """Price the plans that wait, and yield after each; the file's head lists the steps.
 
     ``rehearse`` tries a costly plan on the model before it is priced, and raises what is wrong with it.
     """
-    began = time.perf_counter()
-    plans, refused = list(plans), list[Refused]()
-    decided: dict[Decided, Resolved] = {}  # several plans may be decided alike
-    for plan in plans:
-        with _refusing(plan, "cannot work", refused):
-            resolved = decide(plan)
-            decided.setdefault(resolved.plan, resolved)
     efforts: dict[Decided, tuple[str, float]] = {}
-    for plan in decided:
-        with _refusing(plan, "no price", refused):
+    for plan in list(findings.waiting):
+        with findings.refusing(plan, "no price"):
             efforts[plan] = pricer.effort(plan)
-    cheap = _fitting([plan for plan, (_, share) in efforts.items() if not share], pricer, refused)
+    cheap = fitting([plan for plan, (_, share) in efforts.items() if not share], pricer, findings)
     costly = [plan for plan, (_, share) in efforts.items() if share]
-    measuring_began = time.perf_counter()
     pricer.begin([*cheap, *costly])
-    measuring_s = time.perf_counter() - measuring_began
-    priced: list[Ranked] = []
-
-    def add_price(resolved: Resolved) -> None:
-        with _refusing(resolved.plan, "no price", refused):
-            learning, until = _learning_of(resolved, samples)
-            priced.append(Ranked(resolved.plan, pricer.price(resolved.plan), learning, until))
-
     for plan in cheap:
-        add_price(decided[plan])
+        with findings.refusing(plan, "no price"):
+            findings.add(pricer.price(plan))
+        yield
     spent: dict[str, float] = {}
+    best = findings.ranked[:1]
     for least_s, plan in sorted(((pricer.least_s(plan), plan) for plan in costly), key=lambda pair: pair[0]):
         budget, share = efforts[plan]
-        best = min((entry for entry in priced if entry.learning != "unknown"), key=key, default=None)
-        if best is not None and least_s > best.high_s:
-            ratio = least_s / best.epoch_s
+        if best and least_s > best[0].high_s:
+            ratio = least_s / best[0].epoch_s
             reason = f"even if exchanges took no time, an epoch would take {ratio:.2f} times as long as the best."
-            refused.append(Refused(plan, "slower", reason))
-            continue
-        if spent.get(budget, 0.0) + share > 1:
+            findings.refuse(plan, "slower", reason)
+        elif spent.get(budget, 0.0) + share > 1:
             reason = f"a search includes at most {budget}. Search fewer plans, or use predict for this one."
-            refused.append(Refused(plan, "not looked at", reason))
-            continue
-        with _refusing(plan, "cannot work", refused):
-            rehearsed = rehearse(decided[plan])
-            if _fitting([rehearsed.plan], pricer, refused, others=cheap):
-                spent[budget] = spent.get(budget, 0.0) + share
-                add_price(rehearsed)
-    ranked, apart = (_with_memory(part, pricer) for part in in_order(priced))
-    by_target = any(entry.target_s is not None for entry in ranked)
-    return Ranking(
-        cluster,
-        len(plans),
-        ranked,
-        apart,
-        tuple(refused),
-        "target" if by_target else "epoch",
-        price_per_worker_hour,
-        tuple(notes),
-        time.perf_counter() - began,
-        measuring_s,
-        here,
-    )
+            findings.refuse(plan, "not looked at", reason)
+        elif (ready := prepared(plan, findings, pricer, rehearse)) is not None:
+            spent[budget] = spent.get(budget, 0.0) + share
+            with findings.refusing(ready, "no price"):
+                findings.add(pricer.price(ready))
+            best = findings.ranked[:1]
+            yield
 
 
-@contextlib.contextmanager
-def _refusing(plan: Plan, why: Why, refused: list[Refused]) -> Iterator[None]:
-    """A context whose error becomes the reason for refusing ``plan``. Only bad input means that it cannot work."""
-    expected = BadInput if why == "cannot work" else ManyhandsError
+def prepared(
+    plan: Decided, findings: Findings, pricer: Pricer, rehearse: Callable[[Resolved], Resolved]
+) -> Decided | None:
+    """A waiting plan as it is after its rehearsal; None if it is refused there, or does not fit into memory."""
     try:
-        yield
-    except expected as e:
-        refused.append(Refused(plan, why, str(e)))
+        rehearsed = rehearse(findings.waiting[plan])
+    except BadInput as e:
+        findings.refuse(plan, "cannot work", str(e))
+        return None
+    findings.replace(plan, rehearsed)
+    return next(iter(fitting([rehearsed.plan], pricer, findings)), None)
 
 
-def _fitting(
-    plans: Sequence[Decided], pricer: Pricer, refused: list[Refused], others: Sequence[Decided] = ()
-) -> list[Decided]:
-    """The plans that fit into memory. The others are added to ``refused``, each with an example of a plan that fits."""
+def fitting(plans: Sequence[Decided], pricer: Pricer, findings: Findings) -> list[Decided]:
+    """The plans that fit into memory. The others are refused, each with an example of a plan that fits."""
     lacking: dict[Decided, Problem | None] = {}
     for plan in plans:
-        with _refusing(plan, "no price", refused):
+        with findings.refusing(plan, "no price"):
             lacking[plan] = pricer.short(plan, MARGIN)
-    fitting = [plan for plan, problem in lacking.items() if problem is None]
-    example = max((*fitting, *others), key=lambda plan: plan.workers, default=None)
-    fits = "No plan of this search fits." if example is None else f"This plan fits, for example: {example}."
-    refused += [Refused(plan, "memory", f"{problem} {fits}") for plan, problem in lacking.items() if problem]
-    return fitting
+    fit = [plan for plan, problem in lacking.items() if problem is None]
+    example = max((*fit, *(entry.plan for entry in findings.entries)), key=lambda plan: plan.workers, default=None)
+    fits = "No plan of this search fits so far." if example is None else f"This plan fits, for example: {example}."
+    for plan, problem in lacking.items():
+        if problem:
+            findings.refuse(plan, "memory", f"{problem} {fits}")
+    return fit
 
 
-def _with_memory(ranked: Sequence[Ranked], pricer: Pricer) -> tuple[Ranked, ...]:
-    """``ranked``, with the memory of the plans that will be shown."""
-    shown = [dataclasses.replace(entry, needed_B=pricer.needed_B(entry.plan)) for entry in ranked[:SHOWN]]
-    return (*shown, *ranked[SHOWN:])
+def with_memory(ranking: Ranking, pricer: Pricer) -> Ranking:
+    """``ranking``, with the memory of the plans that will be shown."""
+
+    def filled(entries: Sequence[Ranked]) -> tuple[Ranked, ...]:
+        shown = [dataclasses.replace(entry, needed_B=pricer.needed_B(entry.plan)) for entry in entries[:SHOWN]]
+        return (*shown, *entries[SHOWN:])
+
+    return dataclasses.replace(ranking, ranked=filled(ranking.ranked), apart=filled(ranking.apart))
 
 
-def _learning_of(resolved: Resolved, samples: Samples | None) -> tuple[Learning, float | None]:
-    """How it is known what a plan learns from a sample, and its samples to the target, if known.
-
-    Exact plans learn alike on any number of workers; for others a study counts only at its own number of workers.
-    """
-    strategy, setting = resolved.plan.strategy, resolved.setting
-    exact = strategy.exact(setting)
-    if samples:
-        measured_samples = samples.get(str(strategy), {}).get(resolved.plan.workers)
-        if measured_samples is not None:
-            return "measured", measured_samples
-        exact_samples = [
-            samples_to_target
-            for text, by_workers in samples.items()
-            for workers, samples_to_target in by_workers.items()
-            if exact and _exact(text, workers, setting)
-        ]
-        if exact_samples:
-            return "measured", sum(exact_samples) / len(exact_samples)
-    return ("exact" if exact else "unknown"), None
-
-
-def _exact(text: str, workers: int, setting: Setting) -> bool:
-    """Whether a study's run was equivalent to plain SGD; one worker always is."""
-    strategy = strategy_from(text)
-    return strategy.exact(dataclasses.replace(setting, workers=workers))
-
-
-def measured(
-    ranking: Ranking, run: Callable[[Mapping[Decided, float]], Mapping[Decided, Sequence[float]]], count: int
-) -> Ranking:
-    """Runs the first ``count`` plans for real, and reorders them by the measured times.
-
-    ``run`` gets the plans with the predicted seconds of a step, and returns the measured ones of some runs of each.
-    """
-    began = time.perf_counter()
-    first = {entry.plan: entry for entry in ranking.ranked[:count]}
-    steps = run({plan: _mean_step_s(entry) for plan, entry in first.items()})
-    times = {plan: _timed(step_times, first[plan]) for plan, step_times in steps.items() if step_times}
-    ranked = with_times(ranking.ranked, times)
-    missing = len(first) - len(times)
-    notes = (f"{missing} of the first {count} plans could not be measured",) if missing else ()
-    took_s = ranking.took_s + time.perf_counter() - began
-    return dataclasses.replace(ranking, ranked=ranked, took_s=took_s, notes=(*ranking.notes, *notes))
-
-
-def _mean_step_s(entry: Ranked) -> float:
-    summary = entry.prediction.summary
-    return summary.wall_s / summary.steps
-
-
-def _timed(steps_s: Sequence[float], entry: Ranked) -> Timed:
-    median_s = statistics.median(steps_s)
-    spread = (max(steps_s) - min(steps_s)) / (2 * median_s)
-    return Timed(median_s * entry.epoch_s / _mean_step_s(entry), spread, len(steps_s))
-
-
-def check(*, measure: int, limit: int, price: float | None, here: bool, cluster: str, study: Samples | None) -> None:
+def check(
+    *,
+    measure: int,
+    limit: int,
+    price: float | None,
+    here: bool,
+    cluster: str,
+    study: Samples | None,
+    seconds: float | None = None,
+    target: str | None = None,
+) -> None:
     """Raise `InvalidPlan` for impossible options of a search."""
     problems = []
 
@@ -248,6 +150,8 @@ def check(*, measure: int, limit: int, price: float | None, here: bool, cluster:
         )
     if not is_whole(limit, 1):
         refuse(f"limit={limit!r}", "the largest number of plans is a whole number from 1.", "E.g. limit=1000.")
+    if seconds is not None and not is_positive(seconds):
+        refuse(f"seconds={seconds!r}", "the time for a search is a positive number.", "E.g. seconds=20 (--seconds 20).")
     if price is not None and not is_positive(price):
         refuse(f"price_per_worker_hour={price!r}", "a price is a positive number.", "E.g. 0.05 (--price 0.05).")
     if study is not None and not study:
@@ -255,6 +159,12 @@ def check(*, measure: int, limit: int, price: float | None, here: bool, cluster:
             "the study has no samples to a target",
             "it must have reached its target with this model, data, batch and optimizer.",
             "Leave study out; plans are then ranked by the time of an epoch.",
+        )
+    if study is not None and target is not None:
+        refuse(
+            f"target={target!r} with a study",
+            "the samples to a target are either simulated or taken from the study.",
+            "Leave one out; a study's target is set by target_accuracy (--target-accuracy).",
         )
     if problems:
         raise InvalidPlan(problems)

@@ -1,4 +1,4 @@
-"""Ranks plans by their predicted cost, and says how certain the order is and how many workers are worth it. Pure.
+"""Ranks plans by their cost, and says how certain the order is and how many workers are worth it. Pure.
 
     bars overlap   t_j (1 − e_j) ≤ t_1 (1 + e_1), t_1 the first of the order: the two may change places
     gain           (t(w₁) / t(w₂))^(1 / log₂(w₂ / w₁)): the speed-up of doubling the workers, from one count to the next
@@ -6,15 +6,17 @@
     price          workers × hours of an epoch × price of a worker-hour
 
 Plans that learn from a sample as one process does (`Strategy.exact`) are ranked by the time of an epoch. How many
-samples other plans need is unknown unless a study has measured it, so they are listed apart.
+samples other plans need is unknown unless it was simulated or a study has measured it, so they are listed apart.
+
+If any plan has run, the first is one that has; and it has one worker unless more are clearly faster.
 """
 
 from __future__ import annotations
 
 import math
 import re
-from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
 from typing import Any, Literal
 
 from manyhands.contract import StepParts
@@ -25,16 +27,19 @@ from manyhands.plan import Decided, Plan
 KNEE = 1.5
 #: How many plans are printed.
 SHOWN = 10
+#: Several workers are chosen if they beat one by this much, and by half of their error bar.
+WORTH_WORKERS = 0.02
 
-#: How it is known what a plan learns from a sample: exactly as one process, measured by a study, or unknown.
-Learning = Literal["exact", "measured", "unknown"]
+#: How it is known what a plan learns from a sample: exactly as one process, measured by a study, or simulated.
+#: ``missed``: in a simulation it did not reach the target, or far later than the best plan.
+Learning = Literal["exact", "measured", "simulated", "missed", "unknown"]
 #: Why a plan is not ranked.
-Why = Literal["cannot work", "memory", "no price", "slower", "not looked at"]
+Why = Literal["cannot work", "failed", "memory", "no price", "slower", "not looked at"]
 
 
 @dataclass(frozen=True)
 class Timed:
-    """A plan's measured time: the median seconds of an epoch over some runs, and half their range relative to it."""
+    """A plan's measured time: the median seconds of an epoch over some runs, and its relative error."""
 
     epoch_s: float
     spread: float
@@ -43,7 +48,7 @@ class Timed:
 
 @dataclass(frozen=True)
 class Ranked:
-    """A plan that can be run, with its predicted cost."""
+    """A plan that can be run, with its cost; if it is ``timed``, all of ``prediction`` comes from its runs."""
 
     plan: Decided
     prediction: Prediction
@@ -51,16 +56,17 @@ class Ranked:
     samples_to_target: float | None = None
     needed_B: int | None = None  # of memory
     timed: Timed | None = None
+    modelled_s: float | None = None  # the epoch as it was modelled before the plan was run
 
     @property
     def epoch_s(self) -> float:
-        """Predicted seconds of an epoch."""
+        """Seconds of an epoch."""
         summary = self.prediction.summary
         return summary.wall_s / summary.epochs
 
     @property
     def target_s(self) -> float | None:
-        """Predicted seconds until the target is reached; None if unknown."""
+        """Seconds until the target is reached; None if unknown."""
         if self.samples_to_target is None:
             return None
         return self.samples_to_target / self.prediction.summary.samples_per_s
@@ -83,6 +89,7 @@ class Ranked:
             "epoch_s": self.epoch_s,
             "error": self.prediction.error,
             "target_s": self.target_s,
+            "samples_to_target": self.samples_to_target,
             "learning": self.learning,
             "bound": bound(summary.step_parts_s)[0],
             "needed_B": self.needed_B,
@@ -147,13 +154,25 @@ class Ranking:
     price_per_worker_hour: float | None = None
     notes: tuple[str, ...] = ()
     took_s: float = 0.0
-    measuring_s: float = 0.0  # part of ``took_s``: measuring the steps that all prices rest on
+    measuring_s: float = 0.0  # part of ``took_s``: running plans, and measuring the steps that a model rests on
     here: bool = True  # the cluster is this machine, so that plans can be run
+    target: str | None = None  # in words, if the samples to it were simulated
+    interrupted: bool = False  # by Ctrl-C: this is the answer so far
 
     @property
     def choice(self) -> Ranked | None:
         """The best plan."""
         return next(iter(self.ranked), None)
+
+    @property
+    def alone(self) -> Ranked | None:
+        """The best plan with one worker."""
+        return next((entry for entry in self.ranked if entry.plan.workers == 1), None)
+
+    @property
+    def speed_up(self) -> float | None:
+        """How many times as fast as one worker the best plan is; 1 means: stay with one worker."""
+        return None if self.alone is None else key(self.alone)[0] / key(self.ranked[0])[0]
 
     @property
     def ties(self) -> tuple[Ranked, ...]:
@@ -167,13 +186,9 @@ class Ranking:
 
     @property
     def regret(self) -> float | None:
-        """measured(first as predicted) / measured(best) − 1, over the plans that were run; None for fewer than two."""
-        timed_plans = [plan for plan in self.ranked if plan.timed is not None]
-        if len(timed_plans) < 2:
-            return None
-        times = {id(plan): plan.timed.epoch_s for plan in timed_plans if plan.timed is not None}
-        first = min(timed_plans, key=key)
-        return times[id(first)] / min(times.values()) - 1
+        """measured(first by the model) / measured(best) − 1, over the modelled plans that were run, if two were."""
+        both = [(key(e)[0] * e.modelled_s / e.epoch_s, key(e)[0]) for e in self.ranked if e.modelled_s is not None]
+        return min(both)[1] / min(measured_s for _, measured_s in both) - 1 if len(both) > 1 else None
 
     def as_dict(self) -> dict[str, Any]:
         """Plain values, ready for JSON; refused plans are grouped by reason."""
@@ -183,6 +198,9 @@ class Ranking:
             "by": self.by,
             "looked_at": self.looked_at,
             "choice": None if self.choice is None else self.choice.plan.as_table(),
+            "speed_up": self.speed_up,
+            "target": self.target,
+            "interrupted": self.interrupted,
             "within_error_bars": len(self.ties),
             "ranked": [entry.as_dict() for entry in self.ranked[:SHOWN]],
             "apart": [entry.as_dict() for entry in self.apart[:SHOWN]],
@@ -208,33 +226,33 @@ def key(entry: Ranked) -> tuple[float, int]:
 def in_order(plans: Iterable[Ranked]) -> tuple[tuple[Ranked, ...], tuple[Ranked, ...]]:
     """Sorts plans into those whose learning is known, and those apart.
 
-    If a study has measured the samples to the target of any plan, only plans with such a figure count as known.
+    If the samples to the target are known of any plan, only plans with such a figure count as known.
     """
     every = sorted(plans, key=key)
     by_target = any(entry.target_s is not None for entry in every)
-    known = [entry for entry in every if (entry.target_s is not None if by_target else entry.learning != "unknown")]
-    apart = sorted((entry for entry in every if entry not in known), key=lambda entry: entry.epoch_s)
+    known, apart = list[Ranked](), list[Ranked]()
+    for entry in every:
+        (known if (entry.target_s is not None if by_target else entry.learning == "exact") else apart).append(entry)
+    first = _safest(known)
+    known.sort(key=lambda entry: entry is not first)
     return tuple(known), tuple(apart)
+
+
+def _safest(ordered: Sequence[Ranked]) -> Ranked | None:
+    """The best plan that has run, or the best one that has run with one worker if that is nearly as fast."""
+    timed = [entry for entry in ordered if entry.timed is not None]
+    alone = next((entry for entry in timed if entry.plan.workers == 1), None)
+    if alone is not None and key(alone)[0] <= key(timed[0])[0] * (
+        1 + max(WORTH_WORKERS, timed[0].prediction.error / 2)
+    ):
+        return alone
+    return next(iter(timed), None)
 
 
 def _bar(entry: Ranked) -> tuple[float, float]:
     """The ends of the error bar of the time that a plan is ranked by."""
-    timed = entry.timed
-    seconds, error = (key(entry)[0], entry.prediction.error) if timed is None else (timed.epoch_s, timed.spread)
+    seconds, error = key(entry)[0], entry.prediction.error
     return seconds * (1 - error), seconds * (1 + error)
-
-
-def with_times(ranked: Sequence[Ranked], times: Mapping[Decided, Timed]) -> tuple[Ranked, ...]:
-    """Puts the plans that were run first, by their measured times; the others keep their order."""
-    timed_plans = [replace(entry, timed=times[entry.plan]) for entry in ranked if entry.plan in times]
-    others = [entry for entry in ranked if entry.plan not in times]
-    return (*sorted(timed_plans, key=_measured_s), *others)
-
-
-def _measured_s(entry: Ranked) -> float:
-    """The measured time of an epoch; if plans are ranked by target, scaled to the samples that it takes."""
-    assert entry.timed is not None
-    return entry.timed.epoch_s * key(entry)[0] / entry.epoch_s
 
 
 def bound(parts: StepParts) -> tuple[str, float]:

@@ -22,6 +22,10 @@ log = logging.getLogger(__name__)
 PATIENCE_S = 5.0
 
 
+class Terminated(KeyboardInterrupt):
+    """SIGTERM has come: unlike Ctrl-C, it asks the whole program to end."""
+
+
 @contextlib.contextmanager
 def terminating() -> Iterator[None]:
     """Make SIGTERM raise `KeyboardInterrupt` inside; without effect off the main thread, which alone gets signals."""
@@ -30,7 +34,7 @@ def terminating() -> Iterator[None]:
         return
 
     def interrupt(*_: object) -> None:
-        raise KeyboardInterrupt
+        raise Terminated
 
     old_handler = signal.signal(signal.SIGTERM, interrupt)
     try:

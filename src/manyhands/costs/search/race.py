@@ -1,0 +1,82 @@
+"""Compares the runs of a search, and decides which plans run again: those that may still be the fastest. Pure.
+
+    log t = a_plan + b_round + noise          bar(n) = exp(Z · σ / √n) − 1
+
+t is the step of a run. A shared machine changes its speed by half within seconds, so plans run in rounds, and b takes
+out what all runs of a round have in common; a and b are fitted by least squares. σ is the standard deviation of the
+noise, n the runs of a plan. A plan stays in the race while its bar overlaps that of the leader. This is successive
+elimination (Even-Dar, Mannor & Mansour 2006, JMLR 7).
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Hashable, Sequence
+from typing import NamedTuple
+
+import numpy as np
+
+from manyhands.costs.search.ranking import Ranked, key
+from manyhands.plan import Decided
+
+#: Two bars of this many standard errors do not overlap if the plans differ by 2.1 of their difference's.
+Z = 1.5
+#: σ before anything is known, and as how many runs that guess counts.
+GUESSED, GUESSED_RUNS = 0.1, 2
+#: The fit expects a round's b to be 0, with this weight beside its runs; so a run that was alone in its round counts.
+STEADY = 0.3
+#: The least bar of one run and of two, which may both have met a slow moment.
+LEAST = {1: 0.45, 2: 0.15}
+#: The leader is run at least `FEWEST_RUNS` times, a rival at most `MOST_RUNS` times.
+FEWEST_RUNS, MOST_RUNS = 3, 10
+#: The most rivals that run in a round beside the leader.
+RIVALS = 3
+
+
+class Lap(NamedTuple):
+    """One run of a plan."""
+
+    plan: Hashable
+    round: int
+    step_s: float
+
+
+class Standing(NamedTuple):
+    """A plan's step at the machine's usual speed, and the relative error of that."""
+
+    step_s: float
+    bar: float
+
+
+def standings(laps: Sequence[Lap]) -> dict[Hashable, Standing]:
+    """What ``laps`` say of each of their plans."""
+    runs, logs = Counter(lap.plan for lap in laps), np.log([lap.step_s for lap in laps])
+    rounds = dict.fromkeys(lap.round for lap in laps)
+    of_plan = np.array([[lap.plan == plan for plan in runs] for lap in laps], dtype=float)
+    of_round = np.array([[lap.round == number for number in rounds] for lap in laps], dtype=float)
+    design = np.hstack([of_plan, of_round])
+    solver = np.linalg.solve(design.T @ design + np.diag([0.0] * len(runs) + [STEADY] * len(rounds)), design.T)
+    fitted = solver @ logs
+    squares, freedom = np.square(logs - design @ fitted).sum(), len(laps) - np.trace(design @ solver)
+    sigma = math.sqrt((squares + GUESSED_RUNS * GUESSED**2) / (freedom + GUESSED_RUNS))
+    return {
+        plan: Standing(math.exp(level), max(math.expm1(Z * sigma / math.sqrt(n)), LEAST.get(n, 0.0)))
+        for (plan, n), level in zip(runs.items(), fitted, strict=False)
+    }
+
+
+def next_round(entries: Sequence[Ranked], most_runs: int = MOST_RUNS) -> list[Decided]:
+    """The plans to run next, with the leader in their middle; none if the race is over."""
+    if not entries:
+        return []
+    leader, *others = sorted(entries, key=key)
+
+    def low_s(entry: Ranked) -> float:
+        return key(entry)[0] / (1 + entry.prediction.error)
+
+    high_s = key(leader)[0] * (1 + leader.prediction.error)
+    rivals = sorted((e for e in others if e.prediction.runs < most_runs and low_s(e) < high_s), key=low_s)[:RIVALS]
+    if not rivals and leader.prediction.runs >= min(FEWEST_RUNS, most_runs):
+        return []
+    return [entry.plan for entry in (*rivals[:1], leader, *rivals[1:])]
