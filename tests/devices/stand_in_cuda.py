@@ -75,6 +75,8 @@ class Gpus:
         self.current = 0
         #: How often the host has waited, by reason and line: it read a number, or copied to or from a GPU.
         self.waits: Counter[tuple[str, str]] = Counter()
+        #: What the GPUs' generators were seeded with; they draw nothing, since the CPU computes.
+        self.seeds: list[int] = []
 
     def wait(self, what: str) -> None:
         self.waits[what, _where()] += 1
@@ -318,7 +320,7 @@ def install() -> None:
         get_device_properties=lambda device: SimpleNamespace(uuid=GPUS.visible[_device(device).index]),
         is_bf16_supported=lambda *_: True,
         is_current_stream_capturing=lambda: False,
-        manual_seed_all=lambda seed: None,
+        manual_seed_all=GPUS.seeds.append,
         get_rng_state=lambda device="cuda": states.get(_device(device), first_state).clone(),
         set_rng_state=lambda state, device="cuda": states.update({_device(device): state.clone()}),
         mem_get_info=lambda device=None: (2**33, 2**33),

@@ -22,7 +22,7 @@ _LOCK = threading.RLock()
 
 
 def seed_all(seed: int, *, own_process: bool = True) -> None:
-    """Seed all three generators."""
+    """Seed all three generators, and those of the GPUs."""
     torch.manual_seed(seed)
     if own_process:
         seed_pythons(seed)
@@ -80,7 +80,8 @@ class Apart:
         if self._seed is None:
             put_states(self._own)
         else:
-            seed_all(self._seed)
+            torch.default_generator.manual_seed(self._seed)  # `torch.manual_seed` would also seed the GPUs
+            seed_pythons(self._seed)
             self._seed = None
 
     def __exit__(self, *_: object) -> None:

@@ -197,7 +197,7 @@ def _observed(model: nn.Module, given: Sequence[Any], training: bool) -> _Observ
         module.register_forward_pre_hook(lambda *_, path=path: enter(path))
         module.register_forward_hook(lambda *_, path=path: leave(path))
     with torch.no_grad(), torch.random.fork_rng(devices=[]), _Uses(used):
-        torch.manual_seed(0)
+        torch.default_generator.manual_seed(0)
         device = next((p.device for p in parameters.values()), None)
         copied(*tree_map(lambda x: x.to(device) if isinstance(x, Tensor) else x, tuple(given)))
     return seen

@@ -149,7 +149,7 @@ def _computes_the_same(model: nn.Module, rules: Mapping[str, Rule], size: int, i
     """Whether all ranks' parts together give the whole model's output, without dropout."""
     whole = copy.deepcopy(model).eval()
     with torch.no_grad(), torch.random.fork_rng(devices=[]):
-        torch.manual_seed(0)
+        torch.default_generator.manual_seed(0)
         for p in whole.parameters():  # parameters that start at zero would hide differences
             if p.is_floating_point():
                 p.add_(torch.randn_like(p) * 0.02)
