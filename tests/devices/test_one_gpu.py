@@ -1,5 +1,7 @@
 """One worker on a GPU."""
 
+from unittest.mock import patch
+
 import pytest
 import torch
 from torch import nn
@@ -7,7 +9,9 @@ from torch import nn
 import manyhands as mh
 from manyhands.consistency import strategies
 from manyhands.errors import ManyhandsError
-from tests.devices.runs import assert_same_model, cases, layers, normed, resumed, task_of, train
+from manyhands.verbs import trial
+from tests.devices.runs import assert_same_model, cases, layers, normed, resumed, stand_in_only, task_of, train
+from tests.devices.stand_in_cuda import GPUS
 
 GPUS_NEEDED = 1
 
@@ -30,7 +34,7 @@ EXACT = {
 ROUNDED = {name: {"precision": name} for name in ("bfloat16", "flexpoint")}
 
 
-@cases(EXACT | ROUNDED, quick={"adam(fused=True)", "batch norm", "clip", "class weights", "asynchronous"})
+@cases(EXACT | ROUNDED, quick=EXACT)
 def test_a_resumed_run_learns_what_the_cpu_learns(gpus, case, tmp_path):
     result = resumed(f"{tmp_path}/gpu", **(EXACT | ROUNDED)[case])
     if case in EXACT:
@@ -73,9 +77,37 @@ def test_model_and_loss_may_lie_on_the_gpu(gpus):
     assert loss.weight.is_cuda
 
 
-@pytest.mark.slow
-def test_predict_measures_a_step(gpus):
-    assert mh.predict(task_of(), mh.Plan(workers=1), fresh=True).summary.step_s.median > 0
+@stand_in_only
+def test_the_order_of_a_loader_does_not_seed_the_gpu(gpus):
+    def seeds(epochs):
+        GPUS.seeds.clear()
+        rows = torch.utils.data.TensorDataset(torch.ones(8, 64), torch.arange(8))
+        train(data=torch.utils.data.DataLoader(rows, 4, shuffle=True), batch_size=4, steps=2 * epochs, seed=7)
+        return list(GPUS.seeds)
+
+    assert seeds(3) == seeds(1)
+    assert set(GPUS.seeds) == {7}
+
+
+class Recurrent(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.cells, self.head = nn.GRU(8, 8, batch_first=True), nn.Linear(8, 10)
+
+    def forward(self, x):
+        self.cells.flatten_parameters()  # cuDNN moves the weights; the stand-in has none
+        self.head.weight.data = self.head.weight.data.clone()
+        return self.head(self.cells(x.view(-1, 8, 8))[0][:, -1])
+
+
+def test_a_model_that_moves_its_weights_learns_what_the_cpu_learns(gpus):
+    assert_same_model(train(model=Recurrent, steps=4), train(model=Recurrent, steps=4, device="cpu"), gpus)
+
+
+@pytest.mark.parametrize("compute", [None, pytest.param("measured", marks=pytest.mark.slow)])
+def test_predict_measures_a_step(gpus, compute):
+    with patch.object(trial, "RUNS", 1):
+        assert mh.predict(task_of(), mh.Plan(workers=1), compute=compute, fresh=True).summary.step_s.median > 0
 
 
 def test_devices_cannot_be_mixed(gpus):

@@ -53,6 +53,14 @@ def test_an_optimizer_that_is_not_fused_reads_one_flag(gpus, optimizer):
     assert waits_of_two_steps(optimizer=optimizer) == {"_local_scalar_dense": 2}
 
 
+def test_one_worker_adds_no_gradient_into_its_vector(gpus):
+    """After the first step, autograd has no gradient to add to, and so starts no kernel for that."""
+    model, found = normed(), []
+    model[1].weight.register_hook(lambda _: found.append(model[1].weight.grad is not None))
+    train(model=model, steps=3)
+    assert found[-3:] == [True, False, False]
+
+
 def waits_launched(member, folder):
     as_launched(member, folder)
     return dict(waits_of_two_steps(workers=2, transport="nccl", model=wide, clip=0.1, batch_size=33))

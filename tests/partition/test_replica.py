@@ -2,6 +2,7 @@
 
 import itertools
 import logging
+import weakref
 
 import pytest
 import torch
@@ -10,8 +11,10 @@ from torch import nn
 from manyhands.communication.topology import Mesh
 from manyhands.communication.transports.simulated import SimulatedWorld
 from manyhands.communication.transports.single import SingleCommunicator
+from manyhands.consistency.synchronous import Synchronous
 from manyhands.contract import Batch
 from manyhands.errors import BadInput, ManyhandsError
+from manyhands.partition import views
 from manyhands.partition.replica import DataReplica
 
 X = torch.randn(6, 2, generator=torch.Generator().manual_seed(1))
@@ -425,3 +428,52 @@ def test_a_device_whose_memory_the_transport_does_not_move_is_refused():
 
     with pytest.raises(ManyhandsError, match="model on meta with transport=simulated"):
         SimulatedWorld(2).run(run)
+
+
+@pytest.mark.parametrize("micro_batches", [1, 2])
+def test_a_model_that_replaces_a_weights_data_learns_as_in_a_plain_loop(micro_batches):
+    def clamp(model, x):
+        model.last.weight.data = model.last.weight.data.clamp(-0.2, 0.2)
+
+    plain, model = Model(clamp), Model(clamp)
+    optimizer = torch.optim.SGD(plain.parameters(), lr=0.1)
+    own = torch.optim.SGD(model.parameters(), lr=0.1)
+    comm = SingleCommunicator()
+    replica = DataReplica(model, own, LOSS, comm, common=False, micro_batches=micro_batches)
+    worker = Synchronous(update="replicated").start(replica, comm)
+    for _ in range(4):
+        worker.step(BATCH)
+        optimizer.zero_grad()
+        LOSS(plain(BATCH.inputs), BATCH.target).backward()
+        optimizer.step()
+    torch.testing.assert_close(model.state_dict(), plain.state_dict())
+
+
+def test_no_pass_is_alive_when_the_next_begins():
+    """Its nodes would break the capture of a CUDA graph."""
+    losses = []
+
+    def loss(outputs, target):
+        assert all(earlier() is None for earlier in losses)
+        losses.append(weakref.ref(result := LOSS(outputs, target)))
+        return result
+
+    model = Model()
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    DataReplica(model, optimizer, loss, SingleCommunicator(), common=False, micro_batches=3).gradients(BATCH)
+    assert len(losses) == 3
+
+
+def test_collected_gradients_are_those_that_backward_adds_up():
+    table, model = nn.Embedding(5, 2, sparse=True), Model()
+    parameters = [table.weight, *model.parameters()]
+
+    def backward():
+        model(table(torch.tensor([1, 1, 3]))).square().sum().backward()
+
+    backward()
+    expected = [torch.zeros_like(p) if p.grad is None else p.grad.to_dense() for p in parameters]
+    grads = [(p, torch.ones_like(p)) for p in parameters]
+    with views.collecting(grads):
+        backward()
+    assert all(p.grad is view and torch.equal(view, x) for (p, view), x in zip(grads, expected, strict=True))

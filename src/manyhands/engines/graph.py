@@ -158,9 +158,12 @@ class Capture:
         # Other threads, such as NCCL's watchdog, may go on using the GPU.
         capturing = functools.partial(torch.cuda.graph, stream=stream, capture_error_mode="thread_local")
         trained = [p for p in model.parameters() if p.requires_grad and p.grad is not None]
+        places = [p.data_ptr() for p in trained]
         with undone(model, trained[0].device):
             if problem := model_problem(model) or pass_problem(forward, static(), model, loss):
                 raise Unfit(problem)
+            if places != [p.data_ptr() for p in trained]:
+                raise Unfit("its forward pass moves parameters, as flatten_parameters() does")
             gc.collect()  # freeing an earlier run's graphs in the middle of a capture would break it
             for _ in range(WARM_UP):
                 self._fill(leaves)  # a model may overwrite its input

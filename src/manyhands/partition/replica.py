@@ -30,6 +30,7 @@ from manyhands.engines.lowering import decides
 from manyhands.errors import BadInput
 from manyhands.models.loss_counts import counter, weight_of
 from manyhands.models.loss_terms import Terms, UsersLoss, own_loss
+from manyhands.partition import views
 from manyhands.partition.buckets import Announcer, runs
 from manyhands.partition.checked import CheckedStep
 from manyhands.partition.flat_model import FlatModel
@@ -61,6 +62,8 @@ class DataReplica(FlatModel):
 
     #: Runs micro-batches through this worker's stages, if the model is cut into stages.
     pipeline: Pipeline | None = None
+    #: False if this replica moves parameters itself.
+    parameters_stay = True
 
     def __init__(
         self,
@@ -115,6 +118,12 @@ class DataReplica(FlatModel):
         self.loss_scale = LossScale(self.pieces[0].flat.device) if precision == "float16" else None
         self._views = [(s.parameter, s.parameter.grad) for group in self.spans for s in group]
         self._view_cycle = itertools.cycle(self._views)
+        self._homes = [(p, p.data) for p, _ in self._views if self.parameters_stay]
+        self._moving: list[views.View] = []  # those that the first passes have moved
+        # A gradient that is sent during backward, or added to by further passes, must be in its vector at once.
+        one_pass = type(self) is DataReplica and comm.size == micro_batches == 1 and engine == "eager"
+        collects = one_pass and not self._tables and self._format is None and self.pieces[0].flat.is_cuda
+        self._collected = [(p, grad) for p, grad in self._views if collects and grad is not None]
         self._callable_model: Callable[..., Any] = model
         self._engine: CheckedStep | None = None
         if engine != "eager":
@@ -177,15 +186,20 @@ class DataReplica(FlatModel):
         return self._announcer
 
     def _by_torch(self, batch: Batch, ready: Ready | None) -> tuple[Tensor, float]:
+        collects = bool(self._collected) and ready is None and not self.watching
         for piece in self.pieces:
-            if not piece.width:
+            if not piece.width and not collects:
                 _clear(piece)
         for parameter in self._left_out:
             parameter.grad = None
         announcer = None if ready is None else self.announcing(ready)
-        watching = self._watch() if self.watching else _NOTHING
+        watching = self._watch() if self.watching else views.collecting(self._collected) if collects else _NOTHING
         with watching, self._whole, _NOTHING if self._format is None else self._format.training():
             loss, count = self._passes(batch, _ignore if announcer is None else announcer.last_pass)
+            if self.watching:
+                self._moving = views.moved(self._homes) or self._moving
+            if self._moving:
+                views.bring_back(self._moving)
             if announcer is not None:
                 announcer.finish(loss, count)
         for i in self._tables:
@@ -240,6 +254,7 @@ class DataReplica(FlatModel):
                 weight = self._weight(inputs, target, hi - lo)
                 count += weight
                 if weight == 0:  # the mean of nothing is NaN
+                    del result
                     continue
                 self._whole.weight, objective = whole, result * (weight / whole)
                 loss = loss + objective.detach()
@@ -248,9 +263,11 @@ class DataReplica(FlatModel):
                 counts_itself, self._whole.weight = counted is not None, 1.0  # gradients are divided at the end
                 objective = self._summed(total) if counted is None else total
                 loss, count = loss + total.detach(), count + float(counted) if counts_itself else 1.0
+                del total, counted
             if k == m - 1 and not counts_itself and not self._whole.is_used:
                 last_pass(loss, count)
             self._backward(objective)
+            del result, objective  # a CUDA graph cannot be captured while an earlier pass's nodes are alive
         if counts_itself:
             count = self._whole.count(count)
             for i, piece in enumerate(self.pieces):

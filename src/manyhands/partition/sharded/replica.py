@@ -53,6 +53,8 @@ class ShardedReplica(DataReplica):
     data. Every worker returns the loss of all. Parameters that are not trained stay whole.
     """
 
+    parameters_stay = False
+
     def __init__(
         self,
         model: nn.Module,
