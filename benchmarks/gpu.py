@@ -99,6 +99,8 @@ def main() -> int:
     )
     own = [sys.executable, __file__, f"--out={folder}", rounds, *(["--quick"] if page.quick else [])]
     passed = run_parts(page, {name: programs.get(name, [*own, f"--only={name}"]) for name in BUDGET_S}, BUDGET_S)
+    operators = page.path.with_name("operators.log").read_text(errors="replace").strip()
+    page.write(f"\nRecurrent layers against cuDNN:\n\n```text\n{operators}\n```")
     print(f"\n{page.path.read_text(encoding='utf-8')}\n{page.path}")
     return 0 if passed else 1
 

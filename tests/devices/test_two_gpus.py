@@ -1,10 +1,14 @@
 """Every strategy and cut on two GPUs, with workers that `train` starts."""
 
+from unittest.mock import patch
+
 import pytest
 
 import manyhands as mh
+from manyhands.costs.search import race
 from tests.devices.runs import assert_same_model, cases, normed, resumed, task_of, train, wide
 from tests.devices.test_guarded_steps import assert_fails_as_on_the_cpu, loader
+from tests.devices.test_ranks import as_launched, on_ranks
 
 GPUS_NEEDED = 2
 
@@ -47,7 +51,7 @@ OTHERS = {
 }
 
 
-@cases(EXACT | OTHERS, quick={"synchronous", "tensor", "one_f_one_b"})
+@cases(EXACT | OTHERS, quick={"synchronous"})
 def test_a_run_trains_evaluates_saves_and_resumes(gpus, case, tmp_path):
     options = (EXACT | OTHERS)[case]
     result = resumed(tmp_path, **{"workers": 2} | options)
@@ -57,16 +61,40 @@ def test_a_run_trains_evaluates_saves_and_resumes(gpus, case, tmp_path):
         assert_same_model(result, train(device="cpu", steps=4, **task), gpus)
 
 
+def all_cases(member, folder, names):
+    as_launched(member, folder)
+    for number, name in enumerate(names):
+        plan = (EXACT | OTHERS)[name] | {"workers": None}
+        train(f"{folder}/{number}", steps=1, **plan)
+        summary = train(f"{folder}/{number}", resume=True, **plan).summary
+        assert summary is None or (summary.device, summary.steps) == ("cuda", 2), name
+
+
+@pytest.mark.parametrize("half", [0, 1])
+def test_every_case_of_two_ranks_runs_under_a_launcher(gpus, half, tmp_path):
+    """Starting workers takes most of a case's time, so here the cases share them."""
+    on_ranks(all_cases, tmp_path, [name for name, case in (EXACT | OTHERS).items() if "workers" not in case][half::2])
+
+
 @pytest.mark.slow
+@pytest.mark.parametrize("compute", [None, "measured"])
 @pytest.mark.parametrize("mesh", ["data=2", "pipeline=2"])
-def test_predict_measures_a_step(gpus, mesh):
-    assert mh.predict(task_of(), mh.Plan(mesh=mesh), fresh=True).summary.step_s.median > 0
+def test_predict_measures_a_step(gpus, mesh, compute):
+    assert mh.predict(task_of(), mh.Plan(mesh=mesh), compute=compute, fresh=True).summary.step_s.median > 0
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("nonfinite", ["stop", "skip"])
 def test_one_workers_loss_that_is_not_finite_ends_as_on_the_cpu(gpus, nonfinite, tmp_path):
     assert_fails_as_on_the_cpu(tmp_path, workers=2, data=loader(2), nonfinite=nonfinite)
+
+
+def test_search_runs_plans_on_one_and_two_gpus_with_each_engine(gpus):
+    lists = {"strategies": ["synchronous"], "compressors": ["none"], "meshes": ["data"], "micro_batches": [1]}
+    with patch.object(race, "next_round", lambda *_: []):
+        ranking = mh.search(task_of(), workers=[1, 2], threads=[1], **lists)
+    ran = {(row.plan.workers, row.plan.device, row.plan.engine) for row in ranking.ranked if row.timed}
+    assert ran == {(workers, "cuda", engine) for workers in (1, 2) for engine in ("eager", "graph")}, ranking.refused
 
 
 @pytest.mark.slow
