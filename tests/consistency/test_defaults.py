@@ -85,6 +85,8 @@ def test_the_share_that_is_sent_falls_as_the_run_goes_on():
         ("local(compress=strom(threshold=0.001))", "local(compress=strom)"),
         ("local(compress=random_k(ratio=0.01, seed=1))", "local(compress=random_k(seed=1))"),
         ("local(compress=entropy(of=strom(threshold=0.001)))", "local(compress=entropy)"),
+        ("elastic(centre_first=False)", "elastic"),
+        ("elastic(every=2, centre_first=False)", "elastic(every=2)"),
         ("local(compress=strom(threshold=0.0015))", "local(compress=strom(threshold=0.0015))"),
     ],
 )

@@ -35,8 +35,9 @@ from manyhands.training.gather import gather
 from manyhands.training.run import replicas
 from manyhands.training.samples.sampler import worker_seed
 
-#: By compressor: the first option, with the value that was its default in older versions.
+#: By compressor or strategy: an option with the value that was its default in older versions.
 OLDER_DEFAULTS = {
+    "elastic": "centre_first=False",
     "strom": "threshold=0.001",
     "strom_adaptive": "threshold=0.001",
     "two_bit": "threshold=0.5",
@@ -202,6 +203,7 @@ def _with_older_defaults(text: str) -> str:
     """Return a strategy's text as older versions wrote it, which left out what was the default then."""
     for name, option in OLDER_DEFAULTS.items():
         text = text.replace(f"{name}({option})", name).replace(f"{name}({option}, ", f"{name}(")
+    text = text.replace(f", {OLDER_DEFAULTS['elastic']})", ")")  # the last of its options
     return text.replace("entropy(of='strom')", "entropy").replace('"entropy"', "'entropy'")
 
 
