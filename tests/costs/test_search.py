@@ -328,7 +328,9 @@ def test_what_was_measured_replaces_what_was_modelled_everywhere():
 
 
 def test_a_model_that_nothing_has_confirmed_does_not_beat_a_run():
-    assert after_runs({1: 1.0, 2: 0.1}, {1: 1.0}).choice.plan.workers == 1
+    found = after_runs({1: 0.1, 2: 1.0}, {2: 1.0})
+    assert (found.choice.plan.workers, found.speed_up) == (2, None)
+    assert searching.lines(mh.Task(), found)[2] == "Take 2 workers; no plan with one worker was run."
 
 
 @pytest.mark.parametrize(

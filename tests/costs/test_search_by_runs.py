@@ -5,6 +5,7 @@ import dataclasses
 import json
 import shlex
 import sys
+import time
 from types import SimpleNamespace
 
 import pytest
@@ -16,8 +17,9 @@ from manyhands.cli import options, searching
 from manyhands.cli.request import requested
 from manyhands.communication import futex
 from manyhands.costs.prediction.extrapolation import ShortRun
-from manyhands.costs.search.target import Target
-from manyhands.errors import BadInput, WorkerFailed
+from manyhands.costs.search import costs
+from manyhands.costs.search.target import Curve, Target
+from manyhands.errors import BadInput, NonFiniteLoss, WorkerFailed
 from manyhands.operators import library
 from manyhands.training.workers.interruption import Terminated
 from manyhands.verbs import resolved, search_stages, trial
@@ -75,6 +77,38 @@ def test_without_time_there_is_still_an_answer_and_it_says_what_was_left_out(ste
     assert len(steps.ran) == len(found.ranked) == 1
     assert [each.why for each in found.refused] == ["not looked at"] * 3
     assert "--seconds" in found.notes[0]
+
+
+def test_runs_that_take_long_still_compare_many_workers_with_one(steps, monkeypatch):
+    clock = SimpleNamespace(monotonic=lambda: time.monotonic() + 17 * len(steps.ran))
+    monkeypatch.setattr(search_stages, "time", clock)
+    steps.take = lambda plan: 1e-3 * plan.workers
+    assert mh.search(TASK, **FEW, plan=EAGER).choice.plan.workers == 1
+    assert [plan.workers for plan in steps.ran] == [2, 1]
+
+
+def test_a_step_that_cannot_be_modelled_leaves_what_was_run(steps, monkeypatch):
+    def profiles(*_, **__):
+        raise WorkerFailed(0, 0, "too many", "")
+
+    monkeypatch.setattr(costs, "profiles", profiles)
+    found = mh.search(TASK, **FEW, workers=[1, 16], plan=EAGER)
+    assert found.choice.plan.workers == 1
+    assert {(each.plan.workers, each.why) for each in found.refused} == {(16, "no price")}
+
+
+def test_a_plan_that_fails_to_learn_stays_refused(steps, monkeypatch):
+    simulate = Curve.simulate
+
+    def diverging(curve, given, entry):
+        if entry.plan.strategy.name == "local":
+            raise NonFiniteLoss(3)
+        return simulate(curve, given, entry)
+
+    monkeypatch.setattr(Curve, "simulate", diverging)
+    steps.take = lambda plan: 1e-3
+    found = mh.search(TASK, **FEW, plan=EAGER, target="loss=2")
+    assert ([each.plan.strategy.name for each in found.refused], found.apart) == (["local"], ())
 
 
 def failing(steps, error, after):
@@ -168,8 +202,9 @@ def test_a_metric_or_the_tasks_own_accuracy_is_a_target(steps, target):
     assert 100 < found.choice.samples_to_target < 5000
 
 
-def test_a_target_that_is_not_reached_is_said_with_how_near_it_came(steps):
-    found = mh.search(dataclasses.replace(TASK, steps=10), workers=[1], plan=EAGER, target="accuracy=0.999")
+@pytest.mark.parametrize("lists", [{"workers": [1]}, FEW | {"workers": [2], "strategies": ["local"]}])
+def test_a_target_that_is_not_reached_is_said_with_how_near_it_came(steps, lists):
+    found = mh.search(dataclasses.replace(TASK, steps=10), **lists, plan=EAGER, target="accuracy=0.999")
     assert found.by == "epoch"
     assert "test accuracy 0.999 is not reached (at best 0." in found.notes[0]
 

@@ -103,6 +103,28 @@ def test_the_users_model_and_random_numbers_stay_as_they_were(by_factory):
     assert (np.random.get_state()[1].tolist(), torch.get_rng_state().tolist()) == generators
 
 
+def test_a_stream_keeps_its_place_and_a_loss_its_buffers():
+    class Rows(torch.utils.data.IterableDataset):
+        place = 0
+
+        def __iter__(self):
+            while True:
+                self.place += 1
+                yield torch.ones(4), self.place % 3
+
+    class Counting(torch.nn.CrossEntropyLoss):
+        def forward(self, outputs, target):
+            self.seen += len(target) == 10
+            return super().forward(outputs, target)
+
+    rows, loss = Rows(), Counting()
+    loss.register_buffer("seen", torch.zeros(()))
+    assert mh.predict(
+        mh.Task(model=torch.nn.Linear(4, 3), data=rows, loss=loss, batch_size=10, steps=9), ALONE, memory=False
+    ).runs
+    assert (rows.place, loss.seen) == (0, 0)
+
+
 def test_a_run_after_a_prediction_gets_the_same_batches_from_its_loader():
     def loss(predicts):
         rows = TensorDataset(torch.arange(80.0).reshape(20, 4) / 80, torch.arange(20) % 3)

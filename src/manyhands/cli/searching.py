@@ -45,7 +45,7 @@ def lines(task: Task, result: Ranking, reached: Reached | None = None) -> list[s
     if result.apart:
         why = (
             "it is not known how much these learn from a sample; --target accuracy=0.97 finds that out"
-            if result.by == "epoch"
+            if result.by == "epoch" and not any(entry.learning == "missed" for entry in result.apart)
             else "these are not known to reach the target"
         )
         text += ["", f"Listed separately, by the time of an epoch: {why}.", *_table(result.apart[:APART], "epoch")]
@@ -65,18 +65,24 @@ def _advice(result: Ranking) -> list[str]:
     choice, alone = result.choice, result.alone
     if choice is None:
         return ["No plan can be advised."]
-    others = [entry for entry in result.ranked if entry.plan.workers > 1]
-    if choice is alone and others:
-        ratio = ranking.key(others[0])[0] / ranking.key(choice)[0]
+    # A run is compared only with a run: a model may be far off.
+    alike = [entry for entry in result.ranked if (entry.timed is None) == (choice.timed is None)]
+    rival = next((entry for entry in alike if (entry.plan.workers == 1) != (choice is alone)), None)
+    take = f"Take {counted(choice.plan.workers, 'worker')}"
+    if rival is None:
+        untried = any(entry.plan.workers != choice.plan.workers for entry in result.ranked if entry.timed is None)
+        untried |= any(each.why == "not looked at" for each in result.refused)
+        other = "more workers" if choice is alone else "one worker"
+        text = [f"{take}; no plan with {other} was run." if untried and choice.timed else f"{take}."]
+    elif choice is alone:
+        ratio = ranking.key(rival)[0] / ranking.key(choice)[0]
         why = f"takes {ratio:.2f} times as long" if ratio > 1.005 else "is not clearly faster"
         text = [f"Stay with one worker: the best plan with more {why}."]
-    elif alone is not None and choice is not alone:
-        text = [f"Take {counted(choice.plan.workers, 'worker')}: {result.speed_up:.2f} times as fast as one."]
-        saved_s = _run_s(alone) - _run_s(choice)
+    else:
+        text = [f"{take}: {ranking.key(rival)[0] / ranking.key(choice)[0]:.2f} times as fast as one."]
+        saved_s = _run_s(rival) - _run_s(choice)
         if choice.timed is not None and saved_s < START_S:
             text[0] += f" A run of this length saves only {seconds(saved_s)}, less than it takes to start them."
-    else:
-        text = [f"Take {counted(choice.plan.workers, 'worker')}."]
     return [*text, f"  Add to train: {options_text(choice.plan)}"]
 
 
@@ -153,7 +159,7 @@ def _table(ranked: Sequence[Ranked], by: str) -> list[str]:
 def _comparison(result: Ranking) -> list[str]:
     choice = result.choice
     if choice is None:
-        return ["  no plan can be ranked, for the reasons below"]
+        return ["  no plan can be ranked; see below"]
     remarks = []
     if result.regret is not None:
         remarks.append(

@@ -126,7 +126,7 @@ def check(task: Task, plan: Plan, model: nn.Module, splits: Splits) -> None:
 def choose(task: Task, plan: Decided, model: nn.Module, splits: Splits) -> Choice:
     """The fastest engine for a worker's step of ``plan``, of which all else is decided. ``model`` is not changed."""
     steps = task.steps or (task.epochs or 1) * steps_per_epoch(len(splits.train), task.batch_size)
-    if steps < SHORT or _is_hooked(model) or _copy_of(model) is None:  # a trial's steps would call the hooks
+    if steps < SHORT or is_hooked(model) or _copy_of(model) is None:  # a trial's steps would call the hooks
         return Choice()
     key = _key(task, plan, model, splits)
     if key not in _CHOSEN:
@@ -259,7 +259,8 @@ def _worker_settings(threads: int) -> Iterator[None]:
         random_state.restore(generators, "cpu", own_process=True)
 
 
-def _is_hooked(model: nn.Module) -> bool:
+def is_hooked(model: nn.Module) -> bool:
+    """Whether a module of ``model`` has a hook, which only torch's own passes call."""
     hooks = ("_forward_hooks", "_forward_pre_hooks", "_backward_hooks", "_backward_pre_hooks")
     return any(getattr(module, name, None) for module in model.modules() for name in hooks)
 

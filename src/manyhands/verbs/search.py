@@ -39,8 +39,8 @@ if TYPE_CHECKING:
     from manyhands.costs.search.ranking import Ranking
     from manyhands.costs.search.target import Target
 
-#: The default time of a search, for up to `PLANS` plans. With the start of Python it stays under a minute.
-SECONDS, PLANS = 50.0, 1000
+#: The default time of a search that runs plans or lets them learn. With the start of Python it stays under a minute.
+SECONDS = 50.0
 #: A search looks at most this often whether its answer has changed; sorting a thousand plans takes milliseconds.
 ANSWER_EVERY_S = 0.05
 
@@ -148,7 +148,7 @@ def search(
             notes.append(f"plans are ranked by the time of an epoch. {e}")
     findings, pricer = Findings(study), costs.Costs(given, compute=compute, fresh=fresh)
     findings.decide(plans, _decider(given, notes, by_runs=by_runs, runs=by_runs or measure > 0))
-    seconds = seconds or SECONDS * max(1.0, len(plans) / PLANS)
+    seconds = seconds or (SECONDS if by_runs or goal is not None else math.inf)  # a model's work has its own limits
     stages = Stages(given, findings, pricer, began + seconds, any_engine=by_runs and base.engine == AUTO)
 
     def answer(not_reached: str) -> Ranking:

@@ -31,6 +31,7 @@ from manyhands.errors import ManyhandsError
 from manyhands.plan import Decided, Resolved
 from manyhands.plan.cuts import cut_of
 from manyhands.plan.engines import EAGER, problems_of
+from manyhands.training import environment
 from manyhands.training.model_division import rehearsed
 from manyhands.verbs import trial
 
@@ -42,6 +43,8 @@ ENGINES = ("native", "graph")
 MODELLING_S, MODELLING_STEPS = 2.0, 40
 #: A plan learns until it would have taken this many times as long as the best.
 HOPELESS = 2.0
+#: The vectors as long as the parameters that a simulated worker may hold: with gradients, optimizer and strategy.
+COPIES = 8
 
 Work = Iterator[None]
 
@@ -65,14 +68,17 @@ class Stages:
 
     def by_runs(self, target: Target | None) -> Work:
         """Search this machine."""
-        yield from self._within(0.5, itertools.chain(self._plain(), self._race(race.FEWEST_RUNS)))
+        yield from self._within(0.5, plain_plans := self._plain())
+        if not any(entry.plan.workers == 1 for entry in self._findings.entries):  # all advice is relative to that
+            yield from self._within(1.0, itertools.islice(plain_plans, 1))
+        yield from self._within(0.3, self._race(race.FEWEST_RUNS))
         share = 0.5 if target is None else 0.25
         yield from self._within(share, self._variations(by_target=target is not None))
         if self._modelling_pays(share):
             yield from self._within(share, self._modelled())
         if target is not None:
             yield from self._learning(target, 0.75)
-        yield from self._within(1.0, self._race(race.MOST_RUNS))
+        yield from self._within(1.0, itertools.chain(plain_plans, self._race(race.MOST_RUNS)))
 
     def by_model(self, target: Target | None) -> Work:
         """Search any cluster."""
@@ -118,7 +124,8 @@ class Stages:
         forms = [self._with_engines(plan, self._engines(plan)) for plan in map(first_of_crowd.get, crowds) if plan]
         for plans in itertools.zip_longest(*forms):
             for plan in filter(None, plans):
-                yield from self._first_run(plan)
+                if plan in self._findings.waiting:  # a later stage may have taken it while this one paused
+                    yield from self._first_run(plan)
 
     def _variations(self, *, by_target: bool) -> Work:
         def promise(plan: Decided) -> tuple[bool, float]:
@@ -147,17 +154,18 @@ class Stages:
 
     def _run(self, plan: Decided, round_number: int, seconds: float) -> None:
         """Run a plan for a moment; that changes the figures of all plans that have run."""
-        began, runs = time.monotonic(), self._runs.pop(plan, [])
+        began = time.monotonic()
         with self._findings.refusing(plan, "failed"):
             run = trial.short_run(self._given, plan, seconds)
-            self._runs[plan] = [*runs, run]
+            self._runs.setdefault(plan, []).append(run)
             self._laps.append(race.Lap(plan, round_number, run.mean_s))
         self._last_run_s = time.monotonic() - began
         self.running_s += self._last_run_s
-        standings = race.standings(self._laps) if self._laps else {}
-        for each, runs in self._runs.items():
-            step_s, bar = standings[each]
-            self._findings.add(dataclasses.replace(extrapolated(self._given, each, runs, step_s), error=bar))
+        refused = {each.plan for each in self._findings.refused}
+        for each, (step_s, bar) in race.standings(self._laps).items():
+            if each not in refused:
+                measured = extrapolated(self._given, each, self._runs[each], step_s)
+                self._findings.add(dataclasses.replace(measured, error=bar))
 
     def _runnable(self) -> list[Decided]:
         return [plan for plan in self._findings.waiting if trial.runs_here(self._given, plan)]
@@ -176,6 +184,8 @@ class Stages:
         """The engines that can compute by ``plan``, the likely fastest first."""
         if not self._any_engine:
             return [plan.engine]
+        if engine_choice.is_hooked(self._given.model):
+            return [EAGER]
         given, possible = self._given, [name for name in ENGINES if not problems_of(name, plan, plan.mesh, plan.device)]
         for name in possible:
             if (name, plan.device) not in self._refusals:
@@ -217,8 +227,8 @@ class Stages:
     def _learning(self, target: Target, share: float) -> Work:
         """Simulate one exact plan for all of them, then each other way of learning, the fastest epochs first."""
         end, findings = self._end_of(share), self._findings
-        exact = next(iter(findings.ranked), None)
-        if exact is not None:
+        curve = None
+        if (exact := next(iter(findings.ranked), None)) is not None:
             alone = dataclasses.replace(exact, plan=plain(exact.plan, 1, ALONE))
             curve = Curve(target, end)
             try:
@@ -227,15 +237,11 @@ class Stages:
                 self.notes.append(f"plans are ranked by the time of an epoch, since learning failed: {e}")
                 return
             if samples is None:
-                cure = "seconds (--seconds)" if curve.out_of_time else "epochs (--epochs)"
-                self.notes.append(
-                    f"{target} is not reached ({curve.outcome}), so plans are ranked by the time of an epoch. Give "
-                    f"more {cure}, or an easier target"
-                )
+                self._note_miss(target, curve)
                 return
             findings.learn(alone.plan, samples)
             yield
-        while unknown := [entry for entry in findings.entries if entry.learning == "unknown" and _is_whole(entry.plan)]:
+        while unknown := [e for e in findings.entries if e.learning == "unknown" and self._can_simulate(e.plan)]:
             entry, best = min(unknown, key=key), findings.ranked[:1]
             most_s = HOPELESS * key(best[0])[0] if best else math.inf
             curve = Curve(target, end, most_s * entry.prediction.summary.samples_per_s)
@@ -243,9 +249,24 @@ class Stages:
                 samples = self._simulated(curve, entry)
                 if curve.out_of_time:
                     self.hurried = True
-                    return
+                    break
                 findings.learn(entry.plan, samples)
             yield
+        if curve is not None and not findings.ranked:
+            self._note_miss(target, curve)
+
+    def _note_miss(self, target: Target, curve: Curve) -> None:
+        cure = "seconds (--seconds)" if curve.out_of_time else "epochs (--epochs)"
+        self.notes.append(
+            f"{target} is not reached ({curve.outcome}), so times are those of an epoch. Give more {cure}, or an "
+            "easier target"
+        )
+
+    def _can_simulate(self, plan: Decided) -> bool:
+        """Whether every worker holds the whole model, and this process can hold all workers."""
+        needed_B = COPIES * plan.workers * sum(p.numel() * p.element_size() for p in self._given.model.parameters())
+        whole = not cut_of(plan).divides and not plan.strategy.updates_within
+        return whole and needed_B <= (environment.memory_B() or math.inf) / 2
 
     def _simulated(self, curve: Curve, entry: Ranked) -> float | None:
         """A simulation copies the model for each of its workers, so only the random generators need putting back."""
@@ -258,8 +279,3 @@ class Stages:
 
 def _crowd(plan: Decided) -> tuple[int, int]:
     return plan.workers, plan.threads
-
-
-def _is_whole(plan: Decided) -> bool:
-    """Whether every worker holds the whole model, as a simulation needs."""
-    return not cut_of(plan).divides and not plan.strategy.updates_within

@@ -16,6 +16,7 @@ from manyhands.costs.given import Given
 from manyhands.costs.prediction.extrapolation import ShortRun
 from manyhands.costs.prediction.step import SIDE_BY_SIDE
 from manyhands.data import random_state
+from manyhands.data.loading import opened_anew
 from manyhands.models.factory import copied
 from manyhands.plan import Decided
 from manyhands.task import Task
@@ -64,11 +65,13 @@ def short_run(given: Given, plan: Decided, seconds: float) -> ShortRun:
 
 @contextlib.contextmanager
 def _left_untrained(given: Given, plan: Decided) -> Iterator[Task]:
-    """Yield the task to train; afterwards the user's model and the global random generators are as they were."""
+    """Yield the task to train; afterwards model, loss, stream and random generators are as they were."""
     in_caller = transport_named(plan.transport).in_caller()
     task = dataclasses.replace(given.task, seconds=None, target_accuracy=None)
-    if in_caller and is_plain(given.splits.train):  # other processes load their own, as they do in `train`
-        task = dataclasses.replace(task, data=given.splits)
+    if in_caller:  # other processes get copies, and load their own data as they do in `train`
+        data = given.splits if is_plain(given.splits.train) else opened_anew(task.data)
+        loss = copy.deepcopy(task.loss) if isinstance(task.loss, nn.Module) else task.loss
+        task = dataclasses.replace(task, data=data, loss=loss)
     with contextlib.ExitStack() as undo:
         undo.callback(random_state.put_states, random_state.states())
         if isinstance(task.model, nn.Module):

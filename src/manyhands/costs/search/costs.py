@@ -32,7 +32,7 @@ from manyhands.costs.prediction import ERRORS, Computed, Prediction, Source
 from manyhands.costs.profile import co_runners, profiles
 from manyhands.costs.search.ranker import Pricer
 from manyhands.costs.search.room import Room, plain
-from manyhands.errors import BadInput
+from manyhands.errors import BadInput, ManyhandsError
 from manyhands.plan import Decided
 from manyhands.plan.cuts import cut_of
 from manyhands.simulation import sizes
@@ -72,6 +72,7 @@ class Costs(Room, Pricer):
         self._fresh = fresh
         self._compute: Source = compute or ("measured" if given.on_cores else "roofline")
         self._knots: dict[Crowd, list[Knot]] = {}
+        self._failures: dict[Crowd, ManyhandsError] = {}  # raised for each plan of the crowd
         self._how = functools.cache(_how)
         self.measuring_s = 0.0
 
@@ -84,7 +85,10 @@ class Costs(Room, Pricer):
         for crowd, shares in needed.items():
             chosen = spread_out(sorted(shares), KNOTS)
             whole = [plan for plan in shares.values() if not cut_of(plan).divides]  # only these may use a faster engine
-            self._knots[crowd] = self._measured_knots(crowd, chosen, next(iter(whole or shares.values())))
+            try:
+                self._knots[crowd] = self._measured_knots(crowd, chosen, next(iter(whole or shares.values())))
+            except ManyhandsError as e:
+                self._failures[crowd] = e
         self.measuring_s += time.perf_counter() - began
 
     def effort(self, plan: Decided) -> tuple[str, float]:
@@ -159,6 +163,8 @@ class Costs(Room, Pricer):
 
     def _computed(self, plan: Decided) -> Computed:
         """How long ``plan`` computes, interpolated between the known shares of its crowd."""
+        if self._crowd(plan) in self._failures:
+            raise self._failures[self._crowd(plan)]
         knots, passes, share = self._knots[self._crowd(plan)], _passes(plan), self._pass_samples(plan)
         nearest = min(knots, key=lambda knot: abs(knot.samples - share))
         points = tuple((knot.samples * passes, knot.seconds * passes) for knot in knots)

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Hashable, Sequence
+from collections.abc import Sequence
 from typing import NamedTuple
 
 import numpy as np
@@ -37,7 +37,7 @@ RIVALS = 3
 class Lap(NamedTuple):
     """One run of a plan."""
 
-    plan: Hashable
+    plan: Decided
     round: int
     step_s: float
 
@@ -49,8 +49,10 @@ class Standing(NamedTuple):
     bar: float
 
 
-def standings(laps: Sequence[Lap]) -> dict[Hashable, Standing]:
+def standings(laps: Sequence[Lap]) -> dict[Decided, Standing]:
     """What ``laps`` say of each of their plans."""
+    if not laps:
+        return {}
     runs, logs = Counter(lap.plan for lap in laps), np.log([lap.step_s for lap in laps])
     rounds = dict.fromkeys(lap.round for lap in laps)
     of_plan = np.array([[lap.plan == plan for plan in runs] for lap in laps], dtype=float)

@@ -11,19 +11,23 @@ An error never ends a search: what training or measuring a plan would raise beco
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
+import time
 from collections.abc import Callable, Iterator, Sequence
 from typing import Protocol
 
 from manyhands.costs.prediction import Prediction
 from manyhands.costs.search.findings import Findings, Samples
 from manyhands.costs.search.ranking import SHOWN, Ranked, Ranking
-from manyhands.errors import BadInput, InvalidPlan, Problem
+from manyhands.errors import BadInput, InvalidPlan, ManyhandsError, Problem
 from manyhands.number_checks import is_positive, is_whole
 from manyhands.plan import Decided, Resolved
 
 #: Fraction of memory left free, for the error of the prediction and for other programs.
 MARGIN = 0.10
+#: Cheap plans are priced for this long even if the time is up, or what was measured for them would be wasted.
+UNBROKEN_S = 2.0
 
 
 class Pricer(Protocol):
@@ -51,7 +55,7 @@ class Pricer(Protocol):
 def price(
     findings: Findings, pricer: Pricer, rehearse: Callable[[Resolved], Resolved] = lambda resolved: resolved
 ) -> Iterator[None]:
-    """Price the plans that wait, and yield after each; the file's head lists the steps.
+    """Price the plans that wait, and yield wherever the search may end; the file's head lists the steps.
 
     ``rehearse`` tries a costly plan on the model before it is priced, and raises what is wrong with it.
     """
@@ -62,13 +66,20 @@ def price(
     cheap = fitting([plan for plan, (_, share) in efforts.items() if not share], pricer, findings)
     costly = [plan for plan, (_, share) in efforts.items() if share]
     pricer.begin([*cheap, *costly])
+    began = time.monotonic()
     for plan in cheap:
         with findings.refusing(plan, "no price"):
             findings.add(pricer.price(plan))
-        yield
+        if time.monotonic() > began + UNBROKEN_S:
+            yield
+    yield
+    least: dict[Decided, float] = {}
+    for plan in costly:
+        with findings.refusing(plan, "no price"):
+            least[plan] = pricer.least_s(plan)
     spent: dict[str, float] = {}
     best = findings.ranked[:1]
-    for least_s, plan in sorted(((pricer.least_s(plan), plan) for plan in costly), key=lambda pair: pair[0]):
+    for plan, least_s in sorted(least.items(), key=lambda pair: pair[1]):
         budget, share = efforts[plan]
         if best and least_s > best[0].high_s:
             ratio = least_s / best[0].epoch_s
@@ -116,9 +127,13 @@ def fitting(plans: Sequence[Decided], pricer: Pricer, findings: Findings) -> lis
 def with_memory(ranking: Ranking, pricer: Pricer) -> Ranking:
     """``ranking``, with the memory of the plans that will be shown."""
 
+    def with_its_own(entry: Ranked) -> Ranked:
+        with contextlib.suppress(ManyhandsError):
+            entry = dataclasses.replace(entry, needed_B=pricer.needed_B(entry.plan))
+        return entry
+
     def filled(entries: Sequence[Ranked]) -> tuple[Ranked, ...]:
-        shown = [dataclasses.replace(entry, needed_B=pricer.needed_B(entry.plan)) for entry in entries[:SHOWN]]
-        return (*shown, *entries[SHOWN:])
+        return (*map(with_its_own, entries[:SHOWN]), *entries[SHOWN:])
 
     return dataclasses.replace(ranking, ranked=filled(ranking.ranked), apart=filled(ranking.apart))
 

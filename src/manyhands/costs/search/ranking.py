@@ -171,8 +171,10 @@ class Ranking:
 
     @property
     def speed_up(self) -> float | None:
-        """How many times as fast as one worker the best plan is; 1 means: stay with one worker."""
-        return None if self.alone is None else key(self.alone)[0] / key(self.ranked[0])[0]
+        """How many times as fast as one worker the best plan is; None unless both have run, or neither."""
+        if self.alone is None or (self.alone.timed is None) != (self.ranked[0].timed is None):
+            return None
+        return key(self.alone)[0] / key(self.ranked[0])[0]
 
     @property
     def ties(self) -> tuple[Ranked, ...]:
