@@ -18,7 +18,9 @@ from validation import (
     published,
     scale,
     scores,
+    search,
     tables,
+    trials,
 )
 from validation.tables import Row
 
@@ -195,6 +197,7 @@ CLAIMS = (
     *(claim for claim, _, _ in measured.CLAIMS.values()),
     *(measured.REGRET, memory.CLAIM),
     *(*asynchronous.CLAIMS, *published.CLAIMS, *costs.CLAIMS, *scale.CLAIMS),
+    *(*trials.CLAIMS.values(), trials.COVERED, search.REGRET, search.SLOWER, search.TIME),
 )
 
 
