@@ -1,9 +1,12 @@
 """One active key is sequential SGD; more are stale by what is allowed at most; gradients are autograd's."""
 
+import contextlib
+
 import pytest
 import torch
 
 import manyhands as mh
+from manyhands import testing
 from manyhands.communication.transports.single import SingleCommunicator
 from manyhands.errors import BadInput, CommunicationError, Deadlock, InvalidPlan, WorkerFailed
 from manyhands.partition.ampnet import (
@@ -115,6 +118,8 @@ def test_a_deadline_names_rank_node_and_instance(on):
         said = run_ranks(ampnets.a_rank_does_not_come, 2, on=on, timeout_s=20)[0]
     except (CommunicationError, WorkerFailed) as e:
         said = str(e)
+    else:  # rank 0's message was never received, and a later test would get it
+        testing._standing_teams.pop((on, 2), contextlib.ExitStack()).close()
     assert "rank 0" in said
     assert "node part0 waits for the gradient of instance 0" in said
 

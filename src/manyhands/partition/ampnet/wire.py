@@ -19,7 +19,7 @@ from manyhands.communication.communicator import Communicator, Work
 from manyhands.errors import BadInput
 from manyhands.partition.ampnet.message import Message, State
 
-_ENVELOPES, _TENSORS = 7201, 7202
+_ENVELOPES, _TENSORS = 7301, 7302
 #: Bytes of an envelope: room for some 100 bytes of text and 200 numbers of float32. Less than fits into a packet.
 ENVELOPE_B = 1024
 #: Bytes at the beginning that contain the length of the text.
