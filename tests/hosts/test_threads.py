@@ -66,7 +66,7 @@ def test_fetchers_share_the_cores_with_the_workers_of_their_own_host(monkeypatch
         def __getitem__(self, i):
             return torch.zeros(3), i % 2
 
-    monkeypatch.setattr(fetchers, "_item_s", lambda _: (0.1, 0.1))
+    monkeypatch.setattr(fetchers, "_item_s", lambda *_: (0.1, 0.1))
     machine = Facts(cores=12, launched=32, launcher="torchrun", host_ranks=4, batch_size=64)
     task = Task(model="perceptron", data=Items(), batch_size=64, steps=100)
     resolved = fetchers.with_fetchers(resolve(Plan(), machine), task, data.load(Items()), machine=machine)

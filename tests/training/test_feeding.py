@@ -131,20 +131,31 @@ def test_processes_do_not_read_from_one_open_file(tmp_path: Path):
 
 @pytest.mark.parametrize(
     ("item_s", "steps", "fetchers"),
-    [((0.003, 0.003), 100, 2), ((0.003, 0.0), 100, 4), ((0.003, 0.0), 5, 0), ((1e-5, 1e-5), 10**6, 0)],
+    [
+        *(((0.003, 0.003), 100, 2), ((0.003, 0.0), 100, 4), ((0.003, 0.0), 5, 0), ((1e-5, 1e-5), 10**6, 0)),
+        *(((0.0005, 0.0), 10**6, 4), ((0.0005, 0.0005), 10**6, 0)),  # a few ms of computing stay in the step
+    ],
 )
 def test_auto_starts_processes_where_steps_would_wait_long(
     item_s: tuple[float, float], steps: int, fetchers: int, monkeypatch: pytest.MonkeyPatch
 ):
-    monkeypatch.setattr(fetching, "_item_s", lambda data: item_s)
+    monkeypatch.setattr(fetching, "_item_s", lambda *_: item_s)
     monkeypatch.setattr("manyhands.communication.futex.cores", lambda: 4)
     task = mh.Task(model=nn.Linear(3, 2), data=Items(), batch_size=16, steps=steps)
     found = mh.verbs.resolved(task, mh.Plan(workers=2, transport="shared"))
     assert fetching.with_fetchers(found, task, mh.data.load(Items())).plan.fetchers == fetchers
 
 
+def test_the_time_to_join_a_batch_does_not_count_for_each_sample(monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(fetching, "_item_s", lambda _, count: (1e-6 + 1e-3 / count, 0.0))
+    task = mh.Task(model=nn.Linear(3, 2), data=Items(), batch_size=N, steps=10**6)
+    found = mh.verbs.resolved(task, mh.Plan(workers=1))
+    assert N * 1e-3 > fetching.LONG_S
+    assert fetching.with_fetchers(found, task, mh.data.load(Items())).plan.fetchers == 0
+
+
 def test_data_in_memory_needs_nobody(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(fetching, "_item_s", lambda data: (1.0, 1.0))
+    monkeypatch.setattr(fetching, "_item_s", lambda *_: (1.0, 1.0))
     monkeypatch.setattr("torch.utils.data.DataLoader.__iter__", None)
     x = torch.rand(N, 3, dtype=torch.float64)
     for data in ((x, torch.arange(N) % 2), "digits"):

@@ -18,6 +18,10 @@ from manyhands.training.samples.sampler import steps_per_epoch
 
 #: If a step waits longer than this for its samples, processes gain more than handing over a batch costs (0.3 ms).
 LONG_S = 0.002
+#: The same if fetching computes: the processes then take cores from the step, which cost 6 ms on two cores.
+LONG_COMPUTING_S = 0.01
+#: Samples that are quicker than `LONG_S` are timed so many at once, since joining a batch costs more than one of them.
+TOGETHER = 16
 #: If a run waits longer than this in total, processes gain more than it takes to start and end them.
 WORTH_S = 1.0
 #: The most fetchers for each worker. Fetching that mostly waits takes no core and gets all of them. Users who know
@@ -58,22 +62,24 @@ def _fetchers_for(plan: Decided, task: Task, data: object, cores: int) -> int:
         return 0
     size = min(task.batch_size, len(data))
     steps = task.steps or (task.epochs or 1) * steps_per_epoch(len(data), size)
-    item_s, computed_s = _item_s(data)
-    step_s = item_s * size / plan.mesh["data"]
-    if step_s < LONG_S or step_s * steps < WORTH_S:
+    item_s, computed_s = _item_s(data, 1)
+    if item_s < LONG_S <= item_s * size:
+        item_s, computed_s = _item_s(data, min(size, TOGETHER))
+    step_s, waits = item_s * size / plan.mesh["data"], computed_s < item_s / 2
+    if step_s < (LONG_S if waits else LONG_COMPUTING_S) or step_s * steps < WORTH_S:
         return 0
-    return MOST if computed_s < item_s / 2 else min(cores, MOST)
+    return MOST if waits else min(cores, MOST)
 
 
 def _in_memory(data: Collated) -> bool:
     return isinstance(data.items, list | tuple) or (isinstance(data, Loaded) and data.arrays is not None)
 
 
-def _item_s(data: Collated) -> tuple[float, float]:
-    """Fetch a few samples; return the shortest time of one, and how much of it was computing."""
+def _item_s(data: Collated, count: int) -> tuple[float, float]:
+    """Fetch a few batches of ``count``; return the shortest time of a sample, and how much of it was computing."""
     timings = []
-    for i in range(min(len(data), 3)):
+    for first in range(0, min(len(data), 3 * count) - count + 1, count):
         began, computed = time.perf_counter(), time.thread_time()
-        data.rows([i])
-        timings.append((time.perf_counter() - began, time.thread_time() - computed))
+        data.rows(list(range(first, first + count)))
+        timings.append(((time.perf_counter() - began) / count, (time.thread_time() - computed) / count))
     return min(timings)
