@@ -71,7 +71,7 @@ gpu: .venv/.stamp ## on a CUDA device: tests, open questions and benchmarks, int
 		$(MAKE) --no-print-directory .venv/.triton native; fi
 	@$(BIN)/python benchmarks/gpu.py $(ARGS)
 
-# Of a machine that does nothing else; an hour and a half. Published tables lie in the folder MANYHANDS_MEASURED.
+# Of a machine that does nothing else; two hours. Published tables lie in the folder MANYHANDS_MEASURED.
 validate: native ## predictions against what was measured here and published
 	$(BIN)/manyhands calibrate
 	@set -e; for part in trials search scale measured operators memory asynchronous published costs; do echo "== $$part"; $(BIN)/python -m validation.$$part $(ARGS); done

@@ -82,7 +82,7 @@ Way = Literal["measured", "grid", "operators", "roofline"]
 WAYS = ("measured", "grid", "operators", "roofline", "one factor", "last known")
 #: What the page says of them; and the targets: of the mean error, and of the one that nine in ten stay below.
 CLAIMS: Mapping[Way, tuple[str, float, float]] = {
-    "measured": ("step of a model that runs here", 0.03, 0.06),
+    "measured": ("modelled step of our networks, in turns with the real one", 0.03, 0.06),
     "grid": ("the same, between batch sizes that were measured", 0.05, 0.10),
     "operators": ("the same, from tables of operators", 0.08, 0.16),
 }

@@ -29,7 +29,7 @@ from manyhands.contract import Measurement
 from validation import page, unseen
 from validation.scores import Score, table
 
-TRAIN_S = 1.0
+TRAIN_S = 0.6
 CLAIMS = {"quiet": "step of ten unseen networks", "busy": "the same with one core busy"}
 COVERED = "runs within the error bar"
 PARTS = ("compute", "communicate", "wait", "update")
@@ -41,7 +41,7 @@ def task_of(network: str, batch_size: int) -> mh.Task:
     """The task of one of the frozen networks."""
     data, loss, optimizer = unseen.NETWORKS[network]
     model, data = (f"{unseen.__name__}:{name}" for name in (network, data))
-    return mh.Task(model=model, data=data, loss=loss, optimizer=optimizer, batch_size=batch_size, epochs=10)
+    return mh.Task(model=model, data=data, loss=loss, optimizer=optimizer, batch_size=batch_size, epochs=1000)
 
 
 @contextlib.contextmanager
@@ -57,10 +57,9 @@ def machine(kind: str) -> Iterator[None]:
             other.kill()
 
 
-def trained(task: mh.Task, plan: mh.Plan, step_s: float) -> Measurement:
-    """The summary of a run of about `TRAIN_S`."""
-    task = dataclasses.replace(task, epochs=None, steps=max(30, round(TRAIN_S / step_s)))
-    summary = mh.train(task, plan, progress=False).summary
+def trained(task: mh.Task, plan: mh.Plan) -> Measurement:
+    """The summary of the first `TRAIN_S` of the task's run; a shorter task might get other engines or fetchers."""
+    summary = mh.train(dataclasses.replace(task, seconds=TRAIN_S), plan, progress=False).summary
     assert summary is not None
     return summary
 
@@ -72,7 +71,7 @@ def measured(turns: int, machines: Sequence[str]) -> Iterator[Row]:
             for network, batch_size, workers in itertools.product(unseen.NETWORKS, unseen.BATCH_SIZES, (1, 2)):
                 task, plan = task_of(network, batch_size), mh.Plan(workers=workers)
                 guess = mh.predict(task, plan, memory=False)
-                run = trained(task, plan, guess.summary.wall_s / guess.summary.steps)
+                run = trained(task, plan)
                 case = {"machine": kind, "case": f"{network}, batch {batch_size}, {workers} workers"}
                 yield case | {"predicted_s": guess.step_s, "range_s": guess.range_s, "real_s": run.step_s.median}
 
@@ -118,7 +117,7 @@ def parts(turns: int) -> None:
     for _, network, workers in itertools.product(range(turns), unseen.NETWORKS, (1, 2)):
         task = task_of(network, unseen.BATCH_SIZES[0])
         guess = mh.predict(task, mh.Plan(workers=workers), compute="measured", memory=False, fresh=True)
-        run = trained(task, guess.plan, guess.step_s)
+        run = trained(task, guess.plan)
         real_s = run.step_s.median
         each = [getattr(guess.summary.step_parts_s, part) - getattr(run.step_parts_s, part) for part in PARTS]
         whole = guess.step_s - real_s
