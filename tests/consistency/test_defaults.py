@@ -21,7 +21,7 @@ EXCEPTIONS = {
     "dgc": {"steps": 2 * STEPS, "slower": 3},
     "sign_sgd": {"compress": "sign_sgd(feedback=True)"},
 }
-QUICK = {("strom", "large gradients"), ("strom_adaptive", "small gradients")}
+QUICK = {("strom", "large gradients")}
 CELLS = [
     pytest.param(scheme, task, marks=() if (scheme, task) in QUICK else pytest.mark.slow)
     for scheme in compressors
