@@ -393,7 +393,7 @@ def _doctor(parser: Parser) -> None:
 
 def _cost_options(cost: argparse._ArgumentGroup) -> None:
     _option(cost, "--cluster", "NAME|FILE", "a cluster's name or its TOML file (default: this machine, as calibrated)")
-    sources = "model steps instead of running them; computing times are: measured, operators or roofline"
+    sources = "model steps from measured, operators or roofline, and do not run them (default: the best there is)"
     _option(cost, "--compute", "SOURCE", sources)
     _switch(cost, "--fresh", "measure again what was measured within the last day")
 
