@@ -79,7 +79,7 @@ def search(
     this machine they are run for a moment, the fastest several times; with ``cluster`` or ``compute`` they are
     modelled. Your model stays untrained. Ctrl-C returns the answer so far, with ``interrupted`` set.
 
-    seconds    how long the search may take (default: 50); it ends earlier when the answer is clear
+    seconds    how long the search may take (default: 50, or no limit if plans are only modelled); it may end earlier
     target     rank by the time to a result on the test set: ``accuracy=0.97``, ``loss=0.3`` or a metric; by default the
                task's ``target_accuracy``. The samples that each strategy needs are simulated on your data
     on_answer  called with the first answer, and whenever another plan takes the lead
