@@ -2,6 +2,7 @@
 
 import dataclasses
 import itertools
+import time
 
 import pytest
 import torch
@@ -386,6 +387,30 @@ def test_where_supports_are_disjoint_hogwild_is_serial_in_any_order(on, lock):
             optimizer.step()
     for result in run_ranks(on_rows_of_its_own, 3, on=on, args=(lock,)):
         assert torch.equal(result, model.table.weight)
+
+
+def changes_during_the_first_pass(comm: Communicator, lock: str) -> bool:
+    model, seen = Table(), []
+
+    def loss(outputs, target):
+        seen.append(model.table.weight.detach().clone())
+        time.sleep(0.05 * comm.rank)
+        seen.append(model.table.weight.detach().clone())
+        return torch.nn.functional.mse_loss(outputs, target)
+
+    replica = DataReplica(model, torch.optim.SGD(model.parameters(), lr=0.5), loss, comm, common=True)
+    worker = strategy_from(f"hogwild(lock={lock!r})").start(replica, comm)
+    comm.barrier()
+    for batch in rows_of(comm.rank, comm.size, 2):
+        worker.step(batch)
+    worker.meet()
+    worker.finish()
+    return not torch.equal(*seen[:2])
+
+
+@pytest.mark.parametrize("lock", ["none", "one", "coordinate", "round_robin"])
+def test_nobody_writes_during_the_first_pass_in_which_hogwild_checks_its_engine(lock):
+    assert not any(run_ranks(changes_during_the_first_pass, 2, on="threads", args=(lock,)))
 
 
 def test_a_hogwild_that_cannot_share_memory_is_refused_with_what_would_work():

@@ -20,6 +20,9 @@ Each worker has its own optimizer state, so with momentum or Adam it averages on
 of the parameters, so the transport has to share memory. Buffers such as BatchNorm's statistics are each worker's own
 and follow the plan's ``buffers``.
 
+No worker writes before all have their first gradient. An engine is checked against torch in that step, and the two
+would differ if the parameters changed in between.
+
 Payload per rank and step: none. Approximation; results differ from run to run. A resume restores parameters and
 optimizer state exactly, but the race may go differently. One worker is plain SGD bit for bit.
 """
@@ -115,6 +118,7 @@ class HogwildWorker(IndependentWorker):
         self._lock = comm.locks(1)[0] if lock == "one" else None
         self._turns = comm.board() if lock == "round_robin" else None
         self._turn = 0
+        self._may_write = comm.size == 1 or lock in ("one", "coordinate")  # these locks keep the others out
 
     def step(self, batch: Batch) -> Tensor:
         if self._lock is not None:
@@ -124,6 +128,10 @@ class HogwildWorker(IndependentWorker):
 
     def own_update(self) -> None:
         """Update, in the order of ranks with ``lock='round_robin'``."""
+        if not self._may_write:
+            with self.comm.counting("control"):
+                self.comm.barrier()
+            self._may_write = True
         if self._turns is None:
             super().own_update()
             return
