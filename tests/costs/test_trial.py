@@ -103,6 +103,25 @@ def test_the_users_model_and_random_numbers_stay_as_they_were(by_factory):
     assert (np.random.get_state()[1].tolist(), torch.get_rng_state().tolist()) == generators
 
 
+class PartlyUsed(torch.nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.used, self.unused = torch.nn.Linear(4, 3), torch.nn.Linear(4, 3)
+
+    def forward(self, x):
+        return self.used(x)
+
+
+@pytest.mark.parametrize("transport", ["threads", "shared"])
+def test_short_runs_leave_the_warnings_to_the_real_run(transport, capfd, caplog):
+    task = mh.Task(model=PartlyUsed(), data=(torch.randn(20, 4), torch.arange(20) % 3), batch_size=10)
+    plan = mh.Plan(workers=2, transport=transport, engine="eager")
+    assert mh.predict(task, plan, memory=False).runs
+    assert "not updated" not in caplog.text + capfd.readouterr().err
+    mh.train(task, ALONE, progress=False)
+    assert caplog.text.count("not updated") == 1
+
+
 def test_a_stream_keeps_its_place_and_a_loss_its_buffers():
     class Rows(torch.utils.data.IterableDataset):
         place = 0

@@ -39,6 +39,7 @@ from manyhands.simulation import timing
 from manyhands.task import Task, described
 from manyhands.training import memory
 from manyhands.training.model_division import engine_of
+from manyhands.training.quiet import without_warnings
 from manyhands.training.samples.sampler import steps_per_epoch
 
 log = logging.getLogger(__name__)
@@ -189,7 +190,7 @@ def _pairs_agree(pairs: Sequence[tuple[float, float]]) -> bool:
 def _trial(task: Task, plan: Decided, model: nn.Module, splits: Splits, steps: int, engine: str) -> Choice | None:
     """Chooses between ``engine`` and eager by a trial; None if a run of ``steps`` steps is too short for it."""
     share = largest_share(task, plan, len(splits.train))
-    with _worker_settings(plan.threads):
+    with without_warnings(), _worker_settings(plan.threads):
         eager, other = (_Steps(task, plan, model, name) for name in (EAGER, engine))
         inputs, target = splits.train.rows(torch.arange(share))
 

@@ -89,7 +89,7 @@ class NativeStep:
             use_operators(self._model, self._parts.covered)
             if has_layers_that_gain(self._model):
                 return Remark(f"{reason}; single layers are native where that gains")
-            return reason
+            return Remark(reason) if modules else reason
         self._shape, self._outputs = tuple(inputs.shape[1:]), lowered.outputs[0]
         self._evaluated.prepare(lowered, self._shape)
         self._dropouts = [layer for layer in lowered.layers if layer.kind == "dropout"]

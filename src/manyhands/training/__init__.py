@@ -3,7 +3,7 @@
 loop           the training loop, which every worker runs; `preparation` comes before it, `conclusion` after it
 run            the state of a run under way; `best` finds its best evaluation
 handover       passes a run to a larger team when a worker joins
-short_run      ends a run that only times its steps
+short_run      ends a run that only times its steps; `quiet` silences its warnings
 nonfinite      a step whose loss is not finite
 backlog        steps on a GPU whose losses are read later; `device_buffers` undoes those that fail
 evaluation     loss and accuracy over a test set; `metric_sums` adds up other metrics

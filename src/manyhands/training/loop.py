@@ -34,6 +34,7 @@ from manyhands.training.cost import Cost
 from manyhands.training.nonfinite import blame_text, blamed, may_skip, skip, suspects
 from manyhands.training.preparation import prepare, sampler_of, total_steps
 from manyhands.training.progress import Progress
+from manyhands.training.quiet import without_warnings
 from manyhands.training.recorder import Recorder
 from manyhands.training.run import Options, Run, replicas
 from manyhands.training.run_log import MetricsLog, Sink
@@ -55,11 +56,13 @@ def work(member: Member, options: dict[str, Any], tables: dict[str, Any] | None)
         if tables is None
         else (from_table(Task, tables["task"], "[task]"), from_table(Decided, tables["plan"], "[plan]"))
     )
-    with serving(member.comm, member.comm.size - plan.workers) as comm:
+    asked = Options(**options)
+    quiet = contextlib.nullcontext() if asked.short_s is None else without_warnings()
+    with quiet, serving(member.comm, member.comm.size - plan.workers) as comm:
         if comm is None:  # a server, whose work is done
             return {}
         member = dataclasses.replace(member, comm=comm)
-        run = prepare(member, task, plan, Options(**options))
+        run = prepare(member, task, plan, asked)
         if transport_named(comm.transport).alone():  # in the launcher's process, which has built such a model, too
             member.report(run.model)
         if callbacks:

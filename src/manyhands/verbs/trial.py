@@ -21,6 +21,7 @@ from manyhands.models.factory import copied
 from manyhands.plan import Decided
 from manyhands.task import Task
 from manyhands.training import environment
+from manyhands.training.quiet import without_warnings
 from manyhands.training.run import Options
 from manyhands.training.samples.to_gpu import is_plain
 from manyhands.training.short_run import MOST_STEPS
@@ -57,7 +58,8 @@ def short_run(given: Given, plan: Decided, seconds: float) -> ShortRun:
         # Some schedules refuse steps beyond their end.
         first_steps=MOST_STEPS if given.task.schedule is None else min(MOST_STEPS, given.steps),
     )
-    with _left_untrained(given, plan) as task:
+    # Workers are quiet by themselves, but threads could each restore the level that another has set.
+    with without_warnings(), _left_untrained(given, plan) as task:
         # No model takes the result.
         outcome = launched_here(task, plan, dataclasses.asdict(options), nn.Identity())
     return ShortRun(Measurement.from_dict(outcome["summary"]), outcome["mean_step_s"])
