@@ -383,7 +383,16 @@ def test_a_race_finds_the_fastest_and_spends_its_runs_on_the_close_ones(seed):
 
 def test_a_race_of_equals_ends():
     found = raced({2: 1.0, 3: 1.0}, 0.0, 0)
-    assert [entry.timed.runs for entry in found.ranked] == [race.MOST_RUNS] * 2
+    assert [race.ENOUGH_RUNS <= entry.timed.runs <= race.MOST_RUNS for entry in found.ranked] == [True, True]
+
+
+def test_a_plan_whose_only_run_met_a_slow_core_runs_again():
+    findings = Findings()
+    findings.decide(some("synchronous", workers=(1, 2)), decide)
+    steady, unlucky = findings.waiting
+    findings.add(dataclasses.replace(prediction(steady, 1.0, 0.02), runs=10))
+    findings.add(dataclasses.replace(prediction(unlucky, 1.55, race.LEAST[1]), runs=1))
+    assert unlucky in race.next_round(findings.ranked)
 
 
 # -- parts -------------------------------------------------------------------------------------------------------------

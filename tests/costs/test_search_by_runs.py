@@ -218,6 +218,7 @@ def test_a_target_needs_a_test_set():
 @pytest.mark.slow
 def test_a_real_search_runs_every_plan_and_leaves_the_model_untrained(monkeypatch):
     monkeypatch.setattr(trial, "MOST_STEPS", 16)
+    monkeypatch.setattr(search_stages.race, "ENOUGH_RUNS", 3)
     monkeypatch.setattr(search_stages.race, "MOST_RUNS", 3)
     model = torch.nn.Sequential(torch.nn.Linear(4, 8), torch.nn.ReLU(), torch.nn.Linear(8, 4))
     data = torch.eye(4).repeat(20, 1), torch.arange(80) % 4

@@ -78,7 +78,10 @@ class Stages:
             yield from self._within(share, self._modelled())
         if target is not None:
             yield from self._learning(target, 0.75)
-        yield from self._within(1.0, itertools.chain(plain_plans, self._race(race.MOST_RUNS)))
+        yield from self._within(1.0, itertools.chain(plain_plans, self._race(race.ENOUGH_RUNS)))
+        hurried = self.hurried  # what is still open is close, so the answer is good whenever the time ends
+        yield from self._within(1.0, self._race(race.MOST_RUNS))
+        self.hurried = hurried
 
     def by_model(self, target: Target | None) -> Work:
         """Search any cluster."""

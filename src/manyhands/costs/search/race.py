@@ -4,8 +4,8 @@
 
 t is the step of a run. A shared machine changes its speed by half within seconds, so plans run in rounds, and b takes
 out what all runs of a round have in common; a and b are fitted by least squares. σ is the standard deviation of the
-noise, n the runs of a plan. A plan stays in the race while its bar overlaps that of the leader. This is successive
-elimination (Even-Dar, Mannor & Mansour 2006, JMLR 7).
+noise, n the runs of a plan. A plan stays in the race while the bars allow that it beats the leader by `SAME`. This is
+successive elimination (Even-Dar, Mannor & Mansour 2006, JMLR 7).
 """
 
 from __future__ import annotations
@@ -20,16 +20,21 @@ import numpy as np
 from manyhands.costs.search.ranking import Ranked, key
 from manyhands.plan import Decided
 
-#: Two bars of this many standard errors do not overlap if the plans differ by 2.1 of their difference's.
-Z = 1.5
+#: Two bars of this many standard errors do not overlap if the plans differ by 2.8 of their difference's.
+Z = 2.0
 #: σ before anything is known, and as how many runs that guess counts.
 GUESSED, GUESSED_RUNS = 0.1, 2
 #: The fit expects a round's b to be 0, with this weight beside its runs; so a run that was alone in its round counts.
 STEADY = 0.3
 #: The least bar of one run and of two, which may both have met a slow moment.
 LEAST = {1: 0.45, 2: 0.15}
-#: The leader is run at least `FEWEST_RUNS` times, a rival at most `MOST_RUNS` times.
-FEWEST_RUNS, MOST_RUNS = 3, 10
+#: A plan with so few runs stays in the race unless it is this far behind. The noise is not normal: a core that is slow
+#: for a second spoils the runs of that second, and a plan that has left the race never shows that it was unlucky.
+BEHIND = {1: 0.7, 2: 0.4, 3: 0.25, 4: 0.15}
+#: A smaller gain is not worth further runs.
+SAME = 0.02
+#: The leader is run at least `FEWEST_RUNS` times, a rival `ENOUGH_RUNS` times, and `MOST_RUNS` times if there is time.
+FEWEST_RUNS, ENOUGH_RUNS, MOST_RUNS = 3, 8, 24
 #: The most rivals that run in a round beside the leader.
 RIVALS = 3
 
@@ -74,10 +79,13 @@ def next_round(entries: Sequence[Ranked], most_runs: int = MOST_RUNS) -> list[De
         return []
     leader, *others = sorted(entries, key=key)
 
-    def low_s(entry: Ranked) -> float:
-        return key(entry)[0] / (1 + entry.prediction.error)
+    def doubt(entry: Ranked) -> float:
+        return 1 + max(entry.prediction.error, BEHIND.get(entry.prediction.runs, 0.0))
 
-    high_s = key(leader)[0] * (1 + leader.prediction.error)
+    def low_s(entry: Ranked) -> float:
+        return key(entry)[0] / doubt(entry)
+
+    high_s = key(leader)[0] * doubt(leader) / (1 + SAME)
     rivals = sorted((e for e in others if e.prediction.runs < most_runs and low_s(e) < high_s), key=low_s)[:RIVALS]
     if not rivals and leader.prediction.runs >= min(FEWEST_RUNS, most_runs):
         return []
