@@ -1,8 +1,9 @@
 """Which tests go together to one of the processes that run them side by side, and which go first.
 
 A file's tests stay together: they share their standing teams and what they have computed. The tests that name MPI form
-one group more, for every process would otherwise start its own ranks, and each imports torch for four seconds. Groups
-begin in the order of `LONGEST`, so that none of these is left for the end, when the other processes have nothing to do.
+one group more, for every process would otherwise start its own ranks, and each imports torch for four seconds. So do
+the tests of GPUs, whose process with the stand-ins ends whenever pytest leaves their folder. Groups begin in the order
+of `LONGEST`, so that none of these is left for the end, when the other processes have nothing to do.
 """
 
 import collections
@@ -11,7 +12,7 @@ import re
 import pytest
 from xdist.scheduler import LoadFileScheduling
 
-MPI = "what runs over MPI"
+MPI, DEVICES = "what runs over MPI", "tests/devices/"
 #: Without the word in their names, these ask for the same standing ranks.
 OVER_MPI = (
     *("tests/communication/test_mpi.py", "tests/communication/test_windows.py"),
@@ -19,7 +20,7 @@ OVER_MPI = (
 )
 #: Those that take seconds beyond what their number of tests tells, the longest first; the rest follows by that number.
 LONGEST = (
-    *("tests/consistency/test_contract.py", MPI, "tests/consistency/test_averaging.py"),
+    *("tests/consistency/test_contract.py", MPI, DEVICES, "tests/consistency/test_averaging.py"),
     *("tests/communication/test_contract.py", "tests/training/test_killed_workers.py", "tests/training/test_resume.py"),
     *("tests/consistency/test_robust.py", "tests/consistency/test_remote_store.py", "tests/training/test_accidents.py"),
     *("tests/studies/test_report_browser.py", "tests/partition/test_ampnet_runtime.py"),
@@ -33,8 +34,10 @@ LONGEST = (
 
 
 def group(nodeid: str) -> str:
-    """The file of a test, or `MPI`."""
+    """The file of a test, or `MPI`, or `DEVICES`."""
     file, _, name = nodeid.partition("::")
+    if file.startswith(DEVICES):
+        return DEVICES
     return MPI if file in OVER_MPI or re.search(r"[\[-]mpi[\]-]", name) else file
 
 

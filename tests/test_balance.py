@@ -15,6 +15,7 @@ ROOT = Path(__file__).parent.parent
     [
         ("tests/a.py::test_x[elastic(every=2)-mpi-3]", balance.MPI),
         ("tests/a.py::test_x[mpi]", balance.MPI),
+        ("tests/devices/test_waits.py::test_x[stand-in]", balance.DEVICES),
         ("tests/communication/test_windows.py::test_x", balance.MPI),
         ("tests/a.py::test_mpi_is_said[gloo]", "tests/a.py"),
         ("tests/a.py::test_x[impi]", "tests/a.py"),
@@ -34,4 +35,4 @@ def test_groups_stand_together_the_long_ones_first_and_keep_their_order():
 
 
 def test_every_file_that_is_named_is_there():
-    assert all((ROOT / name).is_file() for name in (*balance.OVER_MPI, *balance.LONGEST) if name != balance.MPI)
+    assert all((ROOT / name).exists() for name in (*balance.OVER_MPI, *balance.LONGEST) if name != balance.MPI)
