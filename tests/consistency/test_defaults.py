@@ -11,7 +11,7 @@ from manyhands.communication.compression import compressors, threshold
 from manyhands.communication.compression.compressor import compressor_from
 from manyhands.communication.compression.layout import Layout
 from manyhands.plan import strategy_from
-from manyhands.training.checkpoints import run_state
+from manyhands.training.checkpoints import older_defaults, run_state
 from tests.consistency.small_tasks import STEPS, TASKS, best_loss
 
 #: What falls short of that. The sparsest two need more samples, and `dgc` has momentum inside, so a lower rate. Votes
@@ -91,7 +91,36 @@ def test_the_share_that_is_sent_falls_as_the_run_goes_on():
     ],
 )
 def test_older_versions_left_their_defaults_out(now, then):
-    assert run_state._with_older_defaults(str(strategy_from(now))) == str(strategy_from(then))
+    assert older_defaults.as_then(str(strategy_from(now))) == str(strategy_from(then))
+
+
+@pytest.mark.parametrize(
+    ("text", "changed"),
+    [
+        ("elastic(every=2, compress=strom_adaptive)", ["elastic", "strom_adaptive"]),
+        ("elastic(momentum=0.9, compress=two_bit)", ["two_bit"]),
+        ("local(compress=entropy)", ["strom"]),
+        ("local(compress=entropy(of=qsgd))", []),
+        ("local(compress=random_k(seed=1))", ["random_k"]),
+        ("local(compress=dgc(ratio=0.01))", []),
+    ],
+)
+def test_a_note_names_each_default_that_has_changed(text, changed):
+    stored = str(strategy_from(text))
+    assert [note.split()[4] for note in older_defaults.notes(stored, stored)] == changed
+
+
+@pytest.mark.parametrize("is_older", [False, True])
+def test_only_an_older_run_is_told_that_its_default_has_changed(is_older, tmp_path):
+    def train(steps, **options):
+        task = mh.Task(model="perceptron(hidden=8)", data="digits(limit=200)", steps=steps)
+        plan = mh.Plan(workers=2, transport="threads", strategy="elastic")
+        return mh.train(task, plan, progress=False, log="none", out=tmp_path, **options)
+
+    train(2)
+    if is_older:
+        (tmp_path / "plan.toml").write_text((tmp_path / "plan.toml").read_text().replace('shares = "equal"', ""))
+    assert any("elastic(centre_first=False)" in note for note in train(4, resume=True).notes) == is_older
 
 
 def test_a_checkpoint_that_left_the_older_default_out_continues_exactly_if_that_is_named(tmp_path, monkeypatch):

@@ -30,20 +30,11 @@ from manyhands.contract import Block, Buffer, Replica, StateSlice, Strategy, Wor
 from manyhands.data import random_state
 from manyhands.grammar import format_description
 from manyhands.models.loss_terms import added
+from manyhands.training.checkpoints import older_defaults
 from manyhands.training.checkpoints.whole_model import block_of, described, differs
 from manyhands.training.gather import gather
 from manyhands.training.run import replicas
 from manyhands.training.samples.sampler import worker_seed
-
-#: By compressor or strategy: an option with the value that was its default in older versions.
-OLDER_DEFAULTS = {
-    "elastic": "centre_first=False",
-    "strom": "threshold=0.001",
-    "strom_adaptive": "threshold=0.001",
-    "two_bit": "threshold=0.5",
-    "random_k": "ratio=0.01",
-    "dgc": "ratio=0.001",
-}
 
 
 def collect(
@@ -183,7 +174,7 @@ def restore(
     same_mesh = state["workers"] == comm.size and state.get("mesh", str(comm.mesh)) == str(comm.mesh)
     # In older checkpoints workers call the main script ``__mp_main__``, and a user's own strategy has only its short
     # name.
-    names = str(strategy), format_description(strategy.name, strategy), _with_older_defaults(str(strategy))
+    names = str(strategy), format_description(strategy.name, strategy), older_defaults.as_then(str(strategy))
     if same_mesh and state["strategy"].replace("__mp_main__:", "__main__:") in names:
         own = state["ranks"][comm.rank]
         random_state.restore(own["generators"], device, own_process=own_process(comm))
@@ -197,14 +188,6 @@ def restore(
     everybody = [rank_state["since"] for rank_state in state["ranks"]]
     terms = added([named for _, _, *more in everybody for named in more])
     return [sum(total for total, *_ in everybody), sum(counted for _, counted, *_ in everybody), terms]
-
-
-def _with_older_defaults(text: str) -> str:
-    """Return a strategy's text as older versions wrote it, which left out what was the default then."""
-    for name, option in OLDER_DEFAULTS.items():
-        text = text.replace(f"{name}({option})", name).replace(f"{name}({option}, ", f"{name}(")
-    text = text.replace(f", {OLDER_DEFAULTS['elastic']})", ")")  # the last of its options
-    return text.replace("entropy(of='strom')", "entropy").replace('"entropy"', "'entropy'")
 
 
 def restore_after_join(state: dict[str, Any], worker: Worker, comm: Communicator, *, seed: int, step: int) -> None:

@@ -1,0 +1,41 @@
+"""Defaults that have changed. A stored strategy's text leaves defaults out, so an older run's text means other options.
+
+Such a run continues exactly if the older value is named, and otherwise with today's default and a note.
+"""
+
+from __future__ import annotations
+
+import re
+
+#: By compressor or strategy: an option with the value that was its default in older versions.
+OLDER_DEFAULTS = {
+    "elastic": "centre_first=False",
+    "strom": "threshold=0.001",
+    "strom_adaptive": "threshold=0.001",
+    "two_bit": "threshold=0.5",
+    "random_k": "ratio=0.01",
+    "dgc": "ratio=0.001",
+}
+
+
+def as_then(text: str) -> str:
+    """Return a strategy's text as older versions wrote it, which left out what was the default then."""
+    for name, option in OLDER_DEFAULTS.items():
+        text = text.replace(f"{name}({option})", name).replace(f"{name}({option}, ", f"{name}(")
+    text = text.replace(f", {OLDER_DEFAULTS['elastic']})", ")")  # the last of its options
+    return text.replace("entropy(of='strom')", "entropy").replace('"entropy"', "'entropy'")
+
+
+def notes(then: str, now: str) -> list[str]:
+    """Return a note for each default that changes when an older run of ``then`` continues as ``now``."""
+    if then != now:  # the user has chosen otherwise
+        return []
+    text = re.sub(r"\bentropy\b(?!\(of=)", "strom", now)
+    if re.match(r"elastic\([^'\"]*\b(alpha|momentum)=", text):  # these have kept the paper's rule
+        text = text.removeprefix("elastic")
+    return [
+        f"the run began when {name} meant {name}({option}), and continues with today's default. Name that option to "
+        "continue exactly"
+        for name, option in OLDER_DEFAULTS.items()
+        if re.search(rf"\b{name}\b(?!\([^)]*\b{option.partition('=')[0]}=)", text)
+    ]
