@@ -22,6 +22,7 @@ from manyhands.own_loop.replica import NO_LOSS, LoopReplica, Pause, pause
 from manyhands.partition.cut import MakesReplica
 from manyhands.partition.replica import DataReplica
 from manyhands.partition.sharded.replica import ShardedReplica
+from manyhands.partition.views import Homes
 
 
 class Learner:
@@ -59,7 +60,7 @@ class Learner:
         self.gradients = Gradients(inner.pieces, inner.spans)
         for parameter, grad in earlier:
             parameter.grad = grad if grad.shape == parameter.shape else None
-        self._values = [p.data for p in self.gradients.parameters]
+        self._homes = Homes(self.gradients.parameters)
         held_by_several = any(comm.over(piece.replicated_over).size > 1 for piece in inner.pieces)
         sliced = strategy.parameters == "common" and not common and held_by_several
         self.replica = LoopReplica(inner, self.gradients, sliced=sliced, agreed=strategy.joins_gradients)
@@ -116,12 +117,7 @@ class Learner:
 
     def collect_parameters(self) -> None:
         """Move values that the loop has assigned to a parameter's ``.data`` back into the flat vectors."""
-        for parameter, view in zip(self.gradients.parameters, self._values, strict=True):
-            if parameter.data_ptr() != view.data_ptr() and (parameter.dtype, parameter.device) == (
-                view.dtype,
-                view.device,
-            ):
-                parameter.data = view.copy_(parameter.data)
+        self._homes.bring_back()
 
     def close(self) -> None:
         """End the strategy's step, and give parameters and gradients memory of their own again."""

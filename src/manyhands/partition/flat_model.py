@@ -39,6 +39,7 @@ from manyhands.partition.backward import backward
 from manyhands.partition.carving import Updates
 from manyhands.partition.sparse_tables import RowUpdate, before_lookup, tables, updates_rows_alone
 from manyhands.partition.update import Span, strides_of
+from manyhands.partition.views import Homes
 
 log = logging.getLogger(__name__)
 
@@ -314,9 +315,11 @@ class FlatModel:
         with torch.no_grad():
             for own, other in pairs:
                 own.copy_(other)
+        homes = Homes(s.parameter for spans in self.spans for s in spans)
         try:
             yield self.model
         finally:
+            homes.bring_back()
             for b, tensor in places:
                 b.holder[b.key] = tensor
             with torch.no_grad():

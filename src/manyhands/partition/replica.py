@@ -118,8 +118,7 @@ class DataReplica(FlatModel):
         self.loss_scale = LossScale(self.pieces[0].flat.device) if precision == "float16" else None
         self._views = [(s.parameter, s.parameter.grad) for group in self.spans for s in group]
         self._view_cycle = itertools.cycle(self._views)
-        self._homes = [(p, p.data) for p, _ in self._views if self.parameters_stay]
-        self._moving: list[views.View] = []  # those that the first passes have moved
+        self._homes = views.Homes(p for p, _ in self._views if self.parameters_stay)
         # A gradient that is sent during backward, or added to by further passes, must be in its vector at once.
         one_pass = type(self) is DataReplica and comm.size == micro_batches == 1 and engine == "eager"
         collects = one_pass and not self._tables and self._format is None and self.pieces[0].flat.is_cuda
@@ -196,10 +195,7 @@ class DataReplica(FlatModel):
         watching = self._watch() if self.watching else views.collecting(self._collected) if collects else _NOTHING
         with watching, self._whole, _NOTHING if self._format is None else self._format.training():
             loss, count = self._passes(batch, _ignore if announcer is None else announcer.last_pass)
-            if self.watching:
-                self._moving = views.moved(self._homes) or self._moving
-            if self._moving:
-                views.bring_back(self._moving)
+            self._homes.bring_back()
             if announcer is not None:
                 announcer.finish(loss, count)
         for i in self._tables:

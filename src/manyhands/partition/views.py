@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 
 import torch
 from torch import Tensor
@@ -12,19 +12,28 @@ from torch import Tensor
 View = tuple[Tensor, Tensor]
 
 
-def moved(homes: Sequence[View]) -> list[View]:
-    """The parameters whose values no longer lie in their views.
+class Homes:
+    """Where the values of some parameters lie now.
 
-    A forward pass does that by ``weight.data = …``, and on a GPU by an RNN's ``flatten_parameters()``. Updates would
+    A forward pass moves them by ``weight.data = …``, and on a GPU by an RNN's ``flatten_parameters()``. Updates would
     then go to a vector that the model does not read.
     """
-    return [(p, home) for p, home in homes if p.data_ptr() != home.data_ptr()]
 
+    def __init__(self, parameters: Iterable[Tensor]) -> None:
+        self._parameters = list(parameters)
+        self._homes = [p.data for p in self._parameters]
+        self._addresses = [home.data_ptr() for home in self._homes]
 
-def bring_back(homes: Sequence[View]) -> None:
-    """Copy the values of the parameters that have moved into their views, and let them lie there again."""
-    for parameter, home in moved(homes):
-        parameter.data = home.copy_(parameter.data)
+    def bring_back(self) -> None:
+        """Copy the values of the parameters that have moved, and let them lie where they did.
+
+        A parameter that has changed its dtype or device stays away.
+        """
+        if list(map(Tensor.data_ptr, self._parameters)) == self._addresses:
+            return
+        for parameter, home, address in zip(self._parameters, self._homes, self._addresses, strict=True):
+            if parameter.data_ptr() != address and (parameter.dtype, parameter.device) == (home.dtype, home.device):
+                parameter.data = home.copy_(parameter.data)
 
 
 @contextlib.contextmanager

@@ -27,6 +27,7 @@ from manyhands.partition.pipeline.pipedream_strategy import PipeDream
 from manyhands.partition.pipeline.replica import PipelineReplica
 from manyhands.partition.pipeline.schedule import Action, Schedule
 from manyhands.partition.update import Span, shaped
+from manyhands.partition.views import Homes
 
 
 class Visit(NamedTuple):
@@ -164,12 +165,16 @@ class StashingReplica(PipelineReplica):
                 stash.keep()
             stash.use(self._version_at_start + version)
             self._used_forward[i] = stash.at
+            homes = Homes(span.parameter for _, span in stash.spans)
             yield
+            homes.bring_back()
             if self._stage_replicas.size > 1 and self._stage == self.pipeline.schedule.stages - 1:
                 self._part(i, 1.0 if self._sums() else 0.0)  # in case no sample of it was here
             return
         stash.use(self._version_at_start + version)
+        homes = Homes(span.parameter for _, span in stash.spans)  # backward may repeat the forward pass
         yield
+        homes.bring_back()
         visit = Visit(self._stage, i, self._used_forward.pop(i), stash.at, stash.newest)
         self.log.append(visit)
         self.staleness[visit.staleness] += 1
