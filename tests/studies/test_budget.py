@@ -133,3 +133,12 @@ def test_bad_budgets_and_priorities_are_refused():
     for text in ("[study]\nbudget_s = nan", "[grid]\npriority = 'high'"):
         with pytest.raises(BadInput, match="it must be"):
             parse(text)
+
+
+def test_a_run_that_fits_is_not_stopped_before_its_expected_end():
+    now = [0.0]
+    budget, deadlines = Budget(110, lambda: now[0]), []
+    for _, cell in budget.runs([(1, Cell(TINY, {"threads": threads})) for threads in (1, 2, 3)]):
+        deadlines.append(budget.deadline(cell))
+        now[0] += 30
+    assert [deadline and deadline.end_s for deadline in deadlines] == [None, None, 60 + 1.5 * 30]

@@ -146,11 +146,15 @@ class Budget:
         yield
         self._extras_s += self._clock() - began
 
-    def deadline(self) -> Deadline | None:
-        """When the next run has used half of the time that is left; None if it must run to its end."""
+    def deadline(self, cell: Cell) -> Deadline | None:
+        """When the cell's next run has used half of the time that is left, or the time with which it fitted if that is
+        more; None if it must run to its end.
+        """
         if math.isinf(self._end) or len(self._took) < LEAST:
             return None
-        return Deadline((self._clock() + self._end) / 2, self._clock)
+        now = self._clock()
+        allowed_s = max((self._end - now) / 2, MARGIN * self.expected_s(cell))
+        return Deadline(min(now + allowed_s, self._end), self._clock)
 
 
 def left_out(study: Study, rows: Sequence[Row]) -> str:

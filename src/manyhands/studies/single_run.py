@@ -99,7 +99,8 @@ class Runner:
             # Threads that wait for each other on busy cores can be many times slower than any run before. Only one
             # process is watched: a callback would make several workers meet, and change their times.
             _, plan = planned.decided()
-            deadline = budget.deadline() if plan.workers == 1 and plan.threads > 1 and plan.transport == ALONE else None
+            watched = plan.workers == 1 and plan.threads > 1 and plan.transport == ALONE
+            deadline = budget.deadline(planned.cell) if watched else None
             row = self.train(planned, repeat, out, [deadline] if deadline else [])
             if deadline and deadline.passed():
                 raise OutOfTime
