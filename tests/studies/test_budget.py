@@ -142,3 +142,17 @@ def test_a_run_that_fits_is_not_stopped_before_its_expected_end():
         deadlines.append(budget.deadline(cell))
         now[0] += 30
     assert [deadline and deadline.end_s for deadline in deadlines] == [None, None, 60 + 1.5 * 30]
+
+
+@pytest.mark.parametrize(
+    "grids",
+    [
+        "[grid]\nplan.workers = [1, 2]\ntask.batch_size = [50, 100]",
+        "[grid]\nplan.workers = [2, 1]\ntask.batch_size = [50, 100]",
+        "[[grid]]\nplan.workers = 1\nplan.transport = 'single'\n"
+        "[[grid]]\nplan.workers = 2\nplan.strategy = ['synchronous', 'local']",
+    ],
+)
+def test_the_first_two_runs_of_ones_own_grid_are_a_comparison(grids):
+    first, second, *_ = most_telling_first(parse(grids).cells())
+    assert ({first.plan["workers"], second.plan["workers"]}, first.task) == ({1, 2}, second.task)

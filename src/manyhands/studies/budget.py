@@ -44,22 +44,33 @@ TELLING = {
 def most_telling_first(cells: Sequence[Cell]) -> list[Cell]:
     """Cells by their grid's priority, then seed by seed; the fewest and most workers, and `TELLING` values, first.
 
-    Among equals, one process and several workers take turns, so that the first two cells are a comparison.
+    Among equals, one process and several workers take turns, task by task, so that the first two cells are a
+    comparison.
     """
     seeds = list(dict.fromkeys(cell.task.get("seed", 0) for cell in cells))
     most = max(map(_workers, cells), default=1)
 
+    unusual = {cell.id: _unusual(cell, most) for cell in cells}
+    for of_task in group_by(cells, lambda cell: all_but(cell.task)).values():
+        # One process is the base of all other plans of its task, under whatever strategy or transport it is listed.
+        if singles := [cell.id for cell in of_task if _workers(cell) == 1]:
+            unusual[min(singles, key=unusual.__getitem__)] = min(unusual[cell.id] for cell in of_task)
+
     def rank(cell: Cell) -> tuple[int, ...]:
-        unusual = 0
-        for factor, values in TELLING.items():
-            name = str(cell.value(factor) or values[0]).partition("(")[0]
-            unusual += values.index(name) if name in values else len(values) + 3
-        unusual += 0 if _workers(cell) in (1, most) else 4
-        return -cell.priority, seeds.index(cell.task.get("seed", 0)), unusual
+        return -cell.priority, seeds.index(cell.task.get("seed", 0)), unusual[cell.id]
 
     alike = group_by(cells, lambda cell: (rank(cell), all_but(cell.task), _workers(cell) == 1))
     turn = {cell.id: i for group in alike.values() for i, cell in enumerate(group)}
-    return sorted(cells, key=lambda cell: (rank(cell), turn[cell.id]))
+    tasks = {task: i for i, task in enumerate(group_by(cells, lambda cell: all_but(cell.task)))}
+    return sorted(cells, key=lambda cell: (rank(cell), turn[cell.id], tasks[all_but(cell.task)]))
+
+
+def _unusual(cell: Cell, most_workers: int) -> int:
+    places = 0 if _workers(cell) in (1, most_workers) else 4
+    for factor, values in TELLING.items():
+        name = str(cell.value(factor) or values[0]).partition("(")[0]
+        places += values.index(name) if name in values else len(values) + 3
+    return places
 
 
 def _workers(cell: Cell) -> int:
