@@ -1,6 +1,8 @@
 """Learning is judged by the task's own metric."""
 
 import dataclasses
+import math
+import re
 
 import pytest
 import torch
@@ -89,3 +91,48 @@ def test_a_real_regression_with_a_metric_of_ones_own(tmp_path, undrawn):
     assert samples_to_target(tmp_path, Task(**task | {"metrics": "r2"})).scale == "r2"
     with pytest.raises(BadInput, match="did not measure mae"):
         samples_to_target(tmp_path, Task(**task | {"metrics": "mae"}))
+
+
+def with_curves(runs, values_of):
+    """The runs with the metric ``mine``, of which more is better, at each evaluation."""
+    for i, of in enumerate(runs.rows):
+        values = values_of(of)
+        records = [record | {"metrics": {"mine": v}} for record, v in zip(of.history, values, strict=True)]
+        runs.rows[i] = dataclasses.replace(with_metric(of, "mine", values[-1], True), history=records)
+    return runs
+
+
+@pytest.mark.parametrize("kind", [general, compare])
+@pytest.mark.parametrize("seeds", [(0,), (0, 1, 2)])
+@pytest.mark.parametrize("repeat", [1, 3])
+def test_a_plan_with_a_run_that_ends_in_nan_learns_least(kind, seeds, repeat):
+    runs = Runs().add(seeds=seeds).add("gossip", 2, seeds=seeds).add("local", 2, speed=1.9, seeds=seeds)
+    ends = {("local", repeat): math.nan, **{("gossip", n): 0.6 for n in (1, 2, 3)}}
+    with_curves(runs, lambda of: (0.1, 0.5, ends.get((of.plan["strategy"], of.repeat), 0.8)))
+    analysis = kind.analyse(study(), runs.rows, runs.lines)
+    text = " ".join(analysis.sentences)
+    assert not re.search("(Use|Fastest:) local", text)
+    assert re.search("local with 2 workers( on shared)? least.* nan", text)
+
+
+def test_a_metric_that_begins_with_nan_has_a_time_to_its_target():
+    runs = with_curves(Runs().add().add(workers=2, speed=1.5, spread=0), lambda _: (0.1, math.nan, 0.8))
+    analysis = compare.analyse(study(), runs.rows, runs.lines)
+    assert analysis.sentences[0].startswith("Use synchronous with 2 workers: it reaches a test mine of 0.784 in 200 ms")
+
+
+@pytest.mark.parametrize("kind", [general, compare])
+def test_a_single_process_that_ends_in_nan_is_no_standard_and_sets_no_target(kind):
+    runs = Runs().add().add(workers=2, speed=1.5)
+    with_curves(runs, lambda of: (0.1, 0.5, math.nan if of.workers == 1 else 0.8))
+    analysis = kind.analyse(study(), runs.rows, runs.lines)
+    assert re.match("(Use|Fastest:) synchronous with 2", analysis.sentences[0])
+    assert not any("reaches a test mine of nan" in chart.title for chart in analysis.charts)
+
+
+def test_dense_exchange_that_ends_in_nan_is_no_standard():
+    runs = Runs()
+    for compress, value in {"none": math.nan, "int8": 1.9}.items():
+        runs.cells[compress] = cell(workers=2, compress=compress)
+        runs.rows.append(with_metric(row(runs.cells[compress], measured=measurement(2)), "mine", value, False))
+    assert compression.analyse(study(), runs.rows, runs.lines).charts == ()

@@ -20,6 +20,7 @@ A plan that uses more cores than there are is never advised, and nothing is advi
 
 from __future__ import annotations
 
+import math
 import shlex
 import statistics
 from collections.abc import Mapping, Sequence
@@ -93,7 +94,8 @@ def advise(plans: Sequence[Contender]) -> Advice:
     """Choose a plan by the rules at the top of this file."""
     scale = final_scale(row for plan in plans for row in plan.rows.values())
     target = _target(plans, scale)
-    singles = [final for plan in plans if plan.alone and (final := plan.finals(scale))]
+    finals = (plan.finals(scale) for plan in plans if plan.alone)
+    singles = [final for final in finals if final and math.isfinite(sum(final.values()))]
     standard = max(singles, key=lambda final: signed(scale, statistics.fmean(final.values())), default={})
     judged = [_against_target(plan, target, scale) for plan in plans]
     judged = [replace(candidate, learns=_learns(candidate, standard, target, scale)) for candidate in judged]
@@ -191,6 +193,8 @@ def _learns(judged: Judged, standard: Mapping[Run, float], target: Target | None
     mean = statistics.fmean(judged.final.values())
     if curves.no_worse(mean, statistics.fmean(standard.values()), scale, curves.tested(judged.plan.lines[0])):
         return "as much"
+    if not math.isfinite(mean):
+        return "less"
     own, base = by_seed(judged.final), by_seed(standard)
     apart = {(seed, 0): own[seed] - base[seed] for seed in own if seed in base}
     return "as much" if len(apart) >= SEEDS and mean_of(apart).contains(0.0) else "less"

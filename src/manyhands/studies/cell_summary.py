@@ -22,6 +22,7 @@ A plan that uses more cores than there are is oversubscribed: its results are ri
 from __future__ import annotations
 
 import dataclasses
+import math
 import statistics
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -262,8 +263,10 @@ def quiet(runs: Sequence[_K], noisy: Collection[_K]) -> list[_K]:
 
 
 def _median(values: Iterable[float | None]) -> float | None:
-    """The median of the known values."""
+    """The median of the known values; NaN if any is, as NaN has no place in their order."""
     known = [value for value in values if value is not None]
+    if any(map(math.isnan, known)):
+        return math.nan
     return statistics.median(known) if known else None
 
 

@@ -8,6 +8,7 @@ are appear in no chart of speed. `manyhands.studies.report` draws the charts.
 from __future__ import annotations
 
 import functools
+import math
 import re
 import statistics
 from collections.abc import Callable, Iterable, Sequence
@@ -237,7 +238,7 @@ def results(plans: Sequence[Contender]) -> Chart | None:
     first, *others = points = [_final_point(plan.short, plan, scale) for plan in shown]
     series = [Series(name_of(scale), tuple(sorted(points, key=lambda point: -signed(scale, point.y))))]
     title = f"{name_of(scale)} at the end"
-    if shown[0].alone:
+    if shown[0].alone and not math.isnan(first.y):
         good = sum(no_worse(point.y / unit, first.y / unit, scale, tested(shown[0].lines[0])) for point in others)
         title = f"{good} of {len(others)} strategies learn{'s' if good == 1 else ''} as much as one process"
         series.append(Series("one process", tuple(Point(point.x, first.y) for point in points), "ideal"))
@@ -314,7 +315,7 @@ def _most_workers(plan: Contender) -> tuple[float, ...]:
 
 def _ends(curves: dict[str, tuple[Learned, ...]], scale: Scale, samples_tested: int | None) -> str:
     """Which plan has learned most at the end, and which least."""
-    ends = sorted(((curve[-1].value, name) for name, curve in curves.items()), reverse=signed(scale, 1) > 0)
+    ends = sorted(((curve[-1].value, name) for name, curve in curves.items()), key=lambda end: -signed(scale, end[0]))
     (most, best), (least, worst) = ends[0], ends[-1]
     after = f"after {max(curve[-1].samples for curve in curves.values()):,.0f} samples"
     if best != worst and alike(most, least, scale, samples_tested):
@@ -324,9 +325,12 @@ def _ends(curves: dict[str, tuple[Learned, ...]], scale: Scale, samples_tested: 
 
 
 def _first_there(curves: dict[str, tuple[Learned, ...]], scale: Scale, target: float | None) -> str:
-    """Which plan reaches the target first. The default target is what all plans reach in the end."""
+    """Which plan reaches the target first. The default target is the worst of the finite values at the end."""
     if target is None:
-        target = (min if signed(scale, 1) > 0 else max)(curve[-1].value for curve in curves.values())
+        ends = [curve[-1].value for curve in curves.values() if math.isfinite(curve[-1].value)]
+        if not ends:
+            return f"{name_of(scale)} over time"
+        target = min(ends, key=lambda end: signed(scale, end))
     times_s = {
         name: crossing([(at.train_s, at.value) for at in curve], target, scale) for name, curve in curves.items()
     }

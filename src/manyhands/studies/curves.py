@@ -4,8 +4,8 @@
     x* = x₀ + (x₁ − x₀) (y* − y₀)/(y₁ − y₀)
 
 x is samples, or seconds of training without evaluation. Interpolating linearly is an approximation, off by less than
-the distance between records. If the first record has already reached the target, x* = x₁, an upper bound. A run that
-never reaches the target has no x*.
+the distance between records. If the first record has already reached the target, or y₀ is not finite, x* = x₁, an upper
+bound. A run that never reaches the target has no x*.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ def crossing(curve: Iterable[tuple[float, float]], target: float, scale: Scale) 
     before: tuple[float, float] | None = None
     for x, y in curve:
         if signed(scale, y) >= signed(scale, target):
-            if before is None:
+            if before is None or not math.isfinite(y - before[1]):
                 return x
             x0, y0 = before
             return x0 + (x - x0) * (target - y0) / (y - y0)
@@ -64,9 +64,9 @@ def crossing(curve: Iterable[tuple[float, float]], target: float, scale: Scale) 
 
 
 def last(history: History, scale: Scale) -> float | None:
-    """The value of the last evaluation."""
+    """The value of the last evaluation, as a ground for a target: None if there is none, or it is not finite."""
     values = [y for _, y in points(history, scale, "samples")]
-    return values[-1] if values else None
+    return values[-1] if values and math.isfinite(values[-1]) else None
 
 
 def scale_of(rows: Iterable[Row]) -> Scale | None:
@@ -137,5 +137,5 @@ def alike(a: float, b: float, scale: Scale, samples: int | None = None) -> bool:
 
 
 def no_worse(a: float, b: float, scale: Scale, samples: int | None = None) -> bool:
-    """Whether ``a`` is at least as good as ``b``, or alike."""
-    return signed(scale, a) >= signed(scale, b) or alike(a, b, scale, samples)
+    """Whether ``a`` is at least as good as ``b``, or alike; never if it is NaN."""
+    return not math.isnan(a) and (signed(scale, a) >= signed(scale, b) or alike(a, b, scale, samples))

@@ -6,6 +6,7 @@ report never imports the user's code.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable, Mapping
 from typing import Any
 
@@ -30,7 +31,9 @@ class Falling(str):
 
 
 def signed(scale: Scale | None, value: float) -> float:
-    """The value with a sign that makes more better."""
+    """The value with a sign that makes more better. NaN is worse than any number."""
+    if math.isnan(value):
+        return -math.inf
     return -value if scale in (None, LOSS) or isinstance(scale, Falling) else value
 
 
@@ -63,7 +66,10 @@ def _scale(metric: str, higher: bool) -> Scale:
 
 
 def value_in(record: Mapping[str, Any], scale: Scale) -> float | None:
-    """The figure in the record of an evaluation."""
+    """The figure in the record of an evaluation.
+
+    Unlike `training.best.figure_in` it keeps NaN: a run that ends in NaN must not be judged by an earlier record.
+    """
     value = (record if scale in OWN else record.get("metrics", {})).get(scale)
     return None if value is None else float(value)
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import statistics
 from collections.abc import Sequence
 
@@ -255,15 +256,15 @@ def _whole_batch(line: Line) -> bool:
 
 
 def _results(line: Line) -> tuple[float, float] | None:
-    """What the line and its base have learned, if both are known on one scale."""
+    """What the line and its base have learned, if both are known on one scale and the base's is a number."""
     if line.result is None or line.base is None or line.base.result is None or line.scale != line.base.scale:
         return None
-    return line.result, line.base.result
+    return None if math.isnan(line.base.result) else (line.result, line.base.result)
 
 
 def _shortfall(line: Line) -> float:
     own, base = _results(line) or (0.0, 0.0)
-    return signed(line.scale, base - own)
+    return -signed(line.scale, own - base)
 
 
 def _against_base(line: Line) -> str:

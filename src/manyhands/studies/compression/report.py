@@ -9,6 +9,7 @@ and drawn apart from measured ones.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 
@@ -82,13 +83,13 @@ def analyse(study: Study, rows: Sequence[Row], lines: Sequence[Line]) -> Analysi
         if scale is None:
             continue
         runs = _runs(of_task, rows, scale)
-        dense = [run for run in runs if run.compress == "none"]
+        dense = [run for run in runs if run.compress == "none" and math.isfinite(run.last)]
         if not dense:
             continue
         sentences += _sentences(task, runs, dense, scale)
         tables.append(_listing(task, runs, dense, scale))
         for family, names in FAMILIES.items():
-            shown = [run for run in runs if run in dense[:1] or run.scheme in names]
+            shown = [dense[0], *(run for run in runs if run.scheme in names)]
             if len(shown) > 1:
                 charts += _charts(task, family, shown, scale)
     return Analysis(
