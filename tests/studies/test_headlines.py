@@ -52,3 +52,23 @@ def test_a_ratio_that_a_slow_moment_explains_is_a_range_up_to_the_cores(kind):
     analysis = analysed(kind, runs, lambda r: r.workers == 1, disturbance=2.0)
     assert "1.20 to 2× as fast" in analysis.sentences[0]
     assert max(ratios(analysis)) == 2
+
+
+def test_one_disturbed_run_of_three_changes_no_headline(kind):
+    def headlines(slower):
+        runs = Runs().add(spread=0).add(threads=2, speed=1.8, spread=0).add(workers=2, speed=1.5, spread=0)
+        for i, row in enumerate(runs.rows):
+            if (row.threads, row.repeat) == (2, 1):
+                history = [record | {"train_s": slower * record["train_s"]} for record in row.history]
+                runs.rows[i] = dataclasses.replace(row, noisy=True, history=history)
+        analysis = analysed(kind, runs)
+        return analysis.sentences[0], analysis.command, [chart.title for chart in analysis.charts]
+
+    assert headlines(30) == headlines(1)
+
+
+def test_plans_that_were_disturbed_in_different_rounds_have_no_speed_up_in_a_title(kind):
+    runs = Runs().add().add(workers=2, speed=1.6)
+    analysis = analysed(kind, runs, lambda r: r.repeat == r.workers, noisy=True)
+    assert "disturbed the runs" in analysis.sentences[0]
+    assert ratios(analysis) == []

@@ -75,6 +75,11 @@ class Judged:
         """The mean final accuracy or loss of its runs."""
         return statistics.fmean(self.final.values()) if self.final else None
 
+    @property
+    def quiet_seconds(self) -> Mapping[Run, float]:
+        """``seconds`` without disturbed runs, for means: one such run may take many times as long as the others."""
+        return self.plan.undisturbed(self.seconds)
+
 
 @dataclass(frozen=True)
 class Advice:
@@ -205,7 +210,7 @@ def _learns(judged: Judged, standard: Mapping[Run, float], target: Target | None
 
 def _cost_s(judged: Judged) -> float:
     """Seconds to the target, or seconds per sample without a target."""
-    return statistics.fmean(judged.seconds.values()) if judged.seconds else 1 / judged.plan.samples_per_s
+    return statistics.fmean(judged.quiet_seconds.values()) if judged.seconds else 1 / judged.plan.samples_per_s
 
 
 def _rank(judged: Judged) -> float:

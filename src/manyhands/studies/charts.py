@@ -102,7 +102,9 @@ def speed_up(plans: Sequence[Contender]) -> Chart | None:
     ]
     if others:
         title += ", {1} {0:.2f}×".format(*min(others))
-    title = headlines.title(title, "speed-up over one worker", [best, *_bases(best, plans)], most)
+    bases = _bases(best, plans)
+    paired = [speed for base in bases if (speed := best.speed_over(base))]
+    title = headlines.title(title, "speed-up over one worker", [best, *bases], most, paired)
     workers = {1, *(plan.workers for plan, _ in parallel)}
     weak = any(PER_WORKER in plan.task for plan in plans)
     series = [Series(name, tuple(sorted((p for _, p in line), key=lambda p: p.x))) for name, line in lines.items()]
@@ -266,9 +268,10 @@ def _curves(plans: Sequence[Contender], cost: Cost, target: float | None) -> Cha
     scale = scale_of(row for plan in plans for row in plan.rows.values())
     if scale is None:
         return None
-    curves = {plan.short: mean_curve([row.history for row in plan.rows.values()], scale) for plan in plans}
-    able = [plan for plan in plans if len(curves[plan.short]) > 1]
     by_samples = cost == "samples"
+    rows = {plan.short: plan.rows if by_samples else plan.undisturbed(plan.rows) for plan in plans}
+    curves = {name: mean_curve([row.history for row in runs.values()], scale) for name, runs in rows.items()}
+    able = [plan for plan in plans if len(curves[plan.short]) > 1]
     shown = of_each_strategy(
         able,
         _most_workers if by_samples else lambda p: -curves[p.short][-1].train_s / curves[p.short][-1].samples,
@@ -301,6 +304,8 @@ def _curves(plans: Sequence[Contender], cost: Cost, target: float | None) -> Cha
         return Chart(f"{name} by samples", title, "samples seen", axis, tuple(series), note=note)
     note = f"Each strategy is shown by its fastest plan. {runs} "
     note += "Seconds of training by worker 0's clock, which stops during evaluations."
+    if any(len(rows[plan.short]) < len(plan.rows) for plan in shown):
+        note += " Disturbed runs are left out if two others remain."
     return Chart(f"{name} by seconds", title, "training, s", axis, tuple(series), note=note)
 
 

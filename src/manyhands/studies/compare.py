@@ -82,13 +82,13 @@ def recommendation(advice: Advice) -> str:
 def _time_of_plan(use: Judged, advice: Advice) -> str:
     if advice.target is None:
         return f": {use.plan.samples_per_s:,.0f} samples a second"
-    return f": it reaches {advice.target} in {seconds(_mean(use.seconds))} of training"
+    return f": it reaches {advice.target} in {seconds(_mean(use.quiet_seconds))} of training"
 
 
 def _time_alone(alone: Judged, advice: Advice) -> str:
     if advice.target is None:
         return f", {alone.plan.samples_per_s:,.0f} samples a second"
-    return f", {seconds(_mean(alone.seconds))} to {advice.target}"
+    return f", {seconds(_mean(alone.quiet_seconds))} to {advice.target}"
 
 
 def _gain_text(judged: Judged) -> str:
@@ -261,22 +261,23 @@ def listing(advice: Advice, lines: Sequence[Line]) -> Listing:
     note += (
         "In brackets: 95 % intervals by Student's t, over the means of three or more seeds, else over runs; that of "
         "the gain is widened, as the best of several plans was picked. [?]: the runs are too few or differ too much, "
-        f"so that the ends would be more than {WIDE} times apart. Ratios leave out disturbed runs if two others "
-        "remain. Parts of a step are means over worker 0's steps. Memory is the largest worker's, sent/step the "
-        "payload of one worker."
+        f"so that the ends would be more than {WIDE} times apart. Ratios and times to the target leave out disturbed "
+        "runs if two others remain. Parts of a step are means over worker 0's steps. Memory is the largest worker's, "
+        "sent/step the payload of one worker."
     )
     return Listing("Every plan against one process", head, tuple(body), note)
 
 
 def _table_row(judged: Judged, advice: Advice) -> tuple[str, ...]:
     plan, alone, final = judged.plan, advice.alone, judged.mean_final
+    timed = judged.reached and not plan.oversubscribed
     return (
         plan.name,
         in_ms(plan.step_s),
         " + ".join(map(in_ms, dataclasses.astuple(plan.parts_s))),
         _interval(plan.speed_over(alone.plan), unit="×") if alone and not plan.oversubscribed else NONE,
         _interval(_geometric_mean(judged.samples), "{:,.0f}".format) if judged.reached else "not reached",
-        _interval(_geometric_mean(judged.seconds), seconds) if judged.reached and not plan.oversubscribed else NONE,
+        _interval(_geometric_mean(judged.quiet_seconds), seconds) if timed else NONE,
         _interval(judged.gain, unit="×"),
         in_bytes(plan.sent_B_per_step),
         in_bytes(plan.peak_memory_B),
@@ -328,7 +329,7 @@ def time_to_target(advice: Advice) -> tuple[Chart, ...]:
     if target is None:
         return ()
     timed = [candidate for candidate in advice.judged if not candidate.plan.oversubscribed]
-    means = [(j, mean) for j in timed if j.reached and (mean := _geometric_mean(j.seconds))]
+    means = [(j, mean) for j in timed if j.reached and (mean := _geometric_mean(j.quiet_seconds))]
     shown = sorted(means, key=lambda pair: pair[1].value)
     if not shown:
         return ()
@@ -336,7 +337,7 @@ def time_to_target(advice: Advice) -> tuple[Chart, ...]:
     goal = str(target)
     title = f"{first.plan.name} reaches {goal} first, after {seconds(time.value)} of training"
     if advice.alone is not None and advice.alone is not first:
-        title += f"; the best single process needs {seconds(_mean(advice.alone.seconds))}"
+        title += f"; the best single process needs {seconds(_mean(advice.alone.quiet_seconds))}"
         title += "" if advice.use is first else ", which is no clear difference"
     subject = f"time to {goal}"
     title = f"{subject}, from doubtful runs" if advice.objection else headlines.title(title, subject, [first.plan])

@@ -11,7 +11,7 @@ import math
 import statistics
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, TypeVar
 
 from manyhands.contract import StepParts
 from manyhands.studies.cell_summary import Line, median_fields, quiet
@@ -25,6 +25,7 @@ from manyhands.studies.words import counted
 
 #: One run of a contender: its seed and its round.
 Run = tuple[int, int]
+_V = TypeVar("_V")
 
 #: With this many seeds, intervals are over their means. With two, Student's t is 12.7: too wide to show anything.
 SEEDS = 3
@@ -157,6 +158,10 @@ class Contender:
     def noisy(self) -> frozenset[Run]:
         """Runs that other work disturbed."""
         return frozenset(run for run, row in self.rows.items() if row.noisy)
+
+    def undisturbed(self, values: Mapping[Run, _V]) -> dict[Run, _V]:
+        """The values of its undisturbed runs; all if fewer than two of these have one, as in a `ratio`."""
+        return {run: values[run] for run in quiet(list(values), self.noisy)}
 
     @property
     def disturbed(self) -> bool:

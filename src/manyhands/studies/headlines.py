@@ -40,9 +40,14 @@ def unranked(plans: int) -> str:
     return f" Not ranked, as other work disturbed the runs: {counted(plans, 'plan')}." if plans else ""
 
 
-def title(finding: str, subject: str, named: Sequence[Contender], speed_up: float = 1.0) -> str:
-    """The ``finding`` about the plans ``named``, or only the chart's ``subject`` if their times are doubtful."""
-    if any(plan.disturbed for plan in named):
+def title(
+    finding: str, subject: str, named: Sequence[Contender], speed_up: float = 1.0, ratios: Sequence[Ratio] = ()
+) -> str:
+    """The ``finding`` about the plans ``named``, or only the chart's ``subject`` if their times are doubtful.
+
+    ``ratios``: those in the finding that pair runs. Most pairs can be disturbed where most runs of each plan are not.
+    """
+    if any(plan.disturbed for plan in named) or any(ratio.disturbed for ratio in ratios):
         return f"{subject}, from disturbed runs"
     if round(speed_up, 2) > named[0].cores:
         return f"{subject}; ratios above the {counted(named[0].cores, 'core')} are doubtful"
