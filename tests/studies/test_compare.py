@@ -316,3 +316,23 @@ def test_a_gain_of_times_is_no_less_sure_than_its_inverse():
     runs = Runs().add().add(workers=2, speed=2.0)
     forth = next(j.gain for j in advise(runs.contenders).judged if j.plan.workers == 2)
     assert math.sqrt(forth.low * forth.high) == pytest.approx(forth.value)
+
+
+def test_a_target_that_nobody_reaches_is_not_learning_less_than_one_process():
+    task = {"target_accuracy": 0.99}
+    assert analysed(Runs().add(task=task).add(workers=2, task=task, ends=0.97)).sentences[:2] == (
+        "No plan can be recommended: 1 plan of several workers did not reach the target in every run.",
+        "2 plans of 2 did not reach the target in every run; one process with 1 thread learns least (95.0 % accuracy).",
+    )
+
+
+def test_without_a_single_process_nobody_knows_who_learns_less():
+    learning = analysed(Runs().fail().add(workers=2)).sentences[1]
+    assert learning == "It is not known whether several workers learn as much as one process."
+
+
+def test_a_plan_that_is_first_but_learns_less_is_not_called_no_clear_difference():
+    runs = one().add("local", 2, speed=1.9, ends=0.5, values=(0.95, 0.7, 0.5))
+    title = analysed(runs).charts[0].title
+    assert title.startswith("Local with 2 workers reaches 94.0 % accuracy first")
+    assert "no clear difference" not in title

@@ -164,3 +164,27 @@ def test_an_interval_that_says_nothing_is_not_said():
     gain = contenders.Ratio(1.15, 0.03, 44.52, 2)
     assert contenders.useless(gain)
     assert not contenders.useless(contenders.Ratio(1.15, 1.05, 1.25, 3))
+
+
+def test_one_plan_is_not_compared_with_itself():
+    assert sentences.learning(Runs().add().lines) == ["The accuracy at the end is 95.0 %."]
+
+
+def test_a_plan_without_its_single_worker_is_not_said_to_learn_as_much():
+    runs = Runs().add().add(workers=2).add(workers=2, ends=0.2, task={"batch_size": 400}, global_batch=400)
+    assert sentences.learning(runs.lines) == [
+        "The accuracy at the end is 20.0 % to 95.0 %; for 1 plan there is no single worker to compare with."
+    ]
+
+
+def test_a_faster_plan_that_learns_less_is_not_denied():
+    runs = Runs().add().add(threads=2, speed=1.2).add("local", 2, speed=1.9, ends=0.5)
+    unbeaten = "Nothing here that learns as much is faster than one process with 2 threads"
+    assert sentences.fastest(runs.contenders) == [f"{unbeaten}."]
+    assert sentences.fastest(runs.add(workers=2, speed=0.5).contenders)[0].startswith(f"{unbeaten}: ")
+
+
+def test_one_run_is_singular():
+    (line,) = Runs().add(runs=1).lines
+    assert "1 of 1 run was disturbed by other work, and its" in sentences.trust([dataclasses.replace(line, noisy=1)])[0]
+    assert "failed in 1 of 1 run: " in sentences.surprises(Runs().fail().lines)[0]

@@ -23,6 +23,8 @@ from manyhands.studies.scales import name_of, result_in_words, signed, value_tex
 from manyhands.studies.sentences import limits, trust, wrong
 from manyhands.studies.words import NONE, counted, in_bytes, in_ms, seconds
 
+_MISSED = "did not reach the target in every run"
+
 
 def analyse(study: Study, rows: Sequence[Row], lines: Sequence[Line]) -> Analysis:
     """Compare all plans with one process, for your own model and data."""
@@ -151,11 +153,18 @@ def _why_none(advice: Advice) -> str:
     timed = [candidate for candidate in many if not candidate.plan.oversubscribed]
     less = sum(candidate.learns == "less" for candidate in timed)
     reasons = {
-        f"of several workers learn{'s' if less == 1 else ''} less than one process": less,
-        "did not reach the target in every run": sum(not j.reached and j.learns != "less" for j in timed),
+        f"of several workers {_falling_short(advice, less)}": less,
+        _MISSED: sum(not j.reached and j.learns != "less" for j in timed),
         "would need more cores than there are": len(many) - len(timed),
     }
     return ", ".join(f"{counted(n, 'plan')} {reason}" for reason, n in reasons.items() if n) or "no time was measured"
+
+
+def _falling_short(advice: Advice, plans: int) -> str:
+    """What plans did whose learning counts as "less". A task's own target may be out of reach for one process too."""
+    if advice.target is not None and advice.target.from_task:
+        return _MISSED
+    return f"learn{'s' if plans == 1 else ''} less than one process"
 
 
 def _no_single(advice: Advice) -> str:
@@ -172,18 +181,22 @@ def learning(advice: Advice) -> list[str]:
         return ["It is not known whether it still learns: the task has no test set, or was not evaluated."]
     parts = []
     use, alone, scale = advice.use, advice.alone, advice.scale
-    if use is not None and alone is not None and use is not alone and use.mean_final is not None:
+    if use is not None and alone is not None and use is not alone and use.learns == "as much":
         parts.append(
             f"It still learns: {_final(use, advice)} at the end against {_final(alone, advice)} of the single process"
         )
     less = [candidate for candidate in advice.judged if candidate.learns == "less"]
     many = [candidate for candidate in advice.judged if not candidate.plan.alone]
+    to_target = advice.target is not None and advice.target.from_task
     if less:
         worst = min(less, key=lambda j: signed(scale, j.mean_final or 0.0))
-        parts.append(
-            f"{counted(len(less), 'plan')} of {len(advice.judged)} learn{'s' if len(less) == 1 else ''} less than one "
-            f"process, {worst.plan.name} least ({_final(worst, advice)})"
-        )
+        short = f"{counted(len(less), 'plan')} of {len(advice.judged)} {_falling_short(advice, len(less))}"
+        least = f"; {worst.plan.name} learns least" if to_target else f", {worst.plan.name} least"
+        parts.append(f"{short}{least} ({_final(worst, advice)})")
+    elif many and to_target:
+        parts.append("every plan reaches the target")
+    elif any(candidate.learns == "unknown" for candidate in many):
+        parts.append("it is not known whether several workers learn as much as one process")
     elif many:
         parts.append("no plan learns less than one process")
     text = "; ".join(parts)
@@ -338,7 +351,7 @@ def time_to_target(advice: Advice) -> tuple[Chart, ...]:
     title = f"{first.plan.name} reaches {goal} first, after {seconds(time.value)} of training"
     if advice.alone is not None and advice.alone is not first:
         title += f"; the best single process needs {seconds(_mean(advice.alone.quiet_seconds))}"
-        title += "" if advice.use is first else ", which is no clear difference"
+        title += ", which is no clear difference" if first is advice.fastest and advice.use is not first else ""
     subject = f"time to {goal}"
     title = f"{subject}, from doubtful runs" if advice.objection else headlines.title(title, subject, [first.plan])
     missing = [candidate for candidate in timed if not candidate.reached]

@@ -49,11 +49,14 @@ def learning(lines: Sequence[Line]) -> list[str]:
             f"worker, {worst.name} least: {_against_base(worst)}."
         ]
     results = [line.result for line in lines if line.scale == scale and line.result is not None]
-    low, high = (value_text(pick(results), scale) for pick in (min, max))
+    numbers = [result for result in results if not math.isnan(result)] or results
+    low, high = (value_text(pick(numbers), scale) for pick in (min, max))
     ends = f"{name_of(scale)} at the end is " + (low if low == high else f"{low} to {high}")
     if not compared:
         return [f"The {ends}; there is no single worker to compare with."]
-    return [f"Every plan learns as much as one worker: the {ends}."]
+    if others := sum(line.result is not None for line in lines) - len(compared):
+        return [f"The {ends}; for {counted(others, 'plan')} there is no single worker to compare with."]
+    return [f"Every plan learns as much as one worker: the {ends}." if len(compared) > 1 else f"The {ends}."]
 
 
 def limits(of: Contender | None) -> list[str]:
@@ -86,7 +89,10 @@ def trust(lines: Sequence[Line]) -> list[str]:
     if slowest > NOISY:
         parts.append(f"the machine's own speed varied by {slowest:.1f}×, which widens the ranges")
     if noisy:
-        parts.append(f"{noisy} of {runs} runs were disturbed by other work, and their times are uncertain")
+        verb, whose = ("was", "its") if noisy == 1 else ("were", "their")
+        parts.append(
+            f"{noisy} of {counted(runs, 'run')} {verb} disturbed by other work, and {whose} times are uncertain"
+        )
     engines = sorted({line.engine for line in done if line.engine and "engine" not in line.cell.plan})
     if len(engines) > 1:
         parts.append(f"plans chose different engines ({', '.join(engines)}), which is part of their speed")
@@ -153,8 +159,11 @@ def _fastest(plans: Sequence[Contender]) -> list[str]:
     if not singles or len(able) == 1:
         return []
     single = max(singles, key=lambda plan: (not plan.disturbed, plan.samples_per_s))
+    worse = any(_learns_less(*plan.lines) and plan.samples_per_s > single.samples_per_s for plan in plans)
+    unbeaten = f"Nothing here {'that learns as much ' if worse else ''}is faster than {single.name}"
     if not many:
-        return [_no_ranking(headlines.DISTURBED) if single.disturbed else f"Nothing here is faster than {single.name}."]
+        remark = headlines.unranked(sum(plan.disturbed for plan in singles))
+        return [_no_ranking(headlines.DISTURBED) if single.disturbed else f"{unbeaten}.{remark}"]
     gains = [(plan, gain) for plan in many if (gain := plan.speed_over(single, plans=len(many)))]
     if not gains:
         return []
@@ -163,14 +172,15 @@ def _fastest(plans: Sequence[Contender]) -> list[str]:
         return [_no_ranking(objection)]
     ranked = [plan for plan, other in others if not other.disturbed]
     aside = len(others) - len(ranked) + sum(plan.disturbed for plan in singles if plan is not single)
-    return [_ranking(best, single, gain, ranked) + headlines.unranked(aside)]
+    return [_ranking(best, single, gain, ranked, unbeaten) + headlines.unranked(aside)]
 
 
 def _no_ranking(objection: str) -> str:
     return f"These runs do not show which plan is fastest: {objection}. {headlines.AGAIN}"
 
 
-def _ranking(best: Contender, single: Contender, gain: Ratio, others: Sequence[Contender]) -> str:
+def _ranking(best: Contender, single: Contender, gain: Ratio, others: Sequence[Contender], unbeaten: str) -> str:
+    """``unbeaten`` begins the sentence if the single process is the fastest."""
     times = headlines.times(gain, best.cores, interval=not useless(gain))
     if useless(gain) or (_alike(gain) and max(*gain.drift, gain.value, 1 / gain.value) > NOISY):
         why = "the machine's speed varied" if max(gain.drift) > 1 else f"its {gain.over} differ"
@@ -179,7 +189,7 @@ def _ranking(best: Contender, single: Contender, gain: Ratio, others: Sequence[C
     if _alike(gain):
         return f"{best.name} and {single.name} are equally fast: {times} in samples a second."
     if gain.value < 1:
-        return f"Nothing here is faster than {single.name}: {best.name} is {times} as fast."
+        return f"{unbeaten}: {best.name} is {times} as fast."
     text = f"Fastest: {best.name}, {times} as fast as {single.name}"
     if scale := best.lines[0].scale:
         text += f", {result_in_words(statistics.fmean(best.finals(scale).values()), scale)}"
@@ -202,7 +212,7 @@ def _sentences(line: Line) -> list[str]:
         sentences.append(f"{_factors_text(line)} is refused: {line.reason}")
     elif line.failures:
         runs = line.failures + line.repeats
-        sentences.append(f"{line.name} failed in {line.failures} of {runs} runs: {line.reason}")
+        sentences.append(f"{line.name} failed in {line.failures} of {counted(runs, 'run')}: {line.reason}")
     if _learns_less(line):
         sentences.append(f"{line.name} learns less: {_against_base(line)} of one worker.")
     if line.base is None or line.speed_up is None or line.efficiency is None or line.cores_used == 1:
