@@ -8,7 +8,7 @@ from manyhands.contract import StepParts
 from manyhands.studies import charts
 from manyhands.studies.charts import titled
 from manyhands.studies.curves import alike
-from tests.studies.made import measurement
+from tests.studies.made import cell, measurement, row
 from tests.studies.made_curves import Runs
 
 BATCH = {"batch_size": 400}
@@ -238,3 +238,16 @@ def test_a_point_less_is_alike_and_names_of_code_keep_their_letters():
     assert not alike(0.95, 0.91, "test_accuracy", 360)
     assert titled("slice_update is slow") == "slice_update is slow"
     assert titled("one process") == "One process"
+
+
+@pytest.mark.parametrize(("key", "values"), [("compress", ("none", "int8")), ("mesh", ("data=2", "tensor=2"))])
+def test_plans_of_one_strategy_keep_their_own_names_lines_and_bars(key, values):
+    runs = Runs().add()
+    for value, sent_B in zip(values, (4000.0, 1000.0), strict=True):
+        runs.cells[value] = cell(workers=2, task={"seed": 0}, threads=1, **{key: value})
+        runs.rows.append(row(runs.cells[value], measured=measurement(2, sent_B_per_step=sent_B)))
+    names = [f"synchronous, {key}={value}" for value in values]
+    assert len({plan.name for plan in runs.contenders}) == 3
+    (sent,), (speed_up,) = charts.sent(runs.contenders), charts.speed_up(runs.contenders)
+    assert [(p.x, p.y) for p in series(sent, "sent")] == [(names[0], 4.0), (names[1], 1.0)]
+    assert [s.name for s in speed_up.series] == [*names, "ideal"]

@@ -94,9 +94,9 @@ def speed_up(plans: Sequence[Contender]) -> Chart | None:
         return None
     parallel = [(plan, point.y) for line in lines.values() for plan, point in line if not plan.alone]
     best, most = max(parallel, key=lambda x: x[1])
-    title = f"{best.strategy} with {best.workers} workers does {most:.2f}× the work of one worker"
+    title = f"{best.strategy} with {best.workers} workers{best.options} does {most:.2f}× the work of one worker"
     others = [
-        (y, p.strategy)
+        (y, p.strategy + p.options)
         for p, y in parallel
         if p.workers == best.workers and p.strategy != best.strategy and not p.disturbed
     ]
@@ -145,11 +145,11 @@ def speed_ups_of(plan: Contender) -> list[float]:
 
 
 def _without_workers(plan: Contender, plans: Iterable[Contender]) -> str:
-    """The name of a line over workers: the strategy, and the transport if there are several."""
+    """The name of a line over workers: the strategy, and the transport and options if there are several."""
     if plan.alone:
-        return plan.strategy + (f", {counted(plan.threads, 'thread')}" if plan.threads > 1 else "")
+        return plan.strategy + (f", {counted(plan.threads, 'thread')}" if plan.threads > 1 else "") + plan.options
     transports = {p.transport for p in plans if p.strategy == plan.strategy and not p.alone}
-    return plan.strategy + (f" on {plan.transport}" if len(transports) > 1 else "")
+    return plan.strategy + (f" on {plan.transport}" if len(transports) > 1 else "") + plan.options
 
 
 @_for_each_task
@@ -212,7 +212,7 @@ def throughput(plans: Sequence[Contender]) -> Chart | None:
 def sent(plans: Sequence[Contender]) -> Chart | None:
     """Bytes that one worker sends in a step, for each strategy at the largest number of workers."""
     most = max((plan.workers for plan in plans), default=1)
-    sent_B = {plan.strategy: plan.sent_B_per_step for plan in plans if plan.workers == most > 1}
+    sent_B = {plan.strategy + plan.options: plan.sent_B_per_step for plan in plans if plan.workers == most > 1}
     if not any(sent_B.values()):
         return None
     high, low = max(sent_B, key=sent_B.__getitem__), min(sent_B, key=sent_B.__getitem__)

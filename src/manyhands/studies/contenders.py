@@ -30,7 +30,7 @@ _V = TypeVar("_V")
 #: With this many seeds, intervals are over their means. With two, Student's t is 12.7: too wide to show anything.
 SEEDS = 3
 
-#: Fields of a plan that a name mentions anyway.
+#: Fields of a plan that have their own rule in a name.
 _ALWAYS_NAMED = ("strategy", "workers", "threads", "transport", "mesh")
 
 #: An interval whose ends differ by more than this factor is useless.
@@ -52,6 +52,7 @@ class Contender:
     name: str = ""  # for sentences and charts, unique in its study
     short: str = ""  # the same without the task, for charts of one task
     group: str = ""  # the name of its task, empty if the study has only one
+    options: str = ""  # the end of ``short``: other fields in which plans differ, e.g. ", compress=int8"
 
     @property
     def strategy(self) -> str:
@@ -217,6 +218,7 @@ def _with_names(plans: Sequence[Contender]) -> tuple[Contender, ...]:
     single_strategies = {plan.strategy for plan in plans if plan.alone}
     threads = {plan.threads for plan in plans if not plan.alone}
     transports = by_key((plan.strategy, plan.transport) for plan in plans if not plan.alone)
+    meshes = by_key(((plan.strategy, plan.workers), plan.lines[0].cell.plan.get("mesh")) for plan in plans)
     named = []
     for plan in plans:
         short = f"{plan.strategy} with {counted(plan.workers, 'worker')}"
@@ -227,10 +229,12 @@ def _with_names(plans: Sequence[Contender]) -> tuple[Contender, ...]:
         if not plan.alone and len(set(transports[plan.strategy])) > 1:
             short += f" on {plan.transport}"
         table = plan.lines[0].cell.plan
-        short += "".join(f", {k}={table[k]}" for k in plan_keys if k in table)
+        keys = [*plan_keys, "mesh"] if len(set(meshes[plan.strategy, plan.workers])) > 1 else plan_keys
+        options = "".join(f", {k}={table[k]}" for k in keys if k in table)
+        short += options
         group = ", ".join(_setting_text(k, plan.task.get(k)) for k in task_keys)
         name = f"{short} at {group}" if task_keys in (["batch_size"], [PER_WORKER]) else f"{short} ({group})"
-        named.append(Contender(plan.lines, plan.rows, name if group else short, short, group))
+        named.append(Contender(plan.lines, plan.rows, name if group else short, short, group, options))
     return tuple(named)
 
 

@@ -67,7 +67,7 @@ def _scalings(all_plans: Sequence[Contender]) -> dict[str, list[Contender]]:
     named: dict[str, list[Contender]] = {}
     for (group, threads, strategy, _), plans in series.items():
         on = f" on {plans[0].transport}" if transports else ""
-        name = f"{strategy}{on}" + (f" ({group})" if group else "")
+        name = f"{strategy}{on}{plans[0].options}" + (f" ({group})" if group else "")
         named[name] = [*alone.get((group, threads, strategy), []), *plans]
     return named
 
