@@ -312,3 +312,9 @@ def test_a_row_without_a_test_set_is_not_run_for_ever():
     held = row(ONE, measured=measurement(1, test_accuracy=None))
     assert finished([held], [dataclasses.replace(ONE, evaluate="epoch")]) == {(ONE.id, 1)}
     assert finished([row(ONE, status="failed")], [ONE]) == set()
+
+
+def test_a_regression_runs_again_if_it_is_to_be_evaluated_more_often():
+    held = row(ONE, measured=measurement(1, test_accuracy=None))
+    held = dataclasses.replace(held, history=[{"step": 8, "test_accuracy": None, "test_loss": 0.5}])
+    assert finished([held], [dataclasses.replace(ONE, evaluate=2)]) == set()

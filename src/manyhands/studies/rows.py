@@ -308,11 +308,13 @@ def finished(rows: Iterable[Row], cells: Iterable[Cell]) -> set[tuple[str, int]]
 def _evaluated_enough(row: Row, evaluate: str | int) -> bool:
     """Whether the row was evaluated as often as ``evaluate`` asks.
 
-    Always true without any accuracy: there may be no test set, and another run would not change that.
+    Always true without any accuracy or test loss: there may be no test set, and another run would not change that.
     """
-    if evaluate in ("end", "never") or row.measurement is None or row.measurement.test_accuracy is None:
-        return True
     evaluated = [record for record in row.history if {record.get("test_accuracy"), record.get("test_loss")} - {None}]
+    if evaluate in ("end", "never") or row.measurement is None:
+        return True
+    if row.measurement.test_accuracy is None and not evaluated:
+        return True
     if isinstance(evaluate, str):
         return bool(evaluated)
     return bool(evaluated) and len(evaluated) >= evaluated[-1]["step"] // evaluate
