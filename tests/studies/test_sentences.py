@@ -188,3 +188,10 @@ def test_one_run_is_singular():
     (line,) = Runs().add(runs=1).lines
     assert "1 of 1 run was disturbed by other work, and its" in sentences.trust([dataclasses.replace(line, noisy=1)])[0]
     assert "failed in 1 of 1 run: " in sentences.surprises(Runs().fail().lines)[0]
+
+
+def test_the_seeds_of_a_plan_count_as_one_plan():
+    runs = Runs().add(seeds=(0, 1)).add(workers=2, seeds=(0,), ends=0.5).add(workers=2, seeds=(1,), ends=0.7)
+    (sentence,) = sentences.learning(runs.lines)
+    assert sentence.startswith("1 plan of 2 learns less")
+    assert sentence.endswith("60.0 % accuracy against 95.0 %.")

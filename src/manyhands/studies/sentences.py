@@ -13,7 +13,7 @@ from manyhands.studies import headlines
 from manyhands.studies.cell_summary import Line
 from manyhands.studies.contenders import ALIKE, NOISY, Contender, Ratio, by_task, plan_of, useless
 from manyhands.studies.curves import no_worse, tested
-from manyhands.studies.grouping import by_key
+from manyhands.studies.grouping import by_key, group_by
 from manyhands.studies.scales import ACCURACY, name_of, result_in_words, signed, value_text
 from manyhands.studies.words import counted
 
@@ -41,12 +41,12 @@ def learning(lines: Sequence[Line]) -> list[str]:
     scale = next((line.scale for line in lines if line.scale), None)
     if scale is None:
         return ["It is not known what was learned: no run was evaluated."] if any(x.measured for x in lines) else []
-    compared = [line for line in lines if _results(line)]
-    if less := [line for line in compared if _learns_less(line)]:
-        worst = max(less, key=_shortfall)
+    compared = list(group_by(filter(_results, lines), plan_of).values())  # each plan's lines, one for each seed
+    if less := [plan for plan in compared if _learns_less(*plan)]:
+        worst = max(less, key=lambda plan: _shortfall(*plan))
         return [
             f"{counted(len(less), 'plan')} of {len(compared)} learn{'s' if len(less) == 1 else ''} less than one "
-            f"worker, {worst.name} least: {_against_base(worst)}."
+            f"worker, {worst[0].name} least: {_against_base(*worst)}."
         ]
     results = [line.result for line in lines if line.scale == scale and line.result is not None]
     numbers = [result for result in results if not math.isnan(result)] or results
@@ -54,7 +54,7 @@ def learning(lines: Sequence[Line]) -> list[str]:
     ends = f"{name_of(scale)} at the end is " + (low if low == high else f"{low} to {high}")
     if not compared:
         return [f"The {ends}; there is no single worker to compare with."]
-    if others := sum(line.result is not None for line in lines) - len(compared):
+    if others := len({plan_of(line) for line in lines if line.result is not None}) - len(compared):
         return [f"The {ends}; for {counted(others, 'plan')} there is no single worker to compare with."]
     return [f"Every plan learns as much as one worker: the {ends}." if len(compared) > 1 else f"The {ends}."]
 
@@ -265,30 +265,34 @@ def _whole_batch(line: Line) -> bool:
         return False
 
 
-def _results(line: Line) -> tuple[float, float] | None:
-    """What the line and its base have learned, if both are known on one scale and the base's is a number."""
-    if line.result is None or line.base is None or line.base.result is None or line.scale != line.base.scale:
+def _results(*lines: Line) -> tuple[float, float] | None:
+    """The mean result of the lines and that of their bases, over those that compare: on one scale, with a number."""
+    pairs = [
+        (line.result, base.result)
+        for line in lines
+        if line.result is not None and (base := line.base) and base.result is not None
+        if line.scale == base.scale and not math.isnan(base.result)
+    ]
+    if not pairs:
         return None
-    return None if math.isnan(line.base.result) else (line.result, line.base.result)
+    return statistics.fmean(own for own, _ in pairs), statistics.fmean(base for _, base in pairs)
 
 
-def _shortfall(line: Line) -> float:
-    own, base = _results(line) or (0.0, 0.0)
-    return -signed(line.scale, own - base)
+def _shortfall(*lines: Line) -> float:
+    own, base = _results(*lines) or (0.0, 0.0)
+    return -signed(lines[0].scale, own - base)
 
 
-def _against_base(line: Line) -> str:
-    own, base = _results(line) or (0.0, 0.0)
-    return f"{result_in_words(own, line.scale or ACCURACY)} against {value_text(base, line.scale)}"
+def _against_base(*lines: Line) -> str:
+    own, base = _results(*lines) or (0.0, 0.0)
+    scale = lines[0].scale or ACCURACY
+    return f"{result_in_words(own, scale)} against {value_text(base, scale)}"
 
 
 def _learns_less(*lines: Line) -> bool:
     """Whether the mean result of the lines is worse than that of their bases by more than chance explains."""
-    known = [results for line in lines if (results := _results(line))]
-    if not known:
-        return False
-    own, base = (statistics.fmean(values) for values in zip(*known, strict=True))
-    return not no_worse(own, base, lines[0].scale or ACCURACY, tested(lines[0]))
+    results = _results(*lines)
+    return results is not None and not no_worse(*results, lines[0].scale or ACCURACY, tested(lines[0]))
 
 
 def _noise(line: Line) -> float:
