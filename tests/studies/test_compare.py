@@ -13,10 +13,11 @@ from manyhands.cli import options
 from manyhands.cli.request import requested
 from manyhands.studies import compare
 from manyhands.studies.advice import advise, command
-from manyhands.studies.contenders import ratio
+from manyhands.studies.cell_summary import summarize
+from manyhands.studies.contenders import contenders, ratio
 from manyhands.studies.curves import crossing, mean_curve, reached_at
 from manyhands.studies.fits import student_t
-from tests.studies.made import study
+from tests.studies.made import cell, row, study
 from tests.studies.made_curves import EPOCH, Runs, history
 
 
@@ -336,3 +337,18 @@ def test_a_plan_that_is_first_but_learns_less_is_not_called_no_clear_difference(
     title = analysed(runs).charts[0].title
     assert title.startswith("Local with 2 workers reaches 94.0 % accuracy first")
     assert "no clear difference" not in title
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [
+        {"compress": "top_k(0.1)", "fetchers": 1},
+        {"mesh": "pipeline=2", "pipeline": "gpipe", "micro_batches": 2, "recompute": True},
+    ],
+)
+def test_the_command_trains_the_very_plan_that_was_measured(fields):
+    of = cell(workers=2, task={"ema": 0.9, "nonfinite": "skip", "batch_size": 100}, threads=1, **fields)
+    (plan,) = contenders(summarize([of], [row(of)]), [row(of)])
+    task, asked, _ = requested(options.parse(shlex.split(command(plan))[1:]))
+    measured_task, measured_plan = of.make()
+    assert (task.as_table(), asked) == (measured_task.as_table(), measured_plan)

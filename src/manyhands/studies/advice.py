@@ -231,8 +231,10 @@ def _gain(judged: Judged, alone: Judged, rivals: int) -> Ratio | None:
 # -- the command -------------------------------------------------------------------------------------------------------
 
 #: Fields of a task and of a plan that are options of `manyhands train`, in the order in which they are written.
-_TASK = ("loss", "schedule", "clip", "metrics")
+_TASK = ("loss", "schedule", "clip", "metrics", "ema", "nonfinite")
 _PLAN = ("transport", "mesh", "shard", "micro_batches", "buffers", "precision", "device", "allocator", "engine")
+#: Fields of a plan that are written whatever their value: for most of them auto is not the default.
+_PLAN_AS_GIVEN = ("compress", "tensor", "pipeline", "fetchers", "shares")
 
 
 def command(of: Contender) -> str:
@@ -246,8 +248,7 @@ def command(of: Contender) -> str:
     options |= {key: task[key] for key in _TASK if key in task}
     options |= {"strategy": line.strategy, "workers": of.workers, "threads": of.threads}
     options |= {key: plan[key] for key in _PLAN if key in plan and plan[key] != "auto"}
-    if "shares" in plan:  # its auto is not the default
-        options["shares"] = plan["shares"]
+    options |= {key: plan[key] for key in _PLAN_AS_GIVEN if key in plan}
     if "timeout_s" in plan:
         options["timeout"] = plan["timeout_s"]
     options["batch_size"] = of.batch
@@ -259,4 +260,4 @@ def command(of: Contender) -> str:
     if len(of.lines) == 1 and task.get("seed"):
         options["seed"] = task["seed"]
     words = [word for key, value in options.items() for word in (f"--{key.replace('_', '-')}", str(value))]
-    return shlex.join(["manyhands", "train", *words])
+    return shlex.join(["manyhands", "train", *words, *(["--recompute"] if plan.get("recompute") else [])])
