@@ -352,3 +352,9 @@ def test_the_command_trains_the_very_plan_that_was_measured(fields):
     task, asked, _ = requested(options.parse(shlex.split(command(plan))[1:]))
     measured_task, measured_plan = of.make()
     assert (task.as_table(), asked) == (measured_task.as_table(), measured_plan)
+
+
+def test_a_target_accuracy_is_not_drawn_as_a_loss():
+    found = analysed(Runs(scale="test_loss").add(task={"target_accuracy": 0.9}))
+    curves = [chart for chart in found.charts if chart.name.startswith("test-loss")]
+    assert [[s.name for s in chart.series] for chart in curves] == [["one process with 1 thread"]] * 2

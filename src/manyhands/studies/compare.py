@@ -16,6 +16,7 @@ from manyhands.studies.analysis import Analysis, Chart, Listing, Point, Series
 from manyhands.studies.cell_summary import Line
 from manyhands.studies.charts import MOST_BARS, left_out, titled
 from manyhands.studies.contenders import ALIKE, WIDE, Run, contenders, mean_of, ratio, useless
+from manyhands.studies.curves import scale_of
 from manyhands.studies.fits import Estimate
 from manyhands.studies.grid import Study
 from manyhands.studies.rows import Row
@@ -30,7 +31,8 @@ def analyse(study: Study, rows: Sequence[Row], lines: Sequence[Line]) -> Analysi
     """Compare all plans with one process, for your own model and data."""
     plans = contenders(lines, rows)
     advice = advise(plans)
-    target = advice.target.value if advice.target is not None else None
+    drawn = scale_of(row for plan in plans for row in plan.rows.values())
+    target = advice.target.value if advice.target is not None and advice.target.scale == drawn else None
     sentences = [
         recommendation(advice) + headlines.unranked(advice.unranked),
         *learning(advice),
