@@ -358,3 +358,9 @@ def test_a_target_accuracy_is_not_drawn_as_a_loss():
     found = analysed(Runs(scale="test_loss").add(task={"target_accuracy": 0.9}))
     curves = [chart for chart in found.charts if chart.name.startswith("test-loss")]
     assert [[s.name for s in chart.series] for chart in curves] == [["one process with 1 thread"]] * 2
+
+
+def test_plans_without_a_round_in_common_are_not_said_to_have_no_time():
+    runs = Runs().add(runs=2).add(workers=2, runs=2)
+    runs.rows = [run for run in runs.rows if run.repeat == run.workers]
+    assert analysed(runs).sentences[0].endswith("2 workers has no run of the same seed and round to compare with it.")

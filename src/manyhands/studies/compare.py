@@ -129,8 +129,10 @@ def _reason(use: Judged, alone: Judged) -> str:
 
 def _why_stay(advice: Advice) -> str:
     fastest = advice.fastest
-    if fastest is None or fastest.gain is None:
+    if fastest is None:
         return _why_none(advice)
+    if fastest.gain is None:
+        return f"{fastest.plan.name} has no run of the same seed and round to compare with it"
     gain = fastest.gain
     text = f"the best plan of several workers that learns as much, {fastest.plan.name}, is {_gain_text(fastest)}"
     if gain.high is not None and gain.high < 1:
