@@ -2,6 +2,7 @@
 
 import dataclasses
 import json
+import os
 
 import pytest
 
@@ -73,3 +74,10 @@ def test_bad_input_is_refused_before_any_work(run, tmp_path, monkeypatch, option
     status, out, err = run("scale", "--data", "digits", option, value)
     assert (status, out, list(tmp_path.iterdir())) == (2, "", [])
     assert message in err
+
+
+def test_the_page_does_not_replace_a_pipe_or_a_device(run, tmp_path):
+    os.mkfifo(pipe := tmp_path / "pipe")
+    status, _, err = run("scale", "--data", "digits", "--compute-s", 1, "--workers", 1, "--out", pipe)
+    assert (status, pipe.is_fifo()) == (2, True)
+    assert "regular file" in err

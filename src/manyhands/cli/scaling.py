@@ -39,8 +39,11 @@ def scale(args: argparse.Namespace) -> output.Answer:
     """Simulate time and money to a result as workers grow."""
     given = dict(vars(args))
     out: Path = given.pop("out", Path("scale.html"))
-    if os.path.isdir(out) or not (os.path.isdir(out.parent) and os.access(out.parent, os.W_OK)):
-        raise BadInput(f"--out {out}: the page is a file in a folder that exists and can be written, e.g. scale.html.")
+    special = os.path.exists(out) and not os.path.isfile(out)  # the page would replace a device or a pipe
+    if special or not (os.path.isdir(out.parent) and os.access(out.parent, os.W_OK)):
+        raise BadInput(
+            f"--out {out}: the page is a regular file in a folder that exists and can be written, e.g. scale.html."
+        )
     with importing():
         from manyhands import verbs
         from manyhands.studies.scale.page import page
