@@ -98,12 +98,30 @@ def test_staleness_in_a_miniature_counts_the_updates_of_all_workers(monkeypatch)
     assert quick.clocks.staleness.most_common(1)[0][0] == exact.clocks.staleness.most_common(1)[0][0] == 23
 
 
-@pytest.mark.parametrize("strategy", ["synchronous", "local(every=7)", "local(every=200)", "parallel_sgd"])
+@pytest.mark.parametrize(
+    "strategy",
+    [
+        *("synchronous", "local(every=7)", "local(every=200)", "parallel_sgd"),
+        *("local(every=7, warmup=30)", "local(every=7, switch=5)", "local(every=7, warmup=200)"),
+        "push_sum(graph='one_peer', every=5)",
+    ],
+)
 def test_a_long_run_is_extended_by_whole_periods(strategy, monkeypatch):
     monkeypatch.setattr(large, "HORIZON", 10)
     quick, exact = both(run_of(strategy, 32, 103, 0.001))
     assert "pace of the first" in quick.approximations[0]
     assert_same_clocks(quick, exact)
+
+
+def test_a_long_run_keeps_visits_to_a_server_that_are_rarer_than_the_horizon(monkeypatch):
+    monkeypatch.setattr(large, "HORIZON", 10)
+    quick, exact = both(run_of("downpour(fetch=20, push=20, servers=1)", 2, 100, 0.001))
+    assert quick.clocks.sent_B == exact.clocks.sent_B
+
+
+def test_the_last_mean_is_due_between_two_exchanges_which_count_from_the_warm_up():
+    runs = [run_of("local(every=4, warmup=3)", 2, steps, 0.001) for steps in (2, 7, 8)]
+    assert [large.last_mean_s(run, cluster_of(2, 1)) > 0 for run in runs] == [False, False, True]
 
 
 @pytest.mark.parametrize("length", [{"epochs": 3, "steps": None}, {"epochs": None, "steps": 9}])
