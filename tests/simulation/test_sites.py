@@ -9,12 +9,13 @@ from manyhands.cluster.file import dumps, parse
 from manyhands.communication.transports.events import Operation
 from manyhands.errors import BadInput
 from manyhands.simulation.exchange_prices import Prices
+from validation.scale import cluster_of
 
 SITE, SIZE_B, LINK_BPS = 32_768, 10**9, 50e9 * 0.949
 
 
 def price(cluster, workers, operation=None):
-    prices = Prices(load(cluster), workers)
+    prices = Prices(load(cluster) if isinstance(cluster, str) else cluster, workers)
     prices.begin()
     return prices(operation or Operation("all_reduce", SIZE_B, workers, tuple(range(workers))))
 
@@ -23,6 +24,12 @@ def test_an_all_reduce_pays_for_the_link_between_sites_only_beyond_the_first():
     one_site_s = price("dgx_h100", SITE)
     assert price("h100_sites", SITE) == one_site_s
     assert price("h100_sites", 2 * SITE) == pytest.approx(one_site_s + 0.01 + SIZE_B / LINK_BPS, rel=1e-4)  # adding
+
+
+def test_a_last_site_of_one_node_is_as_slow_as_its_port():
+    cluster = cluster_of(256, 2)  # 8 nodes a site, whose ports together are faster than its link
+    port_s = SIZE_B / cluster.link("between").bandwidth_Bps()
+    assert price(cluster, 129) - price(cluster, 128) == pytest.approx(0.01 + port_s, rel=0.03)  # adding takes 2 %
 
 
 @pytest.mark.parametrize("hop", [1, 100])

@@ -192,7 +192,8 @@ class Prices:
         inner_s = sum(self._in_a_site(inner._replace(name=part)) for part in parts) if inner.size > 1 else 0.0
         n = operation.payload_B * (inner.size if name == "all_to_all" else 1)
         # Where a site has few nodes, their ports may be slower than its link.
-        ports_Bps = inner.size * self._links["between"].bandwidth_Bps(min(inner.size, self._per_node))
+        fewest = min(map(len, sites.values()))
+        ports_Bps = fewest * self._links["between"].bandwidth_Bps(min(fewest, self._per_node))
         slower = max(1.0, link.bandwidth_Bps() / ports_Bps)
         return inner_s + _flat(name, n * slower, len(sites), link, 1, self._gamma / inner.size / slower)
 
