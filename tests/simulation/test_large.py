@@ -172,3 +172,24 @@ def test_a_rule_that_sorts_gradients_is_refused_without_values():
 def test_restarts_that_never_succeed_are_refused():
     with pytest.raises(BadInput, match="hardly any restart succeeds"):
         wall(1000, Failures(mtbf_s=2.6e6, restart_s=600), 100_000, seed=0)
+
+
+def test_endless_restarts_are_refused_before_the_run_is_simulated(monkeypatch):
+    monkeypatch.delattr(sizes, "run")
+    with pytest.raises(BadInput, match="hardly any restart succeeds"):
+        simulate("synchronous", 2, 1, failures="failures(mtbf_s=1)")
+
+
+def test_a_hopeless_checkpoint_matters_only_if_the_run_writes_one():
+    failures = Failures(mtbf_s=60, checkpoint_s=1000, restart_s=0)
+    assert mean_wall(6, failures, 1).wall_s[-1] == pytest.approx(60 * np.expm1(6 / 60))
+    with pytest.raises(BadInput, match="Use a shorter checkpoint_s"):
+        mean_wall(600, failures, 1)
+
+
+def test_a_run_with_values_takes_expected_times_if_checkpoints_are_too_many_to_draw():
+    task = mh.Task(model="perceptron(hidden=8)", data="digits", steps=2)
+    failures = Failures(mtbf_s=1e12, checkpoint_s=1e-8, every_s=1e-8)  # half of the time
+    result = mh.simulate(task, mh.Plan(workers=1), compute_s=1, failures=failures, evaluate=1)
+    assert [record["wall_s"] for record in result.history] == pytest.approx([2, 4])
+    assert "expected values" in result.approximations[0]

@@ -114,20 +114,28 @@ class Wall:
         return {"wall_s": self.wall_s[-1], "useful": self.useful, **figures}
 
 
+def _hopeless(failures: Failures, workers: int, consequence: str, shorter: str) -> BadInput:
+    return BadInput(
+        f"{failures} with workers={workers}: on average one fails every {failures.mtbf_s / workers:.3g} s, so "
+        f"{consequence}. The run would not end. Use a shorter {shorter}, or a longer mtbf_s."
+    )
+
+
+def check_restarts(failures: Failures, workers: int) -> None:
+    """Raise `BadInput` if hardly any restart succeeds, which is known before a run is simulated."""
+    if math.exp(-failures.restart_s * workers / failures.mtbf_s) < HOPELESS:
+        raise _hopeless(failures, workers, "hardly any restart succeeds", "restart_s")
+
+
 def _refuse_hopeless(work_s: float, failures: Failures, workers: int) -> None:
-    mtbf_s, every_s = failures.mtbf_s / workers, failures.interval_s(workers)
-    success = math.exp(-(min(every_s, work_s) + failures.checkpoint_s) / mtbf_s)
+    check_restarts(failures, workers)
+    every_s = min(failures.interval_s(workers), work_s)
+    checkpoint_s = failures.checkpoint_s if every_s < work_s else 0.0
+    success = math.exp(-(every_s + checkpoint_s) * workers / failures.mtbf_s)
     if success < HOPELESS:
-        raise BadInput(
-            f"{failures} with {workers} workers: on average one fails every {mtbf_s:.3g} s, so an interval of "
-            f"{every_s:.3g} s and its checkpoint succeed with a probability of {success:.1g}. The run would not "
-            "end. Use a shorter every_s, or a longer mtbf_s."
-        )
-    if math.exp(-failures.restart_s / mtbf_s) < HOPELESS:
-        raise BadInput(
-            f"{failures} with {workers} workers: on average one fails every {mtbf_s:.3g} s, so hardly any restart "
-            "succeeds. The run would not end. Use a shorter restart_s, or a longer mtbf_s."
-        )
+        attempt = f"{every_s:.3g} s of work{' and a checkpoint' if checkpoint_s else ''}"
+        shorter = "checkpoint_s" if checkpoint_s > every_s else "every_s"
+        raise _hopeless(failures, workers, f"{attempt} succeed with a probability of {success:.1g}", shorter)
 
 
 def mean_wall(work_s: float, failures: Failures, workers: int) -> Wall:

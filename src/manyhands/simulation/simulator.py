@@ -19,7 +19,7 @@ from manyhands.number_checks import is_positive, is_whole
 from manyhands.plan import Decided
 from manyhands.plan.cuts import cut_of
 from manyhands.simulation import large, sizes, values
-from manyhands.simulation.failures import Failures, Wall, mean_wall, too_many, wall
+from manyhands.simulation.failures import Failures, Wall, check_restarts, mean_wall, too_many, wall
 from manyhands.simulation.outcome import Outcome
 from manyhands.simulation.pace import StepCost
 from manyhands.simulation.replica import Sizes, sizes_of
@@ -128,6 +128,8 @@ def simulated(
     """Simulates a run of ``plan``, which must be decided; ``model`` and ``splits`` are built from ``task``."""
     began = time.perf_counter()
     refuse_cuts(plan)
+    if options.failures is not None:
+        check_restarts(options.failures, plan.workers)
     strategy = plan.strategy
     workers, shares_memory = plan.workers, cluster.nodes_for(plan.workers) == 1
     optimizer = optimizers.build(task.optimizer, model)
@@ -150,13 +152,15 @@ def simulated(
     failure_times = None
     if options.failures is not None:
         work_s = max(outcome.clocks.last)
-        if options.sizes and not options.exact and too_many(work_s, options.failures, workers):
+        expected = not options.exact and too_many(work_s, options.failures, workers)
+        if expected:
             failure_times = mean_wall(work_s, options.failures, workers)
             outcome.approximations.append("failures are too many to draw, so their figures are expected values")
         else:
             failure_times = wall(work_s, options.failures, workers, task.seed)
         for record in outcome.history:
-            record["wall_s"] = failure_times.at(record["train_s"])
+            until = mean_wall(record["train_s"], options.failures, workers) if expected else failure_times
+            record["wall_s"] = until.at(record["train_s"])
     summary = summed_up(task, plan, splits, outcome, sum(p.numel() for p in model.parameters()), failure_times)
     if outcome.approximations:
         outcome.notes.append(f"approximated (exact=True or --exact avoids it): {'; '.join(outcome.approximations)}")
