@@ -81,3 +81,10 @@ def test_the_page_does_not_replace_a_pipe_or_a_device(run, tmp_path):
     status, _, err = run("scale", "--data", "digits", "--compute-s", 1, "--workers", 1, "--out", pipe)
     assert (status, pipe.is_fifo()) == (2, True)
     assert "regular file" in err
+
+
+def test_the_last_batch_of_an_epoch_costs_only_its_samples():
+    task = dataclasses.replace(TASK, batch_size=1400, steps=None, epochs=3)
+    result = mh.scale(task, workers=[1], compute_s=1.4)
+    assert result.curves[0].knee.time_s == pytest.approx(3 * 1.437)  # digits has 1,437 samples
+    assert "6 steps of up to 1,400 samples" in result.assumptions[0]

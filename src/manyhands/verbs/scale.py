@@ -179,7 +179,7 @@ class _Runs:
             first.cut_to(steps),
             strategy=self._decided(plan, batch).strategy,
             workers=workers,
-            samples=batch,
+            samples=batch if self.grow_batch else first.samples,
             batch_size=batch,
             delays=Delays(self.options.stragglers, workers, self.alone.task.seed),
             shares_memory=self.cluster.nodes_for(workers) == 1,
@@ -214,8 +214,9 @@ class _Runs:
         """What the figures rest on, a sentence each."""
         first, options, accuracy = self.first, self.options, self.alone.task.target_accuracy
         result = "what" if accuracy is None else f"an accuracy of {accuracy:g}, which"
-        steps = first.extent()[0]
-        yield f"The result is {result} one worker reaches in {steps:,} steps of {first.batch_size:,} samples."
+        steps, samples = first.extent()
+        batch = f"{'' if self.grow_batch or samples == steps * first.batch_size else 'up to '}{first.batch_size:,}"
+        yield f"The result is {result} one worker reaches in {steps:,} step{'s' * (steps > 1)} of {batch} samples."
         if self.critical_batch is not None:
             yield f"Larger batches need more samples, by a critical batch of {self.critical_batch:,.0f}."
         elif self.grow_batch:
