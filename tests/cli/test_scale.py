@@ -88,3 +88,12 @@ def test_the_last_batch_of_an_epoch_costs_only_its_samples():
     result = mh.scale(task, workers=[1], compute_s=1.4)
     assert result.curves[0].knee.time_s == pytest.approx(3 * 1.437)  # digits has 1,437 samples
     assert "6 steps of up to 1,400 samples" in result.assumptions[0]
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [({"strategies": "pipedream"}, "Use another strategy"), ({"workers": [4096], "cluster": "laptop"}, "no link")],
+)
+def test_plans_that_cannot_run_are_refused_before_one_worker_trains(options, message):
+    with pytest.raises(BadInput, match=message):  # training would be refused for its target
+        mh.scale(dataclasses.replace(TASK, target_accuracy=1.0), compute_s=1, **options)

@@ -210,9 +210,10 @@ def sized_of(
 def refuse_cuts(plan: Decided) -> None:
     """Raise `BadInput` unless every worker holds a whole model."""
     if cut_of(plan).divides or plan.strategy.updates_within:
+        advice = "another strategy, e.g. synchronous" if plan.strategy.updates_within else f"mesh=data={plan.workers}"
         raise BadInput(
             f"simulate with {plan.strategy} on {plan.mesh}, shard={plan.shard}: workers that hold parts of a model are "
-            f"not simulated yet, only whole replicas. Use mesh=data={plan.workers}. `manyhands plan` shows what each "
+            f"not simulated yet, only whole replicas. Use {advice}. `manyhands plan` shows what each "
             "part holds and sends."
         )
 

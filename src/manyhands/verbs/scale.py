@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import os
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
@@ -88,6 +89,7 @@ def scale(
     target = cluster if isinstance(cluster, Cluster) else load(cluster)
     alone = Decision(task, Plan(workers=1, precision=plan.precision, engine=EAGER), target)
     alone.build(data_dir)
+    _check_plans(alone.task, plan, chosen, workers, target, grow_batch=grow_batch)
     first = _first_run(alone, target, options, data_dir)
     runs = _Runs(alone, first, target, options, grow_batch, critical_batch, price_per_worker_hour)
     curves, refused = [], []
@@ -117,6 +119,30 @@ def _check(task: Task, workers: Sequence[int] | None, **positive: float | None) 
             raise BadInput(f"{name}={value!r}: it must be a number above 0. Give one, or leave it out.")
     if task.seconds is not None:
         raise BadInput("scale with seconds: the time is what it computes. Give steps, epochs or target_accuracy.")
+
+
+def _check_plans(
+    task: Task, plan: Plan, chosen: list[Strategy], workers: Sequence[int] | None, cluster: Cluster, *, grow_batch: bool
+) -> None:
+    """Raise the first refusal if no plan can run, before one worker is timed or trained."""
+    from manyhands.simulation.exchange_prices import Prices
+    from manyhands.simulation.simulator import refuse_cuts
+
+    errors = []
+    for strategy, count in itertools.product(chosen, sorted(workers or _powers_of_two(DEFAULT_WORKERS))):
+        grown = replace(task, batch_size=task.batch_size * (count if grow_batch else 1))
+        try:
+            refuse_cuts(Decision(grown, replace(plan, strategy=strategy, workers=count, engine=EAGER), cluster).plan)
+            Prices(cluster, count)  # refuses a cluster that lacks a link
+        except BadInput as error:
+            errors.append(error)
+        else:
+            return
+    raise errors[0]
+
+
+def _powers_of_two(most: int) -> list[int]:
+    return [2**k for k in range(most.bit_length())]
 
 
 def _first_run(alone: Decision, cluster: Cluster, options: Options, data_dir: str | os.PathLike[str] | None) -> Sized:
@@ -163,8 +189,7 @@ class _Runs:
     def counts(self) -> list[int]:
         """Powers of two, up to one sample for each worker, or to the whole run in one batch."""
         useful = self.first.extent()[0] if self.grow_batch else self.first.batch_size
-        most = min(useful, self.cluster.devices or DEFAULT_WORKERS, DEFAULT_WORKERS)
-        return [2**k for k in range(most.bit_length())]
+        return _powers_of_two(min(useful, self.cluster.devices or DEFAULT_WORKERS, DEFAULT_WORKERS))
 
     def size(self, plan: Plan) -> Size:
         """Simulates one plan."""
