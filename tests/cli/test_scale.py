@@ -3,11 +3,13 @@
 import dataclasses
 import json
 import os
+import re
 
 import pytest
 
 import manyhands as mh
 from manyhands.errors import BadInput
+from manyhands.studies.scale.findings import analyse
 
 TASK = mh.Task(model="perceptron(hidden=8)", data="digits", batch_size=32, steps=40)
 
@@ -97,3 +99,22 @@ def test_the_last_batch_of_an_epoch_costs_only_its_samples():
 def test_plans_that_cannot_run_are_refused_before_one_worker_trains(options, message):
     with pytest.raises(BadInput, match=message):  # training would be refused for its target
         mh.scale(dataclasses.replace(TASK, target_accuracy=1.0), compute_s=1, **options)
+
+
+def test_a_knee_is_a_line_through_the_chart_and_the_range_of_costs_is_stated():
+    result = mh.scale(TASK, cluster="wan", workers=[1, 8, 16], strategies=["synchronous", "gossip"], compute_s=0.032)
+    time, cost = analyse(result).charts
+    *others, knee = time.series
+    times = [point.y for series in others for point in series.points]
+    assert (knee.name, [(p.x, p.y) for p in knee.points]) == ("knee at 8", [(8, min(times)), (8, max(times))])
+    assert "times as much as the cheapest" in cost.note
+
+
+def test_the_notes_name_idle_workers_and_every_kind_of_refusal():
+    torus, failures = "gossip(graph='torus')", "failures(mtbf_s=1000, every_s=5)"
+    result = mh.scale(TASK, workers=[2, 3, 36, 400], strategies=torus, failures=failures, compute_s=1)
+    *_, failing, idle, primes, restarts = analyse(result).notes
+    assert "after every 5 s" in failing
+    assert "idle" in idle
+    assert re.search(r"workers=2,3\. .* is prime", primes)
+    assert re.search(r"workers=400\. .* restart", restarts)

@@ -252,12 +252,16 @@ class _Runs:
             f"A worker computes {first.cost.samples:,} samples in {first.cost.compute_s:.3g} s, {source}, and fewer in "
             f"proportion. It holds all {first.cost.elements:,} parameters; whether they fit is not checked."
         )
+        if first.cost.update_s:
+            yield f"An update of all parameters takes {first.cost.update_s:.3g} s."
         if options.stragglers:
             yield f"Workers are late by {', '.join(map(str, options.stragglers))}."
         if failures := options.failures:
+            interval = f"after every {failures.every_s:g} s of work" if failures.every_s else "at the best interval"
             yield (
                 f"A worker fails about every {failures.mtbf_s:,.0f} s. All then restart in {failures.restart_s:g} s "
-                f"from the last checkpoint, which takes {failures.checkpoint_s:g} s to write. Times are means."
+                f"from the last checkpoint, which is written {interval} and takes {failures.checkpoint_s:g} s. Times "
+                "are means; downtime is the share of checkpoints, restarts and lost work."
             )
         if self.price is not None:
             yield f"A worker costs {self.price:g} an hour; links and servers are free."

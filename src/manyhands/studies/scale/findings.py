@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+import re
+from collections.abc import Callable, Iterator, Sequence
 
 from manyhands.costs.search.ranking import KNEE
 from manyhands.simulation.scaling import Curve, Scaling, Size
 from manyhands.studies.analysis import Analysis, Chart, Listing, Point, Series
+from manyhands.studies.grouping import group_by
 from manyhands.studies.words import counted, number, percent, seconds
 
 
@@ -49,7 +51,7 @@ def _sentence(curve: Curve) -> str:
     text = f"{curve.strategy}: {where} {counted(knee.workers, 'worker')}, where the result takes "
     text += f"{duration(knee.time_s)} and costs {cost}."
     if fastest is not knee:
-        text += f" The fastest run has {fastest.workers:,}: {duration(fastest.time_s)}, at "
+        text += f" The fastest run has {counted(fastest.workers, 'worker')}: {duration(fastest.time_s)}, at "
         text += f"{number(_cost(fastest) / _cost(knee), 3)} times the cost."
     return text
 
@@ -77,23 +79,40 @@ def _table(curve: Curve) -> Listing:
 def _charts(scaling: Scaling) -> tuple[Chart, ...]:
     curves, first = scaling.curves, scaling.curves[0].sizes[0]
     unit_s, unit = _unit(min(curve.knee.time_s for curve in curves))
-    counts = sorted({size.workers for curve in curves for size in curve.sizes})
+    sizes = [size for curve in curves for size in curve.sizes]
+    counts = sorted({size.workers for size in sizes})
 
-    def chart(name: str, y: str, value: Callable[[Size], float], power: int) -> Chart:
+    def chart(name: str, y: str, value: Callable[[Size], float], power: int, note: str = "") -> Chart:
         lines = [Series(c.strategy, tuple(Point(s.workers, value(s)) for s in c.sizes), "simulated") for c in curves]
-        bent = [c for c in curves if c.knee is not c.sizes[-1]]
-        knees = [Series(f"{c.strategy}, knee", (Point(c.knee.workers, value(c.knee)),)) for c in bent]
         perfect = tuple(Point(n, value(first) * (n / first.workers) ** power) for n in counts)
-        series = (*lines, *knees, Series("perfect scaling", perfect, "ideal"))
-        return Chart(name, f"{name.capitalize()} to the result", "workers", y, series, log_x=True, log_y=True)
+        values = [*map(value, sizes), *(point.y for point in perfect)]
+        series = (*lines, Series("perfect scaling", perfect, "ideal"), *_knees(curves, min(values), max(values)))
+        return Chart(name, f"{name.capitalize()} to the result", "workers", y, series, "lines", True, True, note)
 
-    cost = _cost_name(first)
-    return chart("time", f"time, {unit}", lambda size: size.time_s / unit_s, -1), chart(cost, cost, _cost, 0)
+    cost, ratio = _cost_name(first), max(map(_cost, sizes)) / min(map(_cost, sizes))
+    # The axis fits the values, so a few per cent look as steep as a factor of 100.
+    span = f"The most expensive run costs {number(ratio, 3)} times as much as the cheapest." if len(sizes) > 1 else ""
+    return (
+        chart("time", f"time, {unit}", lambda size: size.time_s / unit_s, -1),
+        chart(cost, cost if first.money is None else "money, in the currency of the price", _cost, 0, span),
+    )
+
+
+def _knees(curves: Sequence[Curve], low: float, high: float) -> Iterator[Series]:
+    """A vertical line at each knee; a name that begins with a strategy gives the line its colour."""
+    bent = [curve for curve in curves if curve.knee is not curve.sizes[-1]]
+    for workers, group in group_by(bent, lambda curve: curve.knee.workers).items():
+        whose = "" if len(group) == len(curves) else f"{', '.join(curve.strategy for curve in group)}: "
+        yield Series(f"{whose}knee at {workers:,}", (Point(workers, low), Point(workers, high)), "computed")
 
 
 def _notes(scaling: Scaling) -> Iterator[str]:
     yield f"Up to the knee, each doubling of the workers is at least {KNEE:g} times as fast."
     yield from scaling.assumptions
-    for strategy in dict.fromkeys(entry[0] for entry in scaling.refused):
-        counts, reasons = zip(*(entry[1:] for entry in scaling.refused if entry[0] == strategy), strict=True)
-        yield f"Left out: {strategy} with workers={','.join(map(str, counts))}. {' '.join(reasons[0].split())}"
+    if any(size.workers > size.global_batch for curve in scaling.curves for size in curve.sizes):
+        yield "Where workers outnumber the samples of a batch, the others are idle but paid for."
+    # Reasons that differ only in their numbers are given once.
+    for entries in group_by(scaling.refused, lambda e: (e[0], re.sub(r"\d[\d.,e+-]*", "", e[2]))).values():
+        strategy, _, reason = entries[0]
+        counts = ",".join(str(entry[1]) for entry in entries)
+        yield f"Left out: {strategy} with workers={counts}. {' '.join(reason.split())}"

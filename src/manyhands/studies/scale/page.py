@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import base64
 import hashlib
+import re
 from importlib import resources
 
 from jinja2 import Environment, StrictUndefined
@@ -25,6 +26,12 @@ def page(scaling: Scaling) -> str:
         analysis=analysis,
         figures=html.figures(analysis.charts, [curve.strategy for curve in scaling.curves]),
         style=style,
+        bound=_keep_units,
         digest=base64.b64encode(hashlib.sha256(style.encode()).digest()).decode(),
     )
     return encodable(text) + "\n"
+
+
+def _keep_units(text: str) -> str:
+    """Keep a duration and its unit on one line."""
+    return re.sub(r"(?<=\d) (?=([mµ]?s|min|h)\b)", "\N{NO-BREAK SPACE}", text)
