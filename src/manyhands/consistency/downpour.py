@@ -84,6 +84,9 @@ class Downpour(OnShards):
     def exact(self, setting: Setting) -> bool:
         return setting.workers == 1 and self.plain_alone
 
+    def period(self, workers: int, steps: int) -> int:
+        return max((every for every in (self.fetch, self.push) if every <= steps), default=1)
+
     def start(self, replica: Replica, comm: Communicator) -> Worker:
         optimizer = _trial(self.server) if self.server else replica.optimizer
         store = self.open_store(replica, comm, optimizer)

@@ -38,7 +38,7 @@ compression, what has been sent plus the residuals equals the workers' changes, 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, ClassVar, Literal
 
 from torch import Tensor
@@ -106,6 +106,9 @@ class Local(Compressing):
     def survives(self) -> bool:
         """True unless workers exchange in every step; a loss in the first ``switch`` steps ends the run, too."""
         return not self.lockstep
+
+    def after_warm_up(self) -> tuple[int, Local]:
+        return max(self.warmup, self.switch), replace(self, warmup=0, switch=0)
 
     def meets(self, steps: int) -> bool:
         """Whether all workers hold the same parameters after ``steps`` steps."""

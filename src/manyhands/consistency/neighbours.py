@@ -81,6 +81,11 @@ class OverGraph(Strategy):
         """Neighbours in the graph, every ``every`` steps."""
         return Exchange(Partners.NEIGHBOURS, self.every)
 
+    def period(self, workers: int, steps: int) -> int:
+        """Each round of ``one_peer`` reaches twice as far, on slower links; other graphs' rounds are alike."""
+        rounds = max(1, (workers - 1).bit_length()) if self.graph == "one_peer" else 1
+        return self.every * rounds if self.every <= steps else 1
+
     def rounds(self, size: int) -> Graph:
         """The graph for ``size`` ranks."""
         return _build_graph(self.graph, size, self.degree, self.seed)

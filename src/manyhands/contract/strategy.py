@@ -259,12 +259,21 @@ class Strategy(ABC):
         """The same strategy with optimizer state divided among the workers, or not; None if it offers no choice."""
         return None
 
+    def after_warm_up(self) -> tuple[int, Strategy]:
+        """How many first steps all end with an exchange, unlike later ones; and the strategy of the later ones."""
+        return 0, self
+
     # -- derived from `exchange` -------------------------------------------------------------------------------------
 
     @property
     def lockstep(self) -> bool:
         """Whether all workers exchange in every step, so that an error stops all of them in the same step."""
         return self._partners_are(Partners.ALL, Partners.STAGES, Partners.NODES) and self.exchange.every == 1
+
+    def period(self, workers: int, steps: int) -> int:
+        """The steps after which the rarest exchange in a run of ``steps`` repeats; 1 if there is none."""
+        every = self.exchange.every or 1
+        return every if every <= steps else 1
 
     @property
     def deterministic(self) -> bool:

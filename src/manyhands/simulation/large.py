@@ -7,7 +7,7 @@
 
 Of a long run only the first `HORIZON` steps are simulated, rounded up to whole periods of the strategy, and the others
 are taken to go at the same pace. That is too slow for workers that never wait for each other, whose delays even out
-over a longer run, and it misses delays that are rarer than that. The warm-up of `local` is extended separately.
+over a longer run, and it misses delays that are rarer than that. A strategy's warm-up is extended separately.
 """
 
 from __future__ import annotations
@@ -19,7 +19,6 @@ import numpy as np
 
 from manyhands.cluster import Cluster
 from manyhands.communication.transports.events import Operation
-from manyhands.consistency.local import Local
 from manyhands.consistency.neighbours import OverGraph
 from manyhands.contract import Partners, Strategy
 from manyhands.simulation import edges, lockstep, miniature, over_graph, sizes
@@ -89,12 +88,12 @@ def run(sized: Sized, cluster: Cluster) -> Outcome:
 
 def _extended(sized: Sized, cluster: Cluster) -> Outcome:
     steps, samples = sized.extent()
-    strategy, period = sized.strategy, _period(sized)
+    (first, strategy), period = sized.strategy.after_warm_up(), sized.strategy.period(sized.workers, steps)
     simulated, rest = -(-HORIZON // period) * period, steps % period
     if steps <= 2 * simulated:
         return _every_step(sized, cluster)
-    if isinstance(strategy, Local) and 0 < (first := _warm_up(strategy)) < steps:
-        later = replace(sized.cut_to(steps - first), strategy=replace(strategy, warmup=0, switch=0))
+    if 0 < first < steps:
+        later = replace(sized.cut_to(steps - first), strategy=strategy)
         outcome = _extended(later, cluster)
         parts = [(1.0, outcome.clocks), (1.0, _extended(sized.cut_to(first), cluster).clocks)]
         outcome.approximations.append("the warm-up is simulated separately")
@@ -111,25 +110,10 @@ def _extended(sized: Sized, cluster: Cluster) -> Outcome:
     return replace(outcome, steps=steps, samples=samples, epochs=samples / sized.samples)
 
 
-def _warm_up(strategy: Strategy) -> int:
-    """The number of first steps that all end with an exchange."""
-    return max(strategy.warmup, strategy.switch) if isinstance(strategy, Local) else 0
-
-
-def _period(sized: Sized) -> int:
-    """The steps after which the rarest exchange of the run repeats; 1 if there is none."""
-    strategy, steps = sized.strategy, sized.extent()[0]
-    intervals = strategy.exchange.every or 1, getattr(strategy, "fetch", 1), getattr(strategy, "push", 1)
-    period = max((every for every in intervals if every <= steps), default=1)
-    if isinstance(strategy, OverGraph) and strategy.graph == "one_peer" and strategy.every <= steps:
-        return period * max(1, (sized.workers - 1).bit_length())  # each round reaches twice as far, on slower links
-    return period
-
-
 def last_mean_s(sized: Sized, cluster: Cluster) -> float:
     """Seconds to average the replicas of a run that ends between two exchanges, which the steps' times leave out."""
     exchange, workers = sized.strategy.exchange, sized.workers
-    later = max(sized.extent()[0] - _warm_up(sized.strategy), 0)
+    later = max(sized.extent()[0] - sized.strategy.after_warm_up()[0], 0)
     if exchange.partners is not Partners.ALL or (exchange.every and later % exchange.every == 0):
         return 0.0
     prices, ranks = Prices(cluster, workers), tuple(range(workers))
