@@ -1,11 +1,12 @@
 """A text file says the same in whatever encoding and with whatever line ends an editor has saved it."""
 
 import codecs
+import os
 from pathlib import Path
 
 import pytest
 
-from manyhands import text_files
+from manyhands import cluster, text_files
 from manyhands.errors import BadInput
 from manyhands.studies.lookup import find
 
@@ -48,3 +49,17 @@ def test_a_study_that_is_no_text_is_refused_with_the_cause(tmp_path: Path):
     (tmp_path / "x.toml").write_bytes(b'[study]\nname = "\xe4"\n')
     with pytest.raises(BadInput, match="line 2 has the byte 0xe4"):
         find(tmp_path / "x.toml")
+
+
+def test_a_pipe_is_never_replaced(tmp_path):
+    os.mkfifo(pipe := tmp_path / "pipe")
+    with pytest.raises(OSError, match="not a regular file"), text_files.replacing(pipe):
+        pass
+    assert pipe.is_fifo()
+
+
+def test_a_cluster_is_written_to_the_file_behind_a_link(tmp_path):
+    (link := tmp_path / "link.toml").symlink_to("office.toml")
+    cluster.write(laptop := cluster.load("laptop"), link)
+    assert link.is_symlink()
+    assert cluster.read(tmp_path / "office.toml") == laptop

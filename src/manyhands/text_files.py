@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import codecs
 import contextlib
+import errno
 import os
 import uuid
 from collections.abc import Iterator
@@ -45,12 +46,20 @@ def _unmarked(raw: bytes) -> str:
     return "utf-16-be" if raw[:1] == b"\0" and raw[1:2] not in (b"", b"\0") else "utf-8"
 
 
+def check_regular(path: Path) -> None:
+    """Raise `OSError` if ``path`` is a folder, pipe or device. As root, renaming would replace even ``/dev/null``."""
+    if os.path.exists(path) and not os.path.isfile(path):
+        raise OSError(errno.EINVAL, "it is a folder" if os.path.isdir(path) else "it is not a regular file")
+
+
 @contextlib.contextmanager
 def replacing(path: Path) -> Iterator[TextIO]:
     """Open a text file that replaces ``path`` at the end; an exception inside leaves the old file.
 
-    The new file is written beside the old one, forced to disk and renamed.
+    The new file is written beside the old one, forced to disk and renamed. It takes the place of a link, so
+    resolve a path that a user has named, such as ``/dev/stdout``.
     """
+    check_regular(path)
     new_path = path.with_name(f".{path.name}-{uuid.uuid4().hex[:8]}")
     try:
         with open(new_path, "w", encoding="utf-8") as file:

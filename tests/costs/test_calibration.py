@@ -268,7 +268,8 @@ def no_workers(monkeypatch):
 @pytest.mark.usefixtures("no_workers")
 def test_what_cannot_be_measured_or_written_is_refused_before_anything(tmp_path, monkeypatch):
     (tmp_path / "file").write_text("")
-    for out in (tmp_path / "file" / "x.toml", tmp_path):
+    os.mkfifo(tmp_path / "pipe")
+    for out in (tmp_path / "file" / "x.toml", tmp_path, tmp_path / "pipe"):
         with pytest.raises(BadInput, match=r"cannot be written to .*--out"):
             calibration.calibrate(out=out)
     with pytest.raises(UnknownName, match=r"'shard'.*'shared'"):

@@ -55,7 +55,7 @@ def scale(args: argparse.Namespace) -> output.Answer:
     scaling = verbs.scale(task, plan, progress=None if "no_progress" in args else output.note, **settings)
     status = 0
     try:
-        with text_files.replacing(out) as file:
+        with text_files.replacing(Path(os.path.realpath(out))) as file:
             file.write(page(scaling))
         output.note(f"the page is in {out}")
     except OSError as e:

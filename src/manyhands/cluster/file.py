@@ -20,7 +20,6 @@ implausible or in a wrong unit is refused with its line, the unit and the plausi
 
 from __future__ import annotations
 
-import contextlib
 import dataclasses
 import functools
 import os
@@ -81,15 +80,11 @@ def parse(text: str, *, name: str = "(text)") -> Cluster:
 
 def write(cluster: Cluster, path: str | os.PathLike[str]) -> None:
     """Write a file that `read` reads back as an equal `Cluster`. The file is written completely or not at all."""
-    temporary = Path(f"{os.fspath(path)}.{os.getpid()}.tmp")
     try:
-        temporary.write_text(dumps(cluster), encoding="utf-8")
-        temporary.replace(path)
+        with text_files.replacing(Path(os.path.realpath(path))) as file:
+            file.write(dumps(cluster))
     except OSError as e:
         raise BadInput(f"cluster file {os.fspath(path)}: it cannot be written: {e.strerror}.") from None
-    finally:  # also after Ctrl-C
-        with contextlib.suppress(OSError):
-            temporary.unlink(missing_ok=True)
 
 
 def dumps(cluster: Cluster) -> str:

@@ -21,6 +21,7 @@ from manyhands.cluster.this_processor import processor
 from manyhands.communication import futex
 from manyhands.data.places import cache
 from manyhands.errors import BadInput, ManyhandsError
+from manyhands.text_files import check_regular
 from manyhands.training import environment
 from manyhands.training.conclusion import versions
 
@@ -105,8 +106,7 @@ def check_writable(path: Path) -> None:
         path.parent.mkdir(parents=True, exist_ok=True)
         trial_file.touch()
         trial_file.unlink()
-        if path.is_dir():
-            raise IsADirectoryError(21, "it is a folder")
+        check_regular(path)
     except OSError as e:
         raise BadInput(
             f"the calibration cannot be written to {path}: {e.strerror}. Choose another file, e.g. --out machine.toml."
