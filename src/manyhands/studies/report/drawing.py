@@ -208,7 +208,8 @@ def _over_numbers(axes: Axes, chart: Chart, width: float, colours: Mapping[str, 
     _scale(axes.xaxis, chart.log_x, places := sorted({float(p.x) for s in chart.series for p in s.points}))
     _scale(axes.yaxis, chart.log_y, values := [p.y for s in chart.series for p in s.points])
     at = [math.log(x) if chart.log_x else x for x in places]
-    if len(at) < 10 and min((b - a for a, b in itertools.pairwise(at)), default=0) * width > 30 * (at[-1] - at[0]):
+    apart = min((b - a for a, b in itertools.pairwise(at)), default=0) * width
+    if len(at) < 10 and apart > max(30, 1.5 * _LETTER * len(f"{places[-1]:,.6g}")) * (at[-1] - at[0]):
         axes.set_xticks(places)  # few and apart: 1, 2, 4 and 8 workers
     if not chart.log_y and 0 <= min(values) < 0.5 * max(values):
         axes.set_ylim(bottom=0)
