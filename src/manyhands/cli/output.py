@@ -46,7 +46,9 @@ def print_how_to_continue(args: argparse.Namespace | None) -> None:
         return
     checkpoints = sorted(out.glob("checkpoints/step-*"))
     if checkpoints:
-        command = shlex.join(["manyhands", "train", "--resume", "--out", str(out)])
+        data_dir = getattr(args, "data_dir", None)  # the run's plan.toml does not hold it
+        data = [] if data_dir is None else ["--data-dir", str(data_dir)]
+        command = shlex.join(["manyhands", "train", "--resume", "--out", str(out), *data])
         to_stderr(f"manyhands: the last checkpoint is {checkpoints[-1]}. To continue: {command}")
 
 

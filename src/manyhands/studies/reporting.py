@@ -48,6 +48,7 @@ class StudyResult:
     summary: tuple[Line, ...]
     analysis: Analysis
     drawn: Table
+    data_dir: str | os.PathLike[str] | None = None  # as it was given to the study
 
     @property
     def findings(self) -> tuple[str, ...]:
@@ -123,7 +124,8 @@ class StudyResult:
 
     def _remarks(self) -> list[str]:
         recommended = [f"Recommended: {self.analysis.command}"] if self.analysis.command else []
-        missing = [self.analysis.left_out, f"To continue: {command(self.folder)}"] if self.analysis.left_out else []
+        again = f"To continue: {command(self.folder, self.data_dir)}"
+        missing = [self.analysis.left_out, again] if self.analysis.left_out else []
         return [*self.findings, *self.verdicts, *missing, *recommended]
 
 

@@ -124,7 +124,7 @@ def run(
             write_page(result_of(study, folder, rows.all()))
             log.warning("the rows so far are kept in %s. To continue: %s", folder, command(folder, data_dir))
             raise
-        result = result_of(study, folder, rows.all())
+        result = dataclasses.replace(result_of(study, folder, rows.all()), data_dir=data_dir)
         write_page(result)
     return result
 
