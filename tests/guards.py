@@ -31,6 +31,8 @@ NOT_OURS = {"PYTEST_CURRENT_TEST", "TORCHINDUCTOR_CACHE_DIR"}
 #: How `manyhands.communication.team_folder` names the folder in which the workers of a team meet.
 TEAM_FOLDER = re.compile(r"manyhands-(\d+)-")
 
+FILES_GRACE = 8
+
 _permitted_processes: set[int] = set()
 _permitted: set[object] = set()
 
@@ -90,12 +92,20 @@ class Snapshot:
 
 
 def leaks(before: Snapshot, *, grace_s: float = 2.0) -> list[str]:
-    """What is there now and was not before, in words. What is just ending gets ``grace_s`` to do so."""
-    deadline = time.monotonic() + grace_s
+    """What is there now and was not before, in words. What is just ending gets ``grace_s`` to do so.
+
+    Files get `FILES_GRACE` times as long: they may belong to a test beside this one, which has killed its launcher.
+    """
+    began = time.monotonic()
+
+    def has_time(found: list[str]) -> bool:
+        only_files = all(leak.startswith(("shared memory", "temporary folder")) for leak in found)
+        return time.monotonic() < began + grace_s * (FILES_GRACE if only_files else 1)
+
     found = _leaks(before)
     if found and grace_s:
         gc.collect()  # what only a reference cycle keeps (an exception's frames) is not leaked
-        while (found := _leaks(before)) and time.monotonic() < deadline:
+        while (found := _leaks(before)) and has_time(found):
             time.sleep(0.02)
     return found
 
@@ -221,11 +231,19 @@ def _listening(inodes: frozenset[str] | set[str]) -> list[str]:
 
 
 def _used_by_strangers(path: str) -> bool:
-    """Whether a process of another session has it mapped: then it is not ours."""
+    """Whether a process of another session has it mapped: then it is not ours.
+
+    It is known by its inode, since whoever creates a semaphore maps it under another name.
+    """
+    try:
+        inode = str(os.stat(path).st_ino)
+    except OSError:
+        return True  # gone since
     for name in _listdir("/proc"):
         if name.isdigit() and int(name) != os.getpid():
             with contextlib.suppress(OSError), open(f"/proc/{name}/maps") as file:
-                if any(line.rstrip().endswith(path) for line in file) and not _is_ours(int(name)):
+                mapped = any(" /dev/shm/" in line and line.split()[4] == inode for line in file)
+                if mapped and not _is_ours(int(name)):
                     return True
     return False
 

@@ -99,6 +99,20 @@ def test_an_entry_of_dev_shm_is_found(before):
     assert leaks(before, grace_s=0) == []
 
 
+def test_the_semaphore_of_a_stranger_is_no_leak(before, monkeypatch):
+    name = f"manyhands-guard-{os.getpid()}"
+    holds = f"import _multiprocessing as m; s = m.SemLock(1, 1, 1, '/{name}', False); print(flush=True); input()"
+    with subprocess.Popen([sys.executable, "-S", "-c", holds], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as other:
+        try:
+            other.stdout.readline()
+            assert f"shared memory /dev/shm/sem.{name}" in leaks(before, grace_s=0)
+            monkeypatch.setattr(guards, "_is_ours", lambda pid: False)
+            assert leaks(before, grace_s=0) == []
+        finally:
+            other.communicate(b"\n")
+            Path(f"/dev/shm/sem.{name}").unlink()
+
+
 def test_a_teams_temporary_folder_is_found(before):
     folder = Path(tempfile.mkdtemp(prefix=f"manyhands-{os.getpid()}-"))
     try:
