@@ -3,8 +3,9 @@
     python -m validation.trials [--turns 5] [--machines quiet busy] [--rows FILE] [--write]
     python -m validation.trials --parts      # where a modelled step differs from a real one
 
-A turn visits every network, number of workers and batch size: it predicts, and then trains for `TRAIN_S`. The run of
-the turn before, taken as a prediction, shows how well the machine repeats itself. Short runs use no calibration.
+A turn visits every network, number of workers and batch size: it predicts, and then trains for `TRAIN_S`. The error of
+a case is the median of its turns' ratios, as in the benchmarks; that of a single prediction includes the machine's
+noise. The run of the turn before, taken as a prediction, shows that noise. Short runs use no calibration.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ from validation.scores import Score, table
 
 TRAIN_S = 0.6
 CLAIMS = {"quiet": "step of ten unseen networks", "busy": "the same with one core busy"}
-COVERED = "runs within the error bar"
+SINGLE, COVERED = "a single prediction against the next run", "runs within the error bar"
 PARTS = ("compute", "communicate", "wait", "update")
 
 Row = dict[str, Any]
@@ -77,31 +78,36 @@ def measured(turns: int, machines: Sequence[str]) -> Iterator[Row]:
 
 
 def scores(rows: Sequence[Row]) -> dict[str, Score]:
-    """The errors of single predictions, of each case's medians over the turns, and of one run for the next."""
+    """The errors of single predictions, of each case's median ratio over the turns, and of one run for the next."""
     cases = defaultdict(list)
     for row in rows:
         cases[row["case"]].append((row["predicted_s"], row["real_s"]))
-    medians = [tuple(map(statistics.median, zip(*pairs, strict=True))) for pairs in cases.values()]
+    medians = [(statistics.median(guess / real for guess, real in pairs), 1.0) for pairs in cases.values()]
     repeats = [(first[1], second[1]) for pairs in cases.values() for first, second in itertools.pairwise(pairs)]
     single = list(itertools.chain(*cases.values()))
-    return {"each": Score.of(single), "medians of the turns": Score.of(medians), "the run before": Score.of(repeats)}
+    return {"each": Score.of(single), "median of the turns": Score.of(medians), "the run before": Score.of(repeats)}
+
+
+def _figure(score: Score) -> tuple[str, bool]:
+    text = f"{100 * score.mean:.1f} %, nine in ten under {100 * score.p90:.1f} %"
+    return text, score.mean <= 0.05 and score.p90 <= 0.12
 
 
 def report(rows: Sequence[Row]) -> dict[str, tuple[str, bool]]:
     """Print the errors, and return the figures for the page of results."""
-    figures, lines, covered = {}, [], {}
+    figures, lines, single, covered = {}, [], {}, {}
     for kind, claim in CLAIMS.items():
         if not (own := [row for row in rows if row["machine"] == kind]):
             continue
         found = scores(own)
         lines += [[kind, name, *score.cells()] for name, score in found.items()]
-        each, again = found["each"], found["the run before"]
-        text = f"{100 * each.mean:.1f} %, nine in ten under {100 * each.p90:.1f} %"
-        text += f"; two runs differ by {100 * again.mean:.1f} %"
-        figures[claim] = text, each.mean <= 0.05 and each.p90 <= 0.12
+        figures[claim] = _figure(found["median of the turns"])
+        text, reached = _figure(found["each"])
+        single[f"{kind} {text} (two runs differ by {100 * found['the run before'].mean:.0f} %)"] = reached
         share = statistics.fmean(row["range_s"][0] <= row["real_s"] <= row["range_s"][1] for row in own)
         bar = statistics.median(row["range_s"][1] / row["predicted_s"] - 1 for row in own)
         covered[f"{kind} {100 * share:.0f} % (median bar ± {100 * bar:.0f} %)"] = share >= 0.9
+    figures[SINGLE] = "; ".join(single), all(single.values())
     figures[COVERED] = ", ".join(covered), all(covered.values())
     print(*table(["machine", "error in %", "mean", "median", "p90", "max", "bias", "n", "failed"], lines), sep="\n")
     print(f"{COVERED}: {figures[COVERED][0]}")

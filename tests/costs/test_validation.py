@@ -197,7 +197,8 @@ CLAIMS = (
     *(claim for claim, _, _ in measured.CLAIMS.values()),
     *(measured.REGRET, memory.CLAIM),
     *(*asynchronous.CLAIMS, *published.CLAIMS, *costs.CLAIMS, *scale.CLAIMS),
-    *(*trials.CLAIMS.values(), trials.COVERED, search.REGRET, search.SLOWER, search.TIME),
+    *(*trials.CLAIMS.values(), trials.SINGLE, trials.COVERED),
+    *(search.REGRET, search.SLOWER, search.TIME),
 )
 
 
