@@ -9,9 +9,11 @@ import time
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 import torch
+from torch import nn
 from torch.utils.data import DataLoader, IterableDataset, TensorDataset
 
 import manyhands as mh
@@ -21,7 +23,8 @@ from manyhands.errors import ManyhandsError
 from manyhands.training.checkpoints import checkpoint
 from manyhands.training.samples.sampler import order
 from manyhands.training.workers import join_requests
-from manyhands.verbs.growing import refusal
+from manyhands.verbs.deciding import Decision
+from manyhands.verbs.growing import Growth, refusal
 from manyhands.verbs.launching import holding
 from tests.training.joined_runs import BATCH, Going, N, numbered, own_rank, wait_until
 from tests.training.test_killed_workers import events
@@ -265,6 +268,23 @@ def test_a_plan_that_takes_no_worker_says_why():
         ({"strategy": "gossip(graph=torus)"}, "takes no new workers"),
     ]:
         assert words in refusal(dataclasses.replace(plan, **change), traced=False)
+
+
+def why_refused(model, data=None, batch_size=BATCH, **plan):
+    """Why a run of `local` takes no further worker; empty if it pauses for one."""
+    task = mh.Task(model, numbered() if data is None else data, batch_size=batch_size)
+    decision = Decision(task, mh.Plan("local", transport="gloo", engine="eager", fetchers=0, **plan))
+    decision.build(None)
+    inbox, team = Mock(), Mock(lost=set())
+    Growth(decision, inbox).poll(team)
+    assert team.pause.called != inbox.answer.called
+    return "" if team.pause.called else inbox.answer.call_args.kwargs["refused"]
+
+
+def test_what_only_one_worker_may_do_keeps_a_second_out():
+    assert "SyncBatchNorm" in why_refused(nn.Sequential(nn.Linear(4, 2), nn.SyncBatchNorm(2)), workers=1)
+    assert "shares=auto with a stream" in why_refused(nn.Linear(4, 2), Streamed(), workers=1, shares="auto")
+    assert not why_refused(nn.Linear(4, 2), workers=1, shares="auto")
 
 
 def test_the_command_says_when_nobody_answers(tmp_path, capsys, monkeypatch):

@@ -14,11 +14,13 @@ from pathlib import Path
 from typing import Any
 
 from manyhands.communication import transport_named
+from manyhands.data.stream import Stream
 from manyhands.errors import BadInput, ManyhandsError
 from manyhands.plan import Decided, Plan
 from manyhands.plan.cuts import cut_of
-from manyhands.plan.shares import proportions
+from manyhands.plan.shares import check_for_stream, proportions
 from manyhands.training.handover import PAUSED, TAKEN_OVER
+from manyhands.training.model_division import rehearsed
 from manyhands.training.samples import lone_samples
 from manyhands.training.workers.base import Team
 from manyhands.training.workers.join_requests import Inbox, open_inbox
@@ -125,13 +127,18 @@ class Growth:
     def _check(self, workers: int) -> None:
         """Raise `BadInput` unless the run works with this many workers."""
         decision, batch_size = self._decision, self._decision.task.batch_size
+        train = decision.splits.train
         fewest = lone_samples.fewest(decision.task, decision.model, decision.splits, workers)
         if batch_size < fewest * workers:
             raise BadInput(
                 f"a batch of {batch_size} is too small for {workers} workers, who need {fewest} of its samples each. "
                 "End the run with Ctrl-C, and continue it with --resume and a larger --batch-size."
             )
-        self._resized(workers)
+        plan = self._resized(workers)
+        # One worker is allowed more than several are.
+        rehearsed(dataclasses.replace(decision.resolved, plan=plan), decision.model, decision.task, train)
+        if isinstance(train, Stream):
+            check_for_stream(plan)
 
     def _resized(self, workers: int) -> Decided:
         decision = self._decision
