@@ -287,6 +287,28 @@ def test_what_only_one_worker_may_do_keeps_a_second_out():
     assert not why_refused(nn.Linear(4, 2), workers=1, shares="auto")
 
 
+@pytest.mark.parametrize(
+    ("make", "batch_size", "micro_batches", "words"),
+    [
+        (numbered, 12, 2, ""),
+        (numbered, 8, 2, "a batch of 8 is too small for 3 workers with micro_batches=2"),
+        (numbered, N - 4, 1, ""),  # two of the three workers take the last batch
+        (numbered, N - 8, 2, "last batch of 8 is too small"),
+        (lambda: DataLoader(numbered(), 6), 6, 1, ""),
+        (lambda: DataLoader(numbered(), 4), 4, 1, "a batch of 4 is too small"),
+        (lambda: DataLoader(numbered(), N - 4), N - 4, 1, "last batch of 4 is too small"),
+        (lambda: DataLoader(numbered(), N - 4, drop_last=True), N - 4, 1, ""),
+        (Streamed, 4, 1, "a batch of 4 is too small"),
+        (Streamed, 6, 1, ""),  # its length is unknown
+    ],
+)
+def test_no_worker_joins_if_batch_normalisation_would_get_a_single_sample(make, batch_size, micro_batches, words):
+    plan = {"workers": 2, "micro_batches": micro_batches}
+    reason = why_refused(nn.Sequential(nn.Linear(4, 2), nn.BatchNorm1d(2)), make(), batch_size, **plan)
+    assert words in reason if words else not reason
+    assert not why_refused(nn.Linear(4, 2), make(), batch_size, **plan)
+
+
 def test_the_command_says_when_nobody_answers(tmp_path, capsys, monkeypatch):
     def fails(status, words, *options):
         assert cli.main(["join", str(tmp_path), *options]) == status

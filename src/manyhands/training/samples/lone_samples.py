@@ -23,8 +23,13 @@ def normalises(model: nn.Module) -> bool:
 
 def fewest(task: Task, model: nn.Module, splits: Splits, workers: int) -> int:
     """Return how many samples a worker needs in a step, 1 or 2; the model is tried only if a worker would get one."""
-    norms = normalises(model)
-    if not norms or not any(hi - lo == 1 for size in _sizes(task, splits) for lo, hi in shares(size, workers)):
+    gets_one = any(hi - lo == 1 for size in _sizes(task, splits) for lo, hi in shares(size, workers))
+    return needed(task, model, splits) if gets_one else 1
+
+
+def needed(task: Task, model: nn.Module, splits: Splits) -> int:
+    """Return how many samples a pass through the model needs, 1 or 2; a copy of it is tried if it normalises."""
+    if not normalises(model):
         return 1
     generator = torch.get_rng_state()
     try:
