@@ -261,7 +261,7 @@ def test_a_plan_that_takes_no_worker_says_why():
     assert "--trace" in refusal(plan, traced=True)
     for change, words in [
         ({"device": "cuda"}, "GPUs"),
-        ({"shares": "2,1"}, "no share"),
+        ({"shares": "2,1"}, "--workers 3 --shares 2,1,1."),
         ({"mesh": Mesh(data=1, tensor=2)}, "split"),
         ({"transport": "threads"}, "shared and gloo"),
         ({"transport": "mpi"}, "shared and gloo"),

@@ -66,7 +66,10 @@ def refusal(plan: Decided, *, traced: bool) -> str:
     if not transport_named(plan.transport).forked():
         return f"the run uses transport={plan.transport}, and workers join only on shared and gloo. {RESUME}"
     if proportions(plan.shares):
-        return f"shares={plan.shares} has no share for another worker, as equal and auto do. {RESUME}"
+        return (
+            f"shares={plan.shares} has no share for another worker, as equal and auto do. End the run with Ctrl-C, and "
+            f"continue it with e.g. --resume --workers {plan.workers + 1} --shares {plan.shares},1."
+        )
     if traced:
         return f"the run writes a trace (--trace), which covers one set of workers. {RESUME}"
     return ""
