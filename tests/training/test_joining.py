@@ -323,3 +323,16 @@ def test_the_command_says_when_nobody_answers(tmp_path, capsys, monkeypatch):
             fails(1, "withdrawn", "--timeout", "0.01")
             assert not inbox.has_request()
     assert not list(tmp_path.iterdir())
+
+
+@pytest.mark.parametrize("taken", [False, True])
+def test_ctrl_c_withdraws_a_request_or_says_that_it_is_too_late(tmp_path, monkeypatch, caplog, taken):
+    def interrupted(*_):
+        assert not taken or inbox.has_request()
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(join_requests, "_wait_for_answer", interrupted)
+    with holding(tmp_path, False, None), join_requests.open_inbox(tmp_path, "") as inbox:
+        with pytest.raises(KeyboardInterrupt):
+            join_requests.request_worker(tmp_path)
+        assert inbox.has_request() == ("may still join" in caplog.text) == taken

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import logging
 import shutil
 import time
 import uuid
@@ -21,12 +22,15 @@ from manyhands.errors import BadInput, ManyhandsError
 from manyhands.number_checks import is_positive
 from manyhands.training.folder_lock import check_free
 
+log = logging.getLogger(__name__)
+
 FOLDER, REFUSAL = ".join", "refusal"
 #: How often the command looks for its answer.
 POLL_S = 0.02
 #: How long a launcher may take from locking its folder to opening its inbox, which is the next thing that it does.
 OPENING_S = 1.0
 ENDED = "the run ended before the worker could start."
+MAY_JOIN = "so the worker may still join: see worker_joined in events.jsonl."
 
 
 class Inbox:
@@ -82,7 +86,12 @@ def request_worker(out: Path, *, timeout_s: float = 120.0) -> dict[str, Any]:
     path = _inbox_of(out) / f"{time.time_ns()}-{uuid.uuid4().hex[:8]}.request"
     try:
         with open(path, "x+b", buffering=0) as file:
-            answer = _wait_for_answer(out, path, file, timeout_s)
+            try:
+                answer = _wait_for_answer(out, path, file, timeout_s)
+            except KeyboardInterrupt:
+                if not _withdraw(path):
+                    log.warning("the run has already taken the request, %s", MAY_JOIN)
+                raise
     except OSError as e:
         raise BadInput(
             f"join {out}: a request cannot be left in this folder ({e.strerror or e}). Join on the machine where the "
@@ -130,7 +139,7 @@ def _wait_for_answer(out: Path, path: Path, file: BinaryIO, timeout_s: float) ->
             state = (
                 "The request is withdrawn; try again with a longer --timeout."
                 if _withdraw(path)
-                else "It has taken the request, so the worker may still join: see worker_joined in events.jsonl."
+                else f"It has taken the request, {MAY_JOIN}"
             )
             return {"failed": f"the run has not answered within {timeout_s:g} s. {state}"}
         time.sleep(POLL_S)
