@@ -47,6 +47,7 @@ OTHERS = {
     "sparse table": RATINGS,
     "sparse table, served": {**RATINGS, "strategy": "downpour", "transport": "gloo"},
     "float16": {"precision": "float16", **ADAM},
+    "batch norm, three samples": {"model": normed, "batch_size": 3},
     "batch norm": {"model": normed, "precision": "bfloat16"},
 }
 

@@ -290,16 +290,12 @@ def test_what_only_one_worker_may_do_keeps_a_second_out():
 @pytest.mark.parametrize(
     ("make", "batch_size", "micro_batches", "words"),
     [
-        (numbered, 12, 2, ""),
-        (numbered, 8, 2, "a batch of 8 is too small for 3 workers with micro_batches=2"),
+        (numbered, 8, 2, ""),  # a worker makes fewer passes
         (numbered, N - 4, 1, ""),  # two of the three workers take the last batch
-        (numbered, N - 8, 2, "last batch of 8 is too small"),
         (lambda: DataLoader(numbered(), 6), 6, 1, ""),
         (lambda: DataLoader(numbered(), 4), 4, 1, "a batch of 4 is too small"),
-        (lambda: DataLoader(numbered(), N - 4), N - 4, 1, "last batch of 4 is too small"),
-        (lambda: DataLoader(numbered(), N - 4, drop_last=True), N - 4, 1, ""),
         (Streamed, 4, 1, "a batch of 4 is too small"),
-        (Streamed, 6, 1, ""),  # its length is unknown
+        (Streamed, 6, 1, ""),
     ],
 )
 def test_no_worker_joins_if_batch_normalisation_would_get_a_single_sample(make, batch_size, micro_batches, words):

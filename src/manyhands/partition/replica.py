@@ -64,6 +64,8 @@ class DataReplica(FlatModel):
     pipeline: Pipeline | None = None
     #: False if this replica moves parameters itself.
     parameters_stay = True
+    #: The fewest samples of a micro-batch: 2 if the model cannot normalise a single one.
+    fewest = 1
 
     def __init__(
         self,
@@ -175,8 +177,8 @@ class DataReplica(FlatModel):
         for piece in self.pieces:
             piece.entries = None
         if engine.agreed:
-            return engine(batch, self._micro_batches, self._shares)
-        return engine.check(batch, self._micro_batches, self._shares, lambda: self._by_torch(batch, None))
+            return engine(batch, self._passes_for(batch), self._shares)
+        return engine.check(batch, self._passes_for(batch), self._shares, lambda: self._by_torch(batch, None))
 
     def announcing(self, ready: Ready) -> Announcer:
         """Begin a step in which ``ready`` hears of final gradients."""
@@ -237,9 +239,13 @@ class DataReplica(FlatModel):
             self._summed(total)  # raises if the loss does not declare that it is a sum
         return total, float(samples if counted is None else counted)
 
+    def _passes_for(self, batch: Batch) -> int:
+        """The number of micro-batches; where passes exchange rows, it must not depend on what the model needs."""
+        return min(self._micro_batches, max(batch.count // (1 if self._whole.is_used else self.fewest), 1))
+
     def _many_passes(self, batch: Batch, last_pass: LastPass) -> tuple[Tensor, float]:
         """Forward and backward of (nearly) equal micro-batches in turn; gradients add up in place."""
-        n, m = batch.count, min(self._micro_batches, batch.count)
+        n, m = batch.count, self._passes_for(batch)
         loss, count, counts_itself = torch.zeros(()), 0.0, False
         whole = self._weight(batch.inputs, batch.target, n)
         for k in range(m):

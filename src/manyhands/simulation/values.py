@@ -48,6 +48,7 @@ from manyhands.training.metric_sums import Figures
 from manyhands.training.model_division import engine_of
 from manyhands.training.preparation import build_model, total_steps
 from manyhands.training.run import Since
+from manyhands.training.samples import lone_samples
 from manyhands.training.samples.sampler import Sampler, Share, order
 
 #: The order of an epoch, cached, since it is the same for all workers, possibly thousands.
@@ -91,11 +92,18 @@ def _unshared(model: torch.nn.Module, built_before: torch.nn.Module | None) -> t
     return copied(model) if model is built_before else model
 
 
-def sampler_of(task: Task, splits: Splits, strategy: Strategy, workers: int, rank: int) -> Sampler:
+def sampler_of(task: Task, splits: Splits, strategy: Strategy, workers: int, rank: int, fewest: int = 1) -> Sampler:
     """The sampler that divides batches among workers, or gives each the whole batch if the strategy needs that."""
     if strategy.whole_batch:
         workers, rank = 1, 0
-    return SharedSampler(len(splits.train), batch_size=task.batch_size, workers=workers, rank=rank, seed=task.seed)
+    return SharedSampler(
+        len(splits.train), batch_size=task.batch_size, workers=workers, rank=rank, seed=task.seed, fewest=fewest
+    )
+
+
+def _fewest(task: Task, model: torch.nn.Module, splits: Splits, plan: Decided) -> int:
+    workers = 1 if plan.strategy.whole_batch else plan.workers
+    return lone_samples.fewest(task, model, splits, workers, plan.micro_batches)
 
 
 @dataclass
@@ -105,6 +113,7 @@ class _Shared:
     outcome: Outcome
     sums: list[tuple[float, float]]  # loss and count since the last record, by rank
     ends: bool = False
+    fewest: int = 0  # samples of a pass; 0: not known yet
     batched: BatchedGradients | None = None
 
 
@@ -135,7 +144,8 @@ class _Rank:
         self._model = _unshared(build_model(task, settings.splits, comm, alike=strategy.whole_batch), settings.model)
         self._loss = losses.build(task.loss)
         optimizer = optimizers.build(task.optimizer, self._model)
-        self._sampler = sampler_of(task, settings.splits, strategy, comm.size, comm.rank)
+        shared.fewest = shared.fewest or _fewest(task, self._model, settings.splits, settings.plan)
+        self._sampler = sampler_of(task, settings.splits, strategy, comm.size, comm.rank, shared.fewest)
         self._schedule = schedules.build(task.schedule, optimizer, steps=total_steps(task, self._sampler))
         self.replica = TimedReplica(
             self._model,
@@ -150,6 +160,7 @@ class _Rank:
             sparse=strategy.sparse,
             **engine_of(settings.plan),
         )
+        self.replica.fewest = shared.fewest
         self.replica.pace = Pace(settings.cost, settings.delays.of(comm.rank), comm.elapse)
         with comm.counting("control"):
             self._worker = strategy.start(self.replica, comm)
@@ -299,7 +310,8 @@ def cost_here(task: Task, plan: Decided, splits: Splits, model: torch.nn.Module 
             micro_batches=plan.micro_batches,
             **engine_of(plan),
         )
-        sampler = sampler_of(task, splits, plan.strategy, plan.workers, 0)
+        replica.fewest = _fewest(task, replica.model, splits, plan)
+        sampler = sampler_of(task, splits, plan.strategy, plan.workers, 0, replica.fewest)
         shares = sampler.batches(epochs=10**9)
         batches = (Batch(*splits.train.rows(s.indices), len(s.indices), s.global_count) for s in shares)
         return measure_step(replica, batches)

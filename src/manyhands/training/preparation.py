@@ -72,8 +72,9 @@ def prepare(member: Member, task: Task, plan: Decided, options: Options) -> Run:
     loss = losses.build(task.loss, device=device)
     optimizer = optimizers.build(task.optimizer, model)
     fetchers = plan.fetchers if isinstance(plan.fetchers, int) else 0
-    shares_batches = replicas(comm).size > 1 and not strategy.whole_batch and not cut.divides
-    fewest = lone_samples.fewest(task, model, splits, replicas(comm).size) if shares_batches else 1
+    sharing = 1 if strategy.whole_batch else replicas(comm).size
+    divided = not cut.divides and sharing * plan.micro_batches > 1
+    fewest = lone_samples.fewest(task, model, splits, sharing, plan.micro_batches) if divided else 1
     sampler = sampler_of(task, splits, strategy, comm, processes=fetchers, fewest=fewest)
     if plan.shares != EQUAL and sampler.workers > 1:
         # Every worker makes all passes, in which layers may exchange rows, and a variance needs two samples.
@@ -90,6 +91,7 @@ def prepare(member: Member, task: Task, plan: Decided, options: Options) -> Run:
         precision=plan.precision,
         shares=sampler.workers,
     )
+    replica.fewest = fewest
     memory.give_back()
     with comm.counting("control"):
         worker = strategy.start(replica, replicas(comm) if strategy.bears_stages else comm)
@@ -133,12 +135,13 @@ def sampler_of(
     A worker gets at least ``fewest`` samples of a batch, or none. ``processes`` read a stream ahead.
     """
     whole_batch, group = strategy.whole_batch, replicas(comm)
-    common = {"workers": 1 if whole_batch else group.size, "rank": 0 if whole_batch else group.rank, "seed": task.seed}
+    common = {"workers": 1 if whole_batch else group.size, "rank": 0 if whole_batch else group.rank}
+    common |= {"seed": task.seed, "fewest": fewest}
     if isinstance(splits.train, Loaded):
         return LoaderSampler(splits.train, **common)
     if isinstance(splits.train, Stream):
         return StreamSampler(splits.train, batch_size=task.batch_size, processes=processes, **common)
-    return Sampler(len(splits.train), batch_size=task.batch_size, fewest=fewest, **common)
+    return Sampler(len(splits.train), batch_size=task.batch_size, **common)
 
 
 def build_model(

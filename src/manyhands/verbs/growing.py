@@ -14,8 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from manyhands.communication import transport_named
-from manyhands.data.data_loader import Loaded
-from manyhands.data.stream import UNKNOWN, Stream
+from manyhands.data.stream import Stream
 from manyhands.errors import BadInput, ManyhandsError
 from manyhands.plan import Decided, Plan
 from manyhands.plan.cuts import cut_of
@@ -145,31 +144,11 @@ class Growth:
 
 
 def _check_batches(decision: Decision, plan: Decided) -> None:
-    """Refuse a plan that leaves a worker without samples, or batch normalisation with a single one."""
+    """Refuse a plan that leaves a worker without its share of a full batch."""
     task, model, splits, workers = decision.task, decision.model, decision.splits, plan.workers
-    cure = "End the run with Ctrl-C, and resume it with more workers and another batch size."
     fewest = lone_samples.fewest(task, model, splits, workers)
     if task.batch_size < fewest * workers:
         raise BadInput(
             f"a batch of {task.batch_size} is too small for {workers} workers, who need {fewest} of its samples each. "
-            f"{cure}"
+            "End the run with Ctrl-C, and resume it with more workers and another batch size."
         )
-    for size in _batch_sizes(decision):
-        smallest = size // min(workers, max(size // fewest, 1))  # a short batch goes to fewer workers
-        if smallest < 2 * plan.micro_batches and lone_samples.needed(task, model, splits) > 1:
-            which = "a batch" if size == task.batch_size else "an epoch's last batch"
-            passes = f" with micro_batches={plan.micro_batches}" if plan.micro_batches > 1 else ""
-            raise BadInput(
-                f"{which} of {size} is too small for {workers} workers{passes}: batch normalisation needs 2 samples in "
-                f"every pass. {cure}"
-            )
-
-
-def _batch_sizes(decision: Decision) -> list[int]:
-    """Return the size of a full batch, and that of an epoch's last if it is known to be shorter."""
-    task, train = decision.task, decision.splits.train
-    samples = train.epoch_samples if isinstance(train, Loaded) else len(train)
-    full_batches, rest = divmod(samples, task.batch_size)
-    is_known = not isinstance(train, Stream) or samples != UNKNOWN
-    is_reached = task.steps is None or task.steps > full_batches
-    return [min(task.batch_size, samples), *([rest] if rest and is_known and is_reached else [])]

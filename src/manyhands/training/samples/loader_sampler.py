@@ -21,8 +21,10 @@ T = TypeVar("T")
 class LoaderSampler(Sampler):
     """`Sampler` with the order of a `Loaded` data set."""
 
-    def __init__(self, data: Loaded, *, workers: int, rank: int, seed: int) -> None:
-        super().__init__(data.epoch_samples, batch_size=data.batch_size, workers=workers, rank=rank, seed=seed)
+    def __init__(self, data: Loaded, *, workers: int, rank: int, seed: int, fewest: int = 1) -> None:
+        super().__init__(
+            data.epoch_samples, batch_size=data.batch_size, workers=workers, rank=rank, seed=seed, fewest=fewest
+        )
         self._steps = data.epoch_steps
         self._batches_of = data.order(lambda epoch: epoch_seed(seed, epoch)).epoch
 

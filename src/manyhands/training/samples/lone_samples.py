@@ -1,12 +1,13 @@
-"""Keep workers from getting a single sample if the model normalises over its batch: one number has no variance."""
+"""Keep every pass from getting a single sample if the model normalises over its batch: one number has no variance."""
 
 from __future__ import annotations
 
 import torch
-from torch import nn
+from torch import Tensor, nn
+from torch.utils._pytree import tree_map_only
 
 from manyhands.communication.topology import shares
-from manyhands.data import Splits
+from manyhands.data import Splits, random_state
 from manyhands.data.data_loader import Loaded
 from manyhands.data.stream import Stream
 from manyhands.errors import BadInput
@@ -21,28 +22,24 @@ def normalises(model: nn.Module) -> bool:
     return any(isinstance(module, nn.modules.batchnorm._BatchNorm) for module in model.modules())
 
 
-def fewest(task: Task, model: nn.Module, splits: Splits, workers: int) -> int:
-    """Return how many samples a worker needs in a step, 1 or 2; the model is tried only if a worker would get one."""
-    gets_one = any(hi - lo == 1 for size in _sizes(task, splits) for lo, hi in shares(size, workers))
-    return needed(task, model, splits) if gets_one else 1
+def fewest(task: Task, model: nn.Module, splits: Splits, workers: int, micro_batches: int = 1) -> int:
+    """Return how many samples a pass through the model needs, 1 or 2; a copy is tried only if a pass may get one."""
+    parts = [hi - lo for size in _sizes(task, splits) for lo, hi in shares(size, workers)]
+    may_get_one = not parts or any(0 < part < 2 * micro_batches for part in parts)
+    return 2 if may_get_one and normalises(model) and _fails_on_one(task, model, splits) else 1
 
 
-def needed(task: Task, model: nn.Module, splits: Splits) -> int:
-    """Return how many samples a pass through the model needs, 1 or 2; a copy of it is tried if it normalises."""
-    if not normalises(model):
-        return 1
-    generator = torch.get_rng_state()
+def _fails_on_one(task: Task, model: nn.Module, splits: Splits) -> bool:
+    generators = random_state.states()
     try:
-        inputs, target = splits.train.rows(torch.tensor([0]))
+        inputs, target = tree_map_only(Tensor, Tensor.cpu, splits.train.rows(torch.tensor([0])))
         with torch.no_grad():
-            copied(model).train()(*arguments(inputs, target, task.loss))
-    except ValueError as e:
-        return 2 if "more than 1 value per channel" in str(e) else 1
-    except Exception:  # a worker will report it
-        return 1
+            copied(model).cpu().train()(*arguments(inputs, target, task.loss))
+    except Exception as e:  # a worker will report any other error
+        return isinstance(e, ValueError) and "more than 1 value per channel" in str(e)
     finally:
-        torch.set_rng_state(generator)
-    return 1
+        random_state.put_states(generators)
+    return False
 
 
 def check(task: Task, model: nn.Module, splits: Splits) -> None:

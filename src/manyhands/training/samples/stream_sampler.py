@@ -21,9 +21,11 @@ class StreamSampler(Sampler):
     """`Sampler` of a `Stream`."""
 
     def __init__(
-        self, data: Stream, *, batch_size: int, workers: int, rank: int, seed: int, processes: int = 0
+        self, data: Stream, *, batch_size: int, workers: int, rank: int, seed: int, processes: int = 0, fewest: int = 1
     ) -> None:
-        super().__init__(len(data), batch_size=data.batch_size or batch_size, workers=workers, rank=rank, seed=seed)
+        super().__init__(
+            len(data), batch_size=data.batch_size or batch_size, workers=workers, rank=rank, seed=seed, fewest=fewest
+        )
         self._data, self._processes = data, processes
         #: For the newest cursors: the number of samples in all finished epochs, and the stream's position.
         self._marks: dict[Cursor, tuple[int, Any]] = {}
