@@ -10,6 +10,7 @@ import manyhands as mh
 from manyhands.communication.compression import compressors, threshold
 from manyhands.communication.compression.compressor import compressor_from
 from manyhands.communication.compression.layout import Layout
+from manyhands.errors import NonFiniteLoss
 from manyhands.plan import strategy_from
 from manyhands.training.checkpoints import older_defaults, run_state
 from tests.consistency.small_tasks import STEPS, TASKS, best_loss
@@ -69,6 +70,22 @@ def test_what_is_sent_scales_with_the_gradient(scheme):
     assert not sent(0 * x).any()
     for scale in (2.0**-30, 2.0**30):
         assert torch.equal(sent(scale * x), scale * sent(x))
+
+
+@pytest.mark.parametrize("dtype", [np.float32, np.float64])
+def test_values_that_are_not_finite_do_not_choose_the_threshold(dtype):
+    assert threshold.best(np.array([4.0, np.inf, -4.0, np.nan, -np.inf, 0.1], dtype)) == 4.0
+    assert threshold.best(np.array([np.nan, np.inf], dtype)) == 0.0
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("strategy", ["gossip", "ssp"])
+@pytest.mark.parametrize("scheme", ["strom", "strom_adaptive", "two_bit", "entropy"])
+def test_parameters_that_overflow_end_the_run_at_the_next_loss(strategy, scheme):
+    task = mh.Task(data="digits(limit=200)", loss="squared_error", optimizer="sgd(lr=3e38)", steps=9)
+    plan = mh.Plan(workers=2, transport="threads", engine="eager", strategy=strategy, compress=scheme)
+    with pytest.raises(NonFiniteLoss):
+        mh.train(task, plan, progress=False, log="none")
 
 
 def test_the_share_that_is_sent_falls_as_the_run_goes_on():

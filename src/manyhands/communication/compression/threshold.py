@@ -37,7 +37,8 @@ def density(step: int, least: float) -> float:
 def best(x: NDArray[Any], share: float = 1.0) -> float:
     """The threshold that leaves the least error if at most ``share`` of the values may reach it; 0 if x is all zero.
 
-    More values reach it only if so many are nearly equal to the largest.
+    More values reach it only if so many are nearly equal to the largest. Values that are not finite do not count, so
+    that a run which diverges ends at its next loss, and not at a payload that seems damaged.
 
     >>> best(np.array([4.0, -4.0, 0.1, 0.1])), best(np.array([4.0, -3.0, 3.0, 3.0]), share=0.25)
     (4.0, 4.0)
@@ -46,7 +47,8 @@ def best(x: NDArray[Any], share: float = 1.0) -> float:
     shift = np.finfo(x.dtype).nmant - BITS
     bins = magnitudes.view(whole) >> shift  # the bits of positive floats ascend as their values do
     counts, sums = np.bincount(bins), np.bincount(bins, magnitudes)
-    used = np.flatnonzero(counts[1:])[::-1] + 1
+    infinite_bin = np.array(np.inf, x.dtype).view(whole) >> shift  # those of NaN follow it
+    used = np.flatnonzero(counts[1:infinite_bin])[::-1] + 1
     if not used.size:
         return 0.0
     candidates = (used.astype(whole) << shift).view(x.dtype).astype(np.float64)
