@@ -463,6 +463,14 @@ def test_strom_subtracts_one_threshold_at_a_time():
     assert left.tolist() == pytest.approx([0.2, -0.4])
 
 
+def test_strom_adaptives_threshold_stays_above_zero_while_gradients_are_zero():
+    compressor, zeros = compressor_from("strom_adaptive(threshold=0.001, adapt=0.01, shake=2)"), torch.zeros(100)
+    state = compressor.start(Layout(((100,),)), 0, 2)
+    for _ in range(60):
+        assert not compressor.decode(compressor.encode(zeros, state), state).any()
+    assert state.numbers["threshold"] == torch.finfo(torch.float32).tiny
+
+
 def test_strom_adaptives_threshold_follows_the_density():
     compressor = compressor_from("strom_adaptive(threshold=0.1)")
     state, x = compressor.start(Layout(((5000,),)), 0, 2), vector(5000, 1, torch.float32)

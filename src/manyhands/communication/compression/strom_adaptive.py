@@ -124,7 +124,8 @@ class StromAdaptive(Sparsifier):
             if words.size > self.most * x.numel():
                 state.numbers["threshold"] /= self.adapt
             elif words.size < self.least * x.numel():
-                state.numbers["threshold"] *= self.adapt
+                smallest = float(np.finfo(values.dtype).tiny)  # gradients that stay zero would shrink it to 0
+                state.numbers["threshold"] = max(state.numbers["threshold"] * self.adapt, smallest)
         return as_payload(np.array([header]), body)
 
     def entries(self, payload: Tensor, state: State) -> Entries | None:
