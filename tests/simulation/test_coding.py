@@ -1,6 +1,7 @@
 """Compressed plans without numbers: the same bytes as with them, and payloads take time to make and to read."""
 
 import pytest
+import torch
 
 import manyhands as mh
 from manyhands.communication.compression import compressors
@@ -114,3 +115,19 @@ def test_a_payload_that_depends_on_values_is_that_of_a_normal_vector_of_which_on
     assert typical_B(compressor_from("top_k"), layout) == 8 * 1600
     coded = typical_B(compressor_from("entropy(of='strom(threshold=3.0)')"), layout)
     assert coded == pytest.approx(9.1 / 8 * 1600, rel=0.2)  # log₂ 100 + 1.44 bits an index, and a sign
+
+
+@pytest.mark.parametrize(
+    ("name", "dtype", "entry_B"),
+    [
+        ("strom", torch.float32, 4),
+        ("strom_adaptive", torch.float64, 4),
+        ("dgc", torch.float32, 8),
+        ("dgc", torch.float64, 12),
+        ("dgc(ratio=0.01, warmup=100)", torch.float32, 8),
+        ("dgc(ratio=0.01, warmup=5000)", torch.float32, 8),
+    ],
+)
+def test_a_share_that_falls_is_priced_at_a_hundredth_of_the_values(name, dtype, entry_B):
+    # The sample has about 164 such values, give or take 13.
+    assert typical_B(compressor_from(name), Layout(((400, 400),), dtype)) == pytest.approx(entry_B * 1600, rel=0.1)

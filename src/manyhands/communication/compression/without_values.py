@@ -1,7 +1,8 @@
 """Imitates an exchange of compressed vectors that have no values: the same operations with the same lengths.
 
 If a payload's length depends on the values, that of a normally distributed vector is assumed, of which one value in a
-hundred exceeds the threshold. A share that falls during the run is taken at step `STEP`, where it is a hundredth.
+hundred exceeds the threshold. A share that falls during the run is taken `STEP` steps after the scheme's ``warmup``,
+where `threshold.density` is a hundredth. So every step has the same price, and the first steps of a real run send more.
 """
 
 from __future__ import annotations
@@ -22,6 +23,8 @@ from manyhands.communication.topology import shares
 SAMPLE = 1 << 14
 #: A normal variable exceeds this many standard deviations once in a hundred times.
 ONE_IN_A_HUNDRED = 2.576
+#: Stands for a threshold that the scheme chooses. `threshold.best` can choose this one; its next is a quarter higher.
+CHOSEN_THRESHOLD = 2.0**-9
 STEP = 800
 #: Cached, since every step asks for the same bounds, of possibly 100,000 ranks.
 _shares = functools.lru_cache(maxsize=4)(shares)
@@ -30,7 +33,7 @@ _shares = functools.lru_cache(maxsize=4)(shares)
 def sample(compressor: Compressor, numel: int) -> Tensor:
     """A normally distributed vector of which one value in a hundred exceeds the scheme's threshold, if it has one."""
     inner = compressor_from(getattr(compressor, "of", compressor))
-    deviation = (getattr(inner, "threshold", None) or 1e-3 * ONE_IN_A_HUNDRED) / ONE_IN_A_HUNDRED
+    deviation = (getattr(inner, "threshold", None) or CHOSEN_THRESHOLD) / ONE_IN_A_HUNDRED
     return torch.from_numpy(np.random.Generator(np.random.SFC64(0)).normal(0, deviation, numel).astype(np.float32))
 
 
@@ -39,14 +42,14 @@ def typical_B(compressor: Compressor, layout: Layout) -> int:
     if not compressor.variable or not layout.numel:
         return compressor.payload_B(layout)
     assert isinstance(compressor, OneShot)
-    return min(compressor.payload_B(layout), round(layout.numel * _bytes_per_value(compressor)))
+    return min(compressor.payload_B(layout), round(layout.numel * _bytes_per_value(compressor, layout.dtype)))
 
 
 @functools.lru_cache(maxsize=64)
-def _bytes_per_value(compressor: OneShot) -> float:
-    state = Compressor.start(compressor, Layout(((SAMPLE,),)), 0, 2)
-    state.numbers["step"] = STEP
-    return compressor.encode(sample(compressor, SAMPLE), state).numel() / SAMPLE
+def _bytes_per_value(compressor: OneShot, dtype: torch.dtype) -> float:
+    state = Compressor.start(compressor, Layout(((SAMPLE,),), dtype), 0, 2)
+    state.numbers["step"] = getattr(compressor, "warmup", 0) + STEP
+    return compressor.encode(sample(compressor, SAMPLE).to(dtype), state).numel() / SAMPLE
 
 
 def rehearse(x: Tensor, compressor: Compressor, comm: Communicator, layout: Layout) -> None:
