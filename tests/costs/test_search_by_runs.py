@@ -162,6 +162,28 @@ def test_the_advised_options_ask_for_the_plan(steps):
         assert (decided.mesh, decided.micro_batches) == (entry.plan.mesh, entry.plan.micro_batches)
 
 
+@pytest.mark.parametrize(
+    "given",
+    [
+        {"transport": "threads"},
+        {"precision": "bfloat16"},
+        {"allocator": "plain"},
+        {"mesh": "pipeline=2", "micro_batches": 1},
+    ],
+)
+def test_the_advised_options_keep_what_train_would_decide_otherwise(given):
+    plan = resolved(TASK, mh.Plan(workers=2, engine="eager", **given)).plan
+    _, asked, _ = requested(options.parse(["train", *shlex.split(searching.options_text(plan))]))
+    assert resolved(TASK, asked).plan == plan
+
+
+@pytest.mark.parametrize(("gpus", "device"), [(0, ""), (1, " --device cpu")])
+def test_the_advised_options_name_the_cpu_only_beside_a_gpu(monkeypatch, gpus, device):
+    plan = resolved(TASK, mh.Plan(workers=1, threads=1, engine="eager", device="cpu")).plan
+    monkeypatch.setattr(torch.cuda, "device_count", lambda: gpus)
+    assert searching.options_text(plan) == f"--workers 1 --threads 1 --engine eager{device}"
+
+
 def test_the_samples_to_a_target_lie_between_two_evaluations():
     history = [{"samples": n, "test_loss": loss} for n, loss in ((100, None), (200, 1.0), (300, 0.6), (400, 0.2))]
     assert [Target("test_loss", value, False).samples(history) for value in (2.0, 0.5, 0.1)] == [200, 325, None]

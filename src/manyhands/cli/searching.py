@@ -6,8 +6,12 @@ import shlex
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
+import torch
+
 from manyhands.cli.summary import align
 from manyhands.communication.topology import Mesh
+from manyhands.communication.transports import ALONE, SIMULATED
+from manyhands.communication.transports import default as default_transport
 from manyhands.costs.search import ranking
 from manyhands.costs.search.ranking import KNEE, SHOWN, Ranked, Ranking, Refused, bound, grouped
 from manyhands.plan import Plan
@@ -96,8 +100,15 @@ def options_text(plan: Plan) -> str:
     >>> options_text(Plan(strategy="local(every=4)", workers=2, threads=1))
     '--workers 2 --threads 1 --strategy "local(every=4)"'
     """
-    table, usual = plan.as_table(), Plan(micro_batches=1, mesh=Mesh(data=plan.workers or 1)).as_table()
-    names = ["workers", "threads", "engine", "mesh", "tensor", "pipeline", "micro_batches"]
+    table, usual = plan.as_table(), Plan(mesh=Mesh(data=plan.workers or 1)).as_table()
+    names = ["workers", "threads", "engine", "mesh", "tensor", "pipeline", "precision", "allocator"]
+    has_stages = isinstance(plan.mesh, Mesh) and plan.mesh["pipeline"] > 1
+    if plan.micro_batches != 1 or has_stages:  # a pipeline has several by default
+        names.append("micro_batches")
+    if plan.transport not in (ALONE, SIMULATED, default_transport()):
+        names.append("transport")
+    if plan.device == "cpu" and plan.transport != SIMULATED and torch.cuda.device_count():
+        names.append("device")
     if plan.workers != 1 or table["strategy"].partition("(")[0] != usual["strategy"]:
         names.append("strategy")
     changed = (name for name in names if table.get(name) != usual.get(name))
