@@ -229,6 +229,24 @@ def test_a_target_that_is_not_reached_is_said_with_how_near_it_came(steps, lists
     found = mh.search(dataclasses.replace(TASK, steps=10), **lists, plan=EAGER, target="accuracy=0.999")
     assert found.by == "epoch"
     assert "test accuracy 0.999 is not reached (at best 0." in found.notes[0]
+    assert "Give more steps (--steps)" in found.notes[0]
+
+
+def test_plans_that_diverge_are_not_told_to_learn_for_longer(steps):
+    task = dataclasses.replace(TASK, loss="squared_error", optimizer="sgd(lr=1e30)")
+    found = mh.search(task, **FEW | {"workers": [2], "strategies": ["local"]}, plan=EAGER, target="loss=0.1")
+    assert ([each.why for each in found.refused], found.notes) == (["failed"], ())
+
+
+def test_a_users_error_that_counts_as_better_when_higher_is_pointed_out(steps):
+    def error(outputs, targets):
+        return 0.75
+
+    found = mh.search(dataclasses.replace(TASK, metrics=error), **FEW, workers=[1], plan=EAGER, target="error=0.1")
+    assert found.notes == (
+        "error 0.1 is reached after one step (0.75; higher counts as better). Give a harder target, or set "
+        "higher_is_better = False on the metric if lower is better",
+    )
 
 
 def test_a_target_needs_a_test_set():

@@ -28,10 +28,12 @@ from manyhands.costs.search.room import plain
 from manyhands.costs.search.target import Curve, Target
 from manyhands.data import random_state
 from manyhands.errors import ManyhandsError
+from manyhands.models import metric_functions
 from manyhands.plan import Decided, Resolved
 from manyhands.plan.cuts import cut_of
 from manyhands.plan.engines import EAGER, problems_of
 from manyhands.training import environment
+from manyhands.training.best import OWN, figure_in
 from manyhands.training.model_division import rehearsed
 from manyhands.verbs import trial
 
@@ -230,7 +232,7 @@ class Stages:
     def _learning(self, target: Target, share: float) -> Work:
         """Simulate one exact plan for all of them, then each other way of learning, the fastest epochs first."""
         end, findings = self._end_of(share), self._findings
-        curve = None
+        missed = None
         if (exact := next(iter(findings.ranked), None)) is not None:
             alone = dataclasses.replace(exact, plan=plain(exact.plan, 1, ALONE))
             curve = Curve(target, end)
@@ -243,6 +245,8 @@ class Stages:
                 self._note_miss(target, curve)
                 return
             findings.learn(alone.plan, samples)
+            if len(curve.history) == 1:
+                self._note_too_easy(target, curve)
             yield
         while unknown := [e for e in findings.entries if e.learning == "unknown" and self._can_simulate(e.plan)]:
             entry, best = min(unknown, key=key), findings.ranked[:1]
@@ -250,20 +254,31 @@ class Stages:
             curve = Curve(target, end, most_s * entry.prediction.summary.samples_per_s)
             with findings.refusing(entry.plan, "failed"):
                 samples = self._simulated(curve, entry)
+                if samples is None:
+                    missed = curve
                 if curve.out_of_time:
                     self.hurried = True
                     break
                 findings.learn(entry.plan, samples)
             yield
-        if curve is not None and not findings.ranked:
-            self._note_miss(target, curve)
+        if missed is not None and not findings.ranked:
+            self._note_miss(target, missed)
 
     def _note_miss(self, target: Target, curve: Curve) -> None:
-        cure = "seconds (--seconds)" if curve.out_of_time else "epochs (--epochs)"
+        length = "epochs" if self._given.task.steps is None else "steps"
+        lacking = "seconds" if curve.out_of_time else length
         self.notes.append(
-            f"{target} is not reached ({curve.outcome}), so times are those of an epoch. Give more {cure}, or an "
-            "easier target"
+            f"{target} is not reached ({curve.outcome}), so times are those of an epoch. Give more {lacking} "
+            f"(--{lacking}), or an easier target"
         )
+
+    def _note_too_easy(self, target: Target, curve: Curve) -> None:
+        """A metric counts as better when higher unless it says otherwise, so a user's own error is reached at once."""
+        value, better = figure_in(curve.history[0], target.figure), "higher" if target.higher else "lower"
+        note = f"{target} is reached after one step ({value:.4g}; {better} counts as better). Give a harder target"
+        if target.higher and target.figure not in (*OWN, *metric_functions):
+            note += ", or set higher_is_better = False on the metric if lower is better"
+        self.notes.append(note)
 
     def _can_simulate(self, plan: Decided) -> bool:
         """Whether every worker holds the whole model, and this process can hold all workers."""
