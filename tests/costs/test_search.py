@@ -440,6 +440,8 @@ def test_a_person_is_told_the_best_what_ties_what_was_refused_and_how_many_worke
         "one other is within the error bars of the first, so that predictions cannot tell which is faster",
         "the one with the fewest cores: synchronous(update='sharded'), 2 workers × 1 thread",
         "1 plan (cannot work): mesh(data=3) needs 3 ranks",
+        "a --target that is reached, such as accuracy=0.97 or loss=0.3, finds that out",
+        " 1 worker × 1: an epoch 1 s",
         "4 workers × 1: an epoch 250 ms, × 2.00 per doubling, 0.001 per epoch",
         "knee: 4 workers",
     ):

@@ -48,7 +48,8 @@ def lines(task: Task, result: Ranking, reached: Reached | None = None) -> list[s
     text += _comparison(result)
     if result.apart:
         why = (
-            "it is not known how much these learn from a sample; --target accuracy=0.97 finds that out"
+            "it is not known how much these learn from a sample; a --target that is reached, such as accuracy=0.97 "
+            "or loss=0.3, finds that out"
             if result.by == "epoch" and not any(entry.learning == "missed" for entry in result.apart)
             else "these are not known to reach the target"
         )
@@ -217,9 +218,8 @@ def _worker_counts(result: Ranking) -> list[str]:
     for point in worth.points:
         gain = "" if point.gain is None else f", × {point.gain:.2f} per doubling"
         price = "" if point.price is None else f", {point.price:.3g} per epoch"
-        text.append(
-            f"  {point.workers:>6,} workers × {point.plan.threads}: an epoch {seconds(point.epoch_s)}{gain}{price}"
-        )
+        workers = counted(point.workers, "worker")
+        text.append(f"  {workers:>14} × {point.plan.threads}: an epoch {seconds(point.epoch_s)}{gain}{price}")
     knee, fastest, cheapest = (counted(p.workers, "worker") for p in (worth.knee, worth.fastest, worth.cheapest))
     text.append(f"  knee: {knee}; up to there each doubling makes an epoch at least {KNEE} times as fast")
     cost = "price" if priced else "worker-seconds"
