@@ -366,3 +366,12 @@ def test_a_program_that_disagrees_with_torch_is_given_up(caplog, monkeypatch):
 def test_a_native_part_may_begin_with_a_module_that_overwrites_its_inputs():
     model = nn.Sequential(nn.Linear(4, 4), nn.LayerNorm(4), nn.ReLU(inplace=True), nn.Linear(4, 2))
     assert Native().refusal(model, nn.CrossEntropyLoss(), torch.eye(4)) == ""
+
+
+def test_a_loss_beyond_float32_is_not_finite():
+    """At this rate each sample's loss is finite in the second step, and their sum is not."""
+    torch.manual_seed(0)
+    data = torch.ones(8, 4), torch.full((8, 1), 9.0)
+    task = mh.Task(nn.Linear(4, 1), data, loss="squared_error", optimizer="sgd(lr=7.6e16)", batch_size=4, steps=2)
+    with pytest.raises(mh.errors.NonFiniteLoss):
+        mh.train(task, mh.Plan(workers=1, engine="native"), progress=False)

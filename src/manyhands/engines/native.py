@@ -14,6 +14,7 @@ Memory beside the parameters: the layers' outputs for a group of samples, whatev
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from typing import Any, ClassVar
 
@@ -29,6 +30,9 @@ from manyhands.engines.single_operators import has_layers_that_gain, use_operato
 from manyhands.engines.torch_functions import Unfit
 from manyhands.operators import library
 from manyhands.operators.chain import Chain, Layer, addresses, draw_dropout
+
+#: The library adds losses in float64, and torch refuses to round a larger number to float32.
+LARGEST = torch.finfo(torch.float32).max
 
 
 class Native(Engine):
@@ -122,7 +126,8 @@ class NativeStep:
             add,
             addresses(dropout_factors),
         )
-        return None if total < 0 else torch.scalar_tensor(total * weight)
+        loss = total * weight
+        return None if total < 0 else torch.scalar_tensor(math.inf if loss > LARGEST else loss)
 
     def _takes(self, inputs: Tensor, target: Tensor) -> bool:
         samples, shape = len(inputs), tuple(inputs.shape[1:])
