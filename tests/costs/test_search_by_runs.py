@@ -249,6 +249,28 @@ def test_a_users_error_that_counts_as_better_when_higher_is_pointed_out(steps):
     )
 
 
+def test_a_target_that_no_evaluation_has_is_refused_before_any_run(steps):
+    def error(outputs, targets):
+        return 0.75
+
+    data = torch.randn(20, 4), torch.linspace(-3, 3, 20)[:, None]
+    task = mh.Task(model=torch.nn.Linear(4, 1), data=(data, data), loss="squared_error", metrics=error, batch_size=10)
+    with pytest.raises(BadInput, match=r"target f1 0.9: .* not classes. Use e.g. target loss=0.3"):
+        mh.search(task, workers=[1], target="f1=0.9")
+    with pytest.raises(BadInput, match=r"Did you mean 'error'.*--metrics"):
+        mh.search(task, workers=[1], target="eror=0.1")
+    assert not steps.ran
+
+
+@pytest.mark.slow
+def test_a_cut_model_does_not_take_the_samples_of_as_many_replicas(steps):
+    lists = FEW | {"workers": [2], "strategies": ["local"], "meshes": ["data", "tensor=2"]}
+    found = mh.search(TASK, **lists, plan=EAGER, target="loss=0.8")
+    alone = mh.search(TASK, **FEW, workers=[1], plan=EAGER, target="loss=0.8").choice
+    samples = {entry.plan.mesh["data"]: entry.samples_to_target for entry in found.ranked}
+    assert samples[1] == alone.samples_to_target != samples[2]
+
+
 def test_a_target_needs_a_test_set():
     task = mh.Task(model=torch.nn.Linear(4, 3), data=(torch.ones(20, 4), torch.arange(20) % 3), batch_size=10)
     with pytest.raises(BadInput, match="there is no test set"):

@@ -221,10 +221,13 @@ def _checked(given: Given, target: Target) -> tuple[Given, Target]:
             "set that has them, or leave the target out."
         )
     found = judged(task, given.model, given.splits)
-    if lack := found.blind or (found.no_accuracy if figure == "test_accuracy" else ""):
+    figures = {"test_loss": 0.0, "test_accuracy": None if found.no_accuracy else 0.0, **(found.metrics or {})}
+    if found.blind or figures.get(figure, 0.0) is None:
+        lack = found.blind or found.no_accuracy or "its first samples gave none"
         cure = "Give data=(train, test)" if found.blind else "Use e.g. target loss=0.3"
         raise BadInput(f"{asked}: it is a figure of the test set, and {lack}. {cure}, or leave the target out.")
     if figure not in OWN and found.metrics is not None and figure not in found.metrics:
-        raise UnknownName("figure for a target", figure, dict.fromkeys(("accuracy", "loss", *metric_functions)))
+        names = dict.fromkeys(("accuracy", "loss", *found.metrics, *metric_functions))
+        raise UnknownName("figure for a target", figure, names, also="Add others with metrics= (--metrics).")
     higher = more_is_better(figure, metrics.build(task.metrics))
     return dataclasses.replace(given, task=task), dataclasses.replace(target, higher=higher)

@@ -105,11 +105,12 @@ class Findings:
     def _with_learning(self, entry: Ranked) -> Ranked:
         """``entry`` with how its learning is known, and its samples to the target.
 
-        Exact plans learn alike on any number of workers; for others only their own number counts.
+        Exact plans learn alike on any number of workers; for others only their own number of replicas counts.
         """
         plan, setting = entry.plan, self._settings[entry.plan]
         exact = plan.strategy.exact(setting)
-        samples = self._samples.get(str(plan.strategy), {}).get(plan.workers) if self._samples else None
+        replicas = plan.workers if plan.strategy.updates_within else plan.mesh["data"]
+        samples = self._samples.get(str(plan.strategy), {}).get(replicas) if self._samples else None
         if samples is None and exact:
             of_exact = [
                 needed
@@ -121,6 +122,6 @@ class Findings:
         learning: Learning = "exact" if exact else "unknown"
         if samples is not None:
             learning = self._known_as
-        elif self._missed and (str(plan.strategy), plan.workers) in self._missed:
+        elif self._missed and (str(plan.strategy), replicas) in self._missed:
             learning = "missed"
         return dataclasses.replace(entry, learning=learning, samples_to_target=samples)
