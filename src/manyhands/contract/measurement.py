@@ -55,7 +55,7 @@ class Measurement:
     train_loss: float | None
     test_accuracy: float | None
     samples_per_s: float
-    step_s: Spread
+    step_s: Spread  # of the slowest worker, unless all wait for each other in every step
     step_parts_s: StepParts
     sent_B_per_step: float  # payload under the reference algorithms: the same on every transport
     moved_B_per_step: float | None  # what the transport really moved; None if it does not know

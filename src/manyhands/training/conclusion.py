@@ -14,7 +14,7 @@ import torch
 
 from manyhands.communication.communicator import Communicator
 from manyhands.consistency import buffers as buffer_policy
-from manyhands.contract import Measurement
+from manyhands.contract import Measurement, Spread
 from manyhands.data import Dataset
 from manyhands.models.loss_terms import Terms, added
 from manyhands.partition.pipeline import gpipe, schedule
@@ -146,7 +146,9 @@ def conclude(run: Run, measured: dict[str, Any], metrics: MetricsLog, member: Me
             _log_test_metrics(last, metrics)
         metrics.event("evaluated", **last)
         run.tell_of_evaluation(last)
-    measured |= _figures_of_workers(run, measured["step_parts_s"].wait, measured["bubble_by_worker"])
+    measured |= _figures_of_workers(
+        run, measured["step_s"], measured["step_parts_s"].wait, measured["bubble_by_worker"]
+    )
     values = together(run.model.state_dict(), run.replica.blocks, run.whole, comm)
     averaged = averaged_model(run, run.replica.buffers)
     if comm.rank != 0:
@@ -202,20 +204,22 @@ def _kept_summary(run: Run) -> dict[str, Any] | None:
     return {name: saved[name] for name in names & saved.keys()}
 
 
-def _figures_of_workers(run: Run, wait_s: float, bubble: list[float]) -> dict[str, Any]:
+def _figures_of_workers(run: Run, step_s: Spread, wait_s: float, bubble: list[float]) -> dict[str, Any]:
     """Return the summary's figures of all workers together. Collective.
 
-    ``peak_memory_B`` is the largest resident set of any worker during the run, without GPU memory.
+    ``peak_memory_B`` is the largest resident set of any worker during the run, without GPU memory. Where workers
+    do not wait for each other in every step, ``step_s`` is that of the slowest, who decides when the run ends.
     """
     comm, staleness = run.comm, handover.whole_staleness(run)
     updates, late = sum(staleness.values()), sum(by * times for by, times in staleness.items())
     peaks_B = handover.whole_peak_B(run), memory.gpu_peak_B(device_of(run.plan, comm))
-    own = [*peaks_B, wait_s, float(updates), float(late), float(max(staleness, default=0)), *bubble]
+    own = [*dataclasses.astuple(step_s), *peaks_B, wait_s, updates, late, max(staleness, default=0), *bubble]
     gathered = torch.tensor([own] * comm.size, dtype=torch.float64)
     with comm.counting("consensus"):
         comm.all_gather(gathered, [(p * len(own), (p + 1) * len(own)) for p in range(comm.size)]).wait()
-    memory_B, gpu_memory_B, waits, all_updates, all_late, latest, *bubbles = gathered.T.tolist()
+    memory_B, gpu_memory_B, waits, all_updates, all_late, latest, *bubbles = gathered.T[3:].tolist()
     return {
+        "step_s": step_s if run.plan.strategy.lockstep else Spread(*max(gathered[:, :3].tolist())),
         "peak_memory_B": int(max(memory_B)),
         "peak_gpu_memory_B": int(max(gpu_memory_B)) if run.plan.device == "cuda" else None,
         "wait_s_by_worker": waits,

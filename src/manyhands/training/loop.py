@@ -124,9 +124,12 @@ class Loop:
             if not self._all_steps():
                 return self._halt() if self._handed_over is None else self._handed_over
             cost = handover.whole_cost(run, cost)
-            measured = cost.measured(run, time.perf_counter() - cost.began)
             if run.cursor.step not in (self._recorded_step, cost.first_step):
-                self._meet()
+                began = time.perf_counter()
+                with cost.aside(run):
+                    self._meet()
+                run.trained_s += time.perf_counter() - began  # others were still training
+            measured = cost.measured(run, time.perf_counter() - cost.began)
         except NonFiniteLoss as e:
             raise self._stop(e) from None
         if self._recorded_step != run.cursor.step:  # a run that ends within an epoch, or between two evaluations
