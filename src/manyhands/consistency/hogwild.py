@@ -36,6 +36,7 @@ from typing import ClassVar, Literal
 
 from torch import Tensor
 
+from manyhands.communication import transport_named
 from manyhands.communication.communicator import Communicator, Lock
 from manyhands.consistency.independent import IndependentWorker
 from manyhands.consistency.option_checks import check_choice
@@ -118,7 +119,8 @@ class HogwildWorker(IndependentWorker):
         self._lock = comm.locks(1)[0] if lock == "one" else None
         self._turns = comm.board() if lock == "round_robin" else None
         self._turn = 0
-        self._may_write = comm.size == 1 or lock in ("one", "coordinate")  # these locks keep the others out
+        # These locks keep the others out, and virtual workers never write during another's pass.
+        self._may_write = comm.size == 1 or lock in ("one", "coordinate") or transport_named(comm.transport).virtual
 
     def step(self, batch: Batch) -> Tensor:
         if self._lock is not None:
