@@ -1,7 +1,7 @@
 """A study's cells with every ``auto`` decided for this machine, and the predicted time of their steps.
 
-Each cell that trains is predicted once, before its first run, by the cached model of `verbs.predict`. If that fails,
-the reason is stored and the study continues.
+Each cell that trains is predicted once, before its first run, by the model of `verbs.predict` and a fresh measurement:
+a shared machine may have had another speed hours ago. If that fails, the reason is stored and the study continues.
 """
 
 from __future__ import annotations
@@ -94,7 +94,7 @@ def predict_all(
         if plan.cell.id in predictions:
             continue
         try:
-            guess = verbs.predict(*plan.decided(), compute="measured", data_dir=data_dir)
+            guess = verbs.predict(*plan.decided(), compute="measured", fresh=True, data_dir=data_dir)
             predictions[plan.cell.id] = {
                 "predicted_step_s": guess.summary.step_s.median,
                 "prediction_error": guess.error,
