@@ -124,8 +124,8 @@ class StudyResult:
 
     def _remarks(self) -> list[str]:
         recommended = [f"Recommended: {self.analysis.command}"] if self.analysis.command else []
-        again = f"To continue: {command(self.folder, self.data_dir)}"
-        missing = [self.analysis.left_out, again] if self.analysis.left_out else []
+        left_out = self.analysis.left_out
+        missing = [left_out, f"To continue: {command(self.folder, self.data_dir)}"] if left_out else []
         return [*self.findings, *self.verdicts, *missing, *recommended]
 
 
