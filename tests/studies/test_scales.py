@@ -83,7 +83,7 @@ def test_a_real_regression_with_a_metric_of_ones_own(tmp_path, undrawn):
     task = {"model": f"{__name__}:line_model", "data": f"{__name__}:line_data", "loss": "torch.nn.functional:mse_loss"}
     task |= {"optimizer": "sgd(lr=0.1)", "batch_size": 10, "epochs": 4, "metrics": f"{__name__}:worst, r2"}
     result = studies.run(study({"plan.workers": [1]}, task=task, repeats=1, evaluate="epoch"), out=tmp_path)
-    assert "the worst at the end" in result.table
+    assert "The worst at the end" in result.table
     reached = samples_to_target(tmp_path, Task(**task))
     assert (reached.scale, reached.target) == ("worst", pytest.approx(1.02 * result.summary[0].result))
     (by_workers,) = reached.samples.values()
