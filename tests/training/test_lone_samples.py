@@ -37,6 +37,19 @@ def test_a_short_last_batch_goes_to_fewer_workers_and_passes(data, plan, passes)
     assert int(result.state["1.num_batches_tracked"]) == passes
 
 
+@pytest.mark.parametrize("make", [lambda rows: rows, lambda rows: DataLoader(rows, 3)], ids=["rows", "loader"])
+def test_a_batch_that_stays_whole_keeps_its_whole_weight(make):
+    """Three samples make one pass on one worker. The idle worker and the unused pass must not dilute its gradient."""
+
+    def parameters(**plan):
+        task = mh.Task(normalising, make(TensorDataset(*ROWS[:3])), batch_size=3, steps=3)
+        return list(
+            mh.train(task, mh.Plan(transport="threads", engine="eager", **plan), progress=False).model.parameters()
+        )
+
+    torch.testing.assert_close(parameters(workers=2, micro_batches=2), parameters(workers=1))
+
+
 def test_a_simulation_divides_as_training_does():
     task, plan = (
         mh.Task(normalising, ROWS, batch_size=8, epochs=2),

@@ -241,7 +241,7 @@ class DataReplica(FlatModel):
 
     def _passes_for(self, batch: Batch) -> int:
         """The number of micro-batches; where passes exchange rows, it must not depend on what the model needs."""
-        return min(self._micro_batches, max(batch.count // (1 if self._whole.is_used else self.fewest), 1))
+        return min(self._micro_batches, max(batch.count // (1 if self._whole.exchanges else self.fewest), 1))
 
     def _many_passes(self, batch: Batch, last_pass: LastPass) -> tuple[Tensor, float]:
         """Forward and backward of (nearly) equal micro-batches in turn; gradients add up in place."""

@@ -59,7 +59,12 @@ class WholeBatch:
     @property
     def is_used(self) -> bool:
         """Whether workers exchange rows within this step, or may do so."""
-        return self._short or (self._used and not self._is_all)
+        return self._short or self.exchanges
+
+    @property
+    def exchanges(self) -> bool:
+        """Whether workers are known to exchange rows within this step."""
+        return self._used and not self._is_all
 
     def __enter__(self) -> None:
         if self._is_all:
