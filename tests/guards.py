@@ -31,6 +31,7 @@ NOT_OURS = {"PYTEST_CURRENT_TEST", "TORCHINDUCTOR_CACHE_DIR"}
 #: How `manyhands.communication.team_folder` names the folder in which the workers of a team meet.
 TEAM_FOLDER = re.compile(r"manyhands-(\d+)-")
 
+#: MPICH keeps a file until all ranks have imported torch, which takes over two seconds beside other tests.
 FILES_GRACE = 8
 
 _permitted_processes: set[int] = set()

@@ -108,7 +108,7 @@ def test_the_share_that_is_sent_falls_as_the_run_goes_on():
     ],
 )
 def test_older_versions_left_their_defaults_out(now, then):
-    assert older_defaults.as_then(str(strategy_from(now))) == str(strategy_from(then))
+    assert older_defaults.older_text(str(strategy_from(now))) == str(strategy_from(then))
 
 
 @pytest.mark.parametrize(

@@ -383,7 +383,7 @@ def test_a_race_finds_the_fastest_and_spends_its_runs_on_the_close_ones(seed):
 
 def test_a_race_of_equals_ends():
     found = raced({2: 1.0, 3: 1.0}, 0.0, 0)
-    assert [race.ENOUGH_RUNS <= entry.timed.runs <= race.MOST_RUNS for entry in found.ranked] == [True, True]
+    assert [entry.timed.runs for entry in found.ranked] == [race.MOST_RUNS] * 2
 
 
 def test_a_plan_whose_only_run_met_a_slow_core_runs_again():

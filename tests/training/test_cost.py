@@ -1,28 +1,21 @@
 """A run is no faster than its slowest worker, whatever worker 0's own steps take."""
 
-import threading
-import time
-
 import pytest
-import torch
-from torch import nn
 
 import manyhands as mh
+from manyhands.contract import Spread
+from manyhands.training.cost import Cost
 
-SLEEP_S = 0.02
-
-
-class SlowOnOne(nn.Linear):
-    def forward(self, x):
-        if threading.current_thread().name.endswith("1"):
-            time.sleep(SLEEP_S)
-        return super().forward(x)
+#: What the steps of each rank are said to take.
+STEP_S = (1.0, 3.0, 2.0)
 
 
-@pytest.mark.parametrize("strategy", ["hogwild", "asynchronous", "local(every=100)"])
-def test_the_step_of_a_run_is_that_of_its_slowest_worker(strategy):
-    """Sleeping takes at least its time, so this bound holds on any machine."""
-    task = mh.Task(SlowOnOne(4, 2), (torch.ones(400, 4), torch.arange(400) % 2), batch_size=4, steps=12)
-    plan = mh.Plan(strategy, workers=2, transport="threads", engine="eager")
-    summary = mh.train(task, plan, progress=False).summary
-    assert summary.step_s.median >= SLEEP_S
+@pytest.mark.parametrize(
+    ("strategy", "rank"), [("hogwild", 1), ("asynchronous", 1), ("local(every=100)", 1), ("synchronous", 0)]
+)
+def test_the_step_of_a_run_is_the_slowest_workers_unless_all_wait_in_every_step(strategy, rank, monkeypatch):
+    took = Cost.took
+    monkeypatch.setattr(Cost, "took", lambda cost, run, _: took(cost, run, STEP_S[run.comm.rank]))
+    task = mh.Task(model="perceptron(hidden=8)", data="digits(limit=200)", batch_size=6, steps=8)
+    plan = mh.Plan(strategy, workers=3, transport="threads", engine="eager")
+    assert mh.train(task, plan, progress=False).summary.step_s == Spread.of([STEP_S[rank]])

@@ -88,14 +88,15 @@ def run(sized: Sized, cluster: Cluster) -> Outcome:
 
 def _extended(sized: Sized, cluster: Cluster) -> Outcome:
     steps, samples = sized.extent()
-    (first, strategy), period = sized.strategy.after_warm_up(), sized.strategy.period(sized.workers, steps)
+    warm_up, later_strategy = sized.strategy.after_warm_up()
+    period = sized.strategy.period(sized.workers, steps)
     simulated, rest = -(-HORIZON // period) * period, steps % period
     if steps <= 2 * simulated:
         return _every_step(sized, cluster)
-    if 0 < first < steps:
-        later = replace(sized.cut_to(steps - first), strategy=strategy)
+    if 0 < warm_up < steps:
+        later = replace(sized.cut_to(steps - warm_up), strategy=later_strategy)
         outcome = _extended(later, cluster)
-        parts = [(1.0, outcome.clocks), (1.0, _extended(sized.cut_to(first), cluster).clocks)]
+        parts = [(1.0, outcome.clocks), (1.0, _extended(sized.cut_to(warm_up), cluster).clocks)]
         outcome.approximations.append("the warm-up is simulated separately")
     else:
         outcome = _every_step(sized.cut_to(simulated), cluster)

@@ -124,8 +124,8 @@ class StudyResult:
 
     def _remarks(self) -> list[str]:
         recommended = [f"Recommended: {self.analysis.command}"] if self.analysis.command else []
-        left_out = self.analysis.left_out
-        missing = [left_out, f"To continue: {command(self.folder, self.data_dir)}"] if left_out else []
+        skipped = self.analysis.left_out
+        missing = [skipped, f"To continue: {command(self.folder, self.data_dir)}"] if skipped else []
         return [*self.findings, *self.verdicts, *missing, *recommended]
 
 

@@ -217,9 +217,10 @@ def _figures_of_workers(run: Run, step_s: Spread, wait_s: float, bubble: list[fl
     gathered = torch.tensor([own] * comm.size, dtype=torch.float64)
     with comm.counting("consensus"):
         comm.all_gather(gathered, [(p * len(own), (p + 1) * len(own)) for p in range(comm.size)]).wait()
-    memory_B, gpu_memory_B, waits, all_updates, all_late, latest, *bubbles = gathered.T[3:].tolist()
+    medians, lows, highs, memory_B, gpu_memory_B, waits, all_updates, all_late, latest, *bubbles = gathered.T.tolist()
+    slowest = Spread(*max(zip(medians, lows, highs, strict=True)))
     return {
-        "step_s": step_s if run.plan.strategy.lockstep else Spread(*max(gathered[:, :3].tolist())),
+        "step_s": step_s if run.plan.strategy.lockstep else slowest,
         "peak_memory_B": int(max(memory_B)),
         "peak_gpu_memory_B": int(max(gpu_memory_B)) if run.plan.device == "cuda" else None,
         "wait_s_by_worker": waits,

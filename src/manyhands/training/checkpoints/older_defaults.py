@@ -18,7 +18,7 @@ OLDER_DEFAULTS = {
 }
 
 
-def as_then(text: str) -> str:
+def older_text(text: str) -> str:
     """Return a strategy's text as older versions wrote it, which left out what was the default then."""
     for name, option in OLDER_DEFAULTS.items():
         text = text.replace(f"{name}({option})", name).replace(f"{name}({option}, ", f"{name}(")

@@ -174,7 +174,7 @@ def restore(
     same_mesh = state["workers"] == comm.size and state.get("mesh", str(comm.mesh)) == str(comm.mesh)
     # In older checkpoints workers call the main script ``__mp_main__``, and a user's own strategy has only its short
     # name.
-    names = str(strategy), format_description(strategy.name, strategy), older_defaults.as_then(str(strategy))
+    names = str(strategy), format_description(strategy.name, strategy), older_defaults.older_text(str(strategy))
     if same_mesh and state["strategy"].replace("__mp_main__:", "__main__:") in names:
         own = state["ranks"][comm.rank]
         random_state.restore(own["generators"], device, own_process=own_process(comm))
