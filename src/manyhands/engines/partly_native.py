@@ -23,10 +23,14 @@ ALIKE = 0.05
 
 
 class Parts:
-    """Calls the modules of ``model`` in order, each native run as one; until `prepare`, calls the model itself."""
+    """Calls the modules of ``model`` in order, each native run as one; until `prepare`, calls the model itself.
 
-    def __init__(self, model: nn.Module) -> None:
+    ``splits_backward``: see `Run`.
+    """
+
+    def __init__(self, model: nn.Module, *, splits_backward: bool = False) -> None:
         self._model = model
+        self._splits_backward = splits_backward
         self._parts: Sequence[Callable[[Any], Any]] = ()
         #: The modules in native runs.
         self.covered: set[nn.Module] = set()
@@ -37,7 +41,7 @@ class Parts:
             return self._model(*inputs)
         (x,) = inputs
         if len(x) < 2:  # torch refuses to normalise one sample
-            return self._model(x)
+            return self._model(x.clone())  # unlike a chain, a module may overwrite its inputs
         for part in self._parts:
             x = part(x)
         return x
@@ -60,7 +64,7 @@ class Parts:
                     return 0
             for native, group in itertools.groupby(calls, lambda call: call[0]):
                 _, modules, their_inputs = zip(*group, strict=True)
-                if native and (run := _run(modules, their_inputs[0])):
+                if native and (run := _run(modules, their_inputs[0], splits_backward=self._splits_backward)):
                     parts.append(run)
                     covered += len(modules)
                     self.covered.update(inner for module in modules for inner in module.modules())
@@ -89,30 +93,41 @@ def _is_native(module: nn.Module, x: Any) -> bool:
     return True
 
 
-def _run(modules: Sequence[nn.Module], x: Tensor) -> Run | None:
+def _run(modules: Sequence[nn.Module], x: Tensor, *, splits_backward: bool) -> Callable[[Tensor], Tensor] | None:
     """Consecutive modules as one operator; None if none of them learns or it does not agree with them on ``x``."""
     if not any(p.requires_grad for module in modules for p in module.parameters()):
         return None
     sequence = nn.Sequential(*modules)
     try:
-        run = Run(lower(sequence, x, part=True))
-        return run if run.agrees(sequence, x) else None
+        run = Run(lower(sequence, x, part=True), splits_backward=splits_backward)
+        if not run.agrees(sequence, x):
+            return None
     except (Unfit, ValueError):
         return None
+    shape = x.shape[1:]  # a chain is built for one shape of a sample
+    return lambda inputs: run(inputs) if inputs.shape[1:] == shape else sequence(inputs.clone())
 
 
 class Run:
-    """A native chain as an operator of autograd."""
+    """A native chain as an operator of autograd.
 
-    def __init__(self, lowered: Lowered) -> None:
+    ``splits_backward``: backward runs twice with the same output gradient, first for the inputs and then for the
+    parameters. A chain computes both at once, so the second pass returns what the first one has stored.
+    """
+
+    def __init__(self, lowered: Lowered, *, splits_backward: bool = False) -> None:
         self._lowered = lowered
+        self.splits_backward = splits_backward
         parameters = {id(p): p for layer in lowered.layers for p in (layer.weight, layer.bias) if p is not None}
         self.parameters = list(parameters.values())
         self._free: list[_Program] = []
 
     def __call__(self, x: Tensor) -> Tensor:
         """The outputs; gradients flow to the inputs and to the parameters."""
-        outputs: Tensor = _Operator.apply(self, x, *self.parameters)  # type: ignore[no-untyped-call]
+        program = self.take()
+        outputs: Tensor = _Operator.apply(self, program, x, *self.parameters)  # type: ignore[no-untyped-call]
+        if not outputs.requires_grad:  # no backward follows
+            self.give_back(program)
         return outputs.log_softmax(1) if self._lowered.logarithms else outputs
 
     def take(self) -> _Program:
@@ -151,20 +166,25 @@ class _Program:
 
 class _Operator(torch.autograd.Function):
     @staticmethod
-    def forward(ctx: Any, run: Run, x: Tensor, *parameters: Tensor) -> Tensor:
-        program, x = run.take(), x.contiguous()
+    def forward(ctx: Any, run: Run, program: _Program, x: Tensor, *parameters: Tensor) -> Tensor:
+        x = x.contiguous()
         dropout_factors = draw_dropout(program.dropouts, len(x))
         y = x.new_empty(len(x), *program.outputs)
         program.chain.forward(x, y, addresses(dropout_factors))
         ctx.run, ctx.program, ctx.drawn = run, program, dropout_factors
+        ctx.parameter_gradients = None
         ctx.save_for_backward(x)
         return y
 
     @staticmethod
     def backward(ctx: Any, *gradients: Tensor) -> tuple[Tensor | None, ...]:
+        if ctx.parameter_gradients is not None:  # by now the chain may hold another micro-batch
+            return None, None, None, *ctx.parameter_gradients
         (x,), program = ctx.saved_tensors, ctx.program
-        input_gradient = torch.empty_like(x) if ctx.needs_input_grad[1] else None
+        input_gradient = torch.empty_like(x) if ctx.needs_input_grad[2] else None
         program.chain.backward(x, gradients[0].contiguous(), input_gradient)
         parameter_gradients = [None if g is None else g.clone() for g in program.gradients]
         ctx.run.give_back(program)
-        return None, input_gradient, *parameter_gradients
+        if ctx.run.splits_backward:
+            ctx.parameter_gradients = parameter_gradients
+        return None, None, input_gradient, *parameter_gradients

@@ -130,6 +130,11 @@ class Cut(ABC):
         return False
 
     @property
+    def supports_engine(self) -> bool:
+        """Whether the engine that the plan names, if it is not eager, can compute a worker's part of the model."""
+        return not self.divides
+
+    @property
     def micro_batches(self) -> int:
         """The number of passes that a worker's share is divided into."""
         return 1 if self.asked.micro_batches is None else self.asked.micro_batches

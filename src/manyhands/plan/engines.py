@@ -33,16 +33,21 @@ def engine_for(plan: Plan, mesh: Mesh, device: str, facts: Facts, problems: Prob
 
 
 def problems_of(engine: str, plan: Plan, mesh: Mesh, device: str) -> Problems:
-    """Return why ``engine`` (not ``eager``) cannot compute by ``plan``."""
+    """Return why ``engine`` (not ``eager``) cannot compute by ``plan``.
+
+    A partitioned model gets such an engine only if the plan names it, so ``auto`` and searches keep eager there.
+    """
     asked = f"engine={engine}"
     cure = "Use engine=auto or eager"
     problems = Problems()
     cut = cut_of(plan, mesh)
-    if cut.divides or cut.asked.strategy.updates_within:
+    if not cut.supports_engine or cut.asked.strategy.updates_within:
+        scope = "a whole model or whole pipeline stages" if engine == "native" else "the whole model on one worker"
+        axes = "data and pipeline axes" if engine == "native" else "a data axis"
         problems.add(
-            f"{asked} with {cut if cut.divides else f'strategy={plan.strategy}'}",
-            "an engine other than eager computes the whole model on one worker.",
-            f"{cure}, or a mesh with only a data axis and shard=0 or 1.",
+            f"{asked} with {f'strategy={plan.strategy}' if cut.asked.strategy.updates_within else cut}",
+            f"this engine computes {scope}, with weights that do not change during a step.",
+            f"{cure}, or a mesh with only {axes}, shard=0 or 1, and a strategy such as synchronous.",
         )
     if plan.precision == "flexpoint" or (engine == "native" and plan.precision != "float32"):
         problems.add(

@@ -7,13 +7,16 @@ import functools
 import threading
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import ClassVar
+from typing import Any, ClassVar
 
-from torch import nn
+import torch
+from torch import Tensor, nn
+from torch.utils._pytree import tree_map_only
 
 from manyhands.catalogue import Reference
 from manyhands.communication.communicator import Communicator
 from manyhands.contract import Setting
+from manyhands.engines.native_stage import NativeStage
 from manyhands.errors import BadInput, Problem
 from manyhands.partition.cut import Division, MakesReplica, Workload
 from manyhands.partition.inspection import batch_norms
@@ -21,6 +24,7 @@ from manyhands.partition.pipeline import pipelining
 from manyhands.partition.pipeline.pipelining import MICRO_BATCHES, Pipelining
 from manyhands.partition.pipeline.rehearsal import rehearse
 from manyhands.partition.pipeline.replica import PipelineReplica, keep_stages
+from manyhands.partition.pipeline.restoring import undo_changes
 from manyhands.partition.pipeline.schedule import Schedule
 from manyhands.partition.pipeline.stages import cut_into_stages, cut_points
 from manyhands.partition.tensor.cut import LayerCut
@@ -43,6 +47,15 @@ class PipelineCut(LayerCut):
     @property
     def in_step(self) -> bool:
         return False
+
+    @property
+    def supports_engine(self) -> bool:
+        """Whether the engine is native and no layer is partitioned along the tensor axis."""
+        return self._is_native and self.asked.mesh["tensor"] == 1
+
+    @property
+    def _is_native(self) -> bool:
+        return self.asked.engine == "native"
 
     @property
     def micro_batches(self) -> int:
@@ -81,14 +94,15 @@ class PipelineCut(LayerCut):
             )
         if pipelining.cut is None:
             rows = min(len(train), -(-workload.batch_size // (self.asked.mesh["data"] * micro_batches)))
-            pipelining = pipelining.at(cut_points(model, schedule.stages, workload.inputs(rows)))
+            names = cut_points(model, schedule.stages, workload.inputs(rows), fused=self._is_native)
+            pipelining = pipelining.at(names)
         stages = cut_into_stages(model, pipelining.cut or ())
         if len(stages.stages) != schedule.stages:
             raise BadInput(
                 f"pipeline={pipelining}: {schedule.stages} stages on {ranks} ranks need {schedule.stages - 1} modules "
                 f"to cut before, and cut= names {len(stages.stages) - 1}."
             )
-        rehearse(model, stages, schedule, workload.inputs(min(len(train), workload.batch_size, 4)))
+        rehearse(model, stages, schedule, _sample_inputs(workload))
         notes.append(f"cut into {len(stages.stages)} stages: {'; '.join(str(stages).splitlines())}")
         return {**decided, "pipeline": str(pipelining)}
 
@@ -116,7 +130,7 @@ class PipelineCut(LayerCut):
 
     def divide(self, model: nn.Module, workload: Workload, comm: Communicator) -> Division:
         blocks = self.cut_layers(model, workload, comm)
-        stages = self._own_stages(model, comm)
+        stages = self._own_stages(model, workload, comm)
         replica = functools.partial(
             self.makes_replica,
             stages=stages,
@@ -126,7 +140,7 @@ class PipelineCut(LayerCut):
         )
         return Division(replica, blocks, tuple(stages))
 
-    def _own_stages(self, model: nn.Module, comm: Communicator) -> dict[int, nn.Module]:
+    def _own_stages(self, model: nn.Module, workload: Workload, comm: Communicator) -> dict[int, nn.Module]:
         """This rank's stages; ``model`` loses all others."""
         group = comm.over(frozenset({"pipeline"}))
         if group.size == 1:
@@ -137,11 +151,24 @@ class PipelineCut(LayerCut):
             comm.barrier()
         with _TRACING:
             all_stages = cut_into_stages(model, names).stages
+            if self._is_native:
+                all_stages = self._make_native(model, all_stages, workload)
         with comm.counting("control"):
             comm.barrier()
         own_stages = {s: all_stages[s] for s in self.schedule.stages_of(group.rank)}
         keep_stages(model, own_stages, all_stages)
         return own_stages
+
+    def _make_native(self, model: nn.Module, stages: Sequence[nn.Module], workload: Workload) -> tuple[nn.Module, ...]:
+        """Wrap all ``stages`` of ``model`` for the native engine, each with an example of its inputs."""
+        with undo_changes(model), torch.no_grad():
+            examples = [_sample_inputs(workload)]
+            for stage in stages[:-1]:
+                examples.append(stage(tree_map_only(Tensor, Tensor.clone, examples[-1])))
+        return tuple(
+            NativeStage(stage, example, splits_backward=self.schedule.splits_backward)
+            for stage, example in zip(stages, examples, strict=True)
+        )
 
     def stages(self, model: nn.Module, workload: Workload, comm: Communicator) -> Sequence[nn.Module]:
         """The stages of all ranks."""
@@ -150,3 +177,8 @@ class PipelineCut(LayerCut):
         if self.asked.mesh["pipeline"] == 1:
             return [copied]
         return cut_into_stages(copied, self.pipelining.cut or ()).stages
+
+
+def _sample_inputs(workload: Workload) -> Any:
+    """Return the inputs of the few samples on which stages are tried."""
+    return workload.inputs(min(len(workload.train), workload.batch_size, 4))

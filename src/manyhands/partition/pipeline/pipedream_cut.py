@@ -33,6 +33,11 @@ class PipeDreamCut(PipelineCut):
         return pipelining.parse(self.asked.pipeline, self.strategy)
 
     @property
+    def supports_engine(self) -> bool:
+        """False: a native chain reads its weights from fixed addresses, so it cannot use stashed versions."""
+        return False
+
+    @property
     def makes_replica(self) -> MakesReplica:
         return functools.partial(StashingReplica, strategy=self.strategy)
 

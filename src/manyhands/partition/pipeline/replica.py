@@ -19,7 +19,8 @@ from typing import Any, NoReturn
 import torch
 from torch import Tensor, nn
 
-from manyhands.contract import Batch
+from manyhands.contract import Batch, Ready
+from manyhands.engines.native_stage import NativeStage
 from manyhands.errors import BadInput
 from manyhands.partition.pipeline.passing import Answering, pass_through
 from manyhands.partition.pipeline.runtime import Pipeline
@@ -80,6 +81,12 @@ class PipelineReplica(DataReplica):
         self._source = schedule.stage_rank(last)
         answer = functools.partial(pass_through, stages, schedule, self._group)
         self.answering = Answering(self.model, stages.values(), answer)
+        self._unprepared = [stage for stage in stages.values() if isinstance(stage, NativeStage)]
+
+    def gradients(self, batch: Batch, ready: Ready | None = None) -> tuple[Tensor, float]:
+        while self._unprepared:  # before the first pass puts hooks on the parameters
+            self._unprepared.pop().prepare()
+        return super().gradients(batch, ready)
 
     def _passes(self, batch: Batch, last_pass: LastPass) -> tuple[Tensor, float]:
         loss, count, divisor = self._through(batch)

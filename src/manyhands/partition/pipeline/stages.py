@@ -78,12 +78,15 @@ def cut_into_stages(model: nn.Module, at: str | Sequence[str]) -> Stages:
     return Stages(tuple(parts.module(lo, hi) for lo, hi in bounds), tuple(parts.names[s] for s in starts))
 
 
-def cut_points(model: nn.Module, stages: int, sample: Any) -> list[str]:
+def cut_points(model: nn.Module, stages: int, sample: Any, *, fused: bool = False) -> list[str]:
     """Where to cut ``model`` into ``stages`` so that the slowest takes as little time as possible.
 
     Each part's forward and backward are timed on ``sample``, the inputs of one micro-batch; parameters, gradients,
     buffers and random numbers stay as they were. Equal times are divided by parameters. Every stage has something to
     train. Timings differ from run to run and from worker to worker, so one worker should find the points for all.
+
+    ``fused``: the engine fuses activations and pooling into the layer before them, so stages begin only with parts that
+    have parameters.
     """
     whole("pipeline: stages", stages)
     parts = _parts(model, lambda parts: parts.most_stages() >= stages)
@@ -99,7 +102,8 @@ def cut_points(model: nn.Module, stages: int, sample: Any) -> list[str]:
         )
     costs = _time_parts(parts, sample)
     parameters = [sum(p.numel() for p in of_part) for of_part in parts.parameters]
-    starts = balance(costs, parameters, stages, parts.forbidden(), parts.trains())
+    forbidden = parts.forbidden() | {k for k, count in enumerate(parameters) if fused and not count}
+    starts = balance(costs, parameters, stages, forbidden, parts.trains())
     return [parts.names[start] for start in starts[1:]]
 
 
