@@ -135,9 +135,7 @@ def test_the_short_form_of_a_built_in_study(run, trained, tmp_path, monkeypatch)
 
 def test_every_short_form_is_shorter():
     full, short = presets.default(2), presets.default(2, quick=True)
-    assert [cell.plan for cell in short.cells()] == [cell.plan for cell in full.cells()]
-    assert short.repeats < full.repeats
-    assert short.task["epochs"] < full.task["epochs"]
+    assert short.cells() == [cell for cell in full.cells() if cell.task["seed"] == 0] != full.cells()
 
 
 @pytest.mark.parametrize(

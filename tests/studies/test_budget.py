@@ -8,9 +8,9 @@ import pytest
 from manyhands import studies, verbs
 from manyhands.communication import futex
 from manyhands.errors import BadInput
-from manyhands.studies import machine_noise, reporting, running
+from manyhands.studies import machine_noise, presets, reporting, running
 from manyhands.studies.budget import Budget, Deadline, most_telling_first
-from manyhands.studies.grid import Cell, parse
+from manyhands.studies.grid import Cell, Grid, parse
 from manyhands.studies.lookup import find
 from tests.studies.made import TINY, measurement, row, study
 
@@ -47,23 +47,35 @@ def test_the_first_two_runs_compare_one_process_with_all_cores(name, monkeypatch
 
 
 def test_a_slow_machine_repeats_a_few_plans_of_different_families():
-    runs = chosen(find("default"), 12)
+    grid = {"plan.strategy": presets.COMPARED, "plan.workers": [2]}
+    runs = chosen(study(grid, repeats=3, budget_s=110), 12)
     once, twice = ([cell for repeat, cell in runs if repeat == n] for n in (1, 2))
     assert once == twice
     assert {cell.strategy for cell in once} == {"synchronous", "local", "hogwild", "gossip"}
 
 
-def test_predictions_and_second_attempts_get_only_spare_time():
+def test_the_default_study_runs_every_plan_before_a_second_seed():
+    runs = [cell for _, cell in chosen(find("default"), 9)]
+    assert len(runs) == 9
+    assert len({cell.plan_key for cell in runs[:8]}) == 8
+    assert runs[8].plan["engine"] == "eager"
+
+
+def test_predictions_get_a_share_of_the_budget_and_retries_a_share_of_the_time_so_far():
     now = [0.0]
-    assert not Budget(20, lambda: now[0]).allows_extra(1)
-    budget = Budget(200, lambda: now[0])
-    assert budget.allows_extra(1)
-    with budget.extra():
+    assert not Budget(20, lambda: now[0]).allows_extra("prediction", 1)
+    budget = Budget(300, lambda: now[0])
+    with budget.extra("retry"):
         now[0] = 10
-    assert not budget.allows_extra(1)
-    now[0] = 50
-    assert budget.allows_extra(1)
-    assert not budget.allows_extra(100)
+    assert not budget.allows_extra("retry", 1)
+    with budget.extra("prediction"):
+        now[0] = 109
+    assert budget.allows_extra("retry", 1)
+    assert budget.allows_extra("prediction", 1)
+    assert not budget.allows_extra("prediction", 100)
+    with budget.extra("prediction"):
+        now[0] = 111
+    assert not budget.allows_extra("prediction", 1)
 
 
 def test_a_grid_of_higher_priority_runs_first():
@@ -113,7 +125,8 @@ def test_what_is_left_out_is_named_and_a_second_start_adds_it(tmp_path, clock):
 
 
 def test_threads_that_crawl_are_stopped_and_leave_no_row(tmp_path, clock):
-    result = studies.run("default", quick=True, out=tmp_path)
+    grids = (Grid({"plan.workers": (1,), "plan.threads": (1, 2)}), Grid({"plan.workers": (2,)}))
+    result = studies.run(study(grids=grids, repeats=1), out=tmp_path, budget_s=110)
     assert [(r.workers, r.threads) for r in result.rows] == [(1, 1), (2, 1)]
     assert 60 < clock.s < 110
     assert "threads=2" in result.analysis.left_out

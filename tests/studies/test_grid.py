@@ -5,7 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from manyhands.errors import BadInput, UnknownName
-from manyhands.studies import presets, studies
+from manyhands.studies import studies
 from manyhands.studies.grid import FACTORS, MEASURES, PLAN_KEYS, TASK_KEYS, Cell, Grid, Study, parse
 from manyhands.studies.lookup import find
 from tests.studies.made import study
@@ -189,15 +189,6 @@ def test_every_cell_of_a_built_in_study_can_be_made(name, most):
     assert one.name == name
     for cell in one.cells():
         verbs.resolved(*cell.make())
-
-
-def test_the_default_study_has_every_strategy():
-    from manyhands.consistency import strategies
-
-    assert {cell.plan["strategy"] for cell in presets.default().cells()} == set(strategies) - {
-        "sandblaster"
-    }  # it wants all data in a batch
-    assert {cell.plan.get("transport") for cell in presets.default().cells()} >= {"threads", "gloo"}
 
 
 def test_an_id_names_the_cell_and_tells_apart_what_differs():

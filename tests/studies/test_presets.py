@@ -1,7 +1,6 @@
 """The built-in studies: cells that can be made on every machine, and what a user says of the task goes before them."""
 
 import inspect
-import itertools
 
 import pytest
 
@@ -10,6 +9,7 @@ from manyhands.errors import BadInput
 from manyhands.plan import Facts, resolve, strategy_from
 from manyhands.studies import presets, studies
 from manyhands.studies.grid import parse
+from manyhands.studies.lookup import find
 
 PRESETS = [presets.default, presets.quick, presets.compare, presets.scaling, presets.spectrum]
 
@@ -44,19 +44,41 @@ def test_the_largest_number_of_workers_is_kept(preset):
     assert {cell.plan["workers"] for cell in preset(1).cells()} == {1}
 
 
-def test_the_default_study_sets_every_strategy_beside_one_process_of_one_and_of_all_threads(on):
+def test_the_default_study_sets_each_family_beside_eager_torch_on_all_cores(on):
     on(4)
-    study = presets.default()
-    alone = [c for c in study.cells() if c.plan["workers"] == 1]
-    many = {(c.plan["strategy"], c.plan["workers"]) for c in study.cells() if c.plan["workers"] > 1}
-    assert [(c.plan["strategy"], c.plan["threads"]) for c in alone] == [("synchronous", 1), ("synchronous", 4)]
-    assert many == set(itertools.product(presets.COMPARED, (2, 4)))
-    assert study.budget_s < 180
+    baseline, *others = (cell.plan for cell in presets.default(quick=True).cells())
+    assert baseline == {"workers": 1, "threads": 4, "engine": "eager"}
+    assert len(others) == 7
+    assert {plan.get("engine") for plan in others} <= {None, "native"}
+    assert {plan.get("strategy") for plan in others if plan["workers"] == 4} >= {"local(every=8)", "asynchronous"}
+    assert {"compress", "mesh"} <= {key for plan in others for key in plan}
 
 
-def test_the_default_study_of_many_cores_has_few_counts_of_workers(on):
+def test_the_default_study_of_many_cores_limits_its_workers_and_not_its_baseline(on):
     on(64)
-    assert {c.plan["workers"] for c in presets.default().cells()} == {1, 4, 16, 64}
+    cells = presets.default().cells()
+    assert {c.plan["workers"] for c in cells} == {1, 2, 8}
+    assert cells[0].plan["threads"] == 64
+
+
+@pytest.mark.parametrize(("found", "data", "target"), [(True, "mnist", 0.97), (False, "digits", 0.95)])
+def test_the_default_study_takes_its_target_from_the_data_that_it_finds(found, data, target, tmp_path, monkeypatch):
+    monkeypatch.setattr(presets.mnist, "at_hand", lambda folder: folder if found else None)
+    task = find(data_dir=tmp_path).task
+    assert (task["data"], task["target_accuracy"]) == (data, target)
+
+
+@pytest.mark.parametrize("task", [{"model": "logistic"}, {"epochs": 2}, {"data": "digits(limit=100)"}])
+def test_the_default_study_of_another_task_has_no_fixed_target(task):
+    for cell in find(task=task).cells():
+        assert task.items() <= cell.task.items()
+        assert "target_accuracy" not in cell.task
+        cell.make()[0].check()
+
+
+def test_the_default_study_asks_for_no_native_engine_where_there_is_none(monkeypatch):
+    monkeypatch.setattr(presets.library, "load", lambda: None)
+    assert all(cell.plan.get("engine") != "native" for cell in presets.default().cells())
 
 
 @pytest.mark.parametrize("workers", [2, 3])
@@ -140,7 +162,8 @@ def test_scaling_is_strong_and_weak():
 
 
 def test_the_curves_of_learning_are_recorded():
-    assert {presets.default().evaluate, presets.quick().evaluate, presets.compare().evaluate} == {"epoch"}
+    assert {presets.quick().evaluate, presets.compare().evaluate} == {"epoch"}
+    assert presets.default(task={"data": "digits"}).evaluate == 8
 
 
 def test_the_presets_are_in_the_catalogue():

@@ -202,7 +202,8 @@ def study(args: argparse.Namespace) -> Answer:
     from manyhands import studies
 
     task = _given(args, *options.STUDY_TASK)
-    settings = {**_given(args, "workers", "repeats", "quick", "simulate", "cluster", "budget_s"), "task": task}
+    names = ("workers", "repeats", "quick", "simulate", "cluster", "budget_s", "data_dir")
+    settings = {**_given(args, *names), "task": task}
     if "dry_run" in args:
         return _dry_run(args, settings)
     if "again" in args and "out" not in args:
@@ -210,7 +211,7 @@ def study(args: argparse.Namespace) -> Answer:
             "--again needs --out: it repeats the runs of an earlier study. Name that study's folder, --out DIR."
         )
     console = None if "no_progress" in args else Console(stderr=True)
-    run = {"predict": "no_predict" not in args, **_given(args, "out", "data_dir", "again", "trace")}
+    run = {"predict": "no_predict" not in args, **_given(args, "out", "again", "trace")}
     result = studies.run(args.name, console=console, spent_s=time.monotonic() - began, **settings, **run)
     return Answer(result.as_dict(), result.lines, result.exit_code)
 

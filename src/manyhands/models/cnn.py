@@ -40,11 +40,13 @@ class ChannelsLast(nn.Module):
         return images.contiguous(memory_format=torch.channels_last)
 
 
-def cnn(inputs: tuple[int, ...], classes: int, *, channels_last: bool = True) -> nn.Sequential:
+def cnn(
+    inputs: tuple[int, ...], classes: int, *, channels_last: bool = True, batch_norm: bool = False
+) -> nn.Sequential:
     """A small convolutional network, ``(n, channels, height, width) → (n, classes)``; 28,938 parameters on MNIST.
 
     Takes images of at least 4×4 pixels; each pooling halves the sides, rounding down. Returns a plain `nn.Sequential`,
-    which can be split between any two layers.
+    which can be split between any two layers. ``batch_norm`` adds batch normalisation after each pooling.
     """
     shape = sample_shape("cnn", inputs)
     if len(shape) != 3 or min(shape[1:]) < 4:
@@ -58,9 +60,11 @@ def cnn(inputs: tuple[int, ...], classes: int, *, channels_last: bool = True) ->
         "conv1": nn.Conv2d(channels, 16, 5, padding=2),
         "relu1": nn.ReLU(),
         "pool1": nn.MaxPool2d(2),
+        **({"norm1": nn.BatchNorm2d(16)} if batch_norm else {}),
         "conv2": nn.Conv2d(16, 32, 5, padding=2),
         "relu2": nn.ReLU(),
         "pool2": nn.MaxPool2d(2),
+        **({"norm2": nn.BatchNorm2d(32)} if batch_norm else {}),
         "flatten": nn.Flatten(),
         "output": nn.Linear(32 * (height // 4) * (width // 4), whole("model cnn: classes", classes)),
     }

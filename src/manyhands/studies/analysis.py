@@ -1,6 +1,6 @@
 """The types of an analysis: sentences, verdicts on claims, tables and charts.
 
-`general`, `compare`, `compression` and `xin_ma` compute them, each by a pure function
+`general`, `speedup`, `compare`, `compression` and `xin_ma` compute them, each by a pure function
 ``analyse(study, rows, lines)``; `report` draws them.
 """
 
@@ -95,3 +95,5 @@ class Analysis:
     notes: tuple[str, ...] = ()  # further findings, in full
     tables: tuple[Listing, ...] = ()
     left_out: str = ""  # what did not fit into the study's budget
+    brief: tuple[str, ...] = ()  # if given, all that a terminal shows below the tables
+    plan_names: tuple[str, ...] = ()  # if given, charts take their colours by these names instead of by strategy

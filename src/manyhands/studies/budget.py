@@ -17,19 +17,24 @@ import statistics
 import time
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
+from typing import Literal
 
 from manyhands.studies.grid import Cell, Study
 from manyhands.studies.grouping import all_but, group_by
 from manyhands.studies.rows import Row
 from manyhands.studies.words import counted
 
-#: The budget of every short form, and of the default study, which promises three minutes.
-QUICK_S, DEFAULT_S = 60, 170
+#: The budget of every short form, and of the default study.
+QUICK_S, DEFAULT_S = 60, 90
 LEAST = 2
+#: Work beside the runs.
+Extra = Literal["prediction", "retry"]
 #: A run may take this many times as long as expected and still end in time.
 MARGIN = 1.5
-#: The share of the time so far that predictions and second attempts may take.
-EXTRAS = 0.25
+#: Predictions may take this share of the budget.
+MAX_PREDICTION_SHARE = 1 / 3
+#: Second attempts may take this share of the time so far.
+MAX_RETRY_SHARE = 0.1
 #: Until the first runs are done, they also need this much time left: a first prediction took 20 s on busy cores.
 FIRST_EXTRA_S = 40
 
@@ -103,7 +108,7 @@ class Budget:
         self._clock, self._began = clock, clock()
         self._end = math.inf if seconds is None else self._began + seconds
         self._took: list[tuple[Cell, float]] = []
-        self._extras_s = 0.0
+        self._extras_s = {"prediction": 0.0, "retry": 0.0}
 
     def runs(self, remaining: Sequence[tuple[int, Cell]]) -> Iterator[tuple[int, Cell]]:
         """Those of the (repeat, cell) that fit. A run is timed until the next one is asked for."""
@@ -127,9 +132,9 @@ class Budget:
                     yield from self._timed(queue.pop(0))
 
     def _timed(self, run: tuple[int, Cell]) -> Iterator[tuple[int, Cell]]:
-        began = self._clock() - self._extras_s
+        began = self._clock() - sum(self._extras_s.values())
         yield run
-        self._took.append((run[1], self._clock() - self._extras_s - began))
+        self._took.append((run[1], self._clock() - sum(self._extras_s.values()) - began))
 
     def _fits(self, cell: Cell, end_s: float) -> bool:
         return len(self._took) < LEAST or self._clock() + MARGIN * self.expected_s(cell) <= end_s
@@ -143,19 +148,23 @@ class Budget:
         ]
         return statistics.median(recent or [0.0])
 
-    def allows_extra(self, run_s: float) -> bool:
+    def allows_extra(self, kind: Extra, run_s: float) -> bool:
         """Whether there is time for a prediction or a second attempt, beside a run of ``run_s``."""
         now = self._clock()
-        in_share = self._extras_s <= EXTRAS * (now - self._began)
+        limit_s = (
+            MAX_RETRY_SHARE * (now - self._began)
+            if kind == "retry"
+            else MAX_PREDICTION_SHARE * (self._end - self._began)
+        )
         needed_s = max(3 * MARGIN * run_s, FIRST_EXTRA_S if len(self._took) < LEAST else 0)
-        return math.isinf(self._end) or (in_share and now + needed_s < self._end)
+        return math.isinf(self._end) or (self._extras_s[kind] <= limit_s and now + needed_s < self._end)
 
     @contextlib.contextmanager
-    def extra(self) -> Iterator[None]:
+    def extra(self, kind: Extra) -> Iterator[None]:
         """Count the time as a prediction's or a second attempt's, not as the run's."""
         began = self._clock()
         yield
-        self._extras_s += self._clock() - began
+        self._extras_s[kind] += self._clock() - began
 
     def deadline(self, cell: Cell) -> Deadline | None:
         """When the cell's next run has used half of the time that is left, or the time with which it fitted if that is

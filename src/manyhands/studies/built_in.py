@@ -20,6 +20,7 @@ analyses = Catalogue(
     "analysis",
     {
         "general": "manyhands.studies.general:analyse",
+        "speedup": "manyhands.studies.speedup:analyse",
         "compare": "manyhands.studies.compare:analyse",
         "compression": "manyhands.studies.compression.report:analyse",
         "xin-ma": "manyhands.studies.xin_ma.report:analyse",

@@ -15,7 +15,7 @@ from manyhands.studies.advice import Advice, Judged, advise, command
 from manyhands.studies.analysis import Analysis, Chart, Listing, Point, Series
 from manyhands.studies.cell_summary import Line
 from manyhands.studies.charts import MOST_BARS, left_out, titled
-from manyhands.studies.contenders import ALIKE, WIDE, Run, contenders, mean_of, ratio, useless
+from manyhands.studies.contenders import ALIKE, WIDE, Run, contenders, geometric_mean, ratio, useless
 from manyhands.studies.curves import scale_of
 from manyhands.studies.fits import Estimate
 from manyhands.studies.grid import Study
@@ -293,8 +293,8 @@ def _table_row(judged: Judged, advice: Advice) -> tuple[str, ...]:
         in_ms(plan.step_s),
         " + ".join(map(in_ms, dataclasses.astuple(plan.parts_s))),
         _interval(plan.speed_over(alone.plan), unit="×") if alone and not plan.oversubscribed else NONE,
-        _interval(_geometric_mean(judged.samples), "{:,.0f}".format) if judged.reached else "not reached",
-        _interval(_geometric_mean(judged.quiet_seconds), seconds) if timed else NONE,
+        _interval(geometric_mean(judged.samples), "{:,.0f}".format) if judged.reached else "not reached",
+        _interval(geometric_mean(judged.quiet_seconds), seconds) if timed else NONE,
         _interval(judged.gain, unit="×"),
         in_bytes(plan.sent_B_per_step),
         in_bytes(plan.peak_memory_B),
@@ -317,12 +317,6 @@ def _remark(judged: Judged, advice: Advice) -> str:
     return ", ".join(remark for remark, applies in remarks.items() if applies)
 
 
-def _geometric_mean(values: Mapping[Run, float]) -> Estimate | None:
-    """The geometric mean of times or counts; values of 0 are left out."""
-    logs = {run: math.log(value) for run, value in values.items() if value > 0}
-    return mean_of(logs).map(math.exp) if logs else None
-
-
 def _interval(estimate: Estimate | None, text: Callable[[float], str] = "{:,.2f}".format, unit: str = "") -> str:
     if estimate is None:
         return NONE
@@ -333,7 +327,7 @@ def _interval(estimate: Estimate | None, text: Callable[[float], str] = "{:,.2f}
 
 
 def _mean(values: Mapping[Run, float]) -> float:
-    mean = _geometric_mean(values)
+    mean = geometric_mean(values)
     return mean.value if mean is not None else statistics.fmean(values.values())
 
 
@@ -346,7 +340,7 @@ def time_to_target(advice: Advice) -> tuple[Chart, ...]:
     if target is None:
         return ()
     timed = [candidate for candidate in advice.judged if not candidate.plan.oversubscribed]
-    means = [(j, mean) for j in timed if j.reached and (mean := _geometric_mean(j.quiet_seconds))]
+    means = [(j, mean) for j in timed if j.reached and (mean := geometric_mean(j.quiet_seconds))]
     shown = sorted(means, key=lambda pair: pair[1].value)
     if not shown:
         return ()

@@ -18,7 +18,7 @@ from manyhands.studies.cell_summary import Line, median_fields, quiet
 from manyhands.studies.fits import Estimate
 from manyhands.studies.fits.estimate import student_mean
 from manyhands.studies.grid import PER_WORKER
-from manyhands.studies.grouping import all_but, by_key, group_by, varying_keys
+from manyhands.studies.grouping import by_key, group_by, varying_keys
 from manyhands.studies.rows import Row
 from manyhands.studies.scales import ACCURACY, Scale, final
 from manyhands.studies.words import counted
@@ -181,7 +181,7 @@ def contenders(lines: Sequence[Line], rows: Iterable[Row]) -> tuple[Contender, .
     by_cell = group_by(sorted(trained, key=lambda row: row.repeat), lambda row: row.cell)
     measured = [line for line in lines if line.measured is not None and line.cell.id in by_cell]
     joined = []
-    for group in group_by(measured, plan_of).values():
+    for group in group_by(measured, lambda line: line.cell.plan_key).values():
         runs = {(_seed(line), row.repeat): row for line in group for row in by_cell[line.cell.id]}
         joined.append(Contender(tuple(group), runs))
     return _with_names(joined)
@@ -190,11 +190,6 @@ def contenders(lines: Sequence[Line], rows: Iterable[Row]) -> tuple[Contender, .
 def _seed(line: Line) -> int:
     seed = line.cell.task.get("seed", 0)
     return seed if isinstance(seed, int) else 0
-
-
-def plan_of(line: Line) -> tuple[str, str]:
-    """What all lines of a contender share: task and plan without the seed."""
-    return all_but(line.cell.task, "seed"), all_but(line.cell.plan)
 
 
 def by_task(plans: Iterable[Contender]) -> dict[str, list[Contender]]:
@@ -319,6 +314,12 @@ def mean_of(values: Mapping[Run, float], *, plans: int = 1) -> Estimate:
     """
     seeds = by_seed(values)
     return student_mean(list(seeds.values() if len(seeds) >= SEEDS else values.values()), 1 - 0.025 / max(plans, 1))
+
+
+def geometric_mean(values: Mapping[Run, float]) -> Estimate | None:
+    """Return the geometric mean of times or counts with its interval; values of 0 are left out."""
+    logs = {run: math.log(value) for run, value in values.items() if value > 0}
+    return mean_of(logs).map(math.exp) if logs else None
 
 
 def by_seed(values: Mapping[Run, float]) -> dict[int, float]:

@@ -34,7 +34,7 @@ twice counts once. A grid also takes
 and ``[study]`` also takes
 
     evaluate = "end"                        # when to evaluate: end (default), epoch, never, or a number of steps
-    analysis = "general"                    # the report: general (default), compare, compression or xin-ma
+    analysis = "general"                    # the report: general (default), speedup, compare, compression, xin-ma
     keep = "rows"                           # do not keep the runs' folders (runs/, a checkpoint each); default: runs
     cluster = "ethernet_1g"                 # where to simulate: a name or a file; default: as many nodes like this
                                             # machine as needed, over 10 Gbit/s Ethernet
@@ -115,6 +115,11 @@ class Cell:
         parts = [*kind, *(str(self.plan[k]) for k in ("strategy", "workers", "transport") if k in self.plan)]
         words = re.sub(r"[^A-Za-z0-9_]+", "-", "-".join(parts)).strip("-")[:60]
         return f"{words or 'cell'}-{hashlib.sha256(text.encode()).hexdigest()[:8]}"
+
+    @functools.cached_property
+    def plan_key(self) -> str:
+        """An id that cells share if they differ only in the seed."""
+        return dataclasses.replace(self, task={k: v for k, v in self.task.items() if k != "seed"}).id
 
     @property
     def strategy(self) -> str:

@@ -26,15 +26,20 @@ def find(
     workers: int | None = None,
     quick: bool = False,
     task: Mapping[str, Value] | None = None,
+    data_dir: str | os.PathLike[str] | None = None,
 ) -> Study:
     """The study of that name or in that TOML file; default: the default study.
 
     ``workers``: the largest number of workers. ``quick``: the short form of a built-in study. ``task`` replaces the
-    study's own, key by key, even where a grid varies it.
+    study's own, key by key, even where a grid varies it. ``data_dir``: where a built-in study may find its data.
     """
     if workers is not None and not is_whole(workers, 1):
         raise BadInput(f"workers={workers!r}: the largest number of workers must be a whole number from 1.")
-    study = _load("default" if name_or_file is None else name_or_file, workers, quick=quick, task=task or {})
+    asked = "default" if name_or_file is None else name_or_file
+    if isinstance(asked, str) and asked in studies:
+        study = _preset(asked, workers, quick=quick, context={"task": task or {}, "data_dir": data_dir})
+    else:
+        study = _load(asked, workers, quick=quick)
     if not task:
         return study
     changeable = CHANGEABLE.get(study.analysis)
@@ -53,11 +58,7 @@ def find(
     return dataclasses.replace(study, task=overridden(study.task, task), grids=tuple(grids))
 
 
-def _load(
-    asked: str | os.PathLike[str] | Study, workers: int | None, *, quick: bool, task: Mapping[str, Value]
-) -> Study:
-    if isinstance(asked, str) and asked in studies:
-        return _preset(asked, workers, quick=quick, task=task)
+def _load(asked: str | os.PathLike[str] | Study, workers: int | None, *, quick: bool) -> Study:
     if quick:
         name = f"study {asked.name}" if isinstance(asked, Study) else os.fspath(asked)
         raise BadInput(f"quick with {name}: only built-in studies have a short form, e.g. default (--quick).")
@@ -75,13 +76,13 @@ def _load(
     return _at_most(parse(text, name=path.stem, where=asked), workers)
 
 
-def _preset(name: str, workers: int | None, *, quick: bool, task: Mapping[str, Value]) -> Study:
-    """A built-in study; if it has a parameter ``task``, it takes the user's changes into account."""
+def _preset(name: str, workers: int | None, *, quick: bool, context: Mapping[str, object]) -> Study:
+    """Build a built-in study, passing it the entries of ``context`` for which it has a parameter."""
     preset = studies.load(name)
     parameters = inspect.signature(preset).parameters
     if quick and "quick" not in parameters:
         raise BadInput(f"study {name} has no short form. Leave out quick (--quick).")
-    arguments = ({"quick": True} if quick else {}) | ({"task": task} if "task" in parameters else {})
+    arguments = ({"quick": True} if quick else {}) | {k: v for k, v in context.items() if k in parameters}
     study = preset(workers, **arguments)
     assert isinstance(study, Study)
     return dataclasses.replace(study, budget_s=QUICK_S, limit_s=None) if quick else study

@@ -1,7 +1,8 @@
 """A study's cells with every ``auto`` decided for this machine, and the predicted time of their steps.
 
-Each cell that trains is predicted once, before its first run, by the model of `verbs.predict` and a fresh measurement:
-a shared machine may have had another speed hours ago. If that fails, the reason is stored and the study continues.
+Each plan that trains is predicted once for all its seeds, before its first run, by the model of `verbs.predict` and a
+fresh measurement: a shared machine may have had another speed hours ago. If that fails, the reason is stored and the
+study continues.
 """
 
 from __future__ import annotations
@@ -64,12 +65,24 @@ def names(cells: Sequence[Planned]) -> dict[str, str]:
     """The name of each cell for progress and estimates, by cell id: its plan, and what else varies in its grid."""
     grids = group_by(cells, lambda plan: plan.cell.grids[:1])
     varying = {name: _varying(grid) for name, grid in grids.items()}
-    return {plan.cell.id: _name(plan, varying[name]) for name, grid in grids.items() for plan in grid}
+    labels = plan_labels([plan.cell for plan in cells])
+    return {
+        plan.cell.id: _name(plan, varying[name], labels.get(plan.cell.plan_key))
+        for name, grid in grids.items()
+        for plan in grid
+    }
 
 
-def _name(planned_cell: Planned, varying: Sequence[str]) -> str:
+def plan_labels(cells: Sequence[Cell]) -> dict[str, str]:
+    """Return the grids' names by `Cell.plan_key` if every plan has a named grid to itself, else nothing."""
+    labels = {cell.plan_key: cell.grids[0] if cell.grids else "" for cell in cells if cell.measure == "train"}
+    return labels if all(labels.values()) and len(set(labels.values())) == len(labels) > 1 else {}
+
+
+def _name(planned_cell: Planned, varying: Sequence[str], label: str | None) -> str:
     cell, plan = planned_cell.cell, planned_cell.plan
-    parts = [cell_name(cell, plan.workers, plan.threads, plan.transport) if plan else cell_name(cell, None, None, None)]
+    placement = (plan.workers, plan.threads, plan.transport) if plan else (None, None, None)
+    parts = [label or cell_name(cell, *placement)]
     named_factors = ALWAYS_NAMED if plan else ALWAYS_NAMED[:1]
     values = {factor: cell.value(factor) for factor in varying if factor not in named_factors}
     parts += [f"{factor.partition('.')[2]}={value}" for factor, value in values.items() if value is not None]
@@ -81,27 +94,23 @@ def _varying(cells: Sequence[Planned]) -> list[str]:
     return [factor for factor in factors if len({plan.cell.value(factor) for plan in cells}) > 1]
 
 
-def predict_all(
-    cells: Iterable[Planned], before: Iterable[Row], *, data_dir: str | os.PathLike[str] | None = None
-) -> dict[str, dict[str, Any]]:
-    """For each cell, the fields of `Row` with its prediction on this machine; an earlier row's is reused."""
-    predictions: dict[str, dict[str, Any]] = {
-        row.cell: {"predicted_step_s": row.predicted_step_s, "prediction_error": row.prediction_error}
-        for row in before
+def stored_predictions(cells: Iterable[Cell], rows: Iterable[Row]) -> dict[str, dict[str, Any]]:
+    """Return the prediction fields of the rows of these cells that have one, by `Cell.plan_key`."""
+    keys = {cell.id: cell.plan_key for cell in cells}
+    return {
+        keys[row.cell]: {"predicted_step_s": row.predicted_step_s, "prediction_error": row.prediction_error}
+        for row in rows
         if row.predicted_step_s is not None
     }
-    for plan in cells:
-        if plan.cell.id in predictions:
-            continue
-        try:
-            guess = verbs.predict(*plan.decided(), compute="measured", fresh=True, data_dir=data_dir)
-            predictions[plan.cell.id] = {
-                "predicted_step_s": guess.summary.step_s.median,
-                "prediction_error": guess.error,
-            }
-        except Exception as e:
-            predictions[plan.cell.id] = {"unpredicted": str(e) or type(e).__name__}
-    return predictions
+
+
+def predict_step(planned: Planned, *, data_dir: str | os.PathLike[str] | None = None) -> dict[str, Any]:
+    """Predict a cell's step on this machine; return the fields of `Row` that hold the result, or the reason."""
+    try:
+        guess = verbs.predict(*planned.decided(), compute="measured", memory=False, fresh=True, data_dir=data_dir)
+    except Exception as e:
+        return {"unpredicted": str(e) or type(e).__name__}
+    return {"predicted_step_s": guess.step_s, "prediction_error": guess.error}
 
 
 def prediction_sentences(lines: Sequence[Line]) -> tuple[str, ...]:

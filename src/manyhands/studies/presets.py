@@ -3,18 +3,38 @@
 from __future__ import annotations
 
 import itertools
+import os
 from collections.abc import Mapping
+from dataclasses import dataclass
+from pathlib import Path
 
 from manyhands.communication import futex
 from manyhands.consistency import strategies
+from manyhands.data import mnist
 from manyhands.errors import ManyhandsError
+from manyhands.operators import library
 from manyhands.studies.budget import DEFAULT_S
+from manyhands.studies.contenders import SEEDS
 from manyhands.studies.grid import PER_WORKER, Grid, Study, Value, overridden
 
 Factors = dict[str, tuple[Value, ...]]
 
 #: How often `compare` evaluates each run, so that the time to a target is known.
 LOOKS = 10
+#: More workers would leave each fewer than 8 samples of the default study's batch.
+MAX_DEFAULT_WORKERS = 8
+
+
+@dataclass(frozen=True)
+class Recipe:
+    """The default study's target on a data set, the steps between evaluations, and the seeds that fit its budget."""
+
+    accuracy: float
+    evaluate_every: int  # a multiple of the period of `local`, as an evaluation averages the replicas
+    seeds: int
+
+
+RECIPES = {"mnist": Recipe(0.97, evaluate_every=32, seeds=3), "digits": Recipe(0.95, evaluate_every=8, seeds=7)}
 
 
 def worker_counts(most: int) -> tuple[int, ...]:
@@ -31,38 +51,63 @@ def _workers(most: int | None) -> tuple[int, ...]:
     return worker_counts(most or max(futex.cores(), 2))
 
 
-def default(most: int | None = None, *, quick: bool = False) -> Study:
-    """One network under every strategy on 2 … cores workers, beside one process and the threads and gloo transports.
+def default(
+    most: int | None = None,
+    *,
+    quick: bool = False,
+    task: Mapping[str, Value] | None = None,
+    data_dir: str | os.PathLike[str] | None = None,
+) -> Study:
+    """How much faster than PyTorch a network trains on this machine, and with which plan.
 
-    The convolutional network of the 2018 slides trains for two epochs on 4,000 images of MNIST. This suffices for some
-    93 % accuracy and for steps long enough to profit from parallelism, and is short enough for three rounds (of fewer
-    plans if slower). One process runs with one thread and with all cores, which is what a user has without this
-    library. The learning rate of plain SGD suits all strategies: with momentum 0.9 at 0.05, which suits lock-step,
-    `asynchronous` and `downpour` learn nothing. ``quick``: one epoch on 1,000 images, and one round.
+    A small convolutional network trains to 97 % accuracy on MNIST if that is available, else to 95 % on the embedded
+    digits. The baseline is eager PyTorch in one process on all cores; the other plans use the native engine, one for
+    each family of parallelism. Every plan runs once per seed, so intervals also cover the chance in when a run reaches
+    the target. If ``task`` changes more than seed, target or the choice between these data sets, runs have their full
+    length and the target is what the baseline reaches. ``quick``: one seed.
     """
-    cores, workers = futex.cores(), _few(_workers(most))
-    images, epochs = (1000, 1) if quick else (4000, 2)
-    many = tuple(count for count in workers if count > 1)
-    grids = [Grid(_one_process((1, cores) if cores > 1 else (1,)))]
-    if many:
-        grids.append(Grid({"plan.strategy": COMPARED, "plan.workers": many}))
-        transports = ("threads", "gloo")
-        grids.append(Grid({"plan.strategy": ("synchronous",), "plan.transport": transports, "plan.workers": many}))
+    changes = dict(task or {})
+    data = changes.pop("data", "auto")
+    if data == "auto":
+        data = "mnist" if mnist.at_hand(None if data_dir is None else Path(data_dir)) else "digits"
+    # Without batch normalisation the network ends within a point of 95 % on the digits, and some runs miss it.
+    table: dict[str, Value] = {"model": "cnn(batch_norm=True)", "data": data, "optimizer": "adam(lr=0.005)"}
+    table = overridden(table | {"batch_size": 64, "steps": 600}, changes)
+    recipe = RECIPES.get(str(data)) if changes.keys() <= {"seed", "target_accuracy"} else None
+    if recipe is not None:
+        table.setdefault("target_accuracy", recipe.accuracy)
+    seeds = tuple(range(1 if quick else recipe.seeds if recipe else SEEDS))
+    plans = _default_plans(most or min(max(futex.cores(), 2), MAX_DEFAULT_WORKERS), own_model="model" in changes)
     return Study(
         "default",
-        task={
-            "model": "cnn",
-            "data": f"auto(limit={images})",
-            "optimizer": "sgd(lr=0.15)",
-            "batch_size": 100,
-            "epochs": epochs,
-        },
+        task=table,
         plan={"threads": 1},
-        grids=tuple(grids),
-        repeats=1 if quick else 3,
+        grids=tuple(
+            Grid({**{f"plan.{key}": (value,) for key, value in plan.items()}, "task.seed": seeds}, name)
+            for name, plan in plans.items()
+        ),
+        repeats=1,
         budget_s=DEFAULT_S,
-        evaluate="epoch",
+        evaluate=recipe.evaluate_every if recipe else _when_to_evaluate(table, table.get("batch_size")),
+        analysis="speedup",
     )
+
+
+def _default_plans(workers: int, *, own_model: bool) -> dict[str, dict[str, Value]]:
+    """Return the default study's plans by name, the baseline first."""
+    plans: dict[str, dict[str, Value]] = {
+        "one process (PyTorch)": {"workers": 1, "threads": futex.cores(), "engine": "eager"},
+        "one worker": {"workers": 1},
+    }
+    if workers == 1:
+        return plans
+    for strategy in ("synchronous", "local(every=8)", "asynchronous", "gossip"):
+        plans[strategy] = {"strategy": strategy, "workers": workers}
+    plans["int8 gradients"] = {"workers": workers, "compress": "int8"}
+    plans["pipeline"] = {"workers": 2, "mesh": "pipeline=2", "micro_batches": 2}
+    if library.load() is not None and not own_model:  # auto is eager for a partitioned model
+        plans["pipeline"]["engine"] = "native"
+    return plans
 
 
 def _one_process(threads: tuple[int, ...]) -> Factors:

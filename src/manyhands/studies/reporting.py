@@ -66,7 +66,10 @@ class StudyResult:
     @property
     def tables(self) -> tuple[Table, ...]:
         """The analysis's own tables, or the table of all cells if it has none."""
-        return tuple(listed(listing) for listing in self.analysis.tables) or (self.drawn,)
+        own = [listed(listing) for listing in self.analysis.tables]
+        if self.analysis.brief:
+            own = [dataclasses.replace(shown, remarks=()) for shown in own]
+        return tuple(own) or (self.drawn,)
 
     @property
     def table(self) -> str:
@@ -95,7 +98,8 @@ class StudyResult:
                 console.print(Text(f"{shown.title}, {text}" if shown.title else text), soft_wrap=True)
             else:
                 shown.show(console)
-        for sentence in ("", *self._remarks(), "", f"Report: {self.report}"):
+        gap = () if self.analysis.brief else ("",)
+        for sentence in ("", *self._remarks(), *gap, f"Report: {self.report}"):
             console.print(Text(sentence), soft_wrap=not console.is_terminal)
 
     def lines(self) -> list[str]:
@@ -123,10 +127,14 @@ class StudyResult:
         }
 
     def _remarks(self) -> list[str]:
+        if self.analysis.brief:
+            return list(self.analysis.brief)
+        engines = sorted({line.engine for line in self.summary if line.engine})
+        computed_by = [f"Engine: {', '.join(engines)}."] if engines else []
         recommended = [f"Recommended: {self.analysis.command}"] if self.analysis.command else []
         skipped = self.analysis.left_out
         missing = [skipped, f"To continue: {command(self.folder, self.data_dir)}"] if skipped else []
-        return [*self.findings, *self.verdicts, *missing, *recommended]
+        return [*self.findings, *self.verdicts, *computed_by, *missing, *recommended]
 
 
 def result_of(study: Study, folder: Path, rows: Iterable[Row]) -> StudyResult:
@@ -162,7 +170,8 @@ def write_page(result: StudyResult) -> None:
     """Write ``report.html`` and the figures, each file atomically."""
     from manyhands.studies.report import html  # imports matplotlib, which is slow
 
-    figures = html.figures(result.analysis.charts, [line.strategy for line in result.summary])
+    names = result.analysis.plan_names or [line.strategy for line in result.summary]
+    figures = html.figures(result.analysis.charts, names)
     page = html.page(
         result.study,
         result.rows,

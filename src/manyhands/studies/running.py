@@ -31,7 +31,7 @@ from manyhands.studies.grid import Cell, Study, Value
 from manyhands.studies.grouping import by_key
 from manyhands.studies.lookup import find
 from manyhands.studies.machine_noise import Calibration, watched_cores
-from manyhands.studies.planned import Planned, decide, names, predict_all
+from manyhands.studies.planned import Planned, decide, names, predict_step, stored_predictions
 from manyhands.studies.reporting import StudyResult, command, report_s, result_of, write_page
 from manyhands.studies.rows import Row, Rows, finished
 from manyhands.studies.single_run import Runner
@@ -68,7 +68,7 @@ def run(
         result = manyhands.studies.run("default", out="studies-out/first")
         result.table, result.findings, result.report
 
-    - ``name_or_file``: a built-in study, a TOML file or a `Study`; default: the small default study.
+    - ``name_or_file``: a built-in study, a TOML file or a `Study`; default: the study ``default``.
     - ``out``: the folder. If it has rows, the study continues: finished runs are not repeated.
     - ``again``: run everything again; a new row replaces the old one unless it failed.
     - ``workers``: the largest number of workers.
@@ -94,6 +94,7 @@ def run(
         simulate=simulate,
         cluster=cluster,
         budget_s=budget_s,
+        data_dir=data_dir,
     )
     if trace and study.keep != "runs":
         raise BadInput(
@@ -139,9 +140,10 @@ def asked(
     simulate: str | None = None,
     cluster: str | os.PathLike[str] | None = None,
     budget_s: float | None = None,
+    data_dir: str | os.PathLike[str] | None = None,
 ) -> Study:
     """The study that `run` would run with these arguments."""
-    study = find(name_or_file, workers=workers, quick=quick, task=task)
+    study = find(name_or_file, workers=workers, quick=quick, task=task, data_dir=data_dir)
     if budget_s is not None:
         if not is_positive(budget_s):
             raise BadInput(f"budget_s={budget_s!r}: it must be a positive number of seconds. E.g. --budget 300.")
@@ -201,7 +203,7 @@ def _measure(rows: Rows, runner: Runner, *, again: bool, console: Console | None
     remaining = [(repeat, cell) for repeat, cell in runs if (cell.id, repeat) not in done]
     if not remaining:
         return
-    predicted = predict_all((), before) if predicts else {}
+    predicted = stored_predictions(cells, before) if predicts else {}
     data_before = by_key((_data_name(row), row.measurement.data) for row in before if row.measurement)
     quickest = f"calibration loop on {watched_cores()} cores of {processor()}, s"
     calibration = Calibration(quickest_s=rows.recall(quickest))
@@ -219,16 +221,16 @@ def _measure(rows: Rows, runner: Runner, *, again: bool, console: Console | None
                     command(rows.folder, runner.data_dir),
                 )
                 break
-            run_name = f"{plan_names[cell.id]}, repeat {repeat}"
+            run_name = plan_names[cell.id] + (f", repeat {repeat}" if cell.repeats > 1 else "")
             progress.starts(run_name)
-            if predicts and cell.measure == "train" and cell.timed and cell.id not in predicted:
-                predicted |= _predicted(decided[cell.id], runner, budget)
+            if predicts and cell.measure == "train" and cell.timed and cell.plan_key not in predicted:
+                predicted[cell.plan_key] = _predict_within_budget(decided[cell.id], runner, budget)
             try:
                 row = runner.run(decided[cell.id], repeat, calibration, budget)
             except OutOfTime:
                 log.warning("%s was stopped: it took too much of the study's budget.", run_name)
                 continue
-            row = dataclasses.replace(row, **predicted.get(cell.id, {}))
+            row = dataclasses.replace(row, **predicted.get(cell.plan_key, {}))
             _check_data(row, data_before.get(_data_name(row), ()), rows.folder)
             rows.add(row)
             rows.remember(quickest, calibration.quickest_s)
@@ -237,11 +239,11 @@ def _measure(rows: Rows, runner: Runner, *, again: bool, console: Console | None
                 log.warning("%s %s, and its earlier measurement is kept: %s", run_name, row.status, row.reason)
 
 
-def _predicted(planned: Planned, runner: Runner, budget: Budget) -> dict[str, dict[str, Any]]:
-    if not budget.allows_extra(budget.expected_s(planned.cell)):
-        return {planned.cell.id: {"unpredicted": "the study's budget had no time for it"}}
-    with budget.extra():
-        return predict_all([planned], (), data_dir=runner.data_dir)
+def _predict_within_budget(planned: Planned, runner: Runner, budget: Budget) -> dict[str, Any]:
+    if not budget.allows_extra("prediction", budget.expected_s(planned.cell)):
+        return {"unpredicted": "the study's budget had no time for it"}
+    with budget.extra("prediction"):
+        return predict_step(planned, data_dir=runner.data_dir)
 
 
 def _data_name(row: Row) -> str:

@@ -11,7 +11,7 @@ from manyhands.errors import BadInput
 from manyhands.plan import strategy_from
 from manyhands.studies import headlines
 from manyhands.studies.cell_summary import Line
-from manyhands.studies.contenders import ALIKE, NOISY, Contender, Ratio, by_task, plan_of, useless
+from manyhands.studies.contenders import ALIKE, NOISY, Contender, Ratio, by_task, useless
 from manyhands.studies.curves import no_worse, tested
 from manyhands.studies.grouping import by_key, group_by
 from manyhands.studies.scales import ACCURACY, name_of, result_in_words, signed, value_text
@@ -41,7 +41,7 @@ def learning(lines: Sequence[Line]) -> list[str]:
     scale = next((line.scale for line in lines if line.scale), None)
     if scale is None:
         return ["It is not known what was learned: no run was evaluated."] if any(x.measured for x in lines) else []
-    compared = list(group_by(filter(_results, lines), plan_of).values())  # each plan's lines, one for each seed
+    compared = list(group_by(filter(_results, lines), lambda line: line.cell.plan_key).values())  # a line per seed
     if less := [plan for plan in compared if _learns_less(*plan)]:
         worst = max(less, key=lambda plan: _shortfall(*plan))
         return [
@@ -54,7 +54,7 @@ def learning(lines: Sequence[Line]) -> list[str]:
     ends = f"{name_of(scale)} at the end is " + (low if low == high else f"{low} to {high}")
     if not compared:
         return [f"The {ends}; there is no single worker to compare with."]
-    if others := len({plan_of(line) for line in lines if line.result is not None}) - len(compared):
+    if others := len({line.cell.plan_key for line in lines if line.result is not None}) - len(compared):
         return [f"The {ends}; for {counted(others, 'plan')} there is no single worker to compare with."]
     return [f"Every plan learns as much as one worker: the {ends}." if len(compared) > 1 else f"The {ends}."]
 
@@ -107,7 +107,7 @@ def trust(lines: Sequence[Line]) -> list[str]:
 
 
 def _repeats(done: Sequence[Line]) -> str:
-    plans = by_key((plan_of(line), line.repeats) for line in done)  # the runs of each seed
+    plans = by_key((line.cell.plan_key, line.repeats) for line in done)  # the runs of each seed
     seeds = [len(runs) for runs in plans.values()]
     if max(seeds) == min(seeds):
         often = _often([n_runs for runs in plans.values() for n_runs in runs])

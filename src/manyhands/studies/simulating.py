@@ -63,7 +63,7 @@ def counts(text: str) -> tuple[int, ...]:
 
 def extended(study: Study, workers: str, cluster: str = "") -> Study:
     """The study with simulated cells for ``workers``, which replace any that it had."""
-    if study.analysis != "general":
+    if study.analysis not in ("general", "speedup"):
         raise BadInput(
             f"simulate={workers!r} for study {study.name}: its analysis {study.analysis} cannot show simulated plans. "
             "Use scaling, or a study of your own."
@@ -73,8 +73,10 @@ def extended(study: Study, workers: str, cluster: str = "") -> Study:
     measured = [grid for grid in study.grids or (Grid(),) if grid.measure != "simulate"]
     added: dict[str, Grid] = {}
     for grid in measured:
-        if grid.measure == "train":
+        if grid.measure == "train" and "plan.mesh" not in grid.factors:  # a mesh fixes the number of workers
             factors: dict[str, tuple[Value, ...]] = {k: v for k, v in grid.factors.items() if k not in _PLACES}
+            if "task.seed" in factors:  # sizes do not depend on it
+                factors["task.seed"] = factors["task.seed"][:1]
             if "transport" in study.plan:
                 factors["plan.transport"] = ("auto",)
             simulated = Grid({**factors, "plan.workers": worker_counts}, grid.name, 1, "simulate", timed=False)
@@ -145,7 +147,7 @@ class Simulator:
             compute_s *= time_here(share).compute_s / time_here(base_batch).compute_s
         cluster = cluster_of(self._study.cluster)
         simulation = verbs.simulate(
-            task,
+            dataclasses.replace(task, target_accuracy=None),  # only the step is used, and sizes have no accuracy
             plan,
             cluster,
             compute_s=compute_s,

@@ -110,10 +110,10 @@ class Runner:
         run_folder = RunFolder(self.folder, f"{planned.cell.id}-{repeat}") if self.study.keep == "runs" else None
         out = run_folder.begin() if run_folder else None
         first = once(out) if planned.cell.timed else self.train(planned, repeat, out)
-        if not first.noisy or not budget.allows_extra(first.seconds):
+        if not first.noisy or not budget.allows_extra("retry", first.seconds):
             return first
         attempts = [first]
-        with budget.extra(), contextlib.suppress(OutOfTime):
+        with budget.extra("retry"), contextlib.suppress(OutOfTime):
             attempts.append(once(run_folder.again() if run_folder else None))
         done = [row for row in attempts if row.status == "done"]
         better = min(done, key=_disturbance)

@@ -16,7 +16,7 @@ from manyhands.studies.scales import LOSS
 from manyhands.studies.words import NONE, counted, in_bytes, in_ms, or_none, percent
 
 _SHOWN = ("plan.strategy", "plan.workers", "plan.transport")  # factors that always have a column
-_WORDS = ("strategy", "transport", "remark")  # columns of words, besides the first
+_WORDS = ("strategy", "transport", "engine", "remark")  # columns of words, besides the first
 #: Columns that a narrow terminal leaves out, in this order; also for the table of `compare`.
 _DISPENSABLE = (
     "compute + communicate + wait + update + fetch, ms",
@@ -62,7 +62,14 @@ class Table:
             return "  ".join(cells).rstrip()
 
         title = [self.title, ""] if self.title else []
-        return "\n".join([*title, joined(self.head), *(joined(row) for row in self.body), "", *self.remarks])
+        return "\n".join(
+            [
+                *title,
+                joined(self.head),
+                *(joined(row) for row in self.body),
+                *(("", *self.remarks) if self.remarks else ()),
+            ]
+        )
 
     def show(self, console: Console) -> None:
         """Print the table: drawn on a terminal, else as plain text (to a file or a pipe)."""
@@ -79,7 +86,8 @@ class Table:
             rich_table.add_row(*(Text(row[i]) for i in shown))
         console.print(rich_table)
         hidden = [title for i, title in enumerate(self.head) if i not in shown]
-        for remark in ("", *self.remarks, *([f"A wider terminal also shows {', '.join(hidden)}."] if hidden else [])):
+        remarks = (*self.remarks, *([f"A wider terminal also shows {', '.join(hidden)}."] if hidden else []))
+        for remark in ("", *remarks) if remarks else ():
             console.print(Text(remark, style="dim"))
 
     def _fitting(self, width: int) -> list[int]:

@@ -1,0 +1,120 @@
+"""The default study's answer: from made-up rows whose right values are known, and from real runs."""
+
+import dataclasses
+import re
+
+import pytest
+
+from manyhands import studies
+from manyhands.communication import futex
+from manyhands.operators import library
+from manyhands.studies import presets, reporting
+from tests.studies.made import row
+
+BASELINE = "one process (PyTorch)"
+
+
+@pytest.fixture(autouse=True)
+def two_cores(monkeypatch):
+    monkeypatch.setattr(futex, "cores", lambda: 2)
+
+
+def make_result(folder, times_s, *, seeds=3, engine="native", change=lambda name, seed: {}):
+    """Each run passes 95 % halfway between two evaluations, at ``times_s[name]`` (1 s otherwise; None: never)."""
+    study = presets.default(task={"data": "digits"})
+    rows = []
+    for cell in study.cells():
+        name, seed = cell.grids[0], cell.task["seed"]
+        time_s = times_s.get(name, 1.0)
+        if seed >= seeds or time_s == "left out":
+            continue
+        time_s = time_s[seed] if isinstance(time_s, list) else time_s
+        curve = [(0.5, 0.5), (1.5, 0.6)] if time_s is None else [(0.5 * time_s, 0.94), (1.5 * time_s, 0.96)]
+        history = [
+            {"step": 8 * i, "samples": 512 * i, "train_s": x, "test_accuracy": y} for i, (x, y) in enumerate(curve, 1)
+        ]
+        fields = {"history": history, "threads": cell.plan["threads"], "cores": 2, "predicted_step_s": 0.012}
+        fields["engine"] = "eager" if name == BASELINE else engine
+        rows.append(dataclasses.replace(row(cell), **fields | change(name, seed)))
+    return reporting.result_of(study, folder, rows)
+
+
+def get_column(result, title):
+    (table,) = result.analysis.tables
+    return {cells[0]: cells[table.head.index(title)] for cells in table.body}
+
+
+def test_headline_is_the_time_to_the_target_against_the_baseline(tmp_path):
+    # The ratios are 4/1.1, 4 and 4.4; Student's t for three is 4.303, so the ends are 4 · 1.1^(∓4.303/√3).
+    result = make_result(tmp_path, {BASELINE: 2.0, "gossip": [0.55, 0.5, 0.5 / 1.1]})
+    assert result.findings[0] == "Fastest: gossip reaches 95.0 % accuracy 4.0× [3.2 … 5.1] as fast as PyTorch."
+    assert get_column(result, "time")["gossip"] == "500 ms"
+    assert get_column(result, "speed-up")["pipeline"] == "2.0× [2.0 … 2.0]"
+    assert "--strategy gossip --workers 2" in result.analysis.command
+
+
+def test_first_figure_is_accuracy_over_time_of_each_median_run(tmp_path):
+    chart = make_result(tmp_path, {"gossip": [4.0, 1.0, 2.0]}).analysis.charts[0]
+    curves = {series.name: [(p.x, p.y) for p in series.points] for series in chart.series}
+    assert len(curves) == 9
+    assert curves["gossip"] == [(1.0, 94.0), (3.0, 96.0)]
+    assert curves["target"] == [(0.0, 95.0), (3.0, 95.0)]
+
+
+def test_plan_that_misses_the_target_once_has_no_speedup(tmp_path):
+    result = make_result(tmp_path, {BASELINE: 2.0, "gossip": [0.1, None, 0.1], "pipeline": 0.5})
+    assert result.findings[0].startswith("Fastest: pipeline ")
+    assert (get_column(result, "time")["gossip"], get_column(result, "speed-up")["gossip"]) == ("missed in 1", "–")
+
+
+def test_baseline_that_misses_the_target_gives_no_speedup(tmp_path):
+    result = make_result(tmp_path, {BASELINE: None})
+    assert result.findings[0] == f"No speed-up can be given: {BASELINE} did not reach 95.0 % accuracy in every run."
+    assert not result.analysis.command
+
+
+def test_slower_plans_are_not_recommended(tmp_path):
+    result = make_result(tmp_path, {BASELINE: 0.5})
+    assert result.findings[0].startswith("No plan is faster: ")
+    assert not result.analysis.command
+
+
+def test_disturbed_baseline_makes_no_headline(tmp_path):
+    result = make_result(tmp_path, {BASELINE: 30.0}, change=lambda name, _: {"noisy": name == BASELINE})
+    assert result.findings[0] == "No speed-up can be given: other work on the machine disturbed the runs."
+    assert get_column(result, "speed-up")["gossip"] == "30.0× [disturbed]"
+
+
+@pytest.mark.parametrize(
+    ("options", "caveat"),
+    [
+        ({}, None),
+        ({"seeds": 1}, None),
+        ({"engine": "eager"}, "No plan ran on the native engine"),
+        ({"times_s": {"gossip": "left out"}}, "1 of 8 plans did not run"),
+        ({"engine": "eager", "change": lambda _, seed: {"noisy": seed == 0}}, "disturbed 8 of 24 runs"),
+    ],
+)
+def test_terminal_output_fits_100_columns_with_five_lines_below_the_table(options, caveat, tmp_path):
+    result = make_result(tmp_path.relative_to(tmp_path), **{"times_s": {BASELINE: [12.0, 13.0, 15.0]}} | options)
+    lines = result.lines()
+    below = lines[3 + len(result.analysis.tables[0].body) :]
+    assert max(map(len, lines)) <= 100
+    assert len(below) <= 5
+    assert below[-1] == "Report: report.html"
+    assert caveat in "".join(below) if caveat else len(below) == 3
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+def test_every_plan_of_the_default_study_learns_natively_and_is_predicted(tmp_path):
+    study = dataclasses.replace(presets.default(task={"data": "digits"}, quick=True), budget_s=None)
+    result = studies.run(study, out=tmp_path, simulate="4..4")
+    trained = [row for row in result.rows if row.measure == "train"]
+    assert [row.engine for row in trained] == ["eager", *["native" if library.load() else "eager"] * 7]
+    assert all(row.status == "done" for row in result.rows)
+    assert all(row.measurement.test_accuracy >= 0.95 for row in trained)
+    assert all(row.predicted_step_s > 0 for row in trained)
+    page = result.report.read_text()
+    assert re.findall(r'<figure id="figure-([a-z-]+)', page)[0] == "accuracy-over-time"
+    assert "cannot be fitted" not in page
