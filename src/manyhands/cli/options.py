@@ -341,7 +341,8 @@ def _placement_options(group: argparse._ArgumentGroup) -> None:
     _option(group, "--transport", "T", transport)
     _option(group, "--device", "D", "auto, cpu or cuda (default: auto)")
     _option(group, "--allocator", "A", "tuned, or plain for glibc's malloc as it is (default: tuned)")
-    _option(group, "--engine", "E", "what computes gradients: auto, eager, native, compiled, graph (default: auto)")
+    engines = "eager, native, compiled, graph, or auto: native where a rule expects a gain, else eager"
+    _option(group, "--engine", "E", f"what computes gradients: {engines} (default: auto)")
 
 
 def _study(parser: Parser) -> None:

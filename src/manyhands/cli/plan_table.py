@@ -20,6 +20,7 @@ def lines(task: Task, outline: Outline) -> list[str]:
     """The plan, the notes, the table, and a pipeline's schedule."""
     plan = outline.plan
     text = [f"{described(task.model)} by {plan.strategy} on {plan.mesh}, {plan.workers} workers, {plan.transport}"]
+    text.append(f"  engine: {plan.engine}")
     text += [f"  {note}" for note in outline.notes]
     text += align([_HEAD, *map(_row, outline.parts[:SHOWN])], indent="  ")
     if len(outline.parts) > SHOWN:

@@ -64,7 +64,7 @@ def trained(task: Task, result: Result) -> list[str]:
         ("length", f"{_length(run)}; this run took {seconds(run.wall_s)}"),
         *_step(run),
         ("sent", f"{size(run.sent_B_per_step)} a step by each worker"),
-        *_engine(result),
+        ("engine", _describe_engine(result)),
         *_compression(run),
         *_waiting(run),
         *_staleness(run),
@@ -90,6 +90,7 @@ def predicted(task: Task, result: Prediction) -> list[str]:
         ("samples per second", f"{run.samples_per_s:,.0f}"),
         ("the run", f"{_length(run)}, in {seconds(run.wall_s)}"),
         ("sent", f"{size(run.sent_B_per_step)} a step by worker 0{levels}"),
+        ("engine", result.plan.engine),
         *_staleness(run),
     ]
     if result.memory is not None:
@@ -204,16 +205,12 @@ def _best(result: Result) -> Rows:
     return [("best", f"{result.best.name} {result.best.value:.4g} at step {result.best.step:,}{where}")]
 
 
-def _engine(result: Result) -> Rows:
-    """Which engine computed the gradients, and why, unless it was plain PyTorch."""
-    from manyhands.costs.engine_choice import CHOSEN
-    from manyhands.plan.engines import EAGER
+def _describe_engine(result: Result) -> str:
+    """Name the engine that computed the gradients, and what the machine lacks for a faster one."""
+    from manyhands.costs.engine_choice import NO_LIBRARY
 
-    if result.plan.engine == EAGER:
-        return []
-    taken = f"{CHOSEN} takes "
-    why = (note.removeprefix(taken) for note in result.notes if note.startswith(taken))
-    return [("engine", next(why, result.plan.engine))]
+    reasons = (note.removeprefix("engine=auto uses ") for note in result.notes if note.startswith(NO_LIBRARY))
+    return next(reasons, result.plan.engine)
 
 
 def _compression(run: Measurement) -> Rows:

@@ -88,6 +88,8 @@ class Measurement:
     skipped_steps: int = 0
     #: The most bytes of tensors that a worker had on its GPU, without CUDA's context and torch's cache; None: no GPU.
     peak_gpu_memory_B: int | None = None
+    #: The engine that computed the gradients; None in summaries that were written without it.
+    engine: str | None = None
 
     def as_dict(self) -> dict[str, Any]:
         """Plain values only, ready for JSON."""

@@ -11,5 +11,5 @@ measuring      `measure(crew, job)`, by which workers measure anything here
 profile        measures a worker's own step for a moment; `exchanges`, `visits` and `lone_stage` measure parts of it
 operations     lists what a step computes and moves, without running it; `specification` prices that by a data sheet
 
-`compressor_choice` and `engine_choice` decide ``compress=auto`` and ``engine=auto`` by trying the candidates.
+`compressor_choice` decides ``compress=auto`` by trying the candidates, `engine_choice` ``engine=auto`` by a rule.
 """

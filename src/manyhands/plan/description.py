@@ -59,8 +59,8 @@ class Plan:
     threads        per worker; 0 means cores / workers
     allocator      ``tuned`` keeps freed memory in the process, ``plain`` leaves glibc's malloc as it is
     timeout_s      the deadline of every wait for another worker
-    engine         how each worker computes its gradients (`manyhands.engines`): ``eager`` is plain torch, ``auto`` the
-                   fastest in a short trial on the model
+    engine         how each worker computes its gradients (`manyhands.engines`): ``eager`` is plain torch, ``auto`` is
+                   ``native`` where the model's sizes and the threads promise a gain
     fetchers       processes that fetch and join samples for each worker while it computes: 0 fetches within the step,
                    ``auto`` starts some where fetching takes long
     shares         how workers divide a batch: ``equal``, proportions such as ``"2,1"``, or ``auto``, by their speed as

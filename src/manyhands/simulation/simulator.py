@@ -243,6 +243,7 @@ def summed_up(
         workers=plan.workers,
         transport=SIMULATED,
         device=plan.device,
+        engine=plan.engine,
         parameters=parameters,
         global_batch=task.batch_size,
         steps=outcome.steps,

@@ -180,6 +180,7 @@ def summarized(run: Run, measured: dict[str, Any], accuracy: float | None) -> di
         workers=run.comm.size,
         transport=run.comm.transport,
         device=run.plan.device,
+        engine=run.plan.engine,
         parameters=run.parameters,
         global_batch=task.batch_size,
         steps=cursor.step,

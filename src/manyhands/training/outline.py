@@ -71,6 +71,7 @@ class Outline:
         """Plain values, ready for JSON."""
         return {
             "plan": self.plan.as_table(),
+            "engine": self.plan.engine,
             "notes": list(self.notes),
             "workers": [part.as_dict() for part in self.parts],
             "bubble": self.bubble,

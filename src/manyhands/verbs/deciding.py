@@ -236,7 +236,7 @@ def with_engine(
     resumed: Path | None = None,
     comm: Communicator | None = None,
 ) -> Resolved:
-    """Decide ``engine=auto`` by a short trial on a copy of ``model`` (`costs.engine_choice`); noted if it is not eager.
+    """Decide ``engine=auto`` by the rule of `costs.engine_choice`.
 
     An engine that was requested is only checked. With ``comm``, the first rank decides for all (collective). A run that
     is resumed keeps its engine.
@@ -285,11 +285,11 @@ def chosen_before(folder: Path | None, name: str, kind: type, default: Any = Non
 
 
 def log_notes(notes: Sequence[str]) -> None:
-    """Log notes for the user: the engine that a trial chose as information, all others as warnings."""
-    from manyhands.costs.engine_choice import CHOSEN
+    """Log notes for the user: a missing native library as information, all others as warnings."""
+    from manyhands.costs.engine_choice import NO_LIBRARY
 
     for note in notes:
-        log.log(logging.INFO if note.startswith(CHOSEN) else logging.WARNING, "%s", note)
+        log.log(logging.INFO if note.startswith(NO_LIBRARY) else logging.WARNING, "%s", note)
 
 
 def priced_machine(cluster: Cluster | str | os.PathLike[str] | None) -> tuple[Cluster, bool, tuple[str, ...]]:

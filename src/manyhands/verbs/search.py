@@ -27,7 +27,7 @@ from manyhands.training.workers import fork_server
 from manyhands.training.workers.interruption import Terminated
 from manyhands.verbs.borrowing import borrowing
 from manyhands.verbs.building import built, with_its_batches
-from manyhands.verbs.deciding import facts, priced_machine, with_engine
+from manyhands.verbs.deciding import facts, priced_machine
 from manyhands.verbs.fetchers import with_fetchers
 from manyhands.verbs.judging import judged, with_best
 
@@ -192,9 +192,11 @@ def _announcing(work: Iterable[None], answer: Callable[[], Ranking], tell: Calla
 
 def _decider(given: Given, notes: list[str], *, by_runs: bool, runs: bool) -> Callable[[Plan], Resolved]:
     """A function that decides a plan as `train` would; ``by_runs``: but for its engine. ``runs``: it may be run."""
+    from manyhands.costs.engine_choice import choose, count_pass_samples
+
     task = given.task
     facts_for = functools.cache(lambda nodes: facts(task, nodes=nodes))
-    engine_of_threads: dict[int, str] = {}
+    engines: dict[tuple[int, int], str] = {}  # by threads and samples, since each choice calls the model
 
     def decide(asked: Plan) -> Resolved:
         resolved = resolve(asked, facts_for(None if given.here else given.cluster.nodes_for(asked.workers or 1)))
@@ -202,12 +204,13 @@ def _decider(given: Given, notes: list[str], *, by_runs: bool, runs: bool) -> Ca
             resolved = with_fetchers(resolved, task, given.splits)
         if by_runs or resolved.plan.engine != AUTO:
             return resolved
-        threads = resolved.plan.threads
-        if threads not in engine_of_threads:  # a trial for each share of the batch would take longer than the search
-            trial = with_engine(task, resolved, given.model, given.splits)
-            engine_of_threads[threads] = trial.plan.engine
-            notes.extend(trial.notes[len(resolved.notes) :])
-        return dataclasses.replace(resolved, plan=dataclasses.replace(resolved.plan, engine=engine_of_threads[threads]))
+        key = resolved.plan.threads, count_pass_samples(task, resolved.plan, given.splits)
+        if key not in engines:
+            choice = choose(task, resolved.plan, given.model, given.splits)
+            engines[key] = choice.engine
+            if choice.note and choice.note not in notes:
+                notes.append(choice.note)
+        return dataclasses.replace(resolved, plan=dataclasses.replace(resolved.plan, engine=engines[key]))
 
     return decide
 

@@ -1,7 +1,7 @@
 """Start the server that worker processes are forked from, before they are needed.
 
 Importing torch takes two seconds. If the server starts early, it does so on another core, while its launcher imports
-torch itself, loads the data and tries engines.
+torch itself, loads the data and chooses the engine.
 """
 
 from __future__ import annotations
