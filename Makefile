@@ -3,9 +3,11 @@
 
 PYTHON ?= python3
 BIN := .venv/bin
+INSTALL := $(BIN)/python -m pip install --quiet --disable-pip-version-check -c constraints.txt
+CPU_TORCH := https://download.pytorch.org/whl/cpu
 SOURCES := src tests benchmarks docs validation hatch_build.py
 
-# Real data lying beside the clone is used; otherwise the library downloads or takes its embedded digits.
+# Real data lying beside the clone is used; otherwise the library takes its embedded digits.
 ifneq ($(wildcard ../shared/data),)
 export MANYHANDS_DATA ?= $(abspath ../shared/data)
 endif
@@ -29,8 +31,8 @@ test test-all test-lowest: export PYTHONDONTWRITEBYTECODE :=
 help: ## this list
 	@sed -n 's/^\([a-z-]*\):.*## /\1\t/p' $(MAKEFILE_LIST) | expand -t 12
 
-study: native ## the small default study of this machine; prints where its report lies
-	$(BIN)/manyhands study $(ARGS)
+study: native ## how much faster than PyTorch a network trains here, and with which plan
+	@$(BIN)/manyhands study $(ARGS)
 
 test: lint native ## every check, and every test but the slow ones
 	$(BIN)/pytest -m "not slow" $(SIDE_BY_SIDE) $(ARGS)
@@ -55,14 +57,14 @@ format: .venv/.stamp ## rewrite the source as the formatter wants it
 	$(BIN)/ruff check --fix $(SOURCES)
 
 # Installing compiles it, too. Without a compiler this says so, and torch computes.
-native: .venv/.stamp ## compile the native library if its source is newer
+native: .venv/.library ## compile the native library if its source is newer
 	@$(BIN)/python src/manyhands/operators/native/build.py
 
 docs: .venv/.docs ## the manual as a site: open site/index.html
 	@NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs build --quiet --strict
 	@echo "site/index.html"
 
-bench: native ## every benchmark of benchmarks/, one after the other
+bench: .venv/.stamp native ## every benchmark of benchmarks/, one after the other
 	@set -e; for file in $(filter-out benchmarks/gpu.py,$(sort $(wildcard benchmarks/[!_]*.py))); do echo "== $$file"; $(BIN)/python "$$file" $(ARGS); done
 
 # Without a device the benchmark says so, and nothing else runs. ARGS go to the benchmark.
@@ -72,15 +74,24 @@ gpu: .venv/.stamp ## on a CUDA device: tests, open questions and benchmarks, int
 	@$(BIN)/python benchmarks/gpu.py $(ARGS)
 
 # Of a machine that does nothing else; two hours. Published tables lie in the folder MANYHANDS_MEASURED.
-validate: native ## predictions against what was measured here and published
+validate: .venv/.stamp native ## predictions against what was measured here and published
 	$(BIN)/manyhands calibrate
 	@set -e; for part in trials search scale measured operators memory asynchronous published costs; do echo "== $$part"; $(BIN)/python -m validation.$$part $(ARGS); done
 
-# The second line serves systems whose Python comes without ensurepip.
-.venv/.stamp: pyproject.toml constraints.txt
+# The library alone. The venv's second form serves systems whose Python comes without ensurepip.
+# PyPI's torch brings gigabytes of CUDA packages, so a machine without NVIDIA's driver takes the CPU build, unless pip
+# is configured with a source of its own.
+.venv/.library: pyproject.toml constraints.txt
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "Python 3.11 or newer is needed, this is " + sys.version.split()[0] + "; name another one: make PYTHON=python3.12")'
+	@echo "Installing manyhands into .venv and compiling its native engine. This takes a few minutes, once."
 	@test -x $(BIN)/pip || $(PYTHON) -m venv .venv || { $(PYTHON) -m venv --clear --without-pip .venv && $(PYTHON) -m pip --python .venv install --quiet pip; }
-	$(BIN)/python -m pip install --quiet --disable-pip-version-check -c constraints.txt -e ".[dev,mpi,tensorboard]"
+	@command -v nvidia-smi >/dev/null || $(BIN)/python -m pip config list | grep -qE 'index|find-links' \
+		|| $(INSTALL) --retries 1 --index-url $(CPU_TORCH) --no-deps torch || echo "Taking torch from PyPI instead."
+	@$(INSTALL) -e .
+	@touch $@
+
+.venv/.stamp: .venv/.library
+	$(INSTALL) -e ".[dev,mpi,tensorboard]"
 	@touch $@
 
 $(LOWEST)/.stamp: pyproject.toml constraints.txt tests/systems/lowest.py
@@ -91,13 +102,13 @@ $(LOWEST)/.stamp: pyproject.toml constraints.txt tests/systems/lowest.py
 	@touch $@
 
 .venv/.trainers: .venv/.stamp
-	$(BIN)/python -m pip install --quiet --disable-pip-version-check -c constraints.txt -e ".[lightning,transformers,ray]"
+	$(INSTALL) -e ".[lightning,transformers,ray]"
 	@touch $@
 
 .venv/.triton: .venv/.stamp
-	$(BIN)/python -m pip install --quiet --disable-pip-version-check -c constraints.txt -e ".[triton]"
+	$(INSTALL) -e ".[triton]"
 	@touch $@
 
 .venv/.docs: .venv/.stamp
-	@$(BIN)/python -m pip install --quiet --disable-pip-version-check -c constraints.txt -e ".[docs]"
+	@$(INSTALL) -e ".[docs]"
 	@touch $@

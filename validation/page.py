@@ -9,15 +9,16 @@ PAGE = Path(__file__).parent.parent / "docs" / "results.md"
 
 
 def write(figures: Mapping[str, tuple[str, bool]]) -> None:
-    """By claim, which is the first cell of a row: the figure for the second, and whether it reaches the target.
+    """Put each claim's value into the row that begins with the claim.
 
-    The machine stands beside the tables and is not changed.
+    Whether a value is within the command's own bound is not written. The machine, which stands beside the tables, is
+    not changed.
     """
     lines = PAGE.read_text(encoding="utf-8").splitlines()
-    for claim, (figure, reached) in figures.items():
+    for claim, (figure, _) in figures.items():
         i = row_of(claim, lines)
         first, _, *others = lines[i].split(" | ")
-        lines[i] = " | ".join((first, figure if reached else f"{figure} **missed**", *others))
+        lines[i] = " | ".join((first, figure, *others))
     PAGE.write_text("\n".join(lines) + "\n", encoding="utf-8")
 
 

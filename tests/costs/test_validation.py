@@ -207,11 +207,11 @@ def test_the_page_has_a_row_for_every_figure_that_a_command_writes():
     assert len({page.row_of(claim, lines) for claim in CLAIMS}) == len(CLAIMS)
 
 
-def test_a_command_puts_its_figures_into_the_page_and_says_what_misses_the_target(tmp_path, monkeypatch):
+def test_a_command_puts_its_figures_into_the_page(tmp_path, monkeypatch):
     path = tmp_path / "results.md"
-    path.write_text("| claim | figure | target |\n|---|---|---|\n| a | 1 s | 2 s |\n| b | 1 s **missed** | 0.5 s |\n")
+    path.write_text("| claim | value | command |\n|---|---|---|\n| a | 1 s | `x` |\n| b | 1 s | `y` |\n")
     monkeypatch.setattr(page, "PAGE", path)
     page.write(costs.figures([("a", 3.0, "2 s"), ("b", 0.25, "0.5 s")]))
-    assert path.read_text().splitlines()[2:] == ["| a | 3.00 s **missed** | 2 s |", "| b | 0.25 s | 0.5 s |"]
+    assert path.read_text().splitlines()[2:] == ["| a | 3.00 s | `x` |", "| b | 0.25 s | `y` |"]
     with pytest.raises(ValueError, match="0 rows that begin with 'c'"):
         page.write({"c": ("1", True)})

@@ -110,7 +110,7 @@ def predict_step(planned: Planned, *, data_dir: str | os.PathLike[str] | None = 
         guess = verbs.predict(*planned.decided(), compute="measured", memory=False, fresh=True, data_dir=data_dir)
     except Exception as e:
         return {"unpredicted": str(e) or type(e).__name__}
-    return {"predicted_step_s": guess.step_s, "prediction_error": guess.error}
+    return {"predicted_step_s": guess.summary.step_s.median, "prediction_error": guess.error}
 
 
 def prediction_sentences(lines: Sequence[Line]) -> tuple[str, ...]:

@@ -221,7 +221,7 @@ def _measure(rows: Rows, runner: Runner, *, again: bool, console: Console | None
                     command(rows.folder, runner.data_dir),
                 )
                 break
-            run_name = plan_names[cell.id] + (f", repeat {repeat}" if cell.repeats > 1 else "")
+            run_name = f"{plan_names[cell.id]}, repeat {repeat}"
             progress.starts(run_name)
             if predicts and cell.measure == "train" and cell.timed and cell.plan_key not in predicted:
                 predicted[cell.plan_key] = _predict_within_budget(decided[cell.id], runner, budget)
