@@ -105,8 +105,10 @@ def _default_plans(workers: int, *, own_model: bool) -> dict[str, dict[str, Valu
         plans[strategy] = {"strategy": strategy, "workers": workers}
     plans["int8 gradients"] = {"workers": workers, "compress": "int8"}
     plans["pipeline"] = {"workers": 2, "mesh": "pipeline=2", "micro_batches": 2}
-    if library.load() is not None and not own_model:  # auto is eager for a partitioned model
-        plans["pipeline"]["engine"] = "native"
+    if not own_model:
+        plans["pipeline"]["pipeline"] = "one_f_one_b(cut='conv2')"  # automatic stages are timed, and so may vary
+        if library.load() is not None:  # auto is eager for a partitioned model
+            plans["pipeline"]["engine"] = "native"
     return plans
 
 
