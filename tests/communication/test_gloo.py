@@ -90,6 +90,14 @@ def test_it_listens_on_loopback_only_and_makes_no_default_group(tmp_path):
     assert not (tmp_path / "meet").exists()
 
 
+def test_the_last_reference_removes_the_file_however_many_ranks_have_finished(tmp_path):
+    """Torch counts finished ranks and references in two steps, so a removal that needs both counts is a race."""
+    with pytest.raises(DeadlineExceeded):
+        GlooCommunicator.join_file(tmp_path / "meet", 0, 2, timeout_s=0.05)
+    gc.collect()
+    assert not (tmp_path / "meet").exists()
+
+
 def join_user(path: str, rank: int, size: int) -> None:
     dist.init_process_group("gloo", store=dist.FileStore(path, size), rank=rank, world_size=size)
     for _ in range(2):  # and again after closing

@@ -101,7 +101,11 @@ class TorchCommunicator(ExternalCommunicator):
                 "because its folder does not exist. Create the folder; the first rank creates the file."
             )
         device = cls._place(rank)
-        store = dist.FileStore(os.fspath(path), size)
+        # A store's destructor counts itself as finished, then drops its reference, and removes the file if that was the
+        # last reference and the first count had reached the number given here. The two steps are not atomic: with
+        # ``size``, a rank that finishes early but drops its reference last leaves the file behind. With 1, the
+        # references alone decide; every rank holds one before any rank is connected.
+        store = dist.FileStore(os.fspath(path), 1)
         store.set_timeout(timedelta(seconds=timeout_s))
         return cls(store, rank, size, timeout_s=timeout_s, one_host=True, device=device)
 
