@@ -5,10 +5,13 @@
     task = mh.Task(model="perceptron(hidden=50)", data="digits", optimizer="sgd(lr=0.1)", batch_size=100, epochs=3)
     result = mh.train(task, mh.Plan(strategy=mh.Synchronous(), workers=2))
 
-Importing this package sets nothing, starts nothing and does not import torch: names are looked up on first use.
+Importing this package starts nothing and does not import torch: names are looked up on first use. It only installs the
+import hook that keeps old import paths working.
 """
 
 from typing import TYPE_CHECKING, Any
+
+from manyhands._internal import moved as _moved
 
 if TYPE_CHECKING:
     from manyhands import operators as operators
@@ -32,6 +35,8 @@ if TYPE_CHECKING:
     from manyhands.verbs.train import train as train
 
     __version__: str
+
+_moved.MovedFinder(_moved.MOVED).install()
 
 _WHERE = {
     "Task": "manyhands.task",

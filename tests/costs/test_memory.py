@@ -136,9 +136,10 @@ def test_what_does_not_fit_is_told_with_what_would() -> None:
     problem = fits(memory, small, 2)
     assert problem is not None
     assert "too much" in problem.rule
-    cured = would_fit(task, decided, small, lambda *other: footprint(*other, model, splits, **known))  # type: ignore[arg-type]
+    cured = would_fit(task, decided, model, splits, small, **known)  # type: ignore[arg-type]
     assert cured is not None
     assert "batch_size=512" in cured.cure
+    assert would_fit(task, decided, model, splits, small, 0.0, **known) is None  # type: ignore[arg-type]
 
 
 def test_a_hole_is_too_small_for_its_like_until_the_threads_cache_is_full() -> None:

@@ -10,8 +10,7 @@ from manyhands.contract.buffer import OWN_STREAM, Buffer, Kept, buffers_of, load
 from manyhands.contract.measurement import Measurement, Spread, StepParts
 from manyhands.contract.replica import BUCKET_B, Batch, Piece, Ready, Replica, StateSlice
 from manyhands.contract.strategy import Exchange, Parameters, Partners, Setting, Strategy, Traffic, Worker
-from manyhands.contract.tensors import carried, is_finite, put_down
-from manyhands.data.dataset import rows_between as rows_of
+from manyhands.contract.tensors import carried, is_finite, put_down, rows_of
 
 __all__ = [
     "BUCKET_B",

@@ -1,4 +1,4 @@
-"""How tensors of any dtype are sent, and whether their numbers are finite.
+"""How tensors of any dtype are sent and sliced, and whether their numbers are finite.
 
 Floating point is sent as it is, complex numbers as pairs, and the rest as int64.
 """
@@ -6,10 +6,12 @@ Floating point is sent as it is, complex numbers as pairs, and the rest as int64
 from __future__ import annotations
 
 import math
+from typing import Any
 
 import torch
 from torch import Tensor
 
+from manyhands.data.dataset import rows_between
 from manyhands.errors import BadInput
 
 #: What every transport sends unchanged.
@@ -43,6 +45,17 @@ def carried(x: Tensor, name: str = "a buffer") -> Tensor:
 def put_down(x: Tensor, like: Tensor) -> Tensor:
     """The result of `carried` back in the dtype and shape of ``like``."""
     return torch.view_as_complex(x) if like.is_complex() else x.to(like.dtype).view(like.shape)
+
+
+def rows_of(
+    tree: Any, lo: int | None = None, hi: int | None = None, *, first: int | None = None, last: int | None = None
+) -> Any:
+    """Return samples ``[lo, hi)`` of a pytree of tensors, as views; ``first`` and ``last`` are aliases."""
+    start = first if lo is None else lo
+    stop = last if hi is None else hi
+    if start is None or stop is None or (lo is not None and first is not None) or (hi is not None and last is not None):
+        raise TypeError("rows_of() takes each bound once: lo or first, and hi or last")
+    return rows_between(tree, start, stop)
 
 
 def is_finite(x: Tensor) -> bool:

@@ -3,10 +3,15 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
+
+from torch import nn
 
 from manyhands.cluster import Cluster
+from manyhands.costs.memory.footprint import footprint
 from manyhands.costs.memory.parts import Footprint, Memory
+from manyhands.costs.memory.process import Loaded, Process
+from manyhands.data import Splits
 from manyhands.errors import BadInput, Problem
 from manyhands.plan import Decided
 from manyhands.task import Task
@@ -40,15 +45,31 @@ def available_B(cluster: Cluster) -> float:
     return device.memory.si * cluster.devices_per_node if node.memory is None else node.memory.si
 
 
-def would_fit(task: Task, plan: Decided, cluster: Cluster, memory: Callable[[Task, Decided], Memory]) -> Problem | None:
-    """`fits` for a decided plan. The suggestion names the first changes whose ``memory`` fits, at most three."""
-    lacking = fits(memory(task, plan), cluster, plan.workers)
+def would_fit(
+    task: Task,
+    plan: Decided,
+    model: nn.Module,
+    splits: Splits,
+    cluster: Cluster,
+    margin: float = 0.1,
+    *,
+    measured: Process | None = None,
+    data: Loaded | None = None,
+    data_dir: str | None = None,
+) -> Problem | None:
+    """Apply `fits` to a decided plan's `footprint`, and suggest the first changes that would fit, at most three."""
+
+    def find_problem(task: Task, variant: Decided) -> Problem | None:
+        memory = footprint(task, variant, model, splits, data_dir=data_dir, measured=measured, data=data)
+        return fits(memory, cluster, plan.workers, margin)
+
+    lacking = find_problem(task, plan)
     if lacking is None:
         return None
     cures = []
     for change, other_task, other_plan in _smaller_alternatives(task, plan):
         try:
-            if fits(memory(other_task, other_plan), cluster, plan.workers) is None:
+            if find_problem(other_task, other_plan) is None:
                 cures.append(change)
         except BadInput:
             continue

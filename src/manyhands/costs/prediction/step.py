@@ -21,7 +21,6 @@ one rank is measured on a mirror, and its steps are repeated for all ranks in lo
 
 from __future__ import annotations
 
-import functools
 import math
 import time
 from collections.abc import Mapping
@@ -179,12 +178,11 @@ def with_memory(given: Given, prediction: Prediction, memory: Memory | None = No
     """
     began = time.perf_counter()
     plan, task, cluster = prediction.plan, given.task, given.cluster
-    of_other_plan = functools.partial(footprint, model=given.model, splits=given.splits, data_dir=given.data_dir)
     memory = memory or memory_of(given, plan)
     peak_B = memory.resident_B if cluster.device.kind == "cpu" else memory.tensors_B
     notes = prediction.notes + gpu_notes(given, plan, memory)
     if fits(memory, cluster, plan.workers) is not None:
-        problem = would_fit(task, plan, cluster, of_other_plan)
+        problem = would_fit(task, plan, given.model, given.splits, cluster, data_dir=given.data_dir)
         notes += () if problem is None else (f"out of memory: {problem}",)
     took_s = prediction.took_s + time.perf_counter() - began
     summary = replace(prediction.summary, peak_memory_B=peak_B, peak_gpu_memory_B=gpu_peak_B(given, plan, memory))

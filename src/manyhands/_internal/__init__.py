@@ -1,0 +1,1 @@
+"""Helpers without a public interface. They import nothing from the rest of the package."""

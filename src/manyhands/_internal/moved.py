@@ -1,0 +1,123 @@
+"""Keep old import paths working: the table of moved names, and the import hook that reads it.
+
+An old path gives the very same module or object as the new one, and imports it on first use.
+"""
+
+import importlib
+import importlib.util
+import sys
+from collections.abc import Mapping, Sequence
+from importlib.machinery import ModuleSpec
+from types import ModuleType
+from typing import Any
+
+#: Old path → new path, one line for each move:
+#:
+#:     "manyhands.old": "manyhands.new"                  a module, or a package with everything in it
+#:     "manyhands.old.part": "manyhands.other.part"      the longest matching path applies
+#:     "manyhands.old:name": "manyhands.new:new_name"    one name of a module
+#:
+#: A new path may move again; earlier lines then stay as they are.
+MOVED = {
+    "manyhands.modelling": "manyhands.costs",
+}
+
+
+class MovedFinder:
+    """An entry of `sys.meta_path` that redirects the old paths of a table like `MOVED`."""
+
+    def __init__(self, table: Mapping[str, str]) -> None:
+        self._modules = {old: new for old, new in table.items() if ":" not in old}
+        self._names: dict[str, dict[str, str]] = {}
+        for old in table.keys() - self._modules.keys():
+            module, _, name = old.partition(":")
+            self._names.setdefault(self.resolve(module), {})[name] = table[old]
+
+    def install(self) -> None:
+        """Redirect imports from now on."""
+        # First, because the path finder would load a second copy of a moved package's modules under their old names.
+        sys.meta_path.insert(0, self)
+        for module in self._names.keys() & sys.modules.keys():
+            self.patch(sys.modules[module])
+
+    def resolve(self, module: str) -> str:
+        """Return the current name of a module."""
+        prefixes = [old for old in self._modules if f"{module}.".startswith(f"{old}.")]
+        if not prefixes:
+            return module
+        old = max(prefixes, key=len)
+        return self.resolve(self._modules[old] + module.removeprefix(old))
+
+    def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
+        """Return the spec of a moved module, or of one that names have left; None for all others."""
+        current = self.resolve(name)
+        if current != name:
+            if importlib.util.find_spec(current) is None:
+                return None
+            return ModuleSpec(name, _AliasLoader(self, current))  # type: ignore[arg-type]
+        if name not in self._names:
+            return None
+        specs = (finder.find_spec(name, path, target) for finder in sys.meta_path if finder is not self)
+        spec = next(filter(None, specs), None)
+        if spec is not None:
+            spec.loader = _PatchingLoader(self, spec)  # type: ignore[assignment]
+        return spec
+
+    def patch(self, module: ModuleType) -> None:
+        """Make ``module`` forward the names that have left it, and protect its attributes from aliases."""
+        names = self._names.get(module.__name__, {})
+
+        class PatchedModule(ModuleType):
+            def __getattr__(self, name: str) -> Any:
+                if name not in names:
+                    raise AttributeError(f"module {self.__name__!r} has no attribute {name!r}")
+                new_module, _, new_name = names[name].partition(":")
+                return getattr(importlib.import_module(new_module), new_name)
+
+            def __setattr__(self, name: str, value: Any) -> None:
+                # Python binds an imported alias in its package, which may export a function of the same name.
+                if not (isinstance(value, ModuleType) and name in vars(self) and _has_alias(value, name)):
+                    super().__setattr__(name, value)
+
+        if type(module) is ModuleType:
+            module.__class__ = PatchedModule
+
+
+def _has_alias(module: ModuleType, last_part: str) -> bool:
+    paths = [path for path, loaded in sys.modules.copy().items() if loaded is module and path != module.__name__]
+    return any(path.endswith(f".{last_part}") for path in paths)
+
+
+class _AliasLoader:
+    """Registers the module called ``current`` under an old name."""
+
+    def __init__(self, finder: MovedFinder, current: str) -> None:
+        self._finder = finder
+        self._current = current
+
+    def create_module(self, spec: ModuleSpec) -> None:
+        return None
+
+    def exec_module(self, placeholder: ModuleType) -> None:
+        # An import returns whatever `sys.modules` holds afterwards.
+        sys.modules[placeholder.__name__] = importlib.import_module(self._current)
+        package, _, name = placeholder.__name__.rpartition(".")
+        if package and name in vars(sys.modules[package]):
+            self._finder.patch(sys.modules[package])
+
+
+class _PatchingLoader:
+    """Loads a module with its own loader, then adds the names that have left it."""
+
+    def __init__(self, finder: MovedFinder, spec: ModuleSpec) -> None:
+        self._finder = finder
+        self._spec = spec
+        self._loader: Any = spec.loader
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._loader, name)
+
+    def exec_module(self, module: ModuleType) -> None:
+        module.__loader__ = self._spec.loader = self._loader
+        self._loader.exec_module(module)
+        self._finder.patch(module)
