@@ -11,8 +11,6 @@ from manyhands.communication.compression import compressors, threshold
 from manyhands.communication.compression.compressor import compressor_from
 from manyhands.communication.compression.layout import Layout
 from manyhands.errors import NonFiniteLoss
-from manyhands.plan import strategy_from
-from manyhands.training.checkpoints import older_defaults, run_state
 from tests.consistency.small_tasks import STEPS, TASKS, best_loss
 
 #: What falls short of that. The sparsest two need more samples, and `dgc` has momentum inside, so a lower rate. Votes
@@ -94,67 +92,3 @@ def test_the_share_that_is_sent_falls_as_the_run_goes_on():
     for step, most in ((0, 12_500), (799, 1000), (10**6, 100)):
         state.numbers["step"] = step
         assert most / 20 < compressor.decode(compressor.encode(x, state), state).count_nonzero() <= most
-
-
-@pytest.mark.parametrize(
-    ("now", "then"),
-    [
-        ("local(compress=strom(threshold=0.001))", "local(compress=strom)"),
-        ("local(compress=random_k(ratio=0.01, seed=1))", "local(compress=random_k(seed=1))"),
-        ("local(compress=entropy(of=strom(threshold=0.001)))", "local(compress=entropy)"),
-        ("elastic(centre_first=False)", "elastic"),
-        ("elastic(every=2, centre_first=False)", "elastic(every=2)"),
-        ("local(compress=strom(threshold=0.0015))", "local(compress=strom(threshold=0.0015))"),
-    ],
-)
-def test_older_versions_left_their_defaults_out(now, then):
-    assert older_defaults.older_text(str(strategy_from(now))) == str(strategy_from(then))
-
-
-@pytest.mark.parametrize(
-    ("text", "changed"),
-    [
-        ("elastic(every=2, compress=strom_adaptive)", ["elastic", "strom_adaptive"]),
-        ("elastic(momentum=0.9, compress=two_bit)", ["two_bit"]),
-        ("local(compress=entropy)", ["strom"]),
-        ("local(compress=entropy(of=qsgd))", []),
-        ("local(compress=random_k(seed=1))", ["random_k"]),
-        ("local(compress=dgc(ratio=0.01))", []),
-    ],
-)
-def test_a_note_names_each_default_that_has_changed(text, changed):
-    stored = str(strategy_from(text))
-    assert [note.split()[4] for note in older_defaults.notes(stored, stored)] == changed
-
-
-@pytest.mark.parametrize("is_older", [False, True])
-def test_only_an_older_run_is_told_that_its_default_has_changed(is_older, tmp_path):
-    def train(steps, **options):
-        task = mh.Task(model="perceptron(hidden=8)", data="digits(limit=200)", steps=steps)
-        plan = mh.Plan(workers=2, transport="threads", strategy="elastic")
-        return mh.train(task, plan, progress=False, log="none", out=tmp_path, **options)
-
-    train(2)
-    if is_older:
-        (tmp_path / "plan.toml").write_text((tmp_path / "plan.toml").read_text().replace('shares = "equal"', ""))
-    assert any("elastic(centre_first=False)" in note for note in train(4, resume=True).notes) == is_older
-
-
-def test_a_checkpoint_that_left_the_older_default_out_continues_exactly_if_that_is_named(tmp_path, monkeypatch):
-    plan = mh.Plan(workers=2, transport="threads", compress="strom(threshold=0.001)")
-
-    def train(steps, **options):
-        task = mh.Task(model="perceptron(hidden=8)", data="digits(limit=200)", steps=steps)
-        return mh.train(task, plan, progress=False, log="none", **options).state
-
-    collect = run_state.collect
-
-    def as_it_was_written(*arguments, **options):
-        state = collect(*arguments, **options)
-        return state and state | {"strategy": "synchronous(update='replicated', compress='strom')"}
-
-    with monkeypatch.context() as patch:
-        patch.setattr(run_state, "collect", as_it_was_written)
-        train(3, out=tmp_path)
-    assert "threshold" not in next(tmp_path.glob("checkpoints/*3/state.json")).read_text()
-    torch.testing.assert_close(train(6, out=tmp_path, resume=True), train(6), rtol=0, atol=0)

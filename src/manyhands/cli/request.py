@@ -5,6 +5,7 @@ The file is ``--config``, or with ``--resume`` the ``plan.toml`` in the run's fo
     [task], [plan]   fields of `Task` and `Plan`; a run writes the complete plan, including what it decided itself
     [asked]          only what the user asked for in the plan; a resumed run must keep this
     [run]            how the run was evaluated, logged and saved
+    [defaults]       the value of every option that the other tables leave out (`training.checkpoints.formats`)
     [machine]        where the run was; ignored
 
 A resumed run also keeps its number of workers and its cuts, unless other workers are asked for.
@@ -44,6 +45,7 @@ def requested(args: argparse.Namespace) -> tuple[Task, Plan, dict[str, Any]]:
     from manyhands import verbs
     from manyhands.models import optimizers
     from manyhands.plan import Plan
+    from manyhands.training.checkpoints import formats
 
     given = vars(args)
     file, task, plan, run = _base(given)
@@ -55,7 +57,13 @@ def requested(args: argparse.Namespace) -> tuple[Task, Plan, dict[str, Any]]:
             plan.pop(replaced, None)
     if given.get("lr") is not None:
         task["optimizer"] = optimizers.with_lr(task.get("optimizer", Task().optimizer), given["lr"])
-    request, split = from_table(Task, task, f"[task] of {file}"), from_table(Plan, plan, f"[plan] of {file}")
+    plan_class = Plan
+    if given.get("resume") and "out" in given:
+        stored, defaults = formats.read_run(given["out"])
+        task = formats.restore_task(task, defaults)
+        plan = formats.restore_plan(plan, defaults, stored.get("plan", {}))
+        plan_class = formats.RestoredPlan
+    request, split = from_table(Task, task, f"[task] of {file}"), from_table(plan_class, plan, f"[plan] of {file}")
     per_worker = given.get("batch_per_worker")
     if per_worker is not None:
         if per_worker < 1:
@@ -91,22 +99,25 @@ def _base(given: dict[str, Any]) -> tuple[Path, dict[str, Any], dict[str, Any], 
 def _read(file: Path) -> tuple[dict[str, Any], dict[str, Any], dict[str, Any], dict[str, Any]]:
     """The ``[task]``, ``[plan]``, ``[asked]`` and ``[run]`` of a TOML file; unknown tables are refused.
 
-    Without ``[asked]`` no run wrote the file, and all of ``[plan]`` was asked for.
+    Without ``[asked]`` no run wrote the file, and all of ``[plan]`` was asked for. ``[task]`` and ``[plan]`` come with
+    the file's defaults filled in.
     """
+    from manyhands.plan.defaults import fill_defaults
+    from manyhands.training.checkpoints import formats
+
     try:
         tables = tomllib.loads(text_files.read(file))
     except tomllib.TOMLDecodeError as e:
         raise BadInput(f"{file} is not TOML: {e}.") from None
     except (OSError, ValueError) as e:
         raise BadInput(f"--config {file} cannot be read: {getattr(e, 'strerror', None) or e}.") from None
-    for name, table in tables.items():
+    tables, defaults = formats.migrate(tables, file)
+    for name in tables:
         if name not in ("task", "plan", "asked", "run", "machine"):
             raise UnknownName(f"table in {file}", name, ("task", "plan", "run"))
-        if not isinstance(table, dict):
-            raise BadInput(f"{file}: {name} is {table!r}, and must be a table of options, [{name}].")
     run = tables.get("run", {})
     for key in run:
         if key not in RUN:
             raise UnknownName(f"key in [run] of {file}", key, RUN)
-    plan = tables.get("plan", {})
-    return tables.get("task", {}), plan, tables.get("asked", plan), run
+    plan = fill_defaults(tables.get("plan", {}), defaults)
+    return formats.restore_task(tables.get("task", {}), defaults), plan, tables.get("asked", plan), run

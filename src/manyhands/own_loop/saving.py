@@ -21,7 +21,7 @@ from manyhands.data import random_state
 from manyhands.errors import BadInput
 from manyhands.own_loop.coordinator import Coordinator
 from manyhands.own_loop.roll_call import Event
-from manyhands.training.checkpoints import checkpoint, run_state
+from manyhands.training.checkpoints import checkpoint, formats, run_state
 from manyhands.training.checkpoints.same_run import check_same_model, optimizer_name
 from manyhands.training.gather import first_decides
 from manyhands.training.samples.sampler import worker_seed
@@ -92,6 +92,7 @@ def load(
     loaded = _read(coordinator, folder, missing_ok=missing_ok)
     if loaded is None:
         return {}
+    formats.check_format(loaded.state.get("format", 1), loaded.path)
     model, loop = _all_models(coordinator), loaded.state.get("loop")
     check_same_model(model.state_dict(), loaded.model, source=loaded.path)
     if loop is None:
@@ -117,6 +118,12 @@ def load(
     random_state.restore(loaded.state["ranks"][0]["generators"], device, own_process=True)
     draw_apart(coordinator, loaded.step)
     for learner, own in zip(learners, states, strict=True):
+        if comm.rank == 0 and own["workers"] == comm.size and not formats.is_same_strategy(own, learner.strategy):
+            coordinator.warn_once(
+                "strategy",
+                f"the checkpoint was written with strategy={formats.stored_strategies(own)[-1]}, and the script "
+                f"continues with {learner.strategy}. Pass the former to mh.join() to continue exactly",
+            )
         learner.worker.rebase()
         run_state.restore(own, learner.worker, learner.strategy, comm, None, device=device)
         run_state.put_hyperparameters(learner.optimizer, own["options"])

@@ -18,10 +18,12 @@ from manyhands.errors import BadInput
 from manyhands.models.several_inputs import as_it_was
 from manyhands.number_checks import is_whole
 from manyhands.plan import Decided, Plan
+from manyhands.plan.defaults import Defaults, format_defaults
 from manyhands.task import Task
 from manyhands.training import environment, trackers
 from manyhands.training.best import Best
 from manyhands.training.callbacks import check as check_callbacks
+from manyhands.training.checkpoints import formats
 from manyhands.training.checkpoints.checkpoint import CheckpointNotWritten
 from manyhands.training.preparation import signature
 from manyhands.training.run import Options
@@ -136,7 +138,12 @@ def train(
     check_best(keep_best, patience, evaluate, kept=out is not None)
     task = with_best(task, keep_best)
     folder = None if out is None else Path(out)
-    decision = Decision(task, plan or Plan(), resumed=folder if resume else None)
+    plan = plan or Plan()
+    inherited: Defaults = {}
+    restored_notes: list[str] = []
+    if resume and folder is not None:
+        task, plan, inherited, restored_notes = formats.restore_request(task, plan, folder)
+    decision = Decision(task, plan, resumed=folder if resume else None)
     started = environment.launched()
     under_launcher = started is not None and started.size > 1
     if not under_launcher:
@@ -149,6 +156,8 @@ def train(
     task, model, splits = decision.task, decision.model, decision.splits
     lone_samples.check(task, model, splits)
     decision.complete(launched=under_launcher)
+    for note in restored_notes:
+        decision.note(note)
     judged_figure = keep_best or ("test_loss" if patience else None)
     needs_figures = judged_figure is not None or task.metrics is not None or task.target_accuracy is not None
     expected = judged(task, model, splits) if needs_figures else Judged()
@@ -167,7 +176,7 @@ def train(
             **run_options,
             judge=judged_figure,
             progress=progress,
-            described="" if folder is None else _plan_file(decision, run_options),
+            described="" if folder is None else _plan_file(decision, run_options, inherited),
             data=signature(splits),
             trace=None if trace is None else os.path.abspath(trace),
             warned=bool(warning),
@@ -176,7 +185,7 @@ def train(
     log_notes(decision.notes)
     if not under_launcher:
         with holding(folder, resume, trace):
-            outcome = run_with_joins(decision, options, callbacks, lambda: _plan_file(decision, run_options))
+            outcome = run_with_joins(decision, options, callbacks, lambda: _plan_file(decision, run_options, inherited))
             return _result(decision, folder, outcome)
 
     def settle(comm: Communicator) -> Decided:
@@ -185,7 +194,7 @@ def train(
         decision.complete(comm)
         log_notes([note for note in decision.notes if note not in known_notes])
         if folder is not None:
-            options["described"] = _plan_file(decision, run_options)
+            options["described"] = _plan_file(decision, run_options, inherited)
         return decision.plan
 
     return _result(decision, folder, joined(task, decision.plan, options, settle, callbacks))
@@ -201,8 +210,8 @@ def _check_evaluation(evaluate: str | int, task: Task) -> None:
         )
 
 
-def _plan_file(decision: Decision, watched: Mapping[str, Any]) -> str:
-    """Return ``plan.toml``: the decided plan, and the options that were requested, which a resume has to keep."""
+def _plan_file(decision: Decision, watched: Mapping[str, Any], inherited: Defaults) -> str:
+    """Return ``plan.toml``: the decided plan, and the requested options and defaults, which a resume has to keep."""
     import tomli_w
 
     defaults = Plan().as_table()
@@ -213,7 +222,8 @@ def _plan_file(decision: Decision, watched: Mapping[str, Any]) -> str:
         "run": dict(watched),
         "machine": machine(),
     }
-    return tomli_w.dumps(tables)
+    left_out = format_defaults(formats.collect_defaults(tables, inherited))
+    return tomli_w.dumps({"format": formats.FORMAT, **tables, "defaults": left_out})
 
 
 def machine() -> dict[str, Any]:

@@ -5,7 +5,7 @@ checkpoint        the folder of one checkpoint: written whole, verified by its m
 run_state         what an exact resume needs beside the model, collected from all workers and restored
 whole_model       the user's model, assembled from the parts that workers hold
 same_run          refuses a checkpoint of another model, optimizer, schedule or data set
-older_defaults    what a strategy's text meant before some defaults changed
+formats           format numbers and migrations: a run resumes with the defaults it began with
 state_tree        nested values as JSON and named tensors
 tensor_file       a safetensors file that is hashed while it is written
 """

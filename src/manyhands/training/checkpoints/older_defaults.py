@@ -1,7 +1,4 @@
-"""Defaults that have changed. A stored strategy's text leaves defaults out, so an older run's text means other options.
-
-Such a run continues exactly if the older value is named, and otherwise with today's default and a note.
-"""
+"""Note that a run of format 1 continues with a current default that the user has named (see `formats`)."""
 
 from __future__ import annotations
 
@@ -16,14 +13,6 @@ OLDER_DEFAULTS = {
     "random_k": "ratio=0.01",
     "dgc": "ratio=0.001",
 }
-
-
-def older_text(text: str) -> str:
-    """Return a strategy's text as older versions wrote it, which left out what was the default then."""
-    for name, option in OLDER_DEFAULTS.items():
-        text = text.replace(f"{name}({option})", name).replace(f"{name}({option}, ", f"{name}(")
-    text = text.replace(f", {OLDER_DEFAULTS['elastic']})", ")")  # the last of its options
-    return text.replace("entropy(of='strom')", "entropy").replace('"entropy"', "'entropy'")
 
 
 def notes(then: str, now: str) -> list[str]:

@@ -1,6 +1,7 @@
 """Collect what an exact resume needs from all workers into one nested dict, and restore it.
 
     origin      which run this is: optimizer, schedule, seed, data; see `same_run.origin`
+    strategy    its spec, with ``format`` and ``defaults``; see `formats`
     cursor      epoch, position and step of the sampler
     optimizer   per parameter and key, whole tensors assembled from the workers' slices (so any worker count fits)
     schedule    the learning-rate schedule's own state
@@ -28,9 +29,8 @@ from manyhands.communication import transport_named
 from manyhands.communication.communicator import Communicator
 from manyhands.contract import Block, Buffer, Replica, StateSlice, Strategy, Worker
 from manyhands.data import random_state
-from manyhands.grammar import format_description
 from manyhands.models.loss_terms import added
-from manyhands.training.checkpoints import older_defaults
+from manyhands.training.checkpoints import formats
 from manyhands.training.checkpoints.whole_model import block_of, described, differs
 from manyhands.training.gather import gather
 from manyhands.training.run import replicas
@@ -69,7 +69,7 @@ def collect(
         **shared,
         "workers": comm.size,
         "mesh": str(comm.mesh),
-        "strategy": str(strategy),
+        **formats.describe_strategy(strategy),
         "optimizer": optimizer,
         "schedule": None if schedule is None else schedule.state_dict(),
         "groups": None if schedule is None else [hyperparameters(g) for g in schedule.optimizer.param_groups],
@@ -172,10 +172,7 @@ def restore(
         schedule.load_state_dict(state["schedule"])
         put_hyperparameters(schedule.optimizer, state["groups"])
     same_mesh = state["workers"] == comm.size and state.get("mesh", str(comm.mesh)) == str(comm.mesh)
-    # In older checkpoints workers call the main script ``__mp_main__``, and a user's own strategy has only its short
-    # name.
-    names = str(strategy), format_description(strategy.name, strategy), older_defaults.older_text(str(strategy))
-    if same_mesh and state["strategy"].replace("__mp_main__:", "__main__:") in names:
+    if same_mesh and formats.is_same_strategy(state, strategy):
         own = state["ranks"][comm.rank]
         random_state.restore(own["generators"], device, own_process=own_process(comm))
         _put_buffers(replica.places, own["buffers"], device)

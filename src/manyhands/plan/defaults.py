@@ -1,0 +1,156 @@
+"""Record the options that a task's or plan's specs leave at their defaults, and fill them in again later.
+
+A spec such as ``dgc(warmup=5)`` means something else once a default changes. With the recorded `Defaults` it keeps its
+meaning. A spec is identified by its role: the field of `Task` or `Plan`, or the option of a strategy, that holds it.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Iterator, Mapping
+from typing import Any, NamedTuple
+
+from manyhands.catalogue import Catalogue
+from manyhands.communication.compression import compressors
+from manyhands.consistency import strategies
+from manyhands.consistency.robust import aggregations
+from manyhands.data import datasets
+from manyhands.errors import BadInput
+from manyhands.grammar import Call, format_call, format_value, parse_call
+from manyhands.models import loss_functions, models, optimizer_classes, schedule_classes
+from manyhands.partition import cut_strategies
+from manyhands.partition.pipeline import schedules
+from manyhands.partition.tensor import schemes
+
+
+class Key(NamedTuple):
+    """One option of one spec, e.g. ``Key("compress", "dgc", "ratio")``."""
+
+    role: str
+    name: str
+    option: str
+
+
+Defaults = Mapping[Key, Any]
+
+
+class Role(NamedTuple):
+    """How the specs of one role are called."""
+
+    catalogue: Catalogue
+    leading: tuple[str, ...] = ()  # parameters that the caller passes before the spec's own positional values
+    offered: tuple[str, ...] = ()  # parameters that the caller fills in unless the spec names them
+    nested: Mapping[str, str] = {}  # options that hold specs themselves, and their roles
+
+
+ROLES = {
+    "model": Role(models, offered=("inputs", "classes")),
+    "data": Role(datasets, offered=("folder",)),
+    "loss": Role(loss_functions),
+    "optimizer": Role(optimizer_classes, leading=("params",), offered=("named_parameters",)),
+    "schedule": Role(schedule_classes, leading=("optimizer",), offered=("T_max", "total_steps")),
+    "strategy": Role(
+        Catalogue("strategy", {**strategies, **cut_strategies}),
+        nested={"compress": "compress", "aggregate": "aggregate", "server": "server"},
+    ),
+    "compress": Role(compressors, nested={"of": "compress"}),
+    "aggregate": Role(aggregations),
+    "server": Role(optimizer_classes, leading=("params",)),
+    "pipeline": Role(schedules, leading=("ranks", "micro_batches")),
+    "tensor": Role(schemes, leading=("asked", "model", "group", "inputs")),
+}
+
+
+class Option(NamedTuple):
+    """The value of an option, and whether its spec names it."""
+
+    key: Key
+    value: Any
+    is_given: bool
+
+
+def iter_options(table: Mapping[str, Any]) -> Iterator[Option]:
+    """Yield all options of the specs in ``table``, also of nested ones; those left out have their current defaults."""
+    for role, text in table.items():
+        if (call := _parse(role, text)) is None:
+            continue
+        given, left_out = _split_options(role, call)
+        for option, value in (given | left_out).items():
+            yield Option(Key(role, call.name, option), value, option in given)
+            if option in ROLES[role].nested:
+                yield from iter_options({ROLES[role].nested[option]: value})
+
+
+def fill_defaults(table: Mapping[str, Any], defaults: Defaults) -> dict[str, Any]:
+    """Return ``table`` with ``defaults`` written into its specs, where they differ from the current defaults.
+
+    >>> fill_defaults({"compress": "entropy", "workers": 2}, {Key("compress", "strom", "threshold"): 0.5})
+    {'compress': "entropy(of='strom(threshold=0.5)')", 'workers': 2}
+    """
+    return {role: _fill_spec(role, text, defaults) for role, text in table.items()}
+
+
+def _fill_spec(role: str, text: Any, defaults: Defaults) -> Any:
+    if not defaults or (call := _parse(role, text)) is None:
+        return text
+    given, left_out = _split_options(role, call)
+    changed = {}
+    for option, current in (given | left_out).items():
+        value = current if option in given else defaults.get(Key(role, call.name, option), current)
+        if option in ROLES[role].nested:
+            value = _fill_spec(ROLES[role].nested[option], value, defaults)
+        if format_value(value) != format_value(current):  # as text, because NaN differs from itself
+            changed[option] = value
+    if not changed:
+        return text
+    if changed.keys() & (given.keys() - call.kwargs.keys()):  # a nested spec that was given by position
+        return format_call(call.name, **given | changed)
+    return format_call(call.name, *call.args, **call.kwargs | changed)
+
+
+def format_defaults(defaults: Defaults) -> dict[str, list[str]]:
+    """Return ``defaults`` as specs by role. TOML could not hold the values themselves: it has no None."""
+    grouped: dict[str, dict[str, dict[str, Any]]] = {}
+    for key, value in defaults.items():
+        grouped.setdefault(key.role, {}).setdefault(key.name, {})[key.option] = value
+    return {role: [str(Call(name, (), options)) for name, options in specs.items()] for role, specs in grouped.items()}
+
+
+def parse_defaults(table: Mapping[str, Any]) -> dict[Key, Any]:
+    """Read the result of `format_defaults`."""
+    defaults = {}
+    for role, texts in table.items():
+        if not isinstance(texts, list) or not all(isinstance(text, str) for text in texts):
+            raise BadInput(f"defaults of {role}: {texts!r} must be a list of texts such as 'top_k(ratio=0.01)'.")
+        for call in (parse_call(text, kind=f"defaults of {role}") for text in texts):
+            defaults |= {Key(role, call.name, option): value for option, value in call.kwargs.items()}
+    return defaults
+
+
+def _parse(role: str, text: Any) -> Call | None:
+    """Return the parsed spec; None for anything else, such as a number, a live object or tensor-parallel rules."""
+    if role not in ROLES or not isinstance(text, str | Call):
+        return None
+    try:
+        return parse_call(str(text))
+    except BadInput:
+        return None
+
+
+def _split_options(role: str, call: Call) -> tuple[dict[str, Any], dict[str, Any]]:
+    """Return the options that ``call`` gives, and the literal defaults of those that it leaves out."""
+    rules = ROLES[role]
+    try:
+        parameters = list(inspect.signature(rules.catalogue.load(call.name)).parameters.values())
+    except (BadInput, TypeError, ValueError):  # ``auto``, or a wrong name, which is reported where the spec is built
+        return dict(call.kwargs), {}
+    own = [p for p in parameters if p.name not in rules.leading]
+    given = dict(zip((p.name for p in own), call.args, strict=False)) | call.kwargs
+    left_out = [p for p in own if p.name not in given and p.name not in rules.offered]
+    return given, {p.name: p.default for p in left_out if p.kind is not p.POSITIONAL_ONLY and _is_literal(p.default)}
+
+
+def _is_literal(value: Any) -> bool:
+    if type(value) in (tuple, list):
+        return all(map(_is_literal, value))
+    return value is None or type(value) in (bool, int, float, str)
