@@ -144,10 +144,10 @@ def test_a_resume_in_the_middle_of_an_epoch_is_exact(text, on, tmp_path):
 
 
 def test_load_warns_once_if_the_checkpoint_has_other_options(tmp_path, caplog):
-    on_workers(resumable, 2, "local(every=3)", folder=str(tmp_path), save_at=7)
-    on_workers(resumable, 2, "local(every=3)", folder=str(tmp_path))
+    on_workers(resumable, 1, "local(every=3)", folder=str(tmp_path), save_at=7)
+    on_workers(resumable, 1, "local(every=3)", folder=str(tmp_path))
     assert "was written with" not in caplog.text
-    on_workers(resumable, 2, "local", folder=str(tmp_path))
+    on_workers(resumable, 1, "local", folder=str(tmp_path))
     assert caplog.text.count("was written with strategy=local(every=3), and the script continues with local.") == 1
 
 

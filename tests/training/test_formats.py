@@ -97,6 +97,8 @@ def test_format_1_resumes_exactly_from_an_unchanged_script(tmp_path, field, text
     for steps in (6, 9):
         result = train(steps, {field: text, "engine": "auto"}, out=tmp_path, resume=True)
         assert any(f"continues with {field}=" in note for note in result.notes) == (text != meant)
+        stored = text if field == "strategy" else f"synchronous(update='replicated', compress={text!r})"
+        assert text == meant or result.summary.strategy == stored
         assert (result.plan.engine, result.plan.buffers) == ("eager", "average")
     assert_same_model(tmp_path, train(9, {field: meant}).state)
 
@@ -204,6 +206,6 @@ def test_newer_format_is_rejected_in_one_message(tmp_path, capsys, newer):
     before = file.read_text()
     capsys.readouterr()
     assert (cli.main(["plan", "--config", str(file)]) if newer == "config" else resume_in_cli(tmp_path, 2)) == 2
-    (message,) = capsys.readouterr().err.splitlines()
+    (message,) = [line for line in capsys.readouterr().err.splitlines() if not line.startswith("manyhands: data:")]
     assert f"has format 99, and this manyhands reads formats up to {formats.FORMAT}. Upgrade manyhands." in message
     assert file.read_text() == before

@@ -108,6 +108,26 @@ def _fill_spec(role: str, text: Any, defaults: Defaults) -> Any:
     return format_call(call.name, *call.args, **call.kwargs | changed)
 
 
+def omit_defaults(role: str, text: Any, defaults: Defaults) -> Any:
+    """Return a spec without the options that `fill_defaults` writes into it.
+
+    >>> omit_defaults("compress", "entropy(of='strom(threshold=0.5)')", {Key("compress", "strom", "threshold"): 0.5})
+    'entropy'
+    """
+    if not defaults or (call := _parse(role, text)) is None:
+        return text
+    _, current = _split_options(role, Call(call.name))
+    kept = {}
+    for option, given in call.kwargs.items():
+        nested = ROLES[role].nested.get(option)
+        value = given if nested is None else omit_defaults(nested, given, defaults)
+        key = Key(role, call.name, option)
+        is_restored = key in defaults or value is not given
+        if not is_restored or format_value(value) != format_value(defaults.get(key, current.get(option))):
+            kept[option] = value
+    return text if kept == call.kwargs else format_call(call.name, *call.args, **kept)
+
+
 def format_defaults(defaults: Defaults) -> dict[str, list[str]]:
     """Return ``defaults`` as specs by role. TOML could not hold the values themselves: it has no None."""
     grouped: dict[str, dict[str, dict[str, Any]]] = {}
@@ -118,7 +138,7 @@ def format_defaults(defaults: Defaults) -> dict[str, list[str]]:
 
 def parse_defaults(table: Mapping[str, Any]) -> dict[Key, Any]:
     """Read the result of `format_defaults`."""
-    defaults = {}
+    defaults: dict[Key, Any] = {}
     for role, texts in table.items():
         if not isinstance(texts, list) or not all(isinstance(text, str) for text in texts):
             raise BadInput(f"defaults of {role}: {texts!r} must be a list of texts such as 'top_k(ratio=0.01)'.")

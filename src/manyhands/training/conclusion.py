@@ -19,6 +19,7 @@ from manyhands.data import Dataset
 from manyhands.models.loss_terms import Terms, added
 from manyhands.partition.pipeline import gpipe, schedule
 from manyhands.partition.replica import DataReplica
+from manyhands.plan.defaults import omit_defaults, parse_defaults
 from manyhands.task import described
 from manyhands.training import handover, memory
 from manyhands.training.best import EMA
@@ -174,7 +175,8 @@ def summarized(run: Run, measured: dict[str, Any], accuracy: float | None) -> di
     """Return the content of ``summary.json``."""
     task, cursor = run.task, run.cursor
     return Measurement(
-        strategy=str(run.plan.strategy),
+        # A run's summaries name its strategy alike, also if a default has changed between two of them.
+        strategy=omit_defaults("strategy", str(run.plan.strategy), parse_defaults(run.options.inherited or {})),
         model=described(task.model),
         data=run.splits.name,
         workers=run.comm.size,

@@ -39,6 +39,7 @@ class Options:
     judge: str | None = None  # the figure by which these two compare evaluations
     progress: bool = True
     described: str = ""  # content of plan.toml
+    inherited: dict[str, list[str]] | None = None  # a resumed run's defaults (`plan.defaults.format_defaults`)
     data: list[Any] | None = None  # the launcher's `signature` of the data; None: rank 0's is used
     log: list[str] | None = None  # trackers; None: TensorBoard, if it is installed
     trace: str | None = None  # file that will show what each worker did when

@@ -140,9 +140,8 @@ def train(
     folder = None if out is None else Path(out)
     plan = plan or Plan()
     inherited: Defaults = {}
-    restored_notes: list[str] = []
     if resume and folder is not None:
-        task, plan, inherited, restored_notes = formats.restore_request(task, plan, folder)
+        task, plan, inherited = formats.restore_request(task, plan, folder)
     decision = Decision(task, plan, resumed=folder if resume else None)
     started = environment.launched()
     under_launcher = started is not None and started.size > 1
@@ -156,7 +155,7 @@ def train(
     task, model, splits = decision.task, decision.model, decision.splits
     lone_samples.check(task, model, splits)
     decision.complete(launched=under_launcher)
-    for note in restored_notes:
+    for note in formats.describe_restored(task, plan, inherited) if inherited else ():
         decision.note(note)
     judged_figure = keep_best or ("test_loss" if patience else None)
     needs_figures = judged_figure is not None or task.metrics is not None or task.target_accuracy is not None
@@ -177,6 +176,7 @@ def train(
             judge=judged_figure,
             progress=progress,
             described="" if folder is None else _plan_file(decision, run_options, inherited),
+            inherited=format_defaults(inherited),
             data=signature(splits),
             trace=None if trace is None else os.path.abspath(trace),
             warned=bool(warning),

@@ -23,7 +23,16 @@ from manyhands.errors import BadInput
 from manyhands.grammar import format_description, format_value
 from manyhands.number_checks import is_whole
 from manyhands.plan import Plan
-from manyhands.plan.defaults import ROLES, Defaults, Key, fill_defaults, format_defaults, iter_options, parse_defaults
+from manyhands.plan.defaults import (
+    ROLES,
+    Defaults,
+    Key,
+    fill_defaults,
+    format_defaults,
+    iter_options,
+    omit_defaults,
+    parse_defaults,
+)
 from manyhands.plan.engines import AUTO, EAGER
 from manyhands.task import Task
 
@@ -136,22 +145,28 @@ def restore_plan(plan: Mapping[str, Any], defaults: Defaults, decided: Mapping[s
     return {name: value for name, value in restored.items() if name in plan or value != current[name]}
 
 
-def restore_request(task: Task, plan: Plan, folder: Path) -> tuple[Task, Plan, Defaults, list[str]]:
-    """Apply the defaults of the run in ``folder``; return task, plan, those defaults and a note for each change."""
+def restore_request(task: Task, plan: Plan, folder: Path) -> tuple[Task, Plan, Defaults]:
+    """Return task and plan with the defaults of the run in ``folder`` filled in, and those defaults."""
     tables, defaults = read_run(folder)
     if isinstance(plan, RestoredPlan):
-        return task, plan, defaults, []
-    specs = {name: value for name, value in vars(task).items() if name in ROLES and isinstance(value, str)}
+        return task, plan, defaults
+    specs = {name: value for name, value in vars(task).items() if isinstance(value, str)}
     task_changes = dict(restore_task(specs, defaults).items() - specs.items())
     current = Plan().as_table()
     given = {name: value for name, value in plan.as_table().items() if value != current.get(name)}
     restored = restore_plan(given, defaults, tables.get("plan", {}))
     plan_changes = {name: value for name, value in restored.items() if value != given.get(name)}
-    notes = [
-        f"the run continues with {name}={value}: the defaults have changed since it began"
-        for name, value in (task_changes | plan_changes).items()
-    ]
-    return dataclasses.replace(task, **task_changes), dataclasses.replace(plan, **plan_changes), defaults, notes
+    return dataclasses.replace(task, **task_changes), dataclasses.replace(plan, **plan_changes), defaults
+
+
+def describe_restored(task: Task, plan: Plan, defaults: Defaults) -> list[str]:
+    """Return a note for each spec that runs with one of a stored run's ``defaults`` instead of the current one."""
+    notes = []
+    for role, text in (task.as_table() | plan.as_table()).items():
+        short = omit_defaults(role, text, defaults)
+        if fill_defaults({role: short}, defaults)[role] != short:
+            notes.append(f"the run continues with {role}={text}, which is what {short} meant when it began")
+    return notes
 
 
 # -- checkpoints -------------------------------------------------------------------------------------------------------
