@@ -47,6 +47,6 @@ def test_an_ordinary_user_owns_the_folder_and_runs_make():
 def test_all_that_the_build_reads_is_copied():
     copied = {name for copy in arguments("COPY") for name in copy.split()[1:-1]}
     needed = {"Makefile", "hatch_build.py", "src", PROJECT["readme"], *PROJECT["license-files"]}
-    assert copied == needed | set(prerequisites(".venv/.stamp"))
+    assert copied == needed | set(prerequisites(".venv/.library"))
     assert all((ROOT / name).exists() for name in copied)
     assert not any(fnmatch.filter(copied, line) for line in (ROOT / ".dockerignore").read_text().splitlines())

@@ -28,7 +28,6 @@ from manyhands.plan.engines import AUTO, EAGER
 from manyhands.plan.shares import check_for_stream
 from manyhands.task import Task
 from manyhands.training import environment
-from manyhands.training.checkpoints import older_defaults
 from manyhands.training.gather import first_decides
 from manyhands.training.model_division import rehearsed
 from manyhands.verbs.building import built, the_users, with_its_batches
@@ -62,11 +61,8 @@ class Decision:
     model: torch.nn.Module = field(init=False)
     splits: Splits = field(init=False)
     _of_data: tuple[str, ...] = field(default=(), init=False)  # notes
-    _older_strategy: str | None = field(default=None, init=False)  # of a resumed run from before defaults changed
 
     def __post_init__(self) -> None:
-        if chosen_before(self.resumed, "shares", object) is None:  # plans have had this key since then
-            self._older_strategy = chosen_before(self.resumed, "strategy", str)
         self.resolved = self._resolved(self.asked)
 
     @property
@@ -77,8 +73,7 @@ class Decision:
     @property
     def notes(self) -> tuple[str, ...]:
         """What the user should know about the plan."""
-        changed = older_defaults.notes(self._older_strategy or "", str(self.plan.strategy))
-        return (*self._of_data, *changed, *self.resolved.notes)
+        return (*self._of_data, *self.resolved.notes)
 
     def note(self, text: str) -> None:
         """Add a note for the user."""
