@@ -5,6 +5,7 @@ special about a strategy or a transport anywhere but in its own file (it declare
 
 import ast
 import functools
+import re
 from pathlib import Path
 
 import pytest
@@ -135,6 +136,50 @@ def test_harmless_look_alikes_pass(text):
 
 def test_the_command_line_may_print():
     assert offences("print(1)", may_print=True) == []
+
+
+#: An extra of the bare name, or an installer that is given the bare name. ``name @ URL`` and paths do not match.
+INSTALL_BY_NAME = re.compile(
+    r"""\bmanyhands\[[^]]*\](?!\s*@)"""
+    r"""|\b(?:pip[3x]?\s+install|uv\s+(?:add|tool\s+install)|poetry\s+add)\s+(?:[\w=.-]+ +)*?"""
+    r"""["']?manyhands(?![\w/\[-]|\s*@)"""
+)
+
+
+def test_nothing_advises_installing_the_package_by_name():
+    """The name belongs to another project on PyPI."""
+    root = SOURCE.parent
+    folders = ("src", "docs", "examples", "benchmarks", "validation", ".github")
+    paths = [*root.iterdir(), *(path for folder in folders for path in (root / folder).rglob("*"))]
+    suffixes = ("", ".py", ".md", ".txt", ".toml", ".yml", ".html", ".ipynb", ".cff")
+    found = [
+        f"{path.relative_to(root)}: {match[0]}"
+        for path in paths
+        if path.is_file() and path.suffix in suffixes
+        for match in INSTALL_BY_NAME.finditer(path.read_text(encoding="utf-8", errors="replace"))
+    ]
+    assert not found
+
+
+@pytest.mark.parametrize(
+    ("text", "is_by_name"),
+    [
+        ("pip install manyhands", True),
+        ("a plain `pip install manyhands` does", True),
+        ("python -m pip install --upgrade torch manyhands==0.1", True),
+        ("pip install 'manyhands[{extra}]'", True),
+        ('the extra "manyhands[mpi]"', True),
+        ("uv add manyhands", True),
+        ('pip install ".[mpi]"', False),
+        ("pip install ./manyhands", False),
+        ("pip install manyhands/", False),
+        ("pip install manyhands-0.1.0-py3-none-any.whl", False),
+        ('pip install "manyhands[mpi] @ git+file:///clone"', False),
+        ("pip install .\nmanyhands train", False),
+    ],
+)
+def test_installing_by_name_is_recognized(text, is_by_name):
+    assert bool(INSTALL_BY_NAME.search(text)) == is_by_name
 
 
 #: What other packages may import of what the tables list, each with its reason.

@@ -278,8 +278,9 @@ def test_doctor_says_how_to_get_what_is_missing(run, monkeypatch, tmp_path):
     monkeypatch.setenv("MANYHANDS_DATA", str(tmp_path))
     monkeypatch.setenv("HOME", str(tmp_path))
     _, out, _ = run("doctor", "--quick")
-    assert "pip install 'manyhands[mpi]'" in out
-    assert "pip install 'manyhands[tensorboard]'" in out
+    assert "pip install mpi4py" in out
+    assert "pip install tensorboard" in out
+    assert "pip install mlflow-skinny" in out
     assert "--data mnist downloads it" in out
 
 

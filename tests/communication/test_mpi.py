@@ -262,5 +262,5 @@ def test_an_error_of_closing_does_not_hide_the_first():
 
 def test_without_mpi_it_says_what_to_install(monkeypatch):
     monkeypatch.setitem(sys.modules, "mpi4py", None)
-    with pytest.raises(BadInput, match=r'pip install "manyhands\[mpi\]"'):
+    with pytest.raises(BadInput, match="pip install mpi4py mpich"):
         MpiCommunicator.join()

@@ -54,7 +54,7 @@ def test_parquet_has_the_same(tmp_path):
 
 def test_without_pyarrow_parquet_names_the_extra(tmp_path, monkeypatch):
     monkeypatch.setitem(sys.modules, "pyarrow", None)
-    with pytest.raises(BadInput, match=r"pip install 'manyhands\[parquet\]'"):
+    with pytest.raises(BadInput, match="pip install pyarrow"):
         export(ROWS, tmp_path / "rows.parquet")
     assert list(tmp_path.iterdir()) == []
 

@@ -74,7 +74,7 @@ def test_what_is_not_installed_or_known_is_refused_before_the_start(tmp_path, mo
     with pytest.raises(UnknownName, match="Did you mean 'wandb'"):
         train(tmp_path / "run", log="wandv")
     monkeypatch.setattr(importlib.util, "find_spec", lambda name: None)
-    with pytest.raises(BadInput, match=r"pip install 'manyhands\[wandb\]'"):
+    with pytest.raises(BadInput, match="pip install wandb"):
         train(tmp_path / "run", log="wandb")
     assert not (tmp_path / "run").exists()
 

@@ -44,11 +44,12 @@ SYSTEMS = {
     "win32": "Windows: one worker, or several threads; all that starts worker processes needs WSL 2",
 }
 
+#: By module: the package to install, and what is missing without it.
 EXTRAS = {
-    "mpi4py": ("mpi", "the mpi transport"),
+    "mpi4py": ("mpi4py", "the mpi transport"),
     "tensorboard": ("tensorboard", "event files for TensorBoard in a run's folder"),
     "wandb": ("wandb", "--log wandb"),
-    "mlflow": ("mlflow", "--log mlflow"),
+    "mlflow": ("mlflow-skinny", "--log mlflow"),
 }
 
 
@@ -115,9 +116,9 @@ def _versions() -> Iterator[Finding]:
     yield Finding("Python", platform.python_version() + ("" if has_gil else ", free-threaded"))
     yield Finding("torch", torch.__version__)
     yield Finding("numpy", importlib.metadata.version("numpy"))
-    for package, (extra, feature) in EXTRAS.items():
+    for package, (distribution, feature) in EXTRAS.items():
         if importlib.util.find_spec(package) is None:
-            yield Finding(package, f"not installed: no {feature}", cure=f"pip install 'manyhands[{extra}]'")
+            yield Finding(package, f"not installed: no {feature}", cure=f"pip install {distribution}")
         else:
             yield Finding(package, _version(package))
     yield _mpi()
@@ -136,11 +137,11 @@ def _mpi() -> Finding:
     try:
         program = mpiexec(1)[0]
     except BadInput:
-        return Finding("mpiexec", "none found", cure="pip install 'manyhands[mpi]'")
+        return Finding("mpiexec", "none found", cure="pip install mpich")
     try:
         answer = subprocess.run([program, "--version"], capture_output=True, text=True, timeout=10, check=False)
     except (OSError, subprocess.TimeoutExpired) as e:
-        return Finding("mpiexec", f"{program} does not run: {e}", ok=False, cure="pip install 'manyhands[mpi]'")
+        return Finding("mpiexec", f"{program} does not run: {e}", ok=False, cure="pip install mpich")
     version_lines = answer.stdout.strip().splitlines() or ["unknown version"]
     if version_lines[0].startswith("HYDRA"):
         version = next((x.split(":")[1].strip() for x in version_lines if "Version:" in x), "unknown version")

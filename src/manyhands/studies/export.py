@@ -90,7 +90,7 @@ def _write_parquet(head: Sequence[str], body: Sequence[Sequence[Value]], path: P
         import pyarrow
         import pyarrow.parquet
     except ImportError:
-        raise BadInput("Parquet needs pyarrow: pip install 'manyhands[parquet]'. CSV needs nothing more.") from None
+        raise BadInput("Parquet needs pyarrow: pip install pyarrow. CSV needs nothing more.") from None
     columns = {name: _as_one_type([row[i] for row in body]) for i, name in enumerate(head)}
     pyarrow.parquet.write_table(pyarrow.table(columns), path)
 

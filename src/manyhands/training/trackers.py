@@ -46,7 +46,8 @@ def named(log: str | Sequence[str] | None, *, kept: bool) -> list[str] | None:
         if name not in NAMES:
             raise UnknownName("tracker", str(name), (*NAMES, NONE))
         if importlib.util.find_spec(name) is None:
-            raise BadInput(f"log={name}: its client is not installed. Install it with pip install 'manyhands[{name}]'.")
+            package = "mlflow-skinny" if name == MLFLOW else name  # MLflow's client without its server
+            raise BadInput(f"log={name}: its client is not installed. Install it with: pip install {package}")
     if names and not kept:
         raise BadInput(f"log={','.join(names)} without out: name the run's folder, e.g. out='runs/first' (--out).")
     if MLFLOW in names and "MLFLOW_TRACKING_URI" not in os.environ and importlib.util.find_spec("sqlalchemy") is None:

@@ -34,7 +34,7 @@ class Mpi(Transport):
 
     @classmethod
     def missing(cls) -> Missing | None:
-        cure = "pip install 'manyhands[mpi]': an MPI from a wheel"
+        cure = "pip install mpi4py mpich: an MPI from a wheel"
         if importlib.util.find_spec("mpi4py") is None:
             return Missing("mpi4py is not installed", cure)
         return None if mpiexec_path() else Missing("there is no mpiexec", cure)

@@ -283,7 +283,5 @@ def _mpi() -> Any:
     try:
         from mpi4py import MPI
     except (ImportError, RuntimeError) as e:  # RuntimeError: mpi4py is installed without an MPI library
-        raise BadInput(
-            f'transport mpi: there is no usable MPI ({e}). Install one: pip install "manyhands[mpi]".'
-        ) from e
+        raise BadInput(f"transport mpi: there is no usable MPI ({e}). Install one: pip install mpi4py mpich") from e
     return MPI

@@ -44,7 +44,7 @@ def mpiexec(size: int) -> list[str]:
     """The command that starts ``size`` ranks on this host."""
     program = mpiexec_path()
     if program is None:
-        raise BadInput("transport mpi: there is no mpiexec. Install one with: pip install 'manyhands[mpi]'")
+        raise BadInput("transport mpi: there is no mpiexec. Install one with: pip install mpich")
     return [program, *_options(_version(program)), "-n", str(size)]
 
 
