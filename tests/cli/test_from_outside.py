@@ -39,7 +39,7 @@ assert main(["list"]) == 0
 assert main(["list", "--json"]) == 0
 for said in (["tran"], ["train", "--modle", "cnn"], ["train", "--workers", "two"], ["simulat"], []):
     assert main(said) == 2
-heavy = {"torch", "numpy", "rich", "matplotlib"} & set(sys.modules)
+heavy = {"torch", "numpy", "rich", "matplotlib", "shtab"} & set(sys.modules)
 assert not heavy, heavy
 """
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=DEADLINE_S, check=False)

@@ -23,6 +23,7 @@ TESTS = {
     "tomli-w": "tests/cluster/test_cluster.py",
     "jaxtyping": "tests/communication/test_graphs.py",
     "greenlet": "tests/own_loop/test_losses.py tests/simulation/test_timing.py",
+    "shtab": "tests/cli/test_help.py",
     "mpi4py": "tests/systems/test_limits.py::test_mpi_opens_a_window_that_fits_and_refuses_one_that_does_not",
     "mpich": "tests/systems/test_limits.py::test_mpi_opens_a_window_that_fits_and_refuses_one_that_does_not",
     "tensorboard": "tests/training/test_metrics.py::test_tensorboard_is_not_written_at_every_step",

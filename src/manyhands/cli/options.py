@@ -10,13 +10,14 @@ text grammar, and costs 0.1 s of import, a third of what ``--help`` may take.
 from __future__ import annotations
 
 import argparse
+import itertools
 import sys
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
 from manyhands.cli import scaling
-from manyhands.cli.parser import Parser, Version
+from manyhands.cli.parser import Completion, Parser, Version, format_commands
 from manyhands.cli.values import integer, integers, name_list, number, when
 from manyhands.errors import BadInput, UnknownName
 
@@ -45,12 +46,13 @@ def parse(arguments: Sequence[str]) -> argparse.Namespace:
     """Parse the command and its options; raises `BadInput`, with the nearest known name for an unknown one."""
     parser, commands = declare()
     command = next((a for a in arguments if not a.startswith("-")), None)
-    if command is not None and command not in commands:
+    is_shell_name = command is not None and "--completion" in arguments[: arguments.index(command)]
+    if command is not None and command not in commands and not is_shell_name:
         raise UnknownName("command", command, commands)
     args, extra = parser.parse_known_args(arguments)
     if command is None:
         if extra:
-            raise UnknownName("option of manyhands", extra[0], ["--help", "--version"])
+            raise UnknownName("option of manyhands", extra[0], ["--help", "--version", "--completion"])
         parser.print_help(sys.stderr)
         raise BadInput("no command was given. The commands are " + ", ".join(commands) + ".")
     unknown = next((a.partition("=")[0] for a in extra if a.startswith("-")), None)
@@ -70,26 +72,46 @@ def declare() -> tuple[Parser, dict[str, Parser]]:
         epilog=EPILOG,
     )
     parser.add_argument("--version", action=Version, nargs=0, help="print the version")
-    commands = parser.add_subparsers(dest="command", metavar="COMMAND", parser_class=Parser, title="commands")
-    known = {}
-    for name, add_options, about in (
-        ("train", _train, "train a model with one plan, on this machine or under a launcher"),
-        ("join", _join, "add a worker to a run that is going on this machine"),
-        ("run", _run, "run a script with its own training loop (mh.join) on several workers"),
-        ("advise", _advise, "time a training script as it is, and say what more workers would make of it"),
-        ("predict", _predict, "predict what a plan costs before it runs: time of a step, bytes, memory"),
-        ("search", _search, "find the fastest of many plans, and how many workers are worth it"),
-        ("simulate", _simulate, "simulate a plan on a cluster that you do not have"),
-        ("scale", _scale, "simulate the time and money that a result takes as workers grow"),
-        ("calibrate", _calibrate, "measure this machine for predictions, in two minutes"),
-        ("operators", _operators, "choose the fastest algorithm for each layer, within a workspace or a deadline"),
-        ("plan", _plan, "show what each worker would hold and send, without training"),
-        ("study", _study, "run many plans and compare them in a report; without a name, a small default study"),
-        ("report", _report, "write the report of a study again"),
-        ("list", _list, "list the names of strategies, models, data sets and more; with a kind, its details"),
-        ("verify", _verify, "check that every strategy trains as one process does, on this machine"),
-        ("doctor", _doctor, "show what works on this machine, what is missing and how to get it"),
-    ):
+    known: dict[str, Parser] = {}
+    parser.add_argument(
+        "--completion",
+        action=Completion,
+        const=known,
+        choices=("bash", "zsh"),
+        metavar="SHELL",
+        help="print the tab completion script for bash or zsh",
+    )
+    groups = {
+        "train": (
+            ("train", _train, "train a model with one plan, on this machine or under a launcher"),
+            ("run", _run, "run a script with its own training loop (mh.join) on several workers"),
+            ("join", _join, "add a worker to a run in progress on this machine"),
+        ),
+        "estimate": (
+            ("plan", _plan, "show what each worker would hold and send, without training"),
+            ("predict", _predict, "predict what a plan costs before it runs: time of a step, bytes, memory"),
+            ("simulate", _simulate, "simulate a plan on a cluster that you do not have"),
+            ("scale", _scale, "simulate the time and money that a result takes as workers grow"),
+            ("advise", _advise, "time a training script and estimate its speed-up with more workers"),
+            ("calibrate", _calibrate, "measure this machine for predictions, in two minutes"),
+        ),
+        "compare": (
+            ("study", _study, "run many plans and compare them in a report; without a name, a small default study"),
+            ("search", _search, "find the fastest of many plans, and how many workers are worth it"),
+            ("operators", _operators, "choose the fastest algorithm for each layer, within a workspace or a deadline"),
+            ("report", _report, "write the report of a study again"),
+        ),
+        "diagnose": (
+            ("doctor", _doctor, "show what works on this machine, what is missing and how to get it"),
+            ("verify", _verify, "check that every strategy trains as one process does, on this machine"),
+            ("list", _list, "list the names of strategies, models, data sets and more; with a kind, its details"),
+        ),
+    }
+    listing = format_commands({title: {name: about for name, _, about in rows} for title, rows in groups.items()})
+    commands = parser.add_subparsers(
+        dest="command", metavar="COMMAND", parser_class=Parser, title="commands", description=listing
+    )
+    for name, add_options, about in itertools.chain(*groups.values()):
         known[name] = commands.add_parser(
             name, help=about, description=about[0].upper() + about[1:] + ".", epilog=EPILOG
         )
