@@ -7,11 +7,12 @@ a launch. A team in which a worker failed is replaced at the next use.
 from __future__ import annotations
 
 import atexit
+import contextlib
 import dataclasses
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from manyhands.catalogue import import_object
+from manyhands.catalogue import import_object, module_of
 from manyhands.communication import transport_named
 from manyhands.communication.communicator import Communicator
 from manyhands.communication.transports import ALONE
@@ -22,6 +23,9 @@ from manyhands.studies import parity
 from manyhands.training.workers.member import Member
 from manyhands.training.workers.team import Team, team
 
+#: The default limit for one call on all ranks.
+DEADLINE_S = 60.0
+
 _standing_teams: dict[tuple[str, int], Team] = {}
 
 
@@ -31,7 +35,7 @@ def run_ranks(
     *,
     on: str = "shared",
     args: Sequence[Any] = (),
-    timeout_s: float = 60.0,
+    timeout_s: float = DEADLINE_S,
     servers: int = 0,
 ) -> list[Any]:
     """Run ``fn(comm, *args)`` on ``n`` ranks, with ``servers`` more ranks as servers; return the results in rank order.
@@ -63,7 +67,7 @@ def check_strategy(
     - Bytes counted equal bytes declared.
 
     The batches used do not divide by the number of workers. Raises AssertionError that says which guarantee is broken
-    and by how much.
+    and by how much. A script that defines the strategy calls this under ``if __name__ == "__main__":``.
 
         check_strategy("synchronous(update='replicated')", workers=3, on="gloo")
         check_strategy("my_pkg.module:MyStrategy", workers=4)
@@ -71,11 +75,23 @@ def check_strategy(
     for size in (1, workers):
         transport = ALONE if size == 1 else on
         servers = strategy_from(strategy).server_ranks(in_memory=transport_named(transport).servers_in_memory())
-        rows = run_ranks(parity_row, size, on=transport, args=(str(strategy), optimizer), servers=servers)
-        row = parity.Row(**rows[0])
+        row = parity.Row(**_run_parity(strategy, size, on=transport, optimizer=optimizer, servers=servers))
         if not row.passed:
             raise AssertionError(f"{row.strategy} with {size} workers on {row.transport}: {row.problem}")
     return row
+
+
+def _run_parity(strategy: Strategy | str, size: int, *, on: str, optimizer: str, servers: int) -> Any:
+    """Run `parity_row` on ``size`` ranks and return rank 0's result."""
+    args = [str(strategy), optimizer]
+    kind = type(strategy_from(strategy))
+    if module_of(kind) != "__main__":
+        return run_ranks(parity_row, size, on=on, args=args, servers=servers)[0]
+    # Standing workers have not run the main script. Workers that are sent one of its classes do.
+    with contextlib.closing(_start_team(on, size + servers, live=kind)) as workers:
+        answers = workers.run("manyhands.testing:_call", f"{__name__}:parity_row", args, servers, deadline_s=DEADLINE_S)
+    result, _ = answers[0]
+    return result
 
 
 def parity_row(comm: Communicator, strategy: str, optimizer: str) -> dict[str, Any]:
@@ -86,8 +102,12 @@ def parity_row(comm: Communicator, strategy: str, optimizer: str) -> dict[str, A
 def standing_team(on: str, n: int) -> Team:
     """Return the session's team of ``n`` ranks on a transport; it is started at first use."""
     if (on, n) not in _standing_teams:
-        _standing_teams[on, n] = team(on, n, threads=1, timeout_s=20.0, allocator="plain")
+        _standing_teams[on, n] = _start_team(on, n)
     return _standing_teams[on, n]
+
+
+def _start_team(on: str, n: int, live: Any = None) -> Team:
+    return team(on, n, threads=1, timeout_s=20.0, allocator="plain", live=live)
 
 
 def standing_pids() -> set[int]:
