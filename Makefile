@@ -5,7 +5,7 @@ PYTHON ?= python3
 BIN := .venv/bin
 INSTALL := $(BIN)/python -m pip install --quiet --disable-pip-version-check -c constraints.txt
 CPU_TORCH := https://download.pytorch.org/whl/cpu
-SOURCES := src tests benchmarks docs validation hatch_build.py
+SOURCES := src tests benchmarks docs examples validation hatch_build.py
 
 # Real data lying beside the clone is used; otherwise the library takes its embedded digits.
 ifneq ($(wildcard ../shared/data),)

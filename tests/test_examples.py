@@ -1,0 +1,166 @@
+"""The examples run by the commands of their README, and learn.
+
+Thresholds lie a few points below what the examples reach, since engines and versions of torch round differently.
+"""
+
+import ast
+import difflib
+import importlib
+import json
+import math
+import os
+import re
+import shlex
+import shutil
+import subprocess
+import sys
+from collections import Counter
+from itertools import pairwise
+from pathlib import Path
+from pydoc_data.topics import topics
+
+import pytest
+import torch
+
+EXAMPLES = Path(__file__).parents[1] / "examples"
+README = (EXAMPLES / "README.md").read_text(encoding="utf-8")
+#: By file, from the README's table.
+COMMANDS = dict(re.findall(r"^\| \[(.+?)\].* \| `(.+?)`.*\|$", README, re.MULTILINE))
+PROGRAMS = {
+    "python": [sys.executable],
+    "manyhands": [sys.executable, "-m", "manyhands"],
+    "torchrun": [sys.executable, "-m", "torch.distributed.run"],
+}
+#: The modules that the manual's reference documents.
+PUBLIC = {"manyhands", *(f"manyhands.{name}" for name in ("verbs", "data", "testing", "contract", "errors"))}
+DEADLINE_S = 240
+
+pytestmark = pytest.mark.timeout(2 * DEADLINE_S)
+
+
+@pytest.fixture
+def folder(tmp_path):
+    return shutil.copytree(EXAMPLES, tmp_path / "examples", ignore=shutil.ignore_patterns("runs", "__pycache__"))
+
+
+@pytest.fixture
+def run(folder, tmp_path):
+    """``run(command)`` is its standard output, in a copy of the examples and without data or cached measurements."""
+    environment = {k: v for k, v in os.environ.items() if k not in ("MANYHANDS_DATA", "XDG_CACHE_HOME")}
+    environment |= {"HOME": str(tmp_path), "MPLBACKEND": "agg"}
+
+    def run(command):
+        program, *arguments = shlex.split(command)
+        words = [*PROGRAMS[program], *arguments]
+        done = subprocess.run(words, cwd=folder, env=environment, capture_output=True, text=True, timeout=DEADLINE_S)
+        assert done.returncode == 0, done.stderr
+        return done.stdout
+
+    return run
+
+
+def read_code(name):
+    text = (EXAMPLES / name).read_text(encoding="utf-8")
+    if name.endswith(".py"):
+        return text
+    return "\n".join("".join(cell["source"]) for cell in json.loads(text)["cells"] if cell["cell_type"] == "code")
+
+
+def parse_last(label, output):
+    return float(re.findall(rf"{label} ([\d.]+)", output)[-1])
+
+
+def test_the_readme_lists_every_example_and_its_links_exist():
+    files = [path for pattern in ("*.py", "*.ipynb", "ddp/*.py") for path in EXAMPLES.glob(pattern)]
+    assert set(COMMANDS) == {str(path.relative_to(EXAMPLES)) for path in files}
+    assert [link for link in re.findall(r"\]\((.+?)\)", README) if not (EXAMPLES / link).exists()] == []
+
+
+@pytest.mark.parametrize("name", COMMANDS)
+def test_an_example_imports_only_public_names(name):
+    for node in ast.walk(ast.parse(read_code(name))):
+        if isinstance(node, ast.Import):
+            assert {alias.name for alias in node.names if alias.name.startswith("manyhands")} <= PUBLIC
+        elif isinstance(node, ast.ImportFrom) and node.module.startswith("manyhands"):
+            assert node.module in PUBLIC
+            module = importlib.import_module(node.module)
+            assert all(hasattr(module, alias.name) and not alias.name.startswith("_") for alias in node.names)
+
+
+def test_the_diff_of_the_port_is_current():
+    original, ported = (read_code(f"ddp/{name}.py").splitlines(keepends=True) for name in ("original", "ported"))
+    expected = "".join(difflib.unified_diff(original, ported, "original.py", "ported.py"))
+    assert (EXAMPLES / "ddp" / "port.diff").read_text(encoding="utf-8") == expected, f"it should be:\n{expected}"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("command", [COMMANDS["image_classifier.py"], "python image_classifier.py"])
+def test_the_image_classifier_learns(run, command):
+    assert 0.94 < parse_last("test accuracy", run(command)) <= 1
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "command", [COMMANDS["gpt.py"], "manyhands run --workers 2 --strategy 'local(every=8)' gpt.py"]
+)
+def test_the_gpt_beats_every_bigram_model(run, command):
+    text = " ".join(" ".join(topics.values()).split())
+    firsts = Counter(text[:-1])
+    bigram_loss = -sum(n * math.log(n / firsts[a]) for (a, _), n in Counter(pairwise(text)).items()) / (len(text) - 1)
+    output = run(command)
+    # English has about one bit per character; a lower loss means that attention sees the future.
+    assert math.log(2) < parse_last("test loss", output) < 0.85 * bigram_loss
+    assert re.search(r"^sample: The .{200}$", output, re.MULTILINE)
+
+
+@pytest.mark.slow
+def test_the_port_learns_the_weights_of_distributed_data_parallel(run, folder):
+    for name in ("original", "ported"):
+        assert parse_last("test accuracy", run(COMMANDS[f"ddp/{name}.py"])) > 0.89
+    original, ported = (torch.load(folder / "runs" / f"{name}.pt") for name in ("original", "ported"))
+    # Rounding in 220 steps of float32. Another order of the samples gives differences of 0.01 and more.
+    torch.testing.assert_close(ported, original, rtol=0, atol=2e-5)
+
+
+@pytest.mark.slow
+def test_the_search_chooses_its_first_plan_and_that_plan_learns(run):
+    output = run(COMMANDS["choose_plan.py"])
+    workers, threads, engine = re.findall(r"^ +(\d+) +(\d+) +\d+ +(\w+) +[\d.]+$", output, re.MULTILINE)[0]
+    assert f"chosen: workers={workers}, threads={threads}, engine={engine}\n" in output
+    assert parse_last("test accuracy", output) > 0.89
+
+
+@pytest.mark.slow
+def test_the_custom_strategy_passes_its_check_and_learns(run):
+    output = run(COMMANDS["custom_strategy.py"])
+    checks = re.findall(r"^threshold (\S+): ([1-9]\d*) bytes sent, \2 declared$", output, re.MULTILINE)
+    assert [threshold for threshold, _ in checks] == ["0.0", "0.5"]
+    assert parse_last("test accuracy", output) > 0.85
+
+
+@pytest.mark.slow
+def test_the_custom_strategy_works_by_name(run):
+    (command,) = re.findall(r"^    (manyhands train .*)$", read_code("custom_strategy.py"), re.MULTILINE)
+    summary = json.loads(run(f"{command} --json"))
+    assert summary["strategy"] == "custom_strategy:AndMask(threshold=1.0)"
+    assert summary["test_accuracy"] > 0.8
+
+
+@pytest.mark.slow
+def test_the_notebook_shows_what_its_text_claims(run):
+    """Under ``-c``, as in a kernel, the main module has no file that workers could run."""
+    report = """
+import json
+last = {name: simulation.history[-1] for name, simulation in simulations.items()}
+sent_B = {name: simulation.summary.sent_B_per_step for name, simulation in simulations.items()}
+print(json.dumps([last, sent_B, len(axes.lines)]))
+"""
+    output = run(shlex.join(["python", "-c", read_code("slow_network.ipynb") + report]))
+    last, sent_B, curves = json.loads(output.splitlines()[-1])
+    synchronous, local = last.values()
+    assert parse_last("test accuracy", output) > 0.87
+    assert synchronous["test_accuracy"] > 0.87
+    assert local["test_accuracy"] == pytest.approx(synchronous["test_accuracy"], abs=0.03)
+    assert local["train_s"] < synchronous["train_s"] / 2  # virtual time
+    assert sent_B["local(every=8)"] == pytest.approx(sent_B["synchronous"] / 8, rel=1e-3)  # uneven shards
+    assert curves == 2
