@@ -41,3 +41,7 @@ def test_a_checkout_that_is_not_installed_writes_files_marked_as_torchs(tmp_path
     assert mh.__version__ in (tmp_path / "summary.json").read_text()
     with safe_open(next(tmp_path.rglob("model.safetensors")), "pt") as file:
         assert file.metadata() == {"format": "pt"}
+
+
+def test_the_citation_has_the_packages_version():
+    assert f"\nversion: {mh.__version__}\n" in (lowest.ROOT / "CITATION.cff").read_text(encoding="utf-8")
