@@ -41,7 +41,8 @@ def on_page_markdown(markdown: str, **_: Any) -> str:
     """Lead each link to where its page lies on the site."""
     markdown = re.sub(r"\]\((?:\.\./|docs/)([\w.-]+\.md|[\w/-]+\.svg)", r"](\1", markdown)
     markdown = markdown.replace("](README.md", "](index.md")
-    return re.sub(r"\[([^]]+)\]\((?:\.\./)?(?:src|tests|benchmarks|validation|LICENSE)[^)]*\)", r"\1", markdown)
+    outside = "src|tests|benchmarks|examples|validation|LICENSE|CITATION"
+    return re.sub(rf"\[([^]]+)\]\((?:\.\./)?(?:{outside})[^)]*\)", r"\1", markdown)
 
 
 def library() -> str:
