@@ -23,6 +23,7 @@ from typing import Any
 import _measure as measure
 import _rivals as rivals
 import torch
+from _image_networks import resnet
 from _measure import Target
 from torch import nn
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, TensorDataset
@@ -35,13 +36,22 @@ from manyhands.training.workers.member import Member
 from manyhands.training.workers.team import team
 
 #: Model, global batch, steps of a turn, and the target for DistributedDataParallel / ours.
-ROWS = (("perceptron", 50, 400, None), ("perceptron", 1000, 200, None), ("cnn", 50, 120, 1.3), ("cnn", 200, 50, 1.2))
+ROWS = (
+    ("perceptron", 50, 400, None),
+    ("perceptron", 1000, 200, None),
+    ("cnn", 50, 120, 1.3),
+    ("cnn", 200, 50, 1.2),
+    ("resnet18", 32, 10, None),
+)
 SAMPLES, WARM = 20_000, 10
 
 
 def model_named(name: str) -> nn.Module:
-    """The catalogue's model for MNIST."""
+    """Build a model for MNIST: one of the catalogue, or ResNet-18 with a first convolution for small images."""
     torch.manual_seed(0)
+    if name == "resnet18":
+        _, *body, _ = resnet((2, 2, 2, 2), expansion=1).children()
+        return nn.Sequential(nn.Conv2d(1, 64, 3, padding=1, bias=False), *body, nn.Linear(512, 10))
     return models.build(name, inputs=(1, 28, 28), classes=10)
 
 

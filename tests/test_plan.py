@@ -221,7 +221,7 @@ def test_shard_says_the_same_as_update():
         (Plan(engine="native"), {"nodes": 1}, "native"),
     ],
 )
-def test_the_engine_is_left_to_a_trial_only_where_there_is_a_choice(plan, facts, engine):
+def test_the_engine_is_left_undecided_only_where_there_is_a_choice(plan, facts, engine):
     assert decided(plan, **facts).engine == engine
 
 

@@ -1,6 +1,7 @@
 """``manyhands train`` in this process: what it says, and what a file and the command line mean together."""
 
 import json
+import re
 import tomllib
 
 import pytest
@@ -51,6 +52,15 @@ def test_an_engine_of_ones_own_is_in_the_summary_and_stays_when_the_run_goes_on(
     status, out, _ = run("train", "--resume", "--out", folder, "--steps", 3, "-q")
     assert status == 0
     assert engine in out
+
+
+@pytest.mark.parametrize("engine", ["auto", "eager"])
+@pytest.mark.parametrize("command", [("train", "--steps", 1), ("predict", "--compute", "roofline"), ("plan",)], ids=str)
+def test_train_predict_and_plan_print_the_same_engine(run, command, engine):
+    expected = "native" if engine == "auto" and library.load() else "eager"
+    arguments = (*command, "--data", "digits", "--workers", 1, "--engine", engine)
+    assert re.search(rf"^  engine:? +{expected}", run(*arguments)[1], re.MULTILINE)
+    assert json.loads(run(*arguments, "--json")[1])["engine"] == expected
 
 
 def test_what_a_model_prints_is_not_in_the_document(run, module):

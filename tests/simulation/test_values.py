@@ -28,7 +28,7 @@ def same(a, b):
 @pytest.mark.parametrize("transport", ["threads", pytest.param("shared", marks=pytest.mark.slow)])
 def test_two_virtual_workers_train_what_two_real_ones_do(transport):
     said = task(epochs=2, optimizer="sgd(lr=0.1, momentum=0.9)", schedule="cosine", clip=1.0)
-    real = mh.train(said, mh.Plan(workers=2, transport=transport), progress=False)
+    real = mh.train(said, mh.Plan(workers=2, transport=transport, engine="eager"), progress=False)
     virtual = simulate(workers=2, said=said)
     assert same(real.state, virtual.state)
     for mine, theirs in zip(virtual.history, real.history, strict=True):
@@ -39,7 +39,7 @@ def test_two_virtual_workers_train_what_two_real_ones_do(transport):
 
 
 def test_one_virtual_worker_is_plain_training():
-    real = mh.train(task(), mh.Plan(workers=1), progress=False)
+    real = mh.train(task(), mh.Plan(workers=1, engine="eager"), progress=False)
     assert same(real.state, simulate(workers=1).state)
 
 

@@ -147,6 +147,14 @@ def test_a_resume_on_the_native_engine_is_exact(tmp_path, model, workers, transp
     assert 0 < difference(eager, whole) < 1e-3, "another program, the same numbers up to rounding"
 
 
+def test_auto_resumes_on_the_engine_that_the_run_began_with(tmp_path):
+    what = {"model": "perceptron(hidden=9)", "data": f"{__name__}:narrow"}
+    train(task(steps=10, **what), out=tmp_path, engine="eager")
+    resumed = train(task(**what), out=tmp_path, resume=True)
+    assert resumed.plan.engine == "eager"
+    assert same_bits(resumed, train(task(**what), engine="eager"))
+
+
 @pytest.mark.parametrize("policy", ["auto", "average", "rank0", "local"])
 def test_buffers_resume_exactly_under_every_policy(tmp_path, policy):
     what = NORMED

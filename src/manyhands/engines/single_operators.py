@@ -7,7 +7,7 @@ algorithm is compared with torch's on those inputs.
 from __future__ import annotations
 
 import logging
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from typing import Any
 
 import torch
@@ -29,13 +29,12 @@ def has_layers_that_gain(model: nn.Module) -> bool:
     )
 
 
-def use_operators(model: nn.Module, covered: Collection[nn.Module] = ()) -> bool:
-    """Turn the layers of ``model`` that are not ``covered`` into operators; returns whether there were any."""
+def use_operators(model: nn.Module, covered: Collection[nn.Module] = ()) -> None:
+    """Turn the layers of ``model`` that are not ``covered`` into operators."""
     layers = [m for m in replaceable(model).values() if m not in covered and not isinstance(m, Operator)]
     for layer in layers:
         layer.register_forward_pre_hook(_check_once, with_kwargs=True)
         make_operator(layer).is_temporary = True
-    return bool(layers)
 
 
 def end_operators(model: nn.Module) -> None:
@@ -58,10 +57,16 @@ def _check_once(layer: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any])
         return
     _end_check(layer)
     inputs = by_position(layer, args, kwargs)
-    if (algorithm := layer.algorithm_for(*inputs)) == TORCH:
-        return
+    algorithm = layer.algorithm_for(*inputs)
+    if algorithm != TORCH and not check_algorithm(layer, inputs, algorithm):
+        layer.use(TORCH)
+
+
+def check_algorithm(layer: Operator, inputs: Sequence[Any], algorithm: str) -> bool:
+    """Return whether ``algorithm`` gives torch's results on ``inputs``; log a warning if it does not."""
     # Activation checkpointing counts saved tensors by such hooks, and must not see those of the check.
     with torch.autograd.graph.saved_tensors_hooks(torch.Tensor.detach, lambda x: x):
-        if not LayerCall(layer, inputs).agrees(algorithm):
-            log.warning("engine=native: torch computes %s, since the results of %s differ", layer, algorithm)
-            layer.use(TORCH)
+        agrees = LayerCall(layer, inputs).agrees(algorithm)
+    if not agrees:
+        log.warning("engine=native: torch computes %s, since the results of %s differ", layer, algorithm)
+    return agrees

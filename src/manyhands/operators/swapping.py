@@ -56,6 +56,13 @@ def make_operator(module: nn.Module) -> Operator:
     return module
 
 
+def view_as_operator(module: nn.Module) -> Operator:
+    """Return an operator that shares all attributes with a `replaceable` module, which keeps its class."""
+    operator = object.__new__(_classes()[type(module)])
+    object.__setattr__(operator, "__dict__", vars(module))
+    return operator
+
+
 def set_algorithms(model: nn.Module, algorithms: Mapping[str, str]) -> None:
     """Give layers their algorithms, by name. Nothing is changed if a name is unknown."""
     layers = replaceable(model)

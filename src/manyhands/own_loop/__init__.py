@@ -13,7 +13,8 @@ gradients        moves the loop's gradients into flat vectors
 loss_weight      reads from a loss what it is a mean of
 loader           divides a loader's batches (`batch_rows`); `batch_order` makes all workers shuffle alike
 split_model      tensor cuts and sharded parameters
-native_forward   the native engine
+native_forward   the native engine for a chain of layers
+native_operators the native engine for single layers
 saving           checkpoints
 step_times       where a step's time goes
 advice           `manyhands advise`

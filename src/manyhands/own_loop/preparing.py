@@ -19,17 +19,18 @@ from torch.utils.data import Subset, SubsetRandomSampler
 
 from manyhands.consistency.agreement import values_of_all
 from manyhands.contract import Partners, carried, put_down
-from manyhands.engines.single_operators import end_operators, use_operators
 from manyhands.errors import BadInput, OutOfStep
 from manyhands.models import optimizers
 from manyhands.models.update_rules import served
 from manyhands.operators import library
+from manyhands.operators.swapping import replaceable
 from manyhands.own_loop import split_model
 from manyhands.own_loop.coordinator import Coordinator
 from manyhands.own_loop.in_step import InStep
 from manyhands.own_loop.learner import Learner
 from manyhands.own_loop.loader import DividedLoader, Divider, Passes, divided_loader, is_divided
 from manyhands.own_loop.native_forward import NativeForward
+from manyhands.own_loop.native_operators import native_operators
 from manyhands.own_loop.roll_call import Event
 from manyhands.own_loop.saving import draw_apart
 from manyhands.own_loop.torch_hooks import around_call, around_method, replaced
@@ -113,22 +114,25 @@ class Prepared:
         self._start_engine(model)
 
     def _start_engine(self, model: nn.Module) -> None:
-        engine = self._plan.engine
+        engine, enter = self._plan.engine, self._hooks.enter_context
+        level = logging.WARNING if engine == "native" and not self._comm.rank else logging.DEBUG
 
-        def refused(reason: str) -> None:
-            if engine == "native" and library.load() and use_operators(model):
-                reason += "; single layers are native where that gains"
-                self._hooks.callback(end_operators, model)
-            level = logging.WARNING if engine == "native" and not self._comm.rank else logging.DEBUG
+        def log_fallback(reason: str) -> None:
             log.log(level, "engine=%s: torch computes %s, since %s", engine, type(model).__name__, reason)
 
+        def log_no_chain(reason: str) -> None:
+            log_fallback(f"{reason}; single layers are native where that gains" if replaceable(model) else reason)
+
+        if engine == "eager":
+            return
         if engine == "compiled":
-            self._hooks.enter_context(replaced(model, "_compiled_call_impl", torch.compile(model._call_impl)))
-        elif engine == "native" or (engine == "auto" and self._plan.threads == 1):  # a chain uses one core
-            if library.load() is None:
-                refused(f"there is no native library: {library.missing()}")
-            elif model._compiled_call_impl is None:
-                self._hooks.enter_context(around_call(model, NativeForward(model, refused)))
+            enter(replaced(model, "_compiled_call_impl", torch.compile(model._call_impl)))
+        elif library.load() is None:
+            log_fallback(f"there is no native library: {library.missing()}")
+        elif model._compiled_call_impl is None:
+            enter(native_operators(model))
+            if engine == "native" or self._plan.threads == 1:  # a chain uses one core
+                enter(around_call(model, NativeForward(model, log_no_chain)))
 
     # -- loaders ---------------------------------------------------------------------------------------------------
 

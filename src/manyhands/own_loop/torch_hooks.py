@@ -90,11 +90,24 @@ def around_norm(handle: Callable[[Sequence[Tensor], float], Sequence[Tensor]]) -
 def around_call(module: nn.Module, handle: Callable[..., Any]) -> contextlib.AbstractContextManager[None]:
     """Inside, ``module(…)`` is ``handle(call, …)``, where ``call`` does what the module did before."""
     call = module._compiled_call_impl or module._call_impl
+    return replaced(module, "_compiled_call_impl", _CallWrapper(call, handle))
 
-    def wrapper(*args: Any, **kwargs: Any) -> Any:
-        return call(*args, **kwargs) if torch.compiler.is_compiling() else handle(call, *args, **kwargs)
 
-    return replaced(module, "_compiled_call_impl", wrapper)
+class _CallWrapper:
+    """The wrapped call of one module."""
+
+    def __init__(self, call: Callable[..., Any], handle: Callable[..., Any]) -> None:
+        self._call = call
+        self._handle = handle
+
+    def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
+        if torch.compiler.is_compiling():
+            return self._call(*args, **kwargs)
+        return self._handle(self._call, *args, **kwargs)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Copy and pickle as None: recurrent and parametrized modules copy the slot, and would call the original."""
+        return type(None), ()
 
 
 @contextlib.contextmanager
