@@ -7,6 +7,7 @@ import tomllib
 import pytest
 
 from manyhands.cli import options, request
+from manyhands.operators import library
 
 DIGITS = ("train", "--data", "digits", "--workers", "2", "--transport", "threads", "-q")
 
