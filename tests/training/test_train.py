@@ -386,6 +386,7 @@ SUMMARY = {
     *(
         "peak_memory_B",
         "peak_gpu_memory_B",
+        "engine",
         "wall_s",
         "versions",
         "wait_s_by_worker",
