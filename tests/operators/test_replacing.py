@@ -17,6 +17,7 @@ from manyhands.operators.layer_calls import LayerCall
 from manyhands.operators.operator import Operator
 from manyhands.simulation import timing
 from tests.operators.models import Residual, RowReader, images
+from tests.own_loop.running import count_native_nodes
 
 pytestmark = pytest.mark.skipif(library.load() is None, reason="needs the native library")
 
@@ -171,13 +172,12 @@ def test_the_engine_drops_an_algorithm_that_disagrees_with_torch(monkeypatch):
     assert model.cells.algorithm == "torch"
 
 
-def test_an_own_loop_has_operators_until_it_ends(used):
+def test_an_operator_that_an_own_loop_asks_for_stays_when_the_loop_ends():
     model = RowReader()
     with mh.join(mh.Plan(engine="native")) as worker:
         worker.prepare(model, torch.optim.SGD(model.parameters(), lr=0.1))
-        model(images())
+        assert count_native_nodes(model(images())) == 1
         mh.operators.replace(model, algorithms={"last": "int8"})
-    assert set(used) - {"torch"}
     assert (type(model.cells), model.last.algorithm) == (nn.GRU, "int8")
 
 

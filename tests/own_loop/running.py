@@ -85,6 +85,16 @@ def weights(*models):
     return torch.cat([x.detach().double().flatten() for model in models for x in model.state_dict().values()])
 
 
+def count_native_nodes(output):
+    """Count the functions in the graph of ``output`` that are written in Python, as only the operators' are."""
+    nodes, waiting = set(), [output.grad_fn]
+    while waiting:
+        if (node := waiting.pop()) is not None and node not in nodes:
+            nodes.add(node)
+            waiting += [before for before, _ in node.next_functions]
+    return sum(isinstance(node, torch.autograd.function.BackwardCFunction) for node in nodes)
+
+
 def samples(n=53):
     """Batches of 13 divide unevenly among 2, 3 and 4 workers, and the last has a single sample."""
     x = torch.randn(n, 8)

@@ -14,7 +14,15 @@ from torch.utils.data import DataLoader, TensorDataset
 from manyhands.operators import library
 from manyhands.operators.layer_calls import LayerCall
 from manyhands.own_loop.native_operators import native_operators
-from tests.own_loop.running import assert_all_equal, on_workers, one_step, plain, warnings_logged, weights
+from tests.own_loop.running import (
+    assert_all_equal,
+    count_native_nodes,
+    on_workers,
+    one_step,
+    plain,
+    warnings_logged,
+    weights,
+)
 
 pytestmark = pytest.mark.skipif(library.load() is None, reason="needs the native library")
 
@@ -35,16 +43,6 @@ class Network(nn.Module):
 
 def make_images(samples=8):
     return torch.randn(samples, 64, 16, 16)
-
-
-def count_native_nodes(output):
-    """Count the functions in the graph of ``output`` that are written in Python, as only the operators' are."""
-    nodes, waiting = set(), [output.grad_fn]
-    while waiting:
-        if (node := waiting.pop()) is not None and node not in nodes:
-            nodes.add(node)
-            waiting += [before for before, _ in node.next_functions]
-    return sum(isinstance(node, torch.autograd.function.BackwardCFunction) for node in nodes)
 
 
 def run_backward(model, x):

@@ -78,7 +78,7 @@ def test_a_break_between_steps_changes_nothing():
 
 def trained(strategy, mesh, transport="threads", *, out=None, resume=False, how=(), **changes):
     said = {"model": "perceptron(hidden=(12, 10))", "data": "digits", "steps": 6, "batch_size": 24}
-    plan = mh.Plan(strategy=strategy, mesh=mesh, transport=transport, threads=1, **dict(how))
+    plan = mh.Plan(strategy=strategy, mesh=mesh, transport=transport, threads=1, engine="eager", **dict(how))
     task = mh.Task(**said | {"optimizer": "adam(lr=0.01)"} | changes)
     return mh.train(task, plan, out=out, resume=resume, progress=False, evaluate="end")
 
