@@ -41,17 +41,17 @@ ROWS = (
     ("perceptron", 1000, 200, None),
     ("cnn", 50, 120, 1.3),
     ("cnn", 200, 50, 1.2),
-    ("resnet18", 32, 10, None),
+    ("resnet18", 32, 5, None),
 )
 SAMPLES, WARM = 20_000, 10
 
 
 def model_named(name: str) -> nn.Module:
-    """Build a model for MNIST: one of the catalogue, or ResNet-18 with a first convolution for small images."""
+    """Build a model for MNIST: one of the catalogue, or ResNet-18 with the stem that is usual for small images."""
     torch.manual_seed(0)
     if name == "resnet18":
-        _, *body, _ = resnet((2, 2, 2, 2), expansion=1).children()
-        return nn.Sequential(nn.Conv2d(1, 64, 3, padding=1, bias=False), *body, nn.Linear(512, 10))
+        _, norm, relu, _, *blocks, _ = resnet((2, 2, 2, 2), expansion=1).children()
+        return nn.Sequential(nn.Conv2d(1, 64, 3, padding=1, bias=False), norm, relu, *blocks, nn.Linear(512, 10))
     return models.build(name, inputs=(1, 28, 28), classes=10)
 
 
