@@ -85,6 +85,7 @@ class CheckedStep:
         generator, buffers = torch.get_rng_state(), [buffer.clone() for buffer in self._step.changes]
         result = self(batch, micro_batches, shares)
         gradients = [None if p.grad is None else p.grad.clone() for p in self._parameters]
+        changed = [buffer.clone() for buffer in self._step.changes]
         torch.set_rng_state(generator)
         for buffer, before in zip(self._step.changes, buffers, strict=True):
             buffer.copy_(before)
@@ -98,6 +99,8 @@ class CheckedStep:
         for parameter, gradient in zip(self._parameters, gradients, strict=True):
             if gradient is not None and parameter.grad is not None:
                 parameter.grad.copy_(gradient)
+        for buffer, after in zip(self._step.changes, changed, strict=True):  # so that a resumed run has the same bits
+            buffer.copy_(after)
         return result
 
     def _alike(self, answer: Sequence[Tensor | None], loss: Tensor, expected_loss: Tensor) -> bool:
