@@ -39,6 +39,24 @@ _ACCEPTED = (
 )
 
 
+class PreloadedSpec(str):
+    """The text of a data set together with its samples, which `load` returns without reading the files again.
+
+    Workers get the samples as they get live data, and a run still stores the text.
+    """
+
+    splits: Splits
+
+
+def preload(spec: str, *, folder: Path | None = None) -> str:
+    """Load a built-in data set that is read from image files, for several runs; return any other ``spec`` as it is."""
+    if spec.partition("(")[0] not in ("auto", "mnist", "fashion_mnist"):
+        return spec
+    preloaded = PreloadedSpec(spec)
+    preloaded.splits = load(spec, folder=folder)
+    return preloaded
+
+
 def load(spec: DataSpec, *, folder: Path | None = None) -> Splits:
     """The data that ``spec`` describes.
 
@@ -49,6 +67,8 @@ def load(spec: DataSpec, *, folder: Path | None = None) -> Splits:
 
     ``folder`` (``--data-dir``) is passed to factories that accept it.
     """
+    if isinstance(spec, PreloadedSpec):
+        return spec.splits
     samples, name = _resolve(spec, folder)
     if hasattr(samples, "__next__"):  # a generator: each call of its function begins again
         samples = Restarting(lambda: _resolve(spec, folder)[0]) if isinstance(spec, str) or callable(spec) else samples

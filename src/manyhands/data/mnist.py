@@ -19,6 +19,7 @@ from manyhands.data.download import fetch
 from manyhands.data.idx import IdxFile, find_files
 from manyhands.data.places import cache, find_folder, search_path
 from manyhands.errors import BadInput, DamagedFile
+from manyhands.number_checks import whole
 
 log = logging.getLogger(__name__)
 
@@ -44,14 +45,19 @@ MIRRORS = (
 MEAN, DEVIATION = 0.1307, 0.3081  # of all training pixels, with the values that are usual in examples
 
 
-def mnist(*, folder: Path | None = None, limit: int | None = None, normalize: bool = False) -> Splits:
+def mnist(
+    *, folder: Path | None = None, limit: int | None = None, normalize: bool = False, test_every: int = 1
+) -> Splits:
     """28×28 digits in 10 classes; pixels as float32 from 0 to 1, no further scaling unless ``normalize=True``.
 
     ``normalize=True`` gives (x − 0.1307) / 0.3081. ``limit`` keeps only that many training samples, the first ones.
+    ``test_every=k`` keeps every k-th test image, for quicker evaluations; the two halves of the test set are not
+    equally hard, so its first images would not represent it.
     """
+    stride = whole("data mnist: test_every", test_every)
     place = at_hand(folder) or _download(folder)
     try:
-        return pixels.read("mnist", place, FILES, limit, (MEAN, DEVIATION) if normalize else None)
+        return pixels.read("mnist", place, FILES, limit, (MEAN, DEVIATION) if normalize else None, test_every=stride)
     except DamagedFile:
         if fashion_mnist.is_in(place):
             raise BadInput(

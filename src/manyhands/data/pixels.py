@@ -54,10 +54,13 @@ class Pixels(Arrays):
         return numbers
 
 
-def read(name: str, place: Path, files: Sequence[IdxFile], limit: int | None, scale: Scale) -> Splits:
+def read(
+    name: str, place: Path, files: Sequence[IdxFile], limit: int | None, scale: Scale, *, test_every: int = 1
+) -> Splits:
     """Grey images in ten classes from ``files`` in ``place``: training images and labels, then those for tests."""
     paths = find_files(place, files) or ()
     images, labels, test_images, test_labels = (file.elements(path) for file, path in zip(files, paths, strict=True))
+    test_images, test_labels = test_images[::test_every], test_labels[::test_every]
     train = count_under_limit(name, limit, len(images))
     return Splits(
         _pixels(images[:train], labels[:train], scale),

@@ -21,7 +21,8 @@ from manyhands import verbs
 from manyhands.cluster.this_processor import processor
 from manyhands.communication import futex
 from manyhands.communication.transports import ALONE
-from manyhands.errors import BadInput, WorkerFailed
+from manyhands.data.loading import preload
+from manyhands.errors import BadInput, ManyhandsError, WorkerFailed
 from manyhands.plan import Plan
 from manyhands.plan.engines import AUTO
 from manyhands.studies import gradient_noise
@@ -83,6 +84,20 @@ class Runner:
     folder: Path
     data_dir: str | os.PathLike[str] | None
     trace: bool
+    _data: dict[str, str] = dataclasses.field(default_factory=dict, init=False, repr=False)
+
+    def with_data(self, planned: Planned) -> Planned:
+        """Return the cell with its data loaded; successive cells of the same data share it."""
+        if planned.task is None or not isinstance(planned.task.data, str):
+            return planned
+        spec = planned.task.data
+        if spec not in self._data:
+            self._data.clear()
+            try:
+                self._data[spec] = preload(spec, folder=None if self.data_dir is None else Path(self.data_dir))
+            except ManyhandsError:  # the run meets it again, and makes it the row's reason
+                return planned
+        return dataclasses.replace(planned, task=dataclasses.replace(planned.task, data=self._data[spec]))
 
     def run(self, planned: Planned, repeat: int, calibration: Calibration, budget: Budget | None = None) -> Row:
         """Run a cell between two calibrations. After a disturbance, run it again and keep the less disturbed row.
