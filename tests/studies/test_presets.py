@@ -57,11 +57,13 @@ def test_the_default_study_sets_each_family_beside_eager_torch_on_all_cores(on):
 def test_the_default_study_of_many_cores_limits_its_workers_and_not_its_baseline(on):
     on(64)
     cells = presets.default().cells()
-    assert {c.plan["workers"] for c in cells} == {1, 2, 8}
+    assert {c.plan["workers"] for c in cells} == {1, 2, 4}
     assert cells[0].plan["threads"] == 64
 
 
-@pytest.mark.parametrize(("found", "data", "target"), [(True, "mnist", 0.97), (False, "digits", 0.95)])
+@pytest.mark.parametrize(
+    ("found", "data", "target"), [(True, "mnist(normalize=True, test_every=5)", 0.97), (False, "digits", 0.95)]
+)
 def test_the_default_study_takes_its_target_from_the_data_that_it_finds(found, data, target, tmp_path, monkeypatch):
     monkeypatch.setattr(presets.mnist, "at_hand", lambda folder: folder if found else None)
     task = find(data_dir=tmp_path).task

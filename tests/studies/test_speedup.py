@@ -26,9 +26,8 @@ def make_result(folder, times_s, *, seeds=3, engine="native", change=lambda name
     for cell in study.cells():
         name, seed = cell.grids[0], cell.task["seed"]
         time_s = times_s.get(name, 1.0)
-        if seed >= seeds or time_s == "left out":
+        if seed >= seeds or (time_s := time_s[seed] if isinstance(time_s, list) else time_s) == "left out":
             continue
-        time_s = time_s[seed] if isinstance(time_s, list) else time_s
         curve = [(0.5, 0.5), (1.5, 0.6)] if time_s is None else [(0.5 * time_s, 0.94), (1.5 * time_s, 0.96)]
         history = [
             {"step": 8 * i, "samples": 512 * i, "train_s": x, "test_accuracy": y} for i, (x, y) in enumerate(curve, 1)
@@ -65,6 +64,11 @@ def test_plan_that_misses_the_target_once_has_no_speedup(tmp_path):
     result = make_result(tmp_path, {BASELINE: 2.0, "gossip": [0.1, None, 0.1], "pipeline": 0.5})
     assert result.findings[0].startswith("Fastest: pipeline ")
     assert (get_column(result, "time")["gossip"], get_column(result, "speed-up")["gossip"]) == ("missed in 1", "–")
+
+
+def test_plan_with_fewer_runs_makes_no_headline(tmp_path):
+    result = make_result(tmp_path, {BASELINE: 2.0, "gossip": [0.1, "left out", "left out"], "synchronous": 0.5})
+    assert result.findings[0].startswith("Fastest over 3 runs: synchronous reaches 95.0 % accuracy 4.0×")
 
 
 def test_baseline_that_misses_the_target_gives_no_speedup(tmp_path):

@@ -197,9 +197,12 @@ def study(args: argparse.Namespace) -> Answer:
     import time
 
     began = time.monotonic()  # loading torch counts towards the budget
+    if "dry_run" not in args:
+        _start_early(args)
     from rich.console import Console
 
-    from manyhands import studies
+    with importing():
+        from manyhands.studies import running
 
     task = _given(args, *options.STUDY_TASK)
     names = ("workers", "repeats", "quick", "simulate", "cluster", "budget_s", "data_dir")
@@ -212,7 +215,7 @@ def study(args: argparse.Namespace) -> Answer:
         )
     console = None if "no_progress" in args else Console(stderr=True)
     run = {"predict": "no_predict" not in args, **_given(args, "out", "again", "trace")}
-    result = studies.run(args.name, console=console, spent_s=time.monotonic() - began, **settings, **run)
+    result = running.run(args.name, console=console, spent_s=time.monotonic() - began, **settings, **run)
     return Answer(result.as_dict(), result.lines, result.exit_code)
 
 

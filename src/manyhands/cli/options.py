@@ -96,7 +96,7 @@ def declare() -> tuple[Parser, dict[str, Parser]]:
             ("calibrate", _calibrate, "measure this machine for predictions, in two minutes"),
         ),
         "compare": (
-            ("study", _study, "run many plans and compare them in a report; without a name, a small default study"),
+            ("study", _study, "compare plans in a report; by default: how much faster than PyTorch, and how"),
             ("search", _search, "find the fastest of many plans, and how many workers are worth it"),
             ("operators", _operators, "choose the fastest algorithm for each layer, within a workspace or a deadline"),
             ("report", _report, "write the report of a study again"),

@@ -23,7 +23,7 @@ EAGER = "eager"
 def engine_for(plan: Plan, mesh: Mesh, device: str, facts: Facts, problems: Problems) -> str:
     """Return the plan's engine after checking it; ``auto`` becomes ``eager`` if no other engine is possible.
 
-    ``auto`` is always ``eager`` in a simulation, so that its result does not depend on a trial.
+    ``auto`` is always ``eager`` in a simulation, so that its result does not depend on the machine.
     """
     if plan.engine == AUTO:
         return EAGER if facts.nodes is not None or problems_of("native", plan, mesh, device) else AUTO

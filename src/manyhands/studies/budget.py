@@ -43,6 +43,7 @@ TELLING = {
     "plan.strategy": ("synchronous", "local", "hogwild", "gossip", "asynchronous", "ssp", "diloco"),
     "plan.compress": ("none", "top_k", "powersgd", "int8", "one_bit", "float16"),
     "plan.transport": ("auto",),
+    "plan.mesh": ("",),
 }
 
 

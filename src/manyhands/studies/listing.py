@@ -60,8 +60,7 @@ NOTES = {
     "are those of one worker for a layer of 1024 × 1024 in float32. Recommended settings lost least in "
     "docs/compression.md; thresholds and rates depend on the task.",
     "aggregations": "An option of synchronous and backup_workers, e.g. aggregate=krum(f=1). n: workers waited for.",
-    "engines": "How one worker computes its gradients, e.g. --engine native. By default a short trial before a run "
-    "chooses the faster of eager and native.",
+    "engines": "How one worker computes its gradients, e.g. --engine native. By default a rule chooses.",
     "operators": "These are names in mh.operators. A module that stands for one of torch's takes its arguments, too. "
     "manyhands operators MODEL measures the algorithms.",
     "partitions": "The axes of --mesh, e.g. --mesh data=2,tensor=2.",

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import os
 import statistics
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -140,9 +140,11 @@ def _short(line: Line) -> str:
     return cell_name(line.cell, line.workers, line.threads, line.transport if "transport" in line.cell.plan else None)
 
 
-def _prediction_dots(lines: Iterable[Line], title: str) -> Chart:
+def _prediction_dots(lines: Mapping[str, Line], title: str) -> Chart:
     """A row for each plan, for more strategies than a legend can tell apart."""
-    ratios = sorted((1 + (line.prediction_off or 0.0), line.prediction_error or 0.0, _short(line)) for line in lines)
+    ratios = sorted(
+        (1 + (line.prediction_off or 0.0), line.prediction_error or 0.0, name) for name, line in lines.items()
+    )
     dots = Series("predicted", tuple(Point(name, y, y * max(0.0, 1 - bar), y * (1 + bar)) for y, bar, name in ratios))
     ideal = Series("as measured", tuple(Point(p.x, 1.0) for p in dots.points), "ideal")
     note = "Predictions were made before the runs, and bars are their own error bars."
@@ -151,13 +153,14 @@ def _prediction_dots(lines: Iterable[Line], title: str) -> Chart:
 
 
 def prediction_charts(lines: Sequence[Line]) -> tuple[Chart, ...]:
-    """Predicted against measured steps, with a series for each strategy, and the diagonal."""
+    """Predicted against measured steps, with a series for each strategy or named plan, and the diagonal."""
     series: dict[str, list[Point]] = {}
+    labels = plan_labels([line.cell for line in lines])
     for line in lines:
         if line.prediction_off is None or line.step_s is None or line.predicted_step_s is None:
             continue
         x, y, bar = 1e3 * line.step_s.median, 1e3 * line.predicted_step_s, line.prediction_error or 0.0
-        series.setdefault(line.strategy, []).append(
+        series.setdefault(labels.get(line.cell.plan_key, line.strategy), []).append(
             Point(x, y, y * (1 - bar) if bar < 1 else y / (1 + bar), y * (1 + bar))
         )
     if sum(map(len, series.values())) < 2:
@@ -168,9 +171,9 @@ def prediction_charts(lines: Sequence[Line]) -> tuple[Chart, ...]:
     title = f"Predictions are off by {rounded_percent(sum(errors) / len(errors))} on average"
     if any(2 * line.noisy >= line.repeats for line in lines if line.prediction_off is not None):
         title = "Predicted and measured steps, with disturbed runs"
-    known = {_short(line): line for line in lines if line.prediction_off is not None}
+    known = {labels.get(line.cell.plan_key) or _short(line): line for line in lines if line.prediction_off is not None}
     if len(series) > MOST_CURVES and len(known) == len(errors):
-        return (_prediction_dots(known.values(), title),)
+        return (_prediction_dots(known, title),)
     ideal = Series("ideal: as measured", tuple(Point(end, end) for end in ends), "ideal")
     shown = (*(Series(name, tuple(points)) for name, points in series.items()), ideal)
     note = (

@@ -21,20 +21,35 @@ Factors = dict[str, tuple[Value, ...]]
 
 #: How often `compare` evaluates each run, so that the time to a target is known.
 LOOKS = 10
-#: More workers would leave each fewer than 8 samples of the default study's batch.
-MAX_DEFAULT_WORKERS = 8
+#: More workers would leave each fewer than 8 samples of the default study's batch on MNIST.
+MAX_DEFAULT_WORKERS = 4
 
 
 @dataclass(frozen=True)
 class Recipe:
-    """The default study's target on a data set, the steps between evaluations, and the seeds that fit its budget."""
+    """A data set's changes to the default study's task, the steps between evaluations, and the seeds that fit its budget."""
 
-    accuracy: float
+    task: Mapping[str, Value]
+    target_accuracy: float
     evaluate_every: int  # a multiple of the period of `local`, as an evaluation averages the replicas
     seeds: int
 
 
-RECIPES = {"mnist": Recipe(0.97, evaluate_every=32, seeds=3), "digits": Recipe(0.95, evaluate_every=8, seeds=7)}
+RECIPES = {
+    "mnist": Recipe(
+        {
+            "data": "mnist(normalize=True, test_every=5)",  # the whole test set would take longer than the training
+            "optimizer": "adam(lr=0.004)",
+            "schedule": "step(step_size=160, gamma=0.5)",
+            "batch_size": 32,
+        },
+        0.97,
+        evaluate_every=64,
+        seeds=3,
+    ),
+    # Without batch normalisation the network ends within a point of 95 %, and some runs miss it.
+    "digits": Recipe({"model": "cnn(batch_norm=True)"}, 0.95, evaluate_every=8, seeds=7),
+}
 
 
 def worker_counts(most: int) -> tuple[int, ...]:
@@ -70,22 +85,27 @@ def default(
     data = changes.pop("data", "auto")
     if data == "auto":
         data = "mnist" if mnist.at_hand(None if data_dir is None else Path(data_dir)) else "digits"
-    # Without batch normalisation the network ends within a point of 95 % on the digits, and some runs miss it.
-    table: dict[str, Value] = {"model": "cnn(batch_norm=True)", "data": data, "optimizer": "adam(lr=0.005)"}
-    table = overridden(table | {"batch_size": 64, "steps": 600}, changes)
     recipe = RECIPES.get(str(data)) if changes.keys() <= {"seed", "target_accuracy"} else None
-    if recipe is not None:
-        table.setdefault("target_accuracy", recipe.accuracy)
+    table: dict[str, Value] = {"model": "cnn", "data": data, "optimizer": "adam(lr=0.005)", "batch_size": 64}
+    table |= (
+        {"steps": 200} if recipe is None else {**recipe.task, "target_accuracy": recipe.target_accuracy, "steps": 1000}
+    )
+    table = overridden(table, changes)
     seeds = tuple(range(1 if quick else recipe.seeds if recipe else SEEDS))
     plans = _default_plans(most or min(max(futex.cores(), 2), MAX_DEFAULT_WORKERS), own_model="model" in changes)
+    grids = []
+    for name, plan in plans.items():
+        factors: Factors = {f"plan.{key}": (value,) for key, value in plan.items()}
+        # So small a network is slowest when partitioned, so that plan repeats only with the time that is left.
+        first = 1 if "mesh" in plan else len(seeds)
+        grids.append(Grid({**factors, "task.seed": seeds[:first]}, name))
+        if seeds[first:]:
+            grids.append(Grid({**factors, "task.seed": seeds[first:]}, name, priority=-1))
     return Study(
         "default",
         task=table,
         plan={"threads": 1},
-        grids=tuple(
-            Grid({**{f"plan.{key}": (value,) for key, value in plan.items()}, "task.seed": seeds}, name)
-            for name, plan in plans.items()
-        ),
+        grids=tuple(grids),
         repeats=1,
         budget_s=DEFAULT_S,
         evaluate=recipe.evaluate_every if recipe else _when_to_evaluate(table, table.get("batch_size")),

@@ -36,6 +36,8 @@ REPORT, FIGURES = "report.html", "figures"
 MOST_SHOWN = 40
 #: A report takes about as long as this many small charts: up to ten larger ones, and a margin.
 SMALL_CHARTS = 35
+#: The same for analyses with fewer charts.
+SMALL_CHARTS_BY_ANALYSIS = {"speedup": 14}
 
 
 @dataclass(frozen=True)
@@ -192,7 +194,7 @@ def write_page(result: StudyResult) -> None:
     write(result.folder, REPORT, page)
 
 
-def report_s() -> float:
+def report_s(analysis: str) -> float:
     """The expected time of `write_page` on this machine as it is now, from drawing a small chart."""
     from manyhands.studies.report import html
 
@@ -200,7 +202,7 @@ def report_s() -> float:
     html.figures([chart])  # loads matplotlib and its fonts
     began = time.monotonic()
     html.figures([chart])
-    return SMALL_CHARTS * (time.monotonic() - began)
+    return SMALL_CHARTS_BY_ANALYSIS.get(analysis, SMALL_CHARTS) * (time.monotonic() - began)
 
 
 def command(folder: Path, data_dir: str | os.PathLike[str] | None = None) -> str:

@@ -209,7 +209,9 @@ def _measure(rows: Rows, runner: Runner, *, again: bool, console: Console | None
     calibration = Calibration(quickest_s=rows.recall(quickest))
     budget_s = runner.study.budget_s
     rounds = Rounds(None if budget_s else runner.study.limit_s)
-    left_s = None if budget_s is None else budget_s - min(report_s(), budget_s / 3) - (time.monotonic() - began)
+    left_s = None
+    if budget_s is not None:
+        left_s = budget_s - min(report_s(runner.study.analysis), budget_s / 3) - (time.monotonic() - began)
     budget = Budget(left_s)
     with StudyProgress([cell.id for _, cell in remaining], console, left_s) as progress:
         for repeat, cell in budget.runs(remaining) if budget_s else remaining:
@@ -223,10 +225,11 @@ def _measure(rows: Rows, runner: Runner, *, again: bool, console: Console | None
                 break
             run_name = f"{plan_names[cell.id]}, repeat {repeat}"
             progress.starts(run_name)
+            planned = runner.with_data(decided[cell.id])
             if predicts and cell.measure == "train" and cell.timed and cell.plan_key not in predicted:
-                predicted[cell.plan_key] = _predict_within_budget(decided[cell.id], runner, budget)
+                predicted[cell.plan_key] = _predict_within_budget(planned, runner, budget)
             try:
-                row = runner.run(decided[cell.id], repeat, calibration, budget)
+                row = runner.run(planned, repeat, calibration, budget)
             except OutOfTime:
                 log.warning("%s was stopped: it took too much of the study's budget.", run_name)
                 continue

@@ -62,7 +62,7 @@ def analyse(study: Study, rows: Sequence[Row], lines: Sequence[Line]) -> Analysi
         return Analysis(summary, (*charts.throughput(plans), *charts.parts(plans)))
     results = [r if r is baseline else _add_speedup(r, baseline) for r in results]
     best = _find_best(results)
-    headline = _describe_best(best, baseline, target)
+    headline = _describe_best(best, results, baseline, target)
     caveats = [*sentences.wrong(trained), *_list_caveats(study, trained, results)]
     return Analysis(
         (headline, *caveats, *sentences.limits(best.plan if best else None), *sentences.trust(trained))[:5],
@@ -98,15 +98,15 @@ def _add_speedup(result: PlanResult, baseline: PlanResult) -> PlanResult:
 
 
 def _find_best(results: Sequence[PlanResult]) -> PlanResult | None:
-    """Return the plan with the largest speed-up that does not rest on disturbed runs."""
-    candidates = [(r.speedup.value, r) for r in results if r.speedup and not r.speedup.disturbed]
+    """Return the plan with the largest speed-up among those with the most runs, unless it rests on disturbed runs."""
+    candidates = [((len(r.plan.rows), r.speedup.value), r) for r in results if r.speedup and not r.speedup.disturbed]
     return max(candidates, key=lambda pair: pair[0])[1] if candidates else None
 
 
 # -- sentences ---------------------------------------------------------------------------------------------------------
 
 
-def _describe_best(best: PlanResult | None, baseline: PlanResult, target: Target) -> str:
+def _describe_best(best: PlanResult | None, results: Sequence[PlanResult], baseline: PlanResult, target: Target) -> str:
     if not baseline.runs.reached:
         return f"No speed-up can be given: {baseline.plan.name} did not reach {target} in every run."
     if best is None or best.speedup is None:
@@ -115,9 +115,10 @@ def _describe_best(best: PlanResult | None, baseline: PlanResult, target: Target
         return f"No speed-up can be given: no other plan has undisturbed runs that all reached {target}."
     name = "PyTorch" if baseline.plan.lines[0].engine == EAGER and baseline.plan.alone else "the baseline"
     text = f"reaches {target} {_format_speedup(best.speedup)} as fast as {name}"
-    if best.speedup.value <= 1:
-        return f"No plan is faster: {best.plan.name} {text}."
-    return f"Fastest: {best.plan.name} {text}."
+    verdict = "Fastest" if best.speedup.value > 1 else "No plan is faster"
+    if any(r.speedup and r.speedup.value > best.speedup.value for r in results):
+        verdict += f" over {counted(best.speedup.pairs, 'run')}"
+    return f"{verdict}: {best.plan.name} {text}."
 
 
 def _list_caveats(study: Study, lines: Sequence[Line], results: Sequence[PlanResult]) -> list[str]:
@@ -209,9 +210,10 @@ def _find_median_run(result: PlanResult) -> Row:
 
 
 def _plot_times(results: Sequence[PlanResult], target: Target) -> tuple[Chart, ...]:
-    bars = sorted((Point.at(r.plan.name, r.time_s) for r in results if r.time_s), key=lambda point: point.y)
+    times_s = {r.plan.name: Estimate(t.value) if useless(t) else t for r in results if (t := r.time_s)}
+    bars = sorted((Point.at(name, time_s) for name, time_s in times_s.items()), key=lambda point: point.y)
     if len(bars) < 2:
         return ()
-    note = "Geometric means over runs, with Student's 95 % intervals; lower is better."
+    note = "Geometric means over runs, with Student's 95 % intervals where the runs give one; lower is better."
     series = (Series("time to target", tuple(bars)),)
     return (Chart("time-to-target", f"Time to {target}", "plan", "training, s", series, "bars", note=note),)

@@ -312,7 +312,7 @@ def _scale(axis: Axis, log: bool, values: Sequence[float], ticks: int = 6) -> No
 
 
 def _label(series: Series) -> str:
-    known = series.role == "measured" or series.role in series.name.lower()
+    known = series.role == "measured" or series.role in series.name.lower() or series.name == "target"
     return series.name if known else f"{series.name} ({series.role})"
 
 
