@@ -165,7 +165,7 @@ def test_scaling_is_strong_and_weak():
 
 def test_the_curves_of_learning_are_recorded():
     assert {presets.quick().evaluate, presets.compare().evaluate} == {"epoch"}
-    assert presets.default(task={"data": "digits"}).evaluate == 8
+    assert presets.default(task={"data": "digits"}).evaluate == 16
 
 
 def test_the_presets_are_in_the_catalogue():

@@ -82,7 +82,7 @@ def complain(error: ManyhandsError) -> None:
 def logging_to_stderr(*, verbose: bool) -> Iterator[None]:
     """Send the library's log to standard error, without repeats; in a launched run only rank 0's warnings."""
     launched = environment.launched()
-    handler = logging.StreamHandler(sys.stderr)
+    handler = _StderrHandler()
     handler.setFormatter(logging.Formatter("manyhands: %(message)s"))
     handler.addFilter(_Once())
     logger, data = logging.getLogger("manyhands"), logging.getLogger("manyhands.data")
@@ -100,6 +100,13 @@ def logging_to_stderr(*, verbose: bool) -> Iterator[None]:
         logger.setLevel(before[0])
         data.setLevel(before[1])
         logger.propagate = before[2]
+
+
+class _StderrHandler(logging.Handler):
+    """Writes to whatever `sys.stderr` is at the time: a progress bar replaces it to keep lines above itself."""
+
+    def emit(self, record: logging.LogRecord) -> None:
+        to_stderr(self.format(record))
 
 
 class _Once(logging.Filter):

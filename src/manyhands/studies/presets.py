@@ -21,13 +21,13 @@ Factors = dict[str, tuple[Value, ...]]
 
 #: How often `compare` evaluates each run, so that the time to a target is known.
 LOOKS = 10
-#: More workers would leave each fewer than 8 samples of the default study's batch on MNIST.
+#: More workers would leave each fewer than 8 samples of the default study's batch.
 MAX_DEFAULT_WORKERS = 4
 
 
 @dataclass(frozen=True)
 class Recipe:
-    """A data set's changes to the default study's task, the steps between evaluations, and the seeds that fit its budget."""
+    """The default study on one data set: changes to its task, steps between evaluations, and the seeds that fit."""
 
     task: Mapping[str, Value]
     target_accuracy: float
@@ -39,16 +39,14 @@ RECIPES = {
     "mnist": Recipe(
         {
             "data": "mnist(normalize=True, test_every=5)",  # the whole test set would take longer than the training
-            "optimizer": "adam(lr=0.004)",
             "schedule": "step(step_size=160, gamma=0.5)",
-            "batch_size": 32,
         },
         0.97,
         evaluate_every=64,
         seeds=3,
     ),
     # Without batch normalisation the network ends within a point of 95 %, and some runs miss it.
-    "digits": Recipe({"model": "cnn(batch_norm=True)"}, 0.95, evaluate_every=8, seeds=7),
+    "digits": Recipe({"model": "cnn(batch_norm=True)"}, 0.95, evaluate_every=16, seeds=7),
 }
 
 
@@ -86,9 +84,9 @@ def default(
     if data == "auto":
         data = "mnist" if mnist.at_hand(None if data_dir is None else Path(data_dir)) else "digits"
     recipe = RECIPES.get(str(data)) if changes.keys() <= {"seed", "target_accuracy"} else None
-    table: dict[str, Value] = {"model": "cnn", "data": data, "optimizer": "adam(lr=0.005)", "batch_size": 64}
+    table: dict[str, Value] = {"model": "cnn", "data": data, "optimizer": "adam(lr=0.004)", "batch_size": 32}
     table |= (
-        {"steps": 200} if recipe is None else {**recipe.task, "target_accuracy": recipe.target_accuracy, "steps": 1000}
+        {"steps": 400} if recipe is None else {**recipe.task, "target_accuracy": recipe.target_accuracy, "steps": 1000}
     )
     table = overridden(table, changes)
     seeds = tuple(range(1 if quick else recipe.seeds if recipe else SEEDS))
