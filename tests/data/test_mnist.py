@@ -158,6 +158,16 @@ def test_limit_keeps_the_first_training_samples(stand_ins: dict[IdxFile, bytes],
     assert (len(few.train), len(few.test or ())) == (7, 10)
 
 
+def test_test_every_keeps_every_kth_test_image(stand_ins: dict[IdxFile, bytes], tmp_path: Path):
+    write(tmp_path, stand_ins)
+    whole, part = (load(spec, folder=tmp_path) for spec in ("mnist", "mnist(test_every=2)"))
+    assert torch.equal(part.test.inputs, whole.test.inputs[::2])
+    assert torch.equal(part.test.target, whole.test.target[::2])
+    assert len(part.train) == len(whole.train)
+    with pytest.raises(BadInput, match="test_every"):
+        load("mnist(test_every=0)", folder=tmp_path)
+
+
 def test_normalize_subtracts_the_mean_and_divides_by_the_deviation(stand_ins: dict[IdxFile, bytes], tmp_path: Path):
     write(tmp_path, stand_ins)
     plain, scaled = load("mnist", folder=tmp_path), load("mnist(normalize=True)", folder=tmp_path)

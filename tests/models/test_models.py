@@ -43,6 +43,10 @@ def needs_depth(depth: int) -> nn.Module:
     return nn.Sequential(*(nn.Identity() for _ in range(depth)))
 
 
+def test_cnn_with_batch_norm_has_a_scale_and_a_shift_per_channel():
+    assert parameters(build("cnn(batch_norm=True)", **MNIST)) == 28_938 + 2 * (16 + 32)
+
+
 def test_cnn_has_the_slides_28_938_parameters():
     assert parameters(build("cnn", **MNIST)) == 28_938
 

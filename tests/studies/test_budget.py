@@ -51,11 +51,11 @@ def test_a_slow_machine_repeats_a_few_plans_of_different_families():
     runs = chosen(study(grid, repeats=3, budget_s=110), 12)
     once, twice = ([cell for repeat, cell in runs if repeat == n] for n in (1, 2))
     assert once == twice
-    assert {cell.strategy for cell in once} == {"synchronous", "local", "hogwild", "gossip"}
+    assert {cell.strategy for cell in once} == {"synchronous", "local", "hogwild", "asynchronous"}
 
 
 def test_the_default_study_runs_every_plan_before_a_second_seed():
-    runs = [cell for _, cell in chosen(find("default"), 9)]
+    runs = [cell for _, cell in chosen(find("default"), 8.5)]
     assert len(runs) == 9
     assert len({cell.plan_key for cell in runs[:8]}) == 8
     assert runs[8].plan["engine"] == "eager"

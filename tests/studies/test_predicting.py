@@ -39,6 +39,17 @@ def test_each_plan_is_predicted_once_before_it_is_run(tmp_path, predicted):
     assert "predicted-against-measured" in result.as_dict()["charts"]
 
 
+def test_seeds_of_a_plan_share_its_prediction(tmp_path, predicted):
+    result = studies.run(study({"plan.workers": [1, 2], "task.seed": [0, 1, 2]}, repeats=1), out=tmp_path)
+    assert predicted == [("synchronous", 1), ("synchronous", 2)]
+    assert [r.predicted_step_s for r in result.rows] == [0.011] * 6
+
+
+def test_a_study_prints_its_engine(tmp_path):
+    result = studies.run(study({"plan.workers": [1], "plan.engine": ["eager"]}), out=tmp_path)
+    assert "Engine: eager." in result.lines()
+
+
 def test_a_prediction_that_cannot_be_made_leaves_its_reason(tmp_path, monkeypatch):
     def predict(task, plan, **_):
         raise BadInput("pipelines are not priced.\nUse another.")

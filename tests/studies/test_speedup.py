@@ -2,14 +2,17 @@
 
 import dataclasses
 import re
+import tomllib
 
 import pytest
 
+import manyhands as mh
 from manyhands import studies
 from manyhands.communication import futex
+from manyhands.data import mnist
 from manyhands.operators import library
 from manyhands.studies import presets, reporting
-from tests.studies.made import row
+from tests.studies.made import TINY, row, study
 
 BASELINE = "one process (PyTorch)"
 
@@ -19,11 +22,16 @@ def two_cores(monkeypatch):
     monkeypatch.setattr(futex, "cores", lambda: 2)
 
 
+@pytest.fixture
+def predicted():
+    """Replaces the folder's mock: predictions are real here."""
+
+
 def make_result(folder, times_s, *, seeds=3, engine="native", change=lambda name, seed: {}):
     """Each run passes 95 % halfway between two evaluations, at ``times_s[name]`` (1 s otherwise; None: never)."""
-    study = presets.default(task={"data": "digits"})
+    default = presets.default(task={"data": "digits"})
     rows = []
-    for cell in study.cells():
+    for cell in default.cells():
         name, seed = cell.grids[0], cell.task["seed"]
         time_s = times_s.get(name, 1.0)
         if seed >= seeds or (time_s := time_s[seed] if isinstance(time_s, list) else time_s) == "left out":
@@ -35,7 +43,7 @@ def make_result(folder, times_s, *, seeds=3, engine="native", change=lambda name
         fields = {"history": history, "threads": cell.plan["threads"], "cores": 2, "predicted_step_s": 0.012}
         fields["engine"] = "eager" if name == BASELINE else engine
         rows.append(dataclasses.replace(row(cell), **fields | change(name, seed)))
-    return reporting.result_of(study, folder, rows)
+    return reporting.result_of(default, folder, rows)
 
 
 def get_column(result, title):
@@ -110,10 +118,26 @@ def test_terminal_output_fits_100_columns_with_five_lines_below_the_table(option
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("undrawn")
+def test_runs_that_share_loaded_data_learn_what_separate_runs_learn(tmp_path, monkeypatch):
+    table = TINY | {"data": "auto(limit=200)"}
+    reads = []
+    monkeypatch.setattr(mnist, "at_hand", reads.append)
+    monkeypatch.delenv("MANYHANDS_DATA", raising=False)
+    result = studies.run(study({"plan.workers": [2, 1]}, task=table, repeats=1), out=tmp_path, predict=False)
+    assert len(reads) == 1
+    for shared in result.rows:
+        alone = mh.train(mh.Task(**TINY), mh.Plan(**shared.plan), progress=False)
+        assert shared.measurement.train_loss == alone.summary.train_loss
+        stored = tomllib.loads((tmp_path / "runs" / f"{shared.cell}-1" / "plan.toml").read_text())
+        assert stored["task"]["data"] == "auto(limit=200)"
+
+
+@pytest.mark.slow
 @pytest.mark.timeout(600)
 def test_every_plan_of_the_default_study_learns_natively_and_is_predicted(tmp_path):
-    study = dataclasses.replace(presets.default(task={"data": "digits"}, quick=True), budget_s=None)
-    result = studies.run(study, out=tmp_path, simulate="4..4")
+    default = dataclasses.replace(presets.default(task={"data": "digits"}, quick=True), budget_s=None)
+    result = studies.run(default, out=tmp_path, simulate="4..4")
     trained = [row for row in result.rows if row.measure == "train"]
     assert [row.engine for row in trained] == ["eager", *["native" if library.load() else "eager"] * 7]
     assert all(row.status == "done" for row in result.rows)

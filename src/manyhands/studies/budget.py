@@ -24,8 +24,8 @@ from manyhands.studies.grouping import all_but, group_by
 from manyhands.studies.rows import Row
 from manyhands.studies.words import counted
 
-#: The budget of every short form, and of the default study.
-QUICK_S, DEFAULT_S = 60, 90
+#: The budget of every short form, and of the default study, whose process then starts and ends within 90 s.
+QUICK_S, DEFAULT_S = 60, 85
 LEAST = 2
 #: Work beside the runs.
 Extra = Literal["prediction", "retry"]
@@ -40,7 +40,7 @@ FIRST_EXTRA_S = 40
 
 #: Values that stand for different families, and so come before the other values of their factor.
 TELLING = {
-    "plan.strategy": ("synchronous", "local", "hogwild", "gossip", "asynchronous", "ssp", "diloco"),
+    "plan.strategy": ("synchronous", "local", "hogwild", "asynchronous", "gossip", "ssp", "diloco"),
     "plan.compress": ("none", "top_k", "powersgd", "int8", "one_bit", "float16"),
     "plan.transport": ("auto",),
     "plan.mesh": ("",),
