@@ -39,7 +39,7 @@ RECIPES = {
     "mnist": Recipe(
         {
             "data": "mnist(normalize=True, test_every=5)",  # the whole test set would take longer than the training
-            "schedule": "step(step_size=160, gamma=0.5)",
+            "schedule": "multistep(milestones=(160, 320), gamma=0.5)",
         },
         0.97,
         evaluate_every=64,
@@ -86,7 +86,7 @@ def default(
     recipe = RECIPES.get(str(data)) if changes.keys() <= {"seed", "target_accuracy"} else None
     table: dict[str, Value] = {"model": "cnn", "data": data, "optimizer": "adam(lr=0.004)", "batch_size": 32}
     table |= (
-        {"steps": 400} if recipe is None else {**recipe.task, "target_accuracy": recipe.target_accuracy, "steps": 1000}
+        {"steps": 400} if recipe is None else {**recipe.task, "target_accuracy": recipe.target_accuracy, "steps": 2000}
     )
     table = overridden(table, changes)
     seeds = tuple(range(1 if quick else recipe.seeds if recipe else SEEDS))
