@@ -211,7 +211,7 @@ LISTS = "list_reduction(samples=60, test=10)"
 
 def trained(strategy, mesh, transport="threads", *, out=None, resume=False, **changes):
     said = {"model": "list_rnn(hidden=8)", "data": LISTS, "steps": 4, "batch_size": 20, "optimizer": "sgd(lr=0.05)"}
-    plan = mh.Plan(strategy=strategy, mesh=mesh, transport=transport, threads=1)
+    plan = mh.Plan(strategy=strategy, mesh=mesh, transport=transport, threads=1, engine="eager")
     return mh.train(mh.Task(**said | changes), plan, out=out, resume=resume, progress=False, evaluate="end")
 
 
