@@ -100,7 +100,8 @@ def test_one_stage_is_plain_sgd_bit_for_bit():
 
 @pytest.mark.parametrize("mesh", ["pipeline=2", pytest.param("data=2,tensor=2,pipeline=2", marks=slow)])
 def test_a_user_trains_with_it(mesh):
-    first, again = (trained("pipedream", mesh, t, how={"micro_batches": 6}) for t in ("threads", "shared"))
+    how = {"micro_batches": 6, "pipeline": "pipedream(cut='hidden2')"}  # automatic stages are timed, and may differ
+    first, again = (trained("pipedream", mesh, t, how=how) for t in ("threads", "shared"))
     assert equal(first, again), "no race decides anything"
     assert first.summary.staleness_max == 1
     assert first.summary.staleness_mean == pytest.approx(0.5 * 5 / 6)
