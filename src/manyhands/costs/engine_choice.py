@@ -45,7 +45,7 @@ class Choice:
 
 def refusal(engine: str, task: Task, model: nn.Module, splits: Splits, device: str = "cpu") -> str:
     """Why ``engine`` cannot compute the task's model with its loss; empty if it can. May call the model to find out."""
-    with _probing():
+    with _probe_context():
         inputs, target = _fetch_samples(splits)
         try:
             loss = losses.build(task.loss)
@@ -83,7 +83,7 @@ def choose(task: Task, plan: Decided, model: nn.Module, splits: Splits) -> Choic
         return Choice()
     samples = count_pass_samples(task, plan, splits)
     try:
-        with without_warnings(), _probing():
+        with without_warnings(), _probe_context():
             inputs, target = _fetch_samples(splits)
             loss = losses.build(task.loss)
             faster = is_native_faster(copied.train(), loss, inputs, target, samples=samples, threads=plan.threads or 1)
@@ -111,7 +111,7 @@ def _fetch_samples(splits: Splits) -> tuple[Any, Any]:
 
 
 @contextlib.contextmanager
-def _probing() -> Iterator[None]:
+def _probe_context() -> Iterator[None]:
     """Enable gradients, as in a worker, and restore the random generators afterwards."""
     generators = random_state.capture("cpu", own_process=True)
     try:
