@@ -360,6 +360,11 @@ class Loaders(list[Passes]):
                 self.training = None  # the loop has read ahead, or has batches of its own
         return share
 
+    def training_shares(self) -> list[Share]:
+        """Return the shares of all batches that the current step may be about, one for each zipped loader."""
+        shares = [share for passes, share in self._shares.items() if passes in self._feeding]
+        return [] if self.training is None else shares if self.training in shares else [self.training]
+
     def orders(self) -> list[int | None]:
         """For each loader that is trained on, a checksum of its order."""
         return [passes.checksum if passes.trained and not is_divided(passes.loader) else None for passes in self]
