@@ -10,6 +10,7 @@ evaluation     loss and accuracy over a test set; `metric_sums` adds up other me
 run_log        the files that record a run; `step_log`, `progress` and `trackers` report it elsewhere
 recorder       what each worker did when, written to a file by `trace`
 
+comparison/    reject ranks whose settings or data differ
 checkpoints/   save a run, and resume it
 samples/       which samples a worker takes at each step
 workers/       start workers; what happens when one dies, or the run is interrupted
