@@ -3,6 +3,7 @@
 joining          `join`: finds the other workers; `loop_plan` decides the plan
 worker           `LoopWorker`: what the script calls
 preparing        connects its models, optimizers and loaders; `unprepared` notices if that is missing
+same_objects     checks that all workers prepare the same
 script           runs a script on a team of workers, with `interpreter`, `signals` and `script_end`
 torch_hooks      how backward, clipping and forward passes reach us
 coordinator      what workers do at backward, at a step and when they meet; `in_step` and `own_pace` are its two kinds

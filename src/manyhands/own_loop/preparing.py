@@ -7,19 +7,15 @@ import dataclasses
 import functools
 import itertools
 import logging
-import zlib
-from collections.abc import Callable, Iterable, Sequence, Sized
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
-import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
-from torch.utils.data import Subset, SubsetRandomSampler
 
-from manyhands.consistency.agreement import values_of_all
 from manyhands.contract import Partners, carried, put_down
-from manyhands.errors import BadInput, OutOfStep
+from manyhands.errors import BadInput
 from manyhands.models import optimizers
 from manyhands.models.update_rules import served
 from manyhands.operators import library
@@ -28,10 +24,11 @@ from manyhands.own_loop import split_model
 from manyhands.own_loop.coordinator import Coordinator
 from manyhands.own_loop.in_step import InStep
 from manyhands.own_loop.learner import Learner
-from manyhands.own_loop.loader import DividedLoader, Divider, Passes, divided_loader, is_divided
+from manyhands.own_loop.loader import DividedLoader, Divider, Passes, divided_loader
 from manyhands.own_loop.native_forward import NativeForward
 from manyhands.own_loop.native_operators import native_operators
 from manyhands.own_loop.roll_call import Event
+from manyhands.own_loop.same_objects import check_same_objects
 from manyhands.own_loop.saving import draw_apart
 from manyhands.own_loop.torch_hooks import around_call, around_method, replaced
 from manyhands.plan import Facts, resolve
@@ -65,7 +62,7 @@ class Prepared:
     def _add_new(self, objects: Sequence[Any], example: Any) -> None:
         kinds = [_kind(x) for x in objects]
         self._coordinator.meet(Event.PREPARE)
-        self._check_alike([f"{kind} {_outline(x)}" for kind, x in zip(kinds, objects, strict=True)])
+        check_same_objects(objects, kinds, self._comm, is_later=bool(self._coordinator.learners))
         if "loader" in kinds and "optimizer" in kinds:
             self.first_loader = len(self._coordinator.loaders)
         adders: dict[str, Callable[[Any], Any]] = {
@@ -80,18 +77,6 @@ class Prepared:
                 self._results[id(x)] = x, x if result is None else result
         if "optimizer" in kinds:
             draw_apart(self._coordinator, 0)
-
-    def _check_alike(self, outlines: list[str]) -> None:
-        with self._comm.counting("control"):
-            first, *others = values_of_all(outlines, self._comm)
-        for rank, other in enumerate(others, 1):
-            for ours, theirs in itertools.zip_longest(first, other, fillvalue="nothing"):
-                if ours != theirs:
-                    raise OutOfStep(
-                        f"Worker 0 prepares {ours}, but worker {rank} {theirs}: all workers have to prepare the same. "
-                        "Split data between mh.join() and the first prepare(), or with a seeded generator. A loader "
-                        "that has only this worker's samples needs no prepare()."
-                    )
 
     # -- models ----------------------------------------------------------------------------------------------------
 
@@ -282,17 +267,3 @@ def _kind(x: Any) -> str:
         f"worker.prepare() of a {type(x).__name__}: it takes models, optimizers, loaders, and objects with a "
         f"state_dict() such as schedulers. {'Put it into a DataLoader' if is_data_set else 'Leave it out'}."
     )
-
-
-def _outline(x: Any) -> str:
-    """What has to be the same about ``x`` on all workers."""
-    name = type(x).__name__
-    if isinstance(x, nn.Module):
-        return f"{name} with {sum(p.numel() for p in x.parameters())} parameters"
-    if isinstance(x, Optimizer):
-        return f"{name} for {sum(p.numel() for g in x.param_groups for p in g['params'] if p.requires_grad)} parameters"
-    samples = getattr(x, "dataset", x)
-    for part in (samples, getattr(x, "sampler", None)):
-        if isinstance(part, Subset | SubsetRandomSampler):
-            name += f" over subset {zlib.crc32(np.asarray(part.indices, dtype=np.int64).tobytes()):08x}"
-    return f"{name} of length {len(samples)}" if isinstance(samples, Sized) and not is_divided(x) else name
