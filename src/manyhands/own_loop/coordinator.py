@@ -63,6 +63,7 @@ class Coordinator(ABC):
         self.stand_ins: dict[Event, Callable[[int, Calls], object]] = {
             Event.AGREE: lambda *_: self.agree_now(),
             Event.SHUFFLE: lambda index, _: self._shuffle(index),
+            Event.ORDER: self._reorder,
         }
         #: Closed when the first optimizer is prepared.
         self.until_prepared = contextlib.ExitStack()
@@ -267,6 +268,25 @@ class Coordinator(ABC):
     def _shuffle(self, index: int) -> None:
         self.loaders[index].next_epoch()
         self.agree_on_order(self.loaders[index])
+
+    def reorder(self, index: int) -> bool:
+        """Get the order of a pass that other workers may not begin; return False if they cannot be asked."""
+        if self.comm.size == 1:
+            self.agree_on_order(self.loaders[index])
+        elif self.alone or (self.learners and not self.plan.strategy.joins_gradients):
+            return False
+        else:
+            self._reorder(index, self.meet(Event.ORDER, index))
+        return True
+
+    def _reorder(self, index: int, calls: Calls) -> None:
+        """Renew the order, unless an absent worker has begun a pass with it that the callers may be about to join."""
+        passes = self.loaders[index]
+        is_ahead = calls[self.comm.rank] is None and passes.order.in_use
+        with self.comm.counting("control"):
+            keeps_order = None in calls and any(values_of_all(is_ahead, self.comm))
+        if not keeps_order:
+            self.agree_on_order(passes)
 
     def agree_on_order(self, passes: Passes) -> None:
         """Let the next pass draw from worker 0's generators as they are now. Collective."""

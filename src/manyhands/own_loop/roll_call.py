@@ -23,6 +23,7 @@ WIDTH = 10
 class Event(IntEnum):
     """What a worker is about to do. If workers differ, the lowest event goes first."""
 
+    ORDER = -1  # every worker can take part, so it goes before all else
     MODEL_STATE = 0
     OPTIMIZER_STATE = 1
     BACKWARD = 2
@@ -47,6 +48,7 @@ class Event(IntEnum):
 
 
 _DOING = {
+    Event.ORDER: "begins a pass over a loader",
     Event.MODEL_STATE: "calls model.state_dict()",
     Event.OPTIMIZER_STATE: "calls optimizer.state_dict()",
     Event.BACKWARD: "calls backward()",
