@@ -19,10 +19,11 @@ import torch
 from manyhands.communication import transport_named
 from manyhands.consistency.parameter_server.server import serving
 from manyhands.errors import BadInput, OutOfStep, PeerLost, WorkerFailed
-from manyhands.own_loop import interpreter, joining, signals
+from manyhands.own_loop import interpreter, joining, signals, standard_input
 from manyhands.own_loop.interpreter import check_script as check_script
 from manyhands.own_loop.loop_plan import decide
 from manyhands.own_loop.script_end import reason_of, status_of
+from manyhands.own_loop.standard_error import HeldLines, filter_stderr
 from manyhands.own_loop.torch_hooks import Backward, around_backward
 from manyhands.own_loop.unprepared import PREPARE
 from manyhands.plan import Decided, server_ranks
@@ -38,7 +39,8 @@ log = logging.getLogger(__name__)
 def run(script: Path, arguments: Sequence[str], options: Mapping[str, Any], *, all_output: bool = False) -> None:
     """Run ``script`` on the workers that ``options`` ask for: fields of a `Plan`, and ``out``.
 
-    Only worker 0's standard output is shown, unless ``all_output``. The first worker that fails ends all.
+    Unless ``all_output``, other workers than 0 show only their own errors and warnings.
+    The first worker that fails ends all.
     """
     check_script(script)
     facts = machine_facts()
@@ -48,13 +50,24 @@ def run(script: Path, arguments: Sequence[str], options: Mapping[str, Any], *, a
             "name the strategy in mh.join()."
         )
     plan = decide({name: value for name, value in options.items() if name != "out"}, facts)
-    progress, job = _Progress(), (str(script), list(arguments), dict(options), plan.workers, all_output)
+    progress = _Progress()
+    has_processes = not transport_named(plan.transport).in_caller()
     with (
+        HeldLines() as held_lines,
+        standard_input.serve() if has_processes else contextlib.nullcontext("") as input_address,
         team_for(plan) as workers,
         signals.passed_on(workers, plan.workers, lambda: len(progress.joins) == plan.workers),
     ):
+
+        def report(rank: int, value: Any) -> None:
+            if isinstance(value, dict):
+                held_lines.add(rank, value["line"])
+            else:
+                progress.note(rank, value)
+
+        job = str(script), list(arguments), dict(options), plan.workers, all_output, input_address
         try:
-            statuses = workers.run(f"{__name__}:work", *job, report=progress.note)
+            statuses = workers.run(f"{__name__}:work", *job, report=report)
         except WorkerFailed as e:
             if progress.first_failure is not None and e.rank in progress.stranded:
                 raise progress.first_failure from None
@@ -101,7 +114,13 @@ def team_for(plan: Decided) -> Team:
 
 
 def work(
-    member: Member, script: str, arguments: list[str], options: dict[str, Any], workers: int, all_output: bool
+    member: Member,
+    script: str,
+    arguments: list[str],
+    options: dict[str, Any],
+    workers: int,
+    all_output: bool,
+    input_address: str,
 ) -> int | None:
     """One rank's job; returns 0 if the script has called ``sys.exit(0)``."""
     comm, program = member.comm, interpreter.Program(script, arguments)
@@ -109,7 +128,10 @@ def work(
     with contextlib.ExitStack() as stack:
         stack.enter_context(program)
         if own_process:
+            sys.stdin = standard_input.open_for(comm.rank, input_address)
             stack.enter_context(_as_a_script(quiet=comm.rank > 0 and not all_output))
+            if comm.size > 1 and not all_output:
+                stack.enter_context(filter_stderr(comm.rank, lambda line: member.report({"line": line})))
         else:
             stack.callback(interpreter.flush_files)
             stack.callback(atexit.register, program.__enter__)  # for the script's exit handlers, which run after it
@@ -180,7 +202,6 @@ def _refuse_arguments(parser: argparse.ArgumentParser, message: str) -> NoReturn
 def _as_a_script(*, quiet: bool) -> Iterator[None]:
     """Set up a worker's own process for a script."""
     argparse.ArgumentParser.error = _refuse_arguments  # type: ignore[method-assign, assignment]
-    sys.stdin = open(os.devnull)  # noqa: SIM115  # under mpiexec a read would wait for ever
     if quiet:
         with open(os.devnull, "w") as nowhere:
             os.dup2(nowhere.fileno(), 1)

@@ -1,0 +1,146 @@
+"""Shows each line of the workers' standard error once under `manyhands run`.
+
+Worker 0 writes as usual. Other workers drop progress bars and log records below WARNING, and send all other lines to
+the launcher. It prints those that worker 0 has not written, with the worker's rank. Output of C code is not filtered.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import io
+import logging
+import os
+import re
+import sys
+import threading
+from collections import deque
+from collections.abc import Callable, Iterator
+from typing import Any, TextIO
+from unittest.mock import patch
+
+#: How long a line of another worker waits for the same line of worker 0.
+HOLD_S = 5.0
+#: How many of worker 0's lines the launcher remembers.
+MAX_LINES = 10_000
+
+_CLOCK_TIME = re.compile(r"\d\d:\d\d:\d\d([.,]\d+)?")
+_REDRAWS_LINE = re.compile(r"\r(?!\n)|\x1b\[\d*A")
+
+
+class HeldLines:
+    """The launcher's side; leaving the ``with`` block prints all lines that still wait."""
+
+    def __init__(self) -> None:
+        self._written: dict[str, None] = {}  # by worker 0, oldest first
+        self._held: deque[tuple[int, str]] = deque()
+        self._due = 0  # the number of held lines that have waited for a whole period
+        self._lock = threading.Lock()
+        self._stopped = threading.Event()
+        self._thread = threading.Thread(target=self._release_periodically, daemon=True, name="held-lines")
+
+    def __enter__(self) -> HeldLines:
+        self._thread.start()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._stopped.set()
+        self._thread.join(HOLD_S)
+        self.release()
+        self.release()
+
+    def add(self, rank: int, line: str) -> None:
+        """Take a line that worker 0 has written, or that another worker wants to write."""
+        with self._lock:
+            if rank:
+                self._held.append((rank, line))
+                return
+            self._written[_CLOCK_TIME.sub("", line)] = None
+            if len(self._written) > MAX_LINES:
+                del self._written[next(iter(self._written))]
+
+    def release(self) -> None:
+        """Print the lines that were held at the previous call, unless worker 0 has written them."""
+        with self._lock:
+            due = [self._held.popleft() for _ in range(self._due)]
+            self._due = len(self._held)
+            own = [(rank, line) for rank, line in due if _CLOCK_TIME.sub("", line) not in self._written]
+        for rank, line in own:
+            sys.stderr.write(f"[worker {rank}] {line}\n")
+
+    def _release_periodically(self) -> None:
+        while not self._stopped.wait(HOLD_S):
+            self.release()
+
+
+@contextlib.contextmanager
+def filter_stderr(rank: int, send: Callable[[str], None]) -> Iterator[None]:
+    """Filter what the script writes to standard error in this block; ``send`` gives a line to the launcher."""
+    stream = _FilteredStream(sys.stderr, rank, send)
+    plain_emit = logging.StreamHandler.emit
+
+    def emit(handler: Any, record: logging.LogRecord) -> None:
+        """Treat a record by its level; a warning that is logged to standard output would be lost on other workers."""
+        is_warning = record.levelno >= logging.WARNING
+        if handler.stream is stream and not is_warning:
+            if rank == 0:
+                with stream.bypass():
+                    plain_emit(handler, record)
+            return
+        plain_emit(handler, record)
+        if handler.stream is sys.__stdout__ and is_warning:
+            with contextlib.suppress(Exception):  # logging has reported it
+                stream.send_lines(handler.format(record) + "\n")
+
+    try:
+        with contextlib.redirect_stderr(stream), patch.object(logging.StreamHandler, "emit", emit):
+            yield
+    finally:
+        stream.stop()
+
+
+class _FilteredStream(io.TextIOWrapper):
+    """Standard error of a worker's script. Where lines cannot be sent, as in a child process, it writes them."""
+
+    def __init__(self, plain: TextIO, rank: int, send: Callable[[str], None]) -> None:
+        file = io.FileIO(plain.fileno(), "w", closefd=False)
+        super().__init__(file, plain.encoding, plain.errors, write_through=True)
+        self._rank = rank
+        self._send = send
+        self._pid: int | None = os.getpid()
+        self._partial_line = ""
+        self._lock = threading.RLock()
+        self._is_bypassed = False
+
+    def write(self, text: str) -> int:
+        is_progress_bar = _REDRAWS_LINE.search(text) is not None
+        is_handled = is_progress_bar or self.send_lines(text)
+        return len(text) if self._rank and is_handled else super().write(text)
+
+    def send_lines(self, text: str) -> bool:
+        """Send the lines that ``text`` completes; return False if that is not possible."""
+        if self._pid != os.getpid():
+            return False
+        with self._lock:
+            if self._is_bypassed:
+                return False
+            *lines, self._partial_line = (self._partial_line + text).split("\n")
+            with contextlib.suppress(OSError), self.bypass():  # a signal handler may write while this sends
+                for line in filter(str.strip, lines):
+                    self._send(line.encode(errors="backslashreplace").decode())
+                return True
+        return False
+
+    @contextlib.contextmanager
+    def bypass(self) -> Iterator[None]:
+        """Send nothing that this thread writes in the block."""
+        with self._lock if self._pid == os.getpid() else contextlib.nullcontext():
+            before, self._is_bypassed = self._is_bypassed, True
+            try:
+                yield
+            finally:
+                self._is_bypassed = before
+
+    def stop(self) -> None:
+        """Send an unfinished line, and write all later ones."""
+        self.send_lines("\n")
+        self._pid = None
