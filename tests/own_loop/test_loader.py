@@ -137,7 +137,7 @@ def peeking(worker):
     loader = worker.prepare(original)
     assert isinstance(loader, DataLoader)
     assert (len(loader), loader.batch_size, loader.sampler) == (4, 7, original.sampler)
-    if worker.main and worker.size > 1:
+    if worker.main:
         next(iter(loader))
     return train_on(worker, loader)
 

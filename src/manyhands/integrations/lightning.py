@@ -37,6 +37,7 @@ from manyhands.integrations.lightning_workers import OnWorkers
 from manyhands.own_loop import loss_weight, same_update
 from manyhands.own_loop.joining import draw_alike
 from manyhands.own_loop.loader import DividedLoader, Share, is_divided
+from manyhands.own_loop.prepared_loader import passes_of
 from manyhands.own_loop.torch_hooks import around_method, replaced
 from manyhands.plan import Plan
 
@@ -160,7 +161,7 @@ class ManyhandsStrategy(OnWorkers, ParallelStrategy):
 
     def process_dataloader(self, dataloader: Any) -> Any:
         if isinstance(dataloader, DividedLoader):  # Lightning has put it into the user's CombinedLoader
-            dataloader = dataloader.passes.loader
+            dataloader = passes_of(dataloader).loader
         if not (self._trainer.training and self._divides):
             return dataloader
         divided = self._divide(dataloader, "say Trainer(use_distributed_sampler=False)")
@@ -177,8 +178,8 @@ class ManyhandsStrategy(OnWorkers, ParallelStrategy):
         """The share of the batch that Lightning has taken up; of a loader without a length it reads one ahead."""
         ahead = bool(getattr(self._trainer.fit_loop._data_fetcher, "batches", ()))
         for loader, newest in self._loaders.items():
-            newest[:] = [*newest, *loader.passes.shares][-2:]
-            loader.passes.shares.clear()  # or an endless stream would fill it
+            newest[:] = [*newest, *passes_of(loader).shares][-2:]
+            passes_of(loader).shares.clear()  # or an endless stream would fill it
         shares = [newest[0 if ahead else -1] for newest in self._loaders.values() if newest]
         if len({share.own / share.total for share in shares}) > 1:
             self.worker.coordinator.warn_once(

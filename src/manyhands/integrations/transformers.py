@@ -30,6 +30,7 @@ from manyhands.integrations.transformers_evaluation import divided_evaluation, f
 from manyhands.own_loop import loss_weight
 from manyhands.own_loop.joining import join, joined
 from manyhands.own_loop.loader import Share
+from manyhands.own_loop.prepared_loader import passes_of
 from manyhands.own_loop.saving import draw_apart
 from manyhands.own_loop.torch_hooks import around_method
 from manyhands.own_loop.worker import LoopWorker
@@ -111,7 +112,7 @@ class Trainer(transformers.Trainer):
         loader = worker.prepare(getattr(train_dataloader, "base_dataloader", train_dataloader))
         if hasattr(train_dataloader, "set_epoch"):
             loader.set_epoch = train_dataloader.set_epoch
-        example = self._prepare_inputs(dict(loader.passes.first_batch())) if worker.coordinator.split else None
+        example = self._prepare_inputs(dict(passes_of(loader).first_batch())) if worker.coordinator.split else None
         worker.prepare(self.model, optimizer, example=example)
         prepared = super()._prepare_for_training(max_steps, loader, resume_from_checkpoint)
         worker.prepare(self.lr_scheduler, self.accelerator.scaler)
@@ -271,7 +272,7 @@ class Trainer(transformers.Trainer):
     def _run_epoch(self, **at: Any) -> None:
         if at["resume_from_checkpoint"] is not None and at["epoch"] == at["epochs_trained"]:
             # The Trainer's place counts: it stops before a loader has ended, and may be told to skip nothing.
-            passes, done = at["train_dataloader"].passes, at["steps_trained_in_current_epoch"]
+            passes, done = passes_of(at["train_dataloader"]), at["steps_trained_in_current_epoch"]
             place = {"epoch": at["epoch"] if done else at["epoch"] - 1, "position": done, "ended": not done}
             passes.load_state_dict(passes.state_dict() | place)
         super()._run_epoch(**at)

@@ -5,6 +5,7 @@ worker           `LoopWorker`: what the script calls
 preparing        connects its models, optimizers and loaders; `unprepared` notices if that is missing
 same_objects     checks that all workers prepare the same
 script           runs a script on a team of workers, with `interpreter`, `signals` and `script_end`
+standard_input   gives worker 0 the launcher's input; `standard_error` shows each line of the workers once
 torch_hooks      how backward, clipping and forward passes reach us
 coordinator      what workers do at backward, at a step and when they meet; `in_step` and `own_pace` are its two kinds
 roll_call        workers tell each other what they are about to do
@@ -12,7 +13,10 @@ same_update      keeps replicas identical when their loops differ
 learner          one optimizer, and the strategy's step that the loop drives; `replica` is what that strategy sees
 gradients        moves the loop's gradients into flat vectors
 loss_weight      reads from a loss what it is a mean of
-loader           divides a loader's batches (`batch_rows`); `batch_order` makes all workers shuffle alike
+prepared_loader  the proxy that the loop iterates over; `passes` counts its epochs and resumes them
+batch_reader     reads this worker's part of each batch (`batch_shares`, `batch_rows`), in worker 0's `batch_order`
+batch_layout     detects batches that must not be divided by rows
+loader           tracks which batch a backward pass or a sum is about
 split_model      tensor cuts and sharded parameters
 native_forward   the native engine for a chain of layers
 native_operators the native engine for single layers

@@ -1,18 +1,19 @@
 """Makes a loader shuffle alike on all workers, whatever generators its sampler or stream draws from.
 
-A pass draws from a copy of worker 0's generators, so it has the order that a single process would have. The copy is
-renewed only after a pass that was trained on. A worker may therefore look into a loader, or evaluate, by itself.
+A pass draws from a copy of worker 0's generators, taken just before its first draw. So it has the order that a single
+process would have. A pass that only some workers begin may reuse the previous copy; see `Passes`.
 """
 
 from __future__ import annotations
 
+import contextlib
 import zlib
 from collections.abc import Iterable, Iterator, Sequence
-from itertools import islice
-from typing import Any, TypeVar
+from itertools import islice, repeat
+from typing import Any, NamedTuple, TypeVar
 
 import torch
-from torch.utils.data import DataLoader, RandomSampler, SequentialSampler
+from torch.utils.data import DistributedSampler, SequentialSampler
 
 from manyhands.data import random_state
 
@@ -22,40 +23,56 @@ T = TypeVar("T")
 class CommonDraws:
     """Inside ``with``, torch's, Python's and NumPy's generators have a state that is the same on all workers.
 
-    A generator that was in that state anyway, as on worker 0, stays where the draws have left it. So that worker draws
-    exactly what a single process would.
+    So do the generators in ``own``, which pairs each with its state. A generator that was in that state anyway, as on
+    worker 0, stays where the draws have left it. So that worker draws exactly what a single process would.
     """
 
-    def __init__(self, state: dict[str, Any]) -> None:
-        self._outside = random_state.states()
+    def __init__(self, state: dict[str, Any], own: Sequence[tuple[torch.Generator, torch.Tensor]] = ()) -> None:
+        self._generators = [generator for generator, _ in own]
+        self._outside = _get_states(self._generators)
         random_state.restore(state, "cpu", own_process=True)
-        self._inside = random_state.states()
+        self._inside = (*random_state.states(), *(own_state for _, own_state in own))
         random_state.put_states(self._outside)
         self._depth = 0
 
     def __enter__(self) -> None:
         self._depth += 1
         if self._depth == 1:
-            self._outside = random_state.states()
-            random_state.put_states(self._inside)
+            self._outside = _get_states(self._generators)
+            _set_states(self._generators, self._inside)
 
     def __exit__(self, *_: object) -> None:
         self._depth -= 1
         if not self._depth:
-            before, self._inside = self._inside, random_state.states()
+            before = self._inside
+            self._inside = _get_states(self._generators)
             triples = zip(self._outside, before, self._inside, strict=True)
-            random_state.put_states(tuple(after if _same(own, was) else own for own, was, after in triples))
+            _set_states(self._generators, tuple(after if _same(own, was) else own for own, was, after in triples))
 
-    def of(self, items: Iterable[T], block: int) -> Iterator[T]:
-        """Yield ``items``, of which ``block`` at a time are made inside."""
+    def of(self, items: Iterable[T], block: int | Iterable[int]) -> Iterator[T]:
+        """Iterate over ``items``, of which ``block`` at a time are made inside; it may be a series of sizes."""
         with self:
             iterator = iter(items)
-        while True:
+        # islice calls iter() on its argument, which would rewind a loader that is its own iterator.
+        return self._iter_blocks(iter(iterator.__next__, object()), repeat(block) if isinstance(block, int) else block)
+
+    def _iter_blocks(self, iterator: Iterator[T], sizes: Iterable[int]) -> Iterator[T]:
+        for size in sizes:
             with self:
-                drawn = list(islice(iterator, block))
+                drawn = list(islice(iterator, size))
             yield from drawn
-            if len(drawn) < block:
+            if len(drawn) < size:
                 return
+
+
+def _get_states(generators: Sequence[torch.Generator]) -> tuple[Any, ...]:
+    return *random_state.states(), *(generator.get_state() for generator in generators)
+
+
+def _set_states(generators: Sequence[torch.Generator], states: tuple[Any, ...]) -> None:
+    random_state.put_states(states)
+    for generator, state in zip(generators, states[3:], strict=True):
+        generator.set_state(state)
 
 
 def _same(a: Any, b: Any) -> bool:
@@ -65,59 +82,125 @@ def _same(a: Any, b: Any) -> bool:
     return equal if isinstance(equal, bool) else bool(equal.all())
 
 
+class OrderRequest(NamedTuple):
+    """What a pass that is about to draw needs of its random state."""
+
+    has_base_seed: bool = False  # its `DataLoader` has already drawn the seed of its processes
+    beside_stream: bool = False  # a running stream will draw the next numbers of worker 0's generators
+
+
 class BatchOrder:
     """The random state with which the next pass over ``loader`` begins."""
 
     def __init__(self, loader: Any) -> None:
-        batch_sampler = getattr(loader, "batch_sampler", None)
-        parts = [loader, getattr(loader, "sampler", None), batch_sampler, getattr(batch_sampler, "sampler", None)]
-        generators = (getattr(part, "generator", None) for part in parts)
-        self._generators = list({id(g): g for g in generators if isinstance(g, torch.Generator)}.values())
-        #: Samplers that shuffle by the number of the epoch, each with the number that it had at the last pass.
-        self._counting = {id(p): (p, getattr(p, "epoch", None)) for p in parts[1:] if hasattr(p, "set_epoch")}
-        self.state = self.current()
         self._loader = loader
-        self._shuffles = not isinstance(parts[3], SequentialSampler)
+        #: Set while this worker waits for the order of a pass.
+        self.request: OrderRequest | None = None
+        #: Whether this worker has begun a pass with `state`.
+        self.in_use = False
+        #: Whether `state` was taken for a pass that worker 0 had not begun.
+        self.is_borrowed = False
+        self._is_prepared = False  # the first `renew` is that of `prepare`, which no pass has asked for
+        self._listed = list(loader) if type(loader) is list else []
+        #: The samplers whose epoch is set here, each with the epoch that it had at the last pass.
+        self._epochs = {part: part.epoch for part in self._find_parts() if isinstance(part, DistributedSampler)}
+        self._own_states: list[torch.Tensor] = []  # of this worker's `generators` at the last `current`
+        self.state = self.current()
+
+    def _find_parts(self) -> list[Any]:
+        batch_sampler = getattr(self._loader, "batch_sampler", None)
+        sampler = getattr(self._loader, "sampler", None)
+        return [self._loader, sampler, batch_sampler, getattr(batch_sampler, "sampler", None)]
+
+    @property
+    def generators(self) -> list[torch.Generator]:
+        """The generators that the loader and its samplers have at the moment."""
+        found = (getattr(part, "generator", None) for part in self._find_parts())
+        return list({id(g): g for g in found if isinstance(g, torch.Generator)}.values())
 
     def current(self) -> dict[str, Any]:
-        """A `state` from this worker's generators as they are now."""
-        shared = random_state.capture("cpu", own_process=True)
-        return {"shared": shared, "own": [generator.get_state() for generator in self._generators]}
+        """Return a `state` from this worker's generators as they are now."""
+        self._own_states = [generator.get_state() for generator in self.generators]
+        request = self.request or OrderRequest()
+        state = {
+            "shared": random_state.capture("cpu", own_process=True),
+            "own": self._own_states,
+            "requested": self.request is not None,
+            "has_base_seed": request.has_base_seed,
+        }
+        if self._listed:
+            state["positions"] = torch.tensor(self.find_positions(), device="cpu")
+        if request.beside_stream:
+            return vary_state(state, int(torch.randint(2**31, (), device="cpu"))) | {"own": state["own"]}
+        return state
+
+    def find_positions(self) -> list[int]:
+        """Return where each batch of a list stood when the list was prepared; the length of that list if it is new."""
+        positions = {id(batch): k for k, batch in enumerate(self._listed)}
+        return [positions.get(id(batch), len(self._listed)) for batch in self._loader] if positions else []
+
+    def arrange(self, state: dict[str, Any]) -> tuple[Sequence[Any], list[int]]:
+        """Return the batches of a list and their positions: in worker 0's order, if the loop has shuffled the list."""
+        own = self.find_positions()
+        wanted = state["positions"].tolist() if state.get("requested") and "positions" in state else own
+        if wanted == own or len(self._listed) in own or sorted(wanted) != sorted(own):
+            return self._loader, own
+        return [self._listed[k] for k in wanted], wanted
 
     def renew(self, state: dict[str, Any], others: Sequence[BatchOrder]) -> None:
-        """Take ``state``, or a variation of it if another loader has it: two that are zipped must not shuffle alike."""
-        taken = [other.state["shared"]["torch"] for other in others if other._shuffles]
-        while any(torch.equal(state["shared"]["torch"], other) for other in taken):
-            state = _varied(state, 1) | {"own": state["own"]}
+        """Take ``state``, or a variation of it if another loader has it: two that are zipped must not shuffle alike.
+
+        A state that worker 0 has requested for a pass is what a single process would use. It is varied only if another
+        pass has used it without advancing worker 0's generators.
+        """
+        if state["requested"]:
+            others = [other for other in others if other.is_borrowed]
+        shuffling = [other for other in others if not isinstance(other._find_parts()[-1], SequentialSampler)]
+        while any(torch.equal(state["shared"]["torch"], other.state["shared"]["torch"]) for other in shuffling):
+            state = vary_state(state, 1) | {"own": state["own"]}
         self.state = state
+        self.in_use = False
+        self.is_borrowed = self._is_prepared and not state["requested"]
+        self._is_prepared = True
 
-    def draw_as_torch(self) -> None:
-        """Draw from this worker's generator what a pass over a `DataLoader` would, unless the pass itself will."""
-        loader = self._loader
-        if isinstance(loader, DataLoader) and not torch.equal(torch.get_rng_state(), self.state["shared"]["torch"]):
-            shuffles = isinstance(loader.sampler, RandomSampler) and loader.sampler.generator is None
-            for _ in range((loader.generator is None) + shuffles):
-                torch.empty((), dtype=torch.int64).random_()
+    def adopt_seeds(self) -> None:
+        """Put generators that the loop has seeded into `state`; this is for passes that cannot ask worker 0."""
+        generators = self.generators
+        if self.state.get("has_base_seed") or not len(generators) == len(self._own_states) == len(self.state["own"]):
+            return
+        own = list(self.state["own"])
+        for k, generator in enumerate(generators):
+            seeded = torch.Generator(generator.device).manual_seed(generator.initial_seed()).get_state()
+            if torch.equal(generator.get_state(), seeded) and not torch.equal(seeded, self._own_states[k]):
+                own[k] = seeded
+        self.state = self.state | {"own": own}
 
-    def begin(self, epoch: int, variation: int = 0) -> CommonDraws:
-        """Begin a pass; each ``variation`` has another order."""
-        begun = _varied(self.state, variation) if variation else self.state
-        for generator, state in zip(self._generators, begun["own"], strict=True):
-            generator.set_state(state)
-        for key, (sampler, known) in list(self._counting.items()):
-            if getattr(sampler, "epoch", None) != known:  # the loop calls set_epoch itself
-                del self._counting[key]
+    def begin(self, state: dict[str, Any], epoch: int) -> CommonDraws:
+        """Begin a pass with ``state``."""
+        for sampler, known in list(self._epochs.items()):
+            if sampler.epoch != known:  # the loop calls set_epoch itself
+                del self._epochs[sampler]
             else:
                 sampler.set_epoch(epoch)
-                self._counting[key] = sampler, getattr(sampler, "epoch", None)
-        return CommonDraws(begun["shared"])
+                self._epochs[sampler] = sampler.epoch
+        generators = self.generators
+        is_complete = len(generators) == len(state["own"])  # or the loop has assigned a generator since
+        return CommonDraws(state["shared"], list(zip(generators, state["own"], strict=True)) if is_complete else ())
+
+    @contextlib.contextmanager
+    def undo_draws(self) -> Iterator[None]:
+        """Restore all generators at the end of the block."""
+        generators = self.generators
+        before = _get_states(generators)
+        try:
+            yield
+        finally:
+            _set_states(generators, before)
 
 
-def _varied(state: dict[str, Any], variation: int) -> dict[str, Any]:
-    """Another `BatchOrder.state`, which depends on the arguments alone."""
-    seed, before = zlib.crc32(state["shared"]["torch"].numpy().tobytes(), variation), random_state.states()
-    torch.default_generator.manual_seed(seed)
-    random_state.seed_pythons(seed)
-    shared = random_state.capture("cpu", own_process=True)
-    random_state.put_states(before)
-    return {"shared": shared, "own": [shared["torch"]] * len(state["own"])}
+def vary_state(state: dict[str, Any], variation: int) -> dict[str, Any]:
+    """Return another `BatchOrder.state`, which depends on the arguments alone."""
+    seed = zlib.crc32(state["shared"]["torch"].numpy().tobytes(), variation)
+    with random_state.Apart(seed):
+        shared = random_state.capture("cpu", own_process=True)
+    return state | {"shared": shared, "own": [shared["torch"]] * len(state["own"])}

@@ -12,6 +12,9 @@ from torch import Tensor
 
 from manyhands.errors import BadInput
 
+#: For each of some batches, the number of rows that a worker had, and how many of them were its own.
+Run = Sequence[tuple[int, int]]
+
 
 def count_rows(batch: Any, *, alike: bool = False) -> int:
     """The number of samples: the length of the first tensor, and of all if ``alike``."""
@@ -30,11 +33,16 @@ def count_rows(batch: Any, *, alike: bool = False) -> int:
 
 
 def _lengths(batch: Any) -> Iterator[int]:
+    return (shape[0] for shape in iter_shapes(batch) if shape)
+
+
+def iter_shapes(batch: Any) -> Iterator[Sequence[int]]:
+    """Yield the shapes of the tensors and arrays in a batch."""
     if isinstance(batch, Tensor | np.ndarray):
-        yield from batch.shape[:1]
+        yield batch.shape
     elif isinstance(batch, Mapping | list | tuple):
         for part in batch.values() if isinstance(batch, Mapping) else batch:
-            yield from _lengths(part)
+            yield from iter_shapes(part)
 
 
 def take_rows(batch: Any, rows: slice, total: int) -> Any:
@@ -52,11 +60,11 @@ def take_rows(batch: Any, rows: slice, total: int) -> Any:
     return _like(batch, [take_rows(part, rows, total) for part in batch])
 
 
-def join_rows(values: Sequence[Any], runs: Sequence[Sequence[tuple[int, int]]], fillers: Sequence[bool]) -> Any:
+def join_rows(values: Sequence[Any], runs: Sequence[Mapping[str, Run]], fillers: Sequence[bool]) -> Any:
     """Join the workers' ``values``: tensors and lists end to end, single values into a row; tuples and dicts by entry.
 
-    - ``runs``: for each worker and batch, the rows that it had and how many were its own. Values with that many rows
-      come back in the loader's order, without fillers.
+    - ``runs``: for each worker, a `Run` of each loader that the values may be about, the likeliest first. Values with
+      as many rows as one of them come back in that loader's order, without fillers.
     - ``fillers``: the workers whose values are left out altogether
     """
     first = values[0]
@@ -69,8 +77,13 @@ def join_rows(values: Sequence[Any], runs: Sequence[Sequence[tuple[int, int]]], 
         return parts
     if isinstance(first, Tensor) and not first.dim():
         return torch.stack(parts)
-    if all(run and len(value) == sum(rows for rows, _ in run) for value, run in zip(values, runs, strict=True)):
-        parts = _in_order(values, runs)
+    for loader in runs[0]:
+        of_loader = [of_worker.get(loader, ()) for of_worker in runs]
+        if all(
+            run and len(value) == sum(rows for rows, _ in run) for value, run in zip(values, of_loader, strict=True)
+        ):
+            parts = _in_order(values, of_loader)
+            break
     if isinstance(first, list):
         return [item for part in parts for item in part]
     if len(shapes := {tuple(part.shape[1:]) for part in parts if len(part)}) > 1:
@@ -81,7 +94,7 @@ def join_rows(values: Sequence[Any], runs: Sequence[Sequence[tuple[int, int]]], 
     return torch.cat([part for part in parts if len(part)] or parts[:1])
 
 
-def _in_order(values: Sequence[Any], runs: Sequence[Sequence[tuple[int, int]]]) -> list[Any]:
+def _in_order(values: Sequence[Any], runs: Sequence[Run]) -> list[Any]:
     parts = {}
     for rank, (value, run) in enumerate(zip(values, runs, strict=True)):
         start = 0

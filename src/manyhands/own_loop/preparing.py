@@ -27,6 +27,7 @@ from manyhands.own_loop.learner import Learner
 from manyhands.own_loop.loader import DividedLoader, Divider, Passes, divided_loader
 from manyhands.own_loop.native_forward import NativeForward
 from manyhands.own_loop.native_operators import native_operators
+from manyhands.own_loop.prepared_loader import passes_of
 from manyhands.own_loop.roll_call import Event
 from manyhands.own_loop.same_objects import check_same_objects
 from manyhands.own_loop.saving import draw_apart
@@ -130,9 +131,9 @@ class Prepared:
 
     def forget(self, loader: DividedLoader) -> None:
         """Undo `add` for a loader."""
-        del self._results[id(loader.passes.loader)]
-        self._coordinator.loaders.remove(loader.passes)
-        loader.passes.close()
+        passes = passes_of(loader)
+        del self._results[id(passes.loader)]
+        self._coordinator.loaders.forget(passes)
 
     def _example(self) -> Any:
         """The model's arguments in the first batch of the first loader."""

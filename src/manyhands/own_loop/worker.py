@@ -20,6 +20,7 @@ from manyhands.errors import BadInput
 from manyhands.own_loop import saving
 from manyhands.own_loop.batch_rows import join_rows
 from manyhands.own_loop.in_step import InStep
+from manyhands.own_loop.loader import Fillers
 from manyhands.own_loop.own_pace import OwnPace
 from manyhands.own_loop.preparing import Prepared
 from manyhands.own_loop.roll_call import Event
@@ -154,23 +155,34 @@ class LoopWorker:
 
         Within a pass over a prepared loader, each worker counts by its samples of the current batch.
         """
-        share = self.coordinator.loaders.current
+        share = self.coordinator.loaders.weighting
         return self._reduce(Event.MEAN, x, 1.0 if share is None else float(share.own))
 
     def sum(self, x: T) -> T:
         """The sum of a number or tensor over the workers: ``worker.sum(correct) / len(loader.dataset)``. Collective.
 
-        If a batch has fewer samples than there are workers, some get a copy. Within the pass that is left out here; a
-        count that the loop has added up until the end of the pass includes it.
+        If a batch has fewer samples than there are workers, some get a copy. A value about such copies alone is left
+        out. A count that has added them to other samples cannot be corrected; then this warns, and `gather` is exact.
         """
         return self._reduce(Event.SUM, x, None)
 
     def _reduce(self, event: Event, x: T, weight: float | None) -> T:
-        group, share = self.coordinator.replicas, self.coordinator.loaders.current
+        loaders, group = self.coordinator.loaders, self.coordinator.replicas
+        fillers = loaders.find_fillers() if weight is None else Fillers(only=False, mixed=False)
         value = torch.as_tensor(x, dtype=torch.float64).detach().to("cpu", copy=True).contiguous()
-        if len(sizes := {int(call[0]) for call in self._meet(event, value.numel())}) > 1:
+        calls = self._meet(event, value.numel(), fillers.mixed, loaders.identify_evaluation())
+        if len(sizes := {int(call[0]) for call in calls}) > 1:
             raise BadInput(f"The script {event!s} with {sorted(sizes)} numbers: all need as many. Use worker.gather().")
-        repeats = (share is not None and not share.own) or (self.plan.strategy.whole_batch and group.rank > 0)
+        if self.main:
+            loaders.check_same_evaluation(call[2] for call in calls)
+        if self.main and builtins.any(call[1] for call in calls):
+            self.coordinator.warn_once(
+                "fillers",
+                "worker.sum() after a batch with too few samples for all workers: some got a copy of another's "
+                "samples, so a count over the pass is not exact. Collect one value for each sample and use "
+                "worker.gather(values), which has each sample once, or leave that loader unprepared",
+            )
+        repeats = fillers.only or (self.plan.strategy.whole_batch and group.rank > 0)
         with group.counting("consensus"):
             group.all_reduce(value.zero_() if repeats and weight is None else value, weight=weight).wait()
         result: Any = value.numpy() if isinstance(x, np.ndarray) else value.tolist()
@@ -185,13 +197,14 @@ class LoopWorker:
         With one row for each sample of the current batch, or of the whole pass that has just ended, the result has each
         sample once, in the loader's order. Single values give a list or tensor with one entry a worker.
         """
-        self._meet(Event.GATHER)
         loaders, group = self.coordinator.loaders, self.coordinator.replicas
+        calls = self._meet(Event.GATHER, loaders.identify_evaluation())
+        if self.main:
+            loaders.check_same_evaluation(call[0] for call in calls)
         ended = loaders.newest is not None and not loaders.newest.running
-        runs = [(s.hi - s.lo, s.own) for s in loaders.newest.shares] if loaders.newest and ended else []
         filler = not ended and loaders.current is not None and not loaders.current.own
         try:
-            own = [decode(encode(tree_map_only(np.ndarray, torch.tensor, x))), runs, filler]
+            own = [decode(encode(tree_map_only(np.ndarray, torch.tensor, x))), loaders.list_runs(), filler]
         except TypeError as e:
             raise BadInput(f"worker.gather() of a {type(x).__name__}: {e}") from None
         everybody = [own] if self.plan.strategy.whole_batch else from_first(group, gather(group, own))
