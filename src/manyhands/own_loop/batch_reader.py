@@ -166,7 +166,8 @@ class BatchReader:
         if loader.multiprocessing_context is None:
             worker_init_fn = Begin(loader.dataset, worker_init_fn)
         self._overrides.update(changes, worker_init_fn=worker_init_fn)
-        view: Any = object.__new__(_make_view_class(type(loader), tuple(self._overrides)))
+        kind: type = type(loader)
+        view: Any = object.__new__(_make_view_class(kind, tuple(self._overrides)))
         object.__setattr__(view, "__dict__", vars(loader))
         object.__setattr__(view, "_manyhands_overrides", self._overrides)
         return view
@@ -181,7 +182,7 @@ def _make_view_class(kind: type, names: tuple[str, ...]) -> type:
         )
 
     members = {name: override(name) for name in names}
-    return type(kind)(kind.__name__, (kind,), {"__slots__": ("_manyhands_overrides",), **members})  # type: ignore[misc, no-any-return]
+    return type(kind)(kind.__name__, (kind,), {"__slots__": ("_manyhands_overrides",), **members})
 
 
 class _IndexBatches:

@@ -40,7 +40,7 @@ class DividedLoader:
         if passes.cursor is None or not (passes.looks_ahead and inspect.isgenerator(passes.loader)):
             passes.cursor = None
             passes.cursor = passes.open()
-        return self  # type: ignore[return-value]
+        return self
 
     def __getattribute__(self, name: str) -> Any:
         if name in ("__iter__", "__next__", "__reduce_ex__"):
@@ -63,7 +63,8 @@ class DividedLoader:
 
 def divided_loader(passes: Passes) -> DividedLoader:
     """Return the proxy for the loader of ``passes``."""
-    proxy: DividedLoader = object.__new__(_make_proxy_class(type(passes.loader)))
+    kind: type = type(passes.loader)
+    proxy: DividedLoader = object.__new__(_make_proxy_class(kind))
     object.__setattr__(proxy, "_passes", passes)
     return proxy
 

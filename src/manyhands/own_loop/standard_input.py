@@ -43,7 +43,7 @@ def _answer_requests(listener: socket.socket, stopped: socket.socket) -> None:
     while stopped not in select.select([listener, stopped], [], [])[0]:
         with contextlib.suppress(OSError), listener.accept()[0] as connection:
             # The worker closes the connection if Ctrl-C interrupts its read; the input is then kept for the next one.
-            if select.select([0, stopped, connection], [], [])[0] == [0]:
+            if select.select([0, stopped.fileno(), connection.fileno()], [], [])[0] == [0]:
                 connection.sendall(os.read(0, CHUNK_B))
 
 
