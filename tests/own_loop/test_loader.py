@@ -168,6 +168,7 @@ def test_loaders_side_by_side_and_samples_of_a_test_set_all_have_other_orders():
 def counting_epochs(worker):
     counted = []
     for _ in ("first fold", "second fold"):
+        torch.manual_seed(0)  # or each worker would draw other data for the second fold
         model, optimizer, loader = usual(worker)
         for _ in range(worker.epoch, 2):
             for _, batch in zip(range(len(loader)), loader, strict=False):
