@@ -104,8 +104,9 @@ class Decision:
             self.resolved = rehearsed(self.resolved, self.model, self.task, self.splits.train)
             kept = chosen_before(self.resumed, "fetchers", int)
             self.resolved = with_fetchers(self.resolved, self.task, self.splits, kept=kept, machine=machine_facts())
-        if comm is not None and not self.asked.threads:
-            self.resolved = dataclasses.replace(self.resolved, plan=with_equal_threads(self.plan, comm))
+        if comm is not None:
+            equal = with_equal_threads(self.plan, comm)  # collective, also if only some ranks have asked for threads
+            self.resolved = dataclasses.replace(self.resolved, plan=self.plan if self.asked.threads else equal)
         chooses_engine = self.plan.engine == AUTO
         if (chooses_engine and not launched) or (not chooses_engine and comm is None):
             self.resolved = with_engine(
