@@ -134,7 +134,7 @@ class ManyhandsStrategy(OnWorkers, ParallelStrategy):
         self.worker.barrier()
         for learner in self.worker.coordinator.learners:  # a callback may have put in its average of own weights
             same_update.mend_parameters(learner)
-        draw_alike(self.worker.coordinator.comm)  # the script may split data again
+        draw_alike(self.worker.coordinator.comm, str(self.root_device))  # the script may split data again
 
     def teardown(self) -> None:
         self._hooks.close()
@@ -143,7 +143,7 @@ class ManyhandsStrategy(OnWorkers, ParallelStrategy):
     def barrier(self, name: str | None = None) -> None:
         super().barrier()
         if name == "pre_setup":  # only worker 0 has run prepare_data(), and setup() may split data at random
-            draw_alike(self.worker.coordinator.comm)
+            draw_alike(self.worker.coordinator.comm, str(self.root_device))
         elif name == "train_dataloader()":  # new loaders replace the old ones
             while self._loaders:
                 self.worker.forget(self._loaders.popitem()[0])

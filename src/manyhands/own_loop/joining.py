@@ -30,8 +30,8 @@ from manyhands.own_loop.script_end import ScriptEnd, reason_of, status_of
 from manyhands.own_loop.worker import LoopWorker
 from manyhands.plan import Decided, Facts, Plan, server_ranks
 from manyhands.training import memory
+from manyhands.training.comparison.settings import check_same_settings, describe_plan
 from manyhands.training.gather import from_first
-from manyhands.training.preparation import check_same_strategy
 from manyhands.training.run import device_of
 from manyhands.verbs.deciding import machine_facts, with_equal_threads
 
@@ -96,11 +96,15 @@ def join(
         closing.push(lambda _, error, __: None if error is None else _fail(comm, error))
         if _process.on_join is not None:
             _process.on_join()
-        check_same_strategy(decided.strategy, comm)
+        if not _process.seated and comm.size > 1:
+            _watch_the_end()
+        # The script decides where it computes, and engines do not communicate.
+        settings = describe_plan(decided, ignore=("device", "engine")) | {"reduction": reduction}
+        check_same_settings(settings, comm, advice="All workers have to call mh.join() with the same plan.")
         workers = closing.enter_context(serving(comm, comm.size - decided.workers))
         if workers is not None:
-            draw_alike(workers)
             device, folder = device_of(decided, workers), None if out is None else Path(out)
+            draw_alike(workers, device)
             hooks = contextlib.ExitStack()
             hooks.enter_context(closing.pop_all())
             closing.push(hooks)
@@ -111,9 +115,7 @@ def join(
     if worker is None:
         raise SystemExit(0)  # this rank was a parameter server, and the workers are done
     _process.worker, _process.had_servers = worker, comm.size > worker.size
-    if not _process.seated and comm.size > 1:
-        _watch_the_end()
-    elif not _process.seated:
+    if not _process.seated and comm.size == 1:
         atexit.unregister(_close_at_exit)
         atexit.register(_close_at_exit, os.getpid())
     return worker
@@ -150,9 +152,13 @@ def has_joined() -> bool:
     return _process.worker is not None
 
 
-def draw_alike(comm: Communicator) -> None:
-    """Give all ranks rank 0's random state, so that they split and shuffle data alike. Collective."""
-    random_state.restore(from_first(comm, random_state.capture("cpu", own_process=True)), "cpu", own_process=True)
+def draw_alike(comm: Communicator, device: str = "cpu") -> None:
+    """Give all ranks rank 0's random state, so that they split and shuffle data alike. Collective.
+
+    If ``device`` is a GPU, its generator gets the state of rank 0's GPU.
+    """
+    if comm.size > 1:
+        random_state.restore(from_first(comm, random_state.capture(device, own_process=True)), device, own_process=True)
 
 
 def _check_others_can_join() -> None:

@@ -51,7 +51,6 @@ def prepare(member: Member, task: Task, plan: Decided, options: Options) -> Run:
     comm = member.comm
     comm.mesh = plan.mesh
     strategy, device = plan.strategy, device_of(plan, comm)  # before any factory of the user's says "cuda"
-    check_same_strategy(strategy, comm)
     # Random numbers that a factory draws without a seed of its own are the same on all workers. A live data set draws
     # them when it is read, and there each worker has its own.
     is_live = not isinstance(task.data, str) and hasattr(task.data, "__getitem__")
@@ -169,16 +168,6 @@ def build_model(
     if not any(p.requires_grad for p in model.parameters()):
         raise BadInput(f"model {described(task.model)} has no trainable parameters; there is nothing to learn.")
     return model.train()
-
-
-def check_same_strategy(strategy: Strategy, comm: Communicator) -> None:
-    """Refuse a worker that a launcher started with other settings than the first. Collective."""
-    own, first = str(strategy), from_first(comm, str(strategy))
-    if own != first:
-        raise BadInput(
-            f"the workers were started with different settings:\n  worker 0: {first}\n  worker {comm.rank}: {own}\n"
-            "Workers can exchange data only if these are the same: start all with the same --strategy and --compress."
-        )
 
 
 def signature(splits: Splits) -> list[Any]:

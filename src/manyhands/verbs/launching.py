@@ -113,10 +113,15 @@ def joined(
     task: Task,
     plan: Decided,
     options: dict[str, Any],
+    *,
+    compare: Callable[[Communicator], None],
     settle: Callable[[Communicator], Decided],
     callbacks: Sequence[Any] = (),
 ) -> dict[str, Any]:
-    """Run this rank's part of a launched run, by the plan that ``settle`` decides together with the other ranks."""
+    """Run this rank's part of a launched run, by the plan that ``settle`` decides together with the other ranks.
+
+    ``compare`` comes before any exchange that depends on the request, and rejects ranks whose requests differ.
+    """
     from manyhands.training.memory import tune
 
     torch.set_num_threads(plan.threads)
@@ -124,6 +129,7 @@ def joined(
     comm = join_launcher(plan)
     locks = contextlib.ExitStack()
     try:
+        compare(comm)
         if options["out"] is not None or options["trace"] is not None:
             # Rank 0 locks the folder for all, so that all ranks get the same answer.
             folder = None if options["out"] is None else Path(options["out"])

@@ -14,6 +14,7 @@ import torch
 from manyhands.communication import futex, transport_named
 from manyhands.communication.communicator import Communicator
 from manyhands.contract import Measurement, load_state
+from manyhands.data.random_state import seed_pythons
 from manyhands.errors import BadInput
 from manyhands.models.several_inputs import as_it_was
 from manyhands.number_checks import is_whole
@@ -34,6 +35,7 @@ from manyhands.verbs.deciding import Decision, log, log_notes
 from manyhands.verbs.growing import run_with_joins
 from manyhands.verbs.judging import Judged, check_best, check_figure, judged, target_note, with_best
 from manyhands.verbs.launching import check_folder, holding, joined
+from manyhands.verbs.same_request import adopt_outputs, check_same_request
 
 
 @dataclass(frozen=True)
@@ -123,7 +125,7 @@ def train(
     Raises
 
     - `BadInput` if the request cannot work. This is found before anything is started, or before the first step for a
-      resume and for data that differs between workers; no file is changed.
+      resume and for ranks whose task, plan, options or data differ; no file is changed.
     - `WorkerFailed` with the worker's traceback, or `FactoryFailed` with that of a factory.
     - `NonFiniteLoss`, or a `CommunicationError` such as `DeadlineExceeded`.
     - `LastCheckpointNotWritten`, which carries the result.
@@ -151,6 +153,8 @@ def train(
     check_callbacks(callbacks, "" if under_launcher else decision.plan.transport)
     if not under_launcher and transport_named(decision.plan.transport).forked():
         fork_server.start()  # in parallel to what this process does first
+    if under_launcher:  # ranks compare their data, so a factory has to draw what it will draw in `prepare`
+        seed_pythons(task.seed)
     decision.build(data_dir)
     task, model, splits = decision.task, decision.model, decision.splits
     lone_samples.check(task, model, splits)
@@ -188,6 +192,10 @@ def train(
             outcome = run_with_joins(decision, options, callbacks, lambda: _plan_file(decision, run_options, inherited))
             return _result(decision, folder, outcome)
 
+    def compare(comm: Communicator) -> None:
+        adopt_outputs(options, comm)
+        check_same_request(decision, options, callbacks, comm)
+
     def settle(comm: Communicator) -> Decided:
         """Decide what the launcher's ranks have to try together."""
         known_notes = decision.notes
@@ -197,7 +205,8 @@ def train(
             options["described"] = _plan_file(decision, run_options, inherited)
         return decision.plan
 
-    return _result(decision, folder, joined(task, decision.plan, options, settle, callbacks))
+    outcome = joined(task, decision.plan, options, compare=compare, settle=settle, callbacks=callbacks)
+    return _result(decision, folder, outcome)
 
 
 def _check_evaluation(evaluate: str | int, task: Task) -> None:
