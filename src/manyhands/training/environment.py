@@ -103,7 +103,25 @@ def _started_by_srun() -> bool:
     """False in an allocation without srun, and in a shell within one: no ranks were started there."""
     env = os.environ
     step, tasks = env.get("SLURM_STEP_ID", ""), env.get("SLURM_STEP_NUM_TASKS", env.get("SLURM_NTASKS", "1"))
-    return step.isdecimal() and int(step) < _SPECIAL_STEPS and tasks != "1"
+    return step.isdecimal() and int(step) < _SPECIAL_STEPS and tasks != "1" and not _is_in_pty_shell()
+
+
+def _is_in_pty_shell() -> bool:
+    """Return whether this command was typed into the shell of ``srun --pty``, whose other tasks have ended at once.
+
+    ``SLURM_PTY_PORT`` does not settle that: the tasks of a further srun inherit it, and ``srun --pty python`` does
+    start ranks. Only a shell has a terminal and runs each command in a new process group.
+    """
+    env = os.environ
+    if "SLURM_PTY_PORT" not in env or env["SLURM_PROCID"] != "0":
+        return False
+    if (task := _count("SLURM_TASK_PID")) is None:
+        return True
+    try:
+        _, _, group, _, terminal = Path(f"/proc/{task}/stat").read_bytes().rpartition(b")")[2].split()[:5]
+    except OSError:  # a container may hide the task
+        return os.isatty(0)
+    return int(terminal) != 0 and int(group) != os.getpgrp()
 
 
 def memory_B() -> int | None:
