@@ -177,6 +177,16 @@ def test_ranks_of_one_node_have_a_gpu_each_and_listen_on_loopback():
 
 
 @in_driver
+def test_the_visible_gpus_are_final_when_the_arguments_are_unpacked():
+    class ReadOnArrival:
+        def __reduce__(self):
+            return os.getenv, ("CUDA_VISIBLE_DEVICES",)
+
+    for on_arrival in run(lambda visible: visible, [ReadOnArrival()], workers=2, gpu=True):
+        assert sorted(on_arrival.split(",")) == ["70", "71"]
+
+
+@in_driver
 def test_missing_resources_are_named():
     with pytest.raises(BadInput, match=r"workers=2 and servers=1 with 1 CPU and 1 GPU each.* has 4 CPU and 2 GPU"):
         run(print, workers=2, strategy="asynchronous", gpu=True, wait_s=0.5)

@@ -77,10 +77,8 @@ def run(
             places = _answers([rank.place.remote() for rank in ranks])
             host = "127.0.0.1" if len({node for node, _, _ in places}) == 1 else places[0][1]
             [port] = _answers([ranks[0].open_store.remote(host)])
-            calls = [
-                rank.run.remote(target, args, options, _variables(i, places, host, port), folder)
-                for i, rank in enumerate(ranks)
-            ]
+            _answers([rank.set_variables.remote(_variables(i, places, host, port)) for i, rank in enumerate(ranks)])
+            calls = [rank.run.remote(target, args, options, folder) for rank in ranks]
             results = _answers(calls, is_missed=lambda i: ray.get(ranks[i].is_missed.remote()))
         except WorkerFailed as e:
             if e.rank >= workers:
@@ -179,11 +177,17 @@ class _Rank:
         self._store = TCPStore(host, port, is_master=True, wait_for_workers=False, master_listen_fd=listener.detach())
         return "result", port
 
-    def run(
-        self, target: Any, args: Sequence[Any], options: dict[str, Any], variables: dict[str, str], folder: str | None
-    ) -> Sequence[Any]:
-        """Run the function or script, in the caller's folder if this node has it; answer with its result or failure."""
+    def set_variables(self, variables: dict[str, str]) -> tuple[str, None]:
+        """Set the launcher's variables before `run`, whose arguments import the user's module when Ray unpacks them.
+
+        That module may query CUDA, which reads ``CUDA_VISIBLE_DEVICES`` only once.
+        """
         os.environ.update(variables)
+        return "result", None
+
+    def run(self, target: Any, args: Sequence[Any], options: dict[str, Any], folder: str | None) -> Sequence[Any]:
+        """Run the function or script, in the caller's folder if this node has it; answer with its result or failure."""
+        variables = os.environ
         if folder is not None and os.path.isdir(folder):
             os.chdir(folder)
         self._rank, self._size = int(variables["RANK"]), int(variables["WORLD_SIZE"])
