@@ -12,6 +12,7 @@ from manyhands.errors import ManyhandsError
 from manyhands.verbs import trial
 from tests.devices.runs import assert_same_model, cases, layers, normed, resumed, stand_in_only, task_of, train
 from tests.devices.stand_in_cuda import GPUS
+from tests.own_loop.running import warnings_logged
 
 GPUS_NEEDED = 1
 
@@ -102,6 +103,13 @@ class Recurrent(nn.Module):
 
 def test_a_model_that_moves_its_weights_learns_what_the_cpu_learns(gpus):
     assert_same_model(train(model=Recurrent, steps=4), train(model=Recurrent, steps=4, device="cpu"), gpus)
+
+
+@pytest.mark.parametrize(("device", "count"), [("cuda", 1), ("cpu", 0)])
+def test_the_copy_of_rnn_weights_is_explained_on_a_gpu(gpus, device, count):
+    with warnings_logged() as messages:
+        train(model=Recurrent, steps=2, device=device)
+    assert sum("weights of cells" in message and "flatten_parameters" in message for message in messages) == count
 
 
 @pytest.mark.parametrize("compute", [None, pytest.param("measured", marks=pytest.mark.slow)])

@@ -134,3 +134,19 @@ def test_an_own_loop_keeps_replicas_equal(gpus, strategy, tmp_path):
     devices, weights = zip(*on_ranks(own_loop, tmp_path, strategy), strict=True)
     assert devices == ("cuda:0", "cuda:1")
     assert weights[0] == weights[1]
+
+
+def prepare_on_cpu(member, folder):
+    as_launched(member, folder)
+    torch.cuda.set_rng_state(torch.Generator().manual_seed(member.comm.rank).get_state(), f"cuda:{member.comm.rank}")
+    with mh.join() as worker:
+        state = torch.cuda.get_rng_state(worker.device)
+        model = layers()
+        with pytest.raises(BadInput, match=r"A model on cpu.*\.to\(worker\.device\)"):
+            worker.prepare(model, torch.optim.Adam(model.parameters()))
+    return torch.equal(state, torch.Generator().manual_seed(0).get_state())
+
+
+@stand_in_only
+def test_join_copies_the_gpu_generator_and_a_model_on_the_cpu_is_told_where_to_go(gpus, tmp_path):
+    assert on_ranks(prepare_on_cpu, tmp_path) == [True, True]

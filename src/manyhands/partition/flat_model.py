@@ -98,6 +98,8 @@ class FlatModel:
         if not self.pieces:
             raise BadInput("The optimizer has no trainable parameter; there is nothing to learn.")
         self._updates.begin()
+        if comm.rank == 0:
+            _warn_of_cudnn_copies(model, {id(s.parameter) for spans in self.spans for s in spans})
 
     @property
     def buffers(self) -> list[Tensor]:
@@ -164,9 +166,14 @@ class FlatModel:
         if memory.device == device:
             return memory
         if self._comm.size > 1 and device.type not in transport_named(self._comm.transport).devices:
+            advice = (
+                'Move the model and its batches there with .to(worker.device), or use mh.join(device="cpu").'
+                if memory.is_cuda
+                else "Use device=cpu, or transport=nccl for CUDA devices."
+            )
             raise BadInput(
                 f"A model on {device} with transport={self._comm.transport}: this transport exchanges tensors on "
-                f"{memory.device}. Use device=cpu, or transport=nccl for CUDA devices."
+                f"{memory.device}. {advice}"
             )
         return torch.zeros(numel, dtype=dtype, device=device)
 
@@ -325,6 +332,25 @@ class FlatModel:
             with torch.no_grad():
                 for (own, _), value in zip(pairs, saved, strict=True):
                     own.copy_(value)
+
+
+def _warn_of_cudnn_copies(model: nn.Module, in_flat_buffers: set[int]) -> None:
+    """Explain torch's warning about RNN weights, whose advice does not apply.
+
+    cuDNN wants them at the start of a storage, in an order that only cuDNN knows. Otherwise torch copies them in each
+    call, with the same result.
+    """
+    names = [
+        name or type(layer).__name__
+        for name, layer in model.named_modules()
+        if isinstance(layer, nn.RNNBase) and any(p.is_cuda and id(p) in in_flat_buffers for p in layer.parameters())
+    ]
+    if names and torch.backends.cudnn.enabled:
+        log.warning(
+            "the weights of %s lie in one buffer with the other parameters, so cuDNN may copy them in each call. The "
+            "results are the same. If torch advises flatten_parameters(), ignore it: that only adds another copy",
+            ", ".join(names),
+        )
 
 
 def _separate_elements(model: torch.nn.Module) -> None:
