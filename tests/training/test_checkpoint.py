@@ -17,6 +17,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from safetensors.torch import load_file
 
+import manyhands as mh
 from manyhands.errors import BadInput, DamagedFile
 from manyhands.training.checkpoints import checkpoint, tensor_file
 from manyhands.training.checkpoints.checkpoint import CheckpointNotWritten, load, load_newest, save
@@ -736,3 +737,13 @@ def test_the_file_is_safetensors_to_the_reference_reader(tmp_path):
     promised = tensor_file.write_tensors(tmp_path / "x.safetensors", values)
     assert promised == tensor_file.read_sum(tmp_path / "x.safetensors")
     assert same(dict(sorted(load_file(tmp_path / "x.safetensors").items())), dict(sorted(values.items())))
+
+
+@pytest.mark.parametrize("persistent", [True, False])
+def test_a_model_that_cannot_be_stored_is_rejected_before_it_runs(tmp_path, persistent):
+    model = torch.nn.Sequential(torch.nn.Flatten(), torch.nn.Linear(64, 10))
+    model.register_buffer("phases", torch.zeros(3, dtype=torch.complex128), persistent=persistent)
+    model.register_forward_pre_hook(lambda *_: pytest.fail("the model has run"))
+    with pytest.raises(BadInput, match="'phases' is complex128"):
+        mh.train(mh.Task(model=model, data="digits", steps=3), mh.Plan(workers=1), out=tmp_path / "run")
+    assert not (tmp_path / "run").exists()

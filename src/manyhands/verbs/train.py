@@ -25,7 +25,7 @@ from manyhands.training import environment, trackers
 from manyhands.training.best import Best
 from manyhands.training.callbacks import check as check_callbacks
 from manyhands.training.checkpoints import formats
-from manyhands.training.checkpoints.checkpoint import CheckpointNotWritten
+from manyhands.training.checkpoints.checkpoint import CheckpointNotWritten, check_model_storable
 from manyhands.training.preparation import signature
 from manyhands.training.run import Options
 from manyhands.training.samples import lone_samples
@@ -157,6 +157,8 @@ def train(
         seed_pythons(task.seed)
     decision.build(data_dir)
     task, model, splits = decision.task, decision.model, decision.splits
+    if folder is not None:
+        check_model_storable(model)
     lone_samples.check(task, model, splits)
     decision.complete(launched=under_launcher)
     for note in formats.describe_restored(task, plan, inherited) if inherited else ():

@@ -132,6 +132,12 @@ def save(
     return target
 
 
+def check_model_storable(model: torch.nn.Module) -> None:
+    """Raise the `BadInput` that `save` would raise for the model's state or for one of its buffers."""
+    check_storable(_without_aliases(model.state_dict())[0])
+    check_storable(dict(model.named_buffers()))
+
+
 def load_newest(folder: Path) -> Checkpoint:
     """Load the newest checkpoint in ``folder`` that matches its manifest; damaged ones are skipped and named."""
     folder = Path(folder)
