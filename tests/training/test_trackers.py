@@ -124,3 +124,17 @@ def test_wandb_has_the_runs_figures(tmp_path, monkeypatch, workers):
     name = json.loads((tmp_path / "run" / trackers.IDS).read_text())["wandb"]
     files = list((tmp_path / "run" / "wandb").glob(f"offline-run-*-{name}/run-{name}.wandb"))
     assert b"test_accuracy" in b"".join(file.read_bytes() for file in files)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("in_sweep", [False, True])
+def test_wandb_follows_its_variables_and_the_id_that_it_uses_is_stored(tmp_path, monkeypatch, in_sweep):
+    wandb = pytest.importorskip("wandb")
+    variables = {"MODE": "offline", "DIR": str(tmp_path), "NAME": "my-name", "RUN_ID": "chosen"}
+    for name, value in (variables | ({"SWEEP_ID": "sweep"} if in_sweep else {})).items():
+        monkeypatch.setenv(f"WANDB_{name}", value)
+    train(tmp_path / "run", log="wandb")
+    wandb.teardown()
+    assert json.loads((tmp_path / "run" / trackers.IDS).read_text()) == {"wandb": "chosen"}
+    [record] = (tmp_path / "wandb").glob("offline-run-*-chosen/run-chosen.wandb")
+    assert b"my-name" in record.read_bytes()

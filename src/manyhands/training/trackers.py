@@ -17,7 +17,6 @@ import queue
 import re
 import threading
 import time
-import uuid
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -116,14 +115,15 @@ class WeightsAndBiases:
 
         self._failed = False
         self._run: Any = wandb.init(
-            dir=str(folder),
-            id=_stored_id(folder, WANDB, resumed) or _store_id(folder, WANDB, uuid.uuid4().hex[:8]),
-            name=folder.resolve().name,
+            dir=None if "WANDB_DIR" in os.environ else str(folder),  # an argument would override the variable
+            id=_stored_id(folder, WANDB, resumed),
+            name=None if "WANDB_NAME" in os.environ else folder.resolve().name,
             config=dict(about),
-            resume="allow",
+            resume=None if "WANDB_RESUME" in os.environ and not resumed else "allow",
             reinit="create_new",  # a run that the user has begun stays untouched
             settings=wandb.Settings(console="off"),
         )
+        _store_id(folder, WANDB, self._run.id)  # a sweep or WANDB_RUN_ID may have chosen it
         # A resume repeats steps, which the client refuses in its own count of steps.
         self._run.define_metric("*", step_metric="step")
 
