@@ -10,7 +10,7 @@ from unittest.mock import patch
 import pytest
 import torch
 
-from manyhands.errors import WorkerFailed
+from manyhands.errors import BadInput, WorkerFailed
 from tests.own_loop.running import NoWorker, assert_all_equal, fresh, on_workers
 
 pytestmark = [
@@ -239,3 +239,22 @@ def test_a_script_with_lightnings_defaults_has_one_log_for_each_trainer(launcher
     assert f"workers: {1 if launcher == 'python' else 2}" in done.stdout
     assert sorted(path.name for path in tmp_path.glob("lightning_logs/*")) == ["version_0", "version_1"]
     assert len(list(tmp_path.rglob("*.ckpt"))) == 2
+
+
+def use_standalone_packages(worker):
+    import lightning_fabric
+    import pytorch_lightning
+
+    from manyhands.integrations.lightning import ManyhandsFabricStrategy, ManyhandsStrategy
+
+    with pytest.raises(BadInput, match=r"Import lightning\.pytorch in place of pytorch_lightning"):
+        pytorch_lightning.Trainer(strategy=ManyhandsStrategy())
+    with pytest.raises(BadInput, match=r"Import lightning\.fabric in place of lightning_fabric"):
+        lightning_fabric.Fabric(strategy=ManyhandsFabricStrategy())
+    return pytorch_lightning.Trainer(max_epochs=3, logger=False, accelerator="cpu").max_epochs
+
+
+@pytest.mark.filterwarnings("ignore")
+def test_the_standalone_packages_are_rejected_with_the_right_import():
+    with patch.dict(os.environ):
+        assert on_workers(use_standalone_packages, 1) == [3]

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import socket
+import sys
 import weakref
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -40,6 +41,25 @@ _REDUCTIONS: dict[str, Callable[[Tensor], Tensor]] = {
     "min": lambda rows: rows.amin(0),
     "max": lambda rows: rows.amax(0),
 }
+
+#: Copies of Lightning under other names. They accept only strategies derived from their own classes.
+_STANDALONE_CLASSES = (("pytorch_lightning", "Trainer"), ("lightning_fabric", "Fabric"))
+
+
+def _reject_our_strategies(initialize: Callable[..., None], package: str) -> Callable[..., None]:
+    """Wrap the ``__init__`` of a standalone Trainer or Fabric, whose own error would blame the strategy's name."""
+
+    @functools.wraps(initialize)
+    def check_and_initialize(*args: Any, **kwargs: Any) -> None:
+        if isinstance(strategy := kwargs.get("strategy"), OnWorkers):
+            raise BadInput(
+                f"{type(strategy).__name__} with the package {package}: it works only with the package lightning, "
+                f"whose classes are separate. Import lightning.{package.replace('lightning', '').strip('_')} in place "
+                f"of {package} throughout the script."
+            )
+        initialize(*args, **kwargs)
+
+    return check_and_initialize
 
 
 class _Ranks(LightningEnvironment):
@@ -77,6 +97,9 @@ class OnWorkers:
         if worker not in _arguments:
             _arguments[worker] = plan, options
             worker.until_close(replaced(rank_zero_only, "rank", worker.rank))
+            for package, name in _STANDALONE_CLASSES:
+                if (kind := getattr(sys.modules.get(package), name, None)) is not None:
+                    worker.until_close(patch.object(kind, "__init__", _reject_our_strategies(kind.__init__, package)))
         #: What `mh.join` has returned.
         self.worker = worker
         self.cluster_environment = _Ranks(worker.rank, self._of_all(socket.gethostname()))
