@@ -17,6 +17,8 @@ from hatchling.builders.hooks.plugin.interface import BuildHookInterface
 NATIVE = "src/manyhands/operators/native"
 #: The newest versions of glibc and libstdc++ that a manylinux_2_27 wheel may ask for (auditwheel's policy).
 GLIBC, GLIBCXX, CXXABI = (2, 27), (3, 4, 24), (1, 3, 11)
+#: Versions of glibc that are names, and the release that introduced each. Any other name rules out manylinux.
+NAMED_GLIBC = {b"GLIBC_ABI_DT_RELR": (2, 36)}
 
 
 class NativeLibrary(BuildHookInterface):  # type: ignore[type-arg]
@@ -47,6 +49,7 @@ def platform(libraries: Iterable[Path]) -> str:
 
     system, _, machine = sysconfig.get_platform().replace("-", "_").partition("_")
     glibc = newest(b"GLIBC")
-    if not glibc or newest(b"GLIBCXX") > GLIBCXX or newest(b"CXXABI") > CXXABI:
+    named = set(re.findall(rb"\0(GLIBC_[A-Z][A-Z0-9_]*)(?=\0)", text))
+    if not glibc or named - NAMED_GLIBC.keys() or newest(b"GLIBCXX") > GLIBCXX or newest(b"CXXABI") > CXXABI:
         return f"{system}_{machine}"
-    return "manylinux_{}_{}_{}".format(*max(glibc[:2], GLIBC), machine)
+    return "manylinux_{}_{}_{}".format(*max(glibc[:2], GLIBC, *(NAMED_GLIBC[name] for name in named)), machine)

@@ -5,6 +5,7 @@ A project with one short source file is built as this package is, by the same fi
 
 import ctypes
 import importlib
+import runpy
 import shutil
 import tarfile
 import zipfile
@@ -103,3 +104,20 @@ def test_only_what_is_older_than_its_source_is_compiled_again(project, monkeypat
     assert [path.stat().st_ino for path in paths] == before
     (project / NATIVE / "one.h").touch()
     assert not any(map(build.is_current, paths))
+
+
+@pytest.mark.parametrize(
+    ("versions", "tag"),
+    [
+        ("GLIBC_2.14", "manylinux_2_27_x86_64"),
+        ("GLIBC_2.14 GLIBC_ABI_DT_RELR", "manylinux_2_36_x86_64"),
+        ("GLIBC_2.38 GLIBC_ABI_DT_RELR", "manylinux_2_38_x86_64"),
+        ("GLIBC_2.14 GLIBC_ABI_GNU2_TLS", "linux_x86_64"),
+        ("GLIBC_2.14 GLIBC_PRIVATE", "linux_x86_64"),
+    ],
+)
+def test_the_tag_covers_glibc_versions_that_are_names(tmp_path, monkeypatch, versions, tag):
+    pytest.importorskip("hatchling")
+    monkeypatch.setattr("sysconfig.get_platform", lambda: "linux-x86_64")
+    (tmp_path / "a.so").write_text("\0".join(["", *versions.split(), ""]))
+    assert runpy.run_path(str(ROOT / "hatch_build.py"))["platform"]([tmp_path / "a.so"]) == tag
