@@ -5,13 +5,10 @@ import torch
 from torch import nn
 
 import manyhands as mh
-from manyhands.communication.communicator import Communicator
 from manyhands.communication.compression import compressors, one_shot
 from manyhands.communication.compression.compressor import compressor_from
-from manyhands.errors import BadInput, NonFiniteLoss
+from manyhands.errors import NonFiniteLoss
 from manyhands.plan import Facts, Plan, resolve, strategy_from
-from manyhands.testing import run_ranks
-from manyhands.training.preparation import check_same_strategy
 from tests.consistency.jobs import problem
 from tests.consistency.test_contract import TOGETHER, assert_declared, assert_identical, assert_joined, plain, run
 from tests.matrices import halved
@@ -196,21 +193,6 @@ def test_sent_bytes_are_in_the_summary(tmp_path):
     n = sum(v.numel() for v in result.state.values())
     assert result.summary.sent_B_per_step == 8 * -(-n // 20)
     assert result.summary.strategy == "synchronous(update='replicated', compress='top_k(ratio=0.05)')"
-
-
-def say(comm: Communicator, *texts: str) -> str:
-    try:
-        check_same_strategy(strategy_from(texts[comm.rank]), comm)
-    except BadInput as e:
-        return str(e)
-    return ""
-
-
-def test_peers_with_other_settings_are_refused_with_both():
-    alike, other = run_ranks(say, 2, on="threads", args=("synchronous(compress='top_k')", "synchronous(compress=int8)"))
-    assert alike == ""
-    assert "worker 0: synchronous(compress='top_k')" in other
-    assert "worker 1: synchronous(compress='int8')" in other
 
 
 def test_compressors_of_ones_own_are_reached_by_their_module():

@@ -189,7 +189,7 @@ def splitting_late(worker):
 
 
 def test_a_split_that_differs_between_workers_is_refused():
-    with pytest.raises(OutOfStep, match=r"over subset.*with a seeded generator"):
+    with pytest.raises(BadInput, match=r"(?s)loader, subset: .*Random numbers.*with a seeded generator"):
         on_workers(splitting_late)
 
 
