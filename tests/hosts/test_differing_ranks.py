@@ -16,7 +16,17 @@ import manyhands as mh
 from manyhands.errors import BadInput
 from manyhands.training.workers.team import team
 from tests.own_loop.launching import RUN, command, ended, job_with_a_free_port, slurm_variables, started, write
-from tests.own_loop.running import assert_all_equal, epochs, network, on_workers, one_step, plain, samples, weights
+from tests.own_loop.running import (
+    assert_all_equal,
+    epochs,
+    network,
+    on_workers,
+    one_step,
+    plain,
+    samples,
+    warnings_logged,
+    weights,
+)
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
@@ -127,16 +137,20 @@ def prepare_each(worker):
         assert "Random numbers" not in str(caught.value)
     own = samples(20 + rank)
     worker.prepare(DataLoader(own, 4, sampler=DistributedSampler(own, 2, rank)))
-    worker.prepare(model, torch.optim.SGD(model.parameters(), lr=0.1, foreach=bool(rank)))
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1, foreach=bool(rank))
+    worker.prepare(model, optimizer)
     later = network()
     worker.prepare(later, torch.optim.SGD(later.parameters(), lr=1 + rank))
     with pytest.raises(BadInput, match="Random numbers are a likely cause"):
         worker.prepare(DataLoader(samples(), 13))
-    return len(cases)
+    one_step(model, optimizer, *data[rank::2])
+    with warnings_logged() as messages:
+        worker.prepare(DataLoader(samples(), 13))
+    return sum("different data" in message and "Random numbers" in message for message in messages)
 
 
 def test_prepare_rejects_other_objects_on_every_worker():
-    assert on_workers(prepare_each) == [11, 11]
+    assert on_workers(prepare_each) == [1, 0]
 
 
 class CountedReads:

@@ -251,7 +251,8 @@ def use_standalone_packages(worker):
         pytorch_lightning.Trainer(strategy=ManyhandsStrategy())
     with pytest.raises(BadInput, match=r"Import lightning\.fabric in place of lightning_fabric"):
         lightning_fabric.Fabric(strategy=ManyhandsFabricStrategy())
-    return pytorch_lightning.Trainer(max_epochs=3, logger=False, accelerator="cpu").max_epochs
+    environment = lightning_fabric.plugins.environments.LightningEnvironment()  # detecting one would start MPI
+    return pytorch_lightning.Trainer(max_epochs=3, logger=False, accelerator="cpu", plugins=environment).max_epochs
 
 
 @pytest.mark.filterwarnings("ignore")

@@ -66,7 +66,7 @@ Checksums = dict[str, dict[str, Checksum]]
 class _Mismatch(NamedTuple):
     """A field of a sample in which ``rank`` differs from rank 0."""
 
-    index: str
+    sample: str
     field: str
     rank: int
 
@@ -118,9 +118,9 @@ def _find_mismatches(ranks: Sequence[Checksums]) -> list[_Mismatch]:
 
 def _is_constant(dataset: Any, mismatch: _Mismatch, expected: Checksum, timeout_s: float) -> bool:
     """Return whether further reads of the field all give the ``expected`` checksum."""
-    if mismatch.index == _STORED:
+    if mismatch.sample == _STORED:
         return True
-    reads = collect_in_child(_read_samples(dataset, [int(mismatch.index)] * REPEATS, timeout_s), timeout_s)
+    reads = collect_in_child(_read_samples(dataset, [int(mismatch.sample)] * REPEATS, timeout_s), timeout_s)
     return [_parse(fields).get(mismatch.field) for fields in reads] == [expected] * REPEATS
 
 
@@ -144,6 +144,7 @@ def _choose_indices(length: int, count: int) -> np.ndarray:
 def _checksum_stored_tensors(dataset: Any) -> dict[str, Checksum]:
     """Return a checksum for each tensor of a data set that is only rows of tensors; nothing for other data sets."""
     inner = dataset.dataset if type(dataset) is Subset else dataset
+    columns: Sequence[Any]
     if isinstance(inner, Arrays):
         columns = [x for name in inner._stored for x in tensors(getattr(inner, name)) if x.dim()]
     else:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import logging
 import numbers
 import zlib
 from collections.abc import Collection, Iterator, Mapping, Sequence
@@ -26,6 +27,8 @@ from manyhands.grammar import Call, parse_call
 from manyhands.plan import Plan
 from manyhands.task import described
 from manyhands.training.comparison.samples import find_data_difference, is_path
+
+log = logging.getLogger(__name__)
 
 #: Differences that a message lists.
 MAX_LISTED = 6
@@ -58,11 +61,18 @@ def check_same_settings(settings: Mapping[str, str | Spec], comm: Communicator, 
 
 
 def check_same_samples(name: str, dataset: Any, comm: Communicator, *, advice: str) -> None:
-    """Raise `BadInput` on all ranks if sampled items of their data sets differ. Collective."""
+    """Raise `BadInput` on all ranks if sampled items of their data sets differ. Collective.
+
+    After the first step rank 0 only warns: the ranks can still communicate, and an error would discard their work.
+    """
     with comm.counting("control"):
-        difference = find_data_difference(dataset, comm)
-    if difference is not None:
+        if (difference := find_data_difference(dataset, comm)) is None:
+            return
+        has_trained = any(values_of_all(bool(comm.step), comm))
+    if not has_trained:
         _reject("data", [f"{name}, {difference}"], comm, advice)
+    if comm.rank == 0:
+        log.warning("the ranks have different data: %s, %s. %s", name, difference, advice)
 
 
 def _list_differences(ranks: Sequence[Mapping[str, Sequence[str]]]) -> Iterator[str]:
@@ -151,7 +161,7 @@ def describe_loader(name: str, loader: Any) -> Settings:
         settings[f"{name}, sampler"] = type(getattr(batches, "sampler", loader.sampler)).__name__
         # A batch sampler of the user's may draw random numbers to count its batches.
         is_countable = loader.batch_size is not None and not isinstance(dataset, IterableDataset)
-    for what, sized in (("samples", dataset), ("batches", loader if is_countable else None)):
+    for what, sized in [("samples", dataset), *([("batches", loader)] if is_countable else [])]:
         with contextlib.suppress(TypeError, NotImplementedError):  # it has no length
             settings[f"{name}, number of {what}"] = str(len(sized))
     for what, part in (("subset", dataset), ("sampler's subset", getattr(loader, "sampler", None))):
