@@ -1,10 +1,14 @@
 """The native library is found, and where there is none, the reason and the cure are told."""
 
+import os
+import shutil
+import subprocess
+import sys
 import threading
 
 import pytest
 
-from manyhands.operators import library
+from manyhands.operators import kernels, library
 from manyhands.operators.native import build
 
 
@@ -26,6 +30,23 @@ def test_the_library_is_loaded_once_by_all_threads():
         thread.join()
     assert all(one is found[0] for one in found)
     assert (found[0] is None) == bool(library.missing()) == (library.name() == "")
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(shutil.which("c++") is None or sys.platform != "linux", reason="needs a compiler and LD_PRELOAD")
+def test_kernels_use_a_preloaded_openmp_runtime_as_torch_does(tmp_path):
+    source, runtime = tmp_path / "runtime.cpp", tmp_path / "runtime.so"
+    source.write_text("".join(f'extern "C" int {name}() {{ return 0; }}\n' for name in kernels._OPENMP))
+    subprocess.run(["c++", "-shared", "-fPIC", source, "-o", runtime], check=True, timeout=30)
+    program = f"""
+import ctypes
+from manyhands.operators import kernels
+preloaded = [ctypes.cast(ctypes.CDLL({str(runtime)!r})[name], ctypes.c_void_p).value for name in kernels._OPENMP]
+assert [function.value for function in kernels.find_openmp()] == preloaded
+"""
+    subprocess.run(
+        [sys.executable, "-c", program], env=os.environ | {"LD_PRELOAD": str(runtime)}, check=True, timeout=50
+    )
 
 
 def test_the_library_is_as_new_as_its_source():

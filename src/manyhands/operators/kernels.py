@@ -65,12 +65,23 @@ def is_watched() -> bool:
     )
 
 
+def find_openmp() -> list[ctypes.c_void_p]:
+    """Return the functions of the OpenMP runtime that torch calls, or none.
+
+    The order is the dynamic linker's: global symbols, which include those of ``LD_PRELOAD``, then torch's dependencies.
+    """
+    for scope in (None, torch._C.__file__):
+        with contextlib.suppress(OSError, AttributeError):
+            runtime = ctypes.CDLL(scope)
+            return [ctypes.cast(runtime[name], ctypes.c_void_p) for name in _OPENMP]
+    return []
+
+
 @functools.cache
 def _library() -> ctypes.CDLL | None:
     native = library.load()
     if native is not None:
-        with contextlib.suppress(OSError, AttributeError):  # a torch without OpenMP: kernels use one thread
-            runtime = ctypes.CDLL(torch._C.__file__)  # also finds the symbols of the libraries that it depends on
-            functions = [ctypes.cast(runtime[name], ctypes.c_void_p) for name in _OPENMP]
+        functions = find_openmp()
+        if functions:  # else torch has no OpenMP, and kernels use one thread
             native.mh_use_openmp((ctypes.c_void_p * len(functions))(*functions))
     return native
