@@ -1,8 +1,8 @@
-"""A model is read off one forward pass: which layers it has, whatever way it is written."""
+"""A model is read off one forward pass: which layers it has, if its forward is torch's or ours."""
 
 import pytest
 import torch
-from torch import nn
+from torch import fx, nn
 from torch.nn import functional as F
 
 from manyhands.engines.lowering import lower
@@ -43,9 +43,9 @@ class Mnist(nn.Module):
         return F.log_softmax(x, dim=1)
 
 
-def test_a_forward_in_functional_style_is_a_chain():
+def test_a_traced_forward_in_functional_style_is_a_chain():
     model = Mnist()
-    found = lower(model, IMAGES)
+    found = lower(fx.symbolic_trace(model), IMAGES)
     assert [layer.kind for layer in found.layers] == [
         *("convolution", "convolution", "dropout", "flatten", "linear", "dropout", "linear")
     ]
@@ -66,7 +66,7 @@ def test_containers_and_loops_leave_no_trace():
                 x = layer(x).tanh()
             return x
 
-    assert kinds(Loop(), VECTORS) == ["linear", "tanh"] * 3
+    assert kinds(fx.symbolic_trace(Loop()), VECTORS) == ["linear", "tanh"] * 3
     nested = nn.Sequential(nn.Sequential(nn.Flatten(), nn.Identity()), nn.Sequential(nn.Linear(784, 4), nn.Sigmoid()))
     assert kinds(nested) == ["linear", "sigmoid"]
 
@@ -78,9 +78,9 @@ def test_shapes_may_be_asked_for():
             self.last = nn.Linear(784, 10)
 
         def forward(self, x):
-            return self.last(x.view(x.size(0), -1).reshape(len(x), x.shape[1] * 784))
+            return self.last(x.view(x.size(0), -1).reshape(x.shape[0], x.shape[1] * 784))
 
-    assert kinds(Reshaped()) == ["linear"]
+    assert kinds(fx.symbolic_trace(Reshaped())) == ["linear"]
 
 
 def ours(name):
@@ -95,21 +95,41 @@ def test_our_own_networks_are_chains():
 
 
 def test_reading_draws_nothing_and_leaves_buffers_as_they_were():
-    class Counting(nn.Module):
+    model = nn.Sequential(nn.Dropout(), nn.BatchNorm1d(12), nn.Linear(12, 3))
+    generator = torch.get_rng_state()
+    assert kinds(model, VECTORS) == ["dropout", "batch_normalisation", "linear"]
+    assert torch.equal(torch.get_rng_state(), generator)
+    assert model[1].num_batches_tracked == 0
+
+
+def test_a_users_forward_is_neither_translated_nor_called():
+    class Failing(nn.Linear):
+        def forward(self, x):
+            pytest.fail("it was called")
+
+    with pytest.raises(Unfit, match="Failing has its own forward"):
+        lower(nn.Sequential(Failing(12, 3)), VECTORS)
+
+
+@pytest.mark.parametrize(
+    ("rule", "reason"),
+    [
+        (lambda layer, x: x.sum(0), "has its own"),
+        (lambda layer, x: (layer.weight.data.clamp_(-1, 1), x)[1], "has its own"),
+        (lambda layer, x: (x.relu(), x.tanh())[1], "tanh uses an earlier layer's output"),
+    ],
+)
+def test_a_traced_forward_with_more_than_a_chain_of_layers_is_rejected(rule, reason):
+    class Around(nn.Module):
         def __init__(self):
             super().__init__()
             self.last = nn.Linear(12, 3)
-            self.register_buffer("passes", torch.zeros(()))
 
         def forward(self, x):
-            self.passes.add_(1)
-            return self.last(F.dropout(x, 0.5))
+            return self.last(rule(self.last, x))
 
-    model = Counting()
-    generator = torch.get_rng_state()
-    assert kinds(model, VECTORS) == ["dropout", "linear"]
-    assert torch.equal(torch.get_rng_state(), generator)
-    assert model.passes == 0
+    with pytest.raises(Unfit, match=reason):
+        lower(fx.symbolic_trace(Around()), VECTORS)
 
 
 def test_reading_leaves_the_batch_as_it_was():

@@ -5,7 +5,7 @@ from functools import partial
 
 import pytest
 import torch
-from torch import nn
+from torch import fx, nn
 from torch.nn import functional as F
 from torch.nn.utils import parametrizations
 
@@ -137,7 +137,7 @@ def test_buffers_follow_the_batches_as_torchs_do(micro_batches):
 
 def test_pytorchs_example_for_mnist():
     batches = [batch(samples, (1, 28, 28), seed, classes=10) for seed, samples in enumerate((3, 3, 2))]
-    both(Mnist, loss=F.nll_loss, batches=batches)
+    both(lambda: fx.symbolic_trace(Mnist()), loss=F.nll_loss, batches=batches)
 
 
 @pytest.mark.parametrize("name", ["cnn", "perceptron(hidden=20)", "logistic"])
@@ -160,22 +160,17 @@ def test_evaluations_in_between_see_the_same_model():
 
 
 def test_frozen_and_shared_parameters_and_those_beside_the_loss():
-    class Shared(nn.Module):
-        def __init__(self):
-            super().__init__()
-            self.first, self.again, self.spare = nn.Linear(INPUTS, 20), nn.Linear(20, 20), nn.Linear(3, 3)
-            self.last = nn.Linear(20, CLASSES)
-            self.last.weight.requires_grad_(False)
+    def make():
+        again, last = nn.Linear(20, 20), nn.Linear(20, CLASSES)
+        last.weight.requires_grad_(False)
+        model = nn.Sequential(nn.Linear(INPUTS, 20), nn.Tanh(), again, nn.Tanh(), again, nn.Tanh(), last)
+        model.spare = nn.Parameter(torch.randn(3))
+        return model
 
-        def forward(self, x):
-            for layer in (self.first, self.again, self.again, self.last):
-                x = layer(torch.tanh(x))
-            return x
-
-    eager, native = both(Shared)
-    assert torch.equal(native.model.last.weight, eager.model.last.weight)
-    assert torch.equal(native.model.spare.weight, eager.model.spare.weight)
-    both(Shared, micro_batches=2)
+    eager, native = both(make)
+    assert torch.equal(native.model[-1].weight, eager.model[-1].weight)
+    assert torch.equal(native.model.spare, eager.model.spare)
+    both(make, micro_batches=2)
 
 
 def test_a_batch_of_another_kind_is_torchs():
@@ -229,20 +224,21 @@ def gathering(m, x):
     return mh.gather(m.body(x))
 
 
+OWN_FORWARD = "Around has its own forward, which must run in every step"
 REFUSED = {
-    "branch": (partial(Around, branching), "Around branches or sets an attribute in its forward pass"),
-    "mode": (partial(Around, by_mode), "Around branches or sets an attribute in its forward pass"),
-    "memory": (partial(Around, remembering), "Around branches or sets an attribute in its forward pass"),
-    "no gradients": (partial(Around, half_without_gradients), "a part of its forward pass runs without gradients"),
-    "residual": (partial(Around, lambda m, x: x + m.body(x)), "add uses an earlier layer's output"),
-    "samples mixed": (partial(Around, lambda m, x: m.body(x) - x.mean(0)), "mean uses an earlier layer's output"),
+    "branch": (partial(Around, branching), OWN_FORWARD),
+    "mode": (partial(Around, by_mode), OWN_FORWARD),
+    "memory": (partial(Around, remembering), OWN_FORWARD),
+    "no gradients": (partial(Around, half_without_gradients), OWN_FORWARD),
+    "residual": (partial(Around, lambda m, x: x + m.body(x)), OWN_FORWARD),
+    "samples mixed": (partial(Around, lambda m, x: m.body(x) - x.mean(0)), OWN_FORWARD),
     "norm": (lambda: mlp(nn.LayerNorm(32)), "layer_norm is not among the native layers"),
     "all batches": (lambda: mlp(nn.BatchNorm1d(32, momentum=None)), "BatchNorm1d averages over all batches"),
     "all workers": (lambda: mlp(nn.SyncBatchNorm(32)), "SyncBatchNorm looks at all workers' samples"),
-    "all workers' rows": (partial(Around, gathering), "Around branches or sets an attribute in its forward pass"),
+    "all workers' rows": (partial(Around, gathering), OWN_FORWARD),
     "weight norm": (
         lambda: nn.Sequential(parametrizations.weight_norm(nn.Linear(INPUTS, CLASSES))),
-        "a linear layer has a weight that is computed",
+        "ParametrizedLinear has its own weight",
     ),
     "module hook": (
         partial(hooked, lambda m: m[0].register_forward_hook(lambda *_: None)),

@@ -39,6 +39,16 @@ def gradient_penalty(model, x):
     slope.square().sum().backward()
 
 
+def jacobian(model, x):
+    rows = torch.autograd.functional.jacobian(lambda x: model(x).sum(0), x, vectorize=True)
+    model[0].weight.grad = rows[0, :4, :, :3, :3].clone()
+
+
+def backward_with_graph(model, x):
+    gradients = torch.autograd.grad(model(x)[:, 0].sum(), list(model.parameters()), create_graph=True)
+    sum(gradient.square().sum() for gradient in gradients).div(100).backward()
+
+
 CHANGES = {
     "nothing": lambda model: None,
     "mode of a layer": lambda model: model[1].eval(),
@@ -56,6 +66,7 @@ CHANGES = {
     [
         *((once, change) for change in CHANGES),
         *((f, "nothing") for f in (twice_forward, twice_backward, recomputed, gradient_penalty)),
+        *((f, "nothing") for f in (jacobian, backward_with_graph)),
     ],
 )
 def test_gradients_and_buffers_are_torchs(passes, change):
@@ -88,7 +99,7 @@ def test_a_model_that_keeps_its_activations_is_left_to_torch():
     with around_call(model, NativeForward(model, reasons.append)):
         model(torch.randn(3, 4)), model(torch.randn(3, 4))
     assert len(model.features) == 2
-    assert reasons == ["its forward pass keeps values in the model"]
+    assert reasons == ["Remembering has its own forward, which must run in every step"]
 
 
 SETTINGS = {"rate": 0.5}
@@ -101,7 +112,7 @@ class Configured(nn.Linear):
 
 def test_a_global_setting_that_changes_is_followed(monkeypatch):
     model, x = Configured(4, 8), torch.randn(9, 4)
-    with around_call(model, NativeForward(model, pytest.fail)):
+    with around_call(model, NativeForward(model, lambda reason: None)):
         assert not model(x).all()
         monkeypatch.setitem(SETTINGS, "rate", 0.0)
         assert model(x).all()

@@ -9,7 +9,8 @@ from torch import nn
 from torch.nn import functional as F
 
 import manyhands as mh
-from manyhands.engines.partly_native import Parts, _Program
+from manyhands.engines.chain_function import _Program
+from manyhands.engines.partly_native import Parts
 from manyhands.errors import InvalidPlan
 from manyhands.models.cnn import cnn
 from manyhands.operators import library

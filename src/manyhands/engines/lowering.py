@@ -1,33 +1,30 @@
 """Translates a model into a chain of native layers by watching its forward pass, or says why it cannot.
 
-The model computes a sample once while every torch function that it calls is recorded (`TorchFunctionMode`, which does
-not affect other threads). So an `nn.Sequential`, modules in a loop and a forward that calls `torch.nn.functional` all
-look the same, and a layer is matched by torch's own signature (`torch_functions`).
-
-One pass does not show that a forward branches (``if``, ``while``) and may do something else next time, or that it sets
-an attribute, which must happen in every step. So the code is inspected, too.
+A chain replaces the model's Python, and one pass cannot show what a user's code does in the next. So only modules whose
+forward is torch's or ours are translated. They compute a sample once while every torch function that they call is
+recorded (`TorchFunctionMode`, which does not affect other threads), and a layer is matched by torch's own signature
+(`torch_functions`).
 """
 
 from __future__ import annotations
 
 import contextlib
 import dataclasses
-import dis
-import inspect
+import operator
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
-from types import CodeType, FunctionType
 from typing import Any
 
 import torch
-from torch import Tensor, nn
+from torch import Tensor, fx, nn
 from torch.overrides import TorchFunctionMode, resolve_name
 from torch.utils._pytree import tree_leaves
 
-from manyhands.engines.torch_functions import HANDLERS, Unfit
+from manyhands.engines.torch_functions import HANDLERS, Unfit, UserCode
 from manyhands.operators.chain import Layer
 from manyhands.operators.operator import AUTO, Operator
-from manyhands.operators.swapping import as_torch, torch_class
+from manyhands.operators.swapping import as_torch
+from manyhands.operators.user_code import find_patched_function, find_user_method, is_library_function
 
 
 @dataclass(frozen=True)
@@ -56,9 +53,9 @@ def lower(model: nn.Module, inputs: Any, *, part: bool = False) -> Lowered:
     # Two samples, since a forward that mixes samples does not show it with one; a copy, since some overwrite their
     # input.
     inputs = torch.cat((inputs, inputs)) if len(inputs) < 2 else inputs.clone()
-    while isinstance(model, nn.Sequential) and len(model) > 1 and getattr(model[0], "changes_layout_alone", False):
-        model = model[1:]  # this module only helps torch's kernels
     check_modules(model)
+    while isinstance(model, nn.Sequential) and len(model) > 1 and changes_layout_alone(model[0]):
+        model = nn.Sequential(*list(model)[1:])
     record = _Record(inputs)
     with restoring(model), as_torch(model), torch.no_grad(), record:
         outputs = model(inputs)
@@ -111,8 +108,6 @@ class _Record(TorchFunctionMode):
         self, func: Callable[..., Any], types: Any, args: tuple[Any, ...] = (), kwargs: dict[str, Any] | None = None
     ) -> Any:
         kwargs = kwargs or {}
-        if func is torch._C._set_grad_enabled:
-            raise Unfit("a part of its forward pass runs without gradients")
         result = func(*args, **kwargs)
         activations = [x for x in tree_leaves((args, kwargs)) if x is self.newest or any(x is o for o in self._older)]
         if not activations or func in _QUESTIONS:
@@ -187,10 +182,14 @@ def _with_batch_count(layer: Layer, model: nn.Module) -> Layer:
 
 
 def check_modules(model: nn.Module) -> None:
-    """Raise `Unfit` for hooks, branches and whatever else a chain would leave out."""
+    """Raise `Unfit` for a user's code, hooks and whatever else a chain would leave out."""
     if nn.modules.module._has_any_global_hook():  # type: ignore[no-untyped-call]
         raise Unfit("torch has hooks for all modules")
+    if name := find_patched_function():
+        raise UserCode(f"torch.nn.functional.{name} was replaced")
     for module in model.modules():
+        if (name := find_user_method(module)) and not _is_graph_of_layers(module):
+            raise UserCode(f"{type(module).__name__} has its own {name}, which must run in every step")
         if isinstance(module, nn.modules.batchnorm._BatchNorm) and module.momentum is None:
             raise Unfit(f"{type(module).__name__} averages over all batches")
         if isinstance(module, nn.SyncBatchNorm):
@@ -199,21 +198,16 @@ def check_modules(model: nn.Module) -> None:
             raise Unfit(f"{type(module).__name__} was given the algorithm {module.algorithm}")
         if has_hooks(module):
             raise Unfit(f"{type(module).__name__} has hooks")
-        if decides(module) and not getattr(module, "changes_layout_alone", False):
-            raise Unfit(f"{type(module).__name__} branches or sets an attribute in its forward pass")
     for name, p in model.named_parameters():
-        if p._backward_hooks or p._post_accumulate_grad_hooks:
+        if has_gradient_hooks(p):
             raise Unfit(f"parameter {name} has hooks")
         if p.dtype != torch.float32 or p.device.type != "cpu" or p.layout != torch.strided:
             raise Unfit(f"parameter {name} is not float32 in the host's memory")
 
 
-def decides(module: nn.Module) -> bool:
-    """Whether the module's forward branches or sets an attribute, and so may do something else next time.
-
-    Always false for torch's own modules.
-    """
-    return not torch_class(module).__module__.startswith("torch.nn.") and _varies_by_call(module, type(module).forward)
+def changes_layout_alone(module: nn.Module) -> bool:
+    """Return whether ``module`` only helps torch's kernels, so that a chain can leave it out."""
+    return getattr(module, "changes_layout_alone", False) and not find_user_method(module) and not has_hooks(module)
 
 
 def has_hooks(module: nn.Module) -> bool:
@@ -221,29 +215,20 @@ def has_hooks(module: nn.Module) -> bool:
     return any(getattr(module, f"_{kind}_hooks") for kind in ("forward", "forward_pre", "backward", "backward_pre"))
 
 
-def _varies_by_call(module: nn.Module, function: Any, seen: frozenset[CodeType] = frozenset()) -> bool:
-    """Whether a method, or a function of the user's that it calls, branches or sets an attribute."""
-    function = inspect.unwrap(function)
-    if not isinstance(function, FunctionType) or function.__code__ in seen:
-        return not isinstance(function, FunctionType)
-    codes = list(_codes(function.__code__))
-    instructions = (i.opname for code in codes for i in dis.get_instructions(code))
-    if any("_IF_" in name or name == "STORE_ATTR" for name in instructions):
-        return True
-    if any("gather" in code.co_names for code in codes):  # `mh.gather` communicates only within a run
-        return True
-    namespaces = (vars(module), *map(vars, type(module).__mro__), function.__globals__)
-    for name in {name for code in codes for name in code.co_names}:
-        value = next((namespace[name] for namespace in namespaces if name in namespace), None)
-        is_users = isinstance(value, FunctionType | staticmethod) and not (value.__module__ or "").startswith("torch.")
-        if is_users and _varies_by_call(module, value, seen | {function.__code__}):
-            return True
-    return False
+def has_gradient_hooks(parameter: Tensor) -> bool:
+    """Return whether a user's hooks wait for the gradient of ``parameter``."""
+    hooks = (parameter._post_accumulate_grad_hooks or {}).values()
+    return bool(parameter._backward_hooks) or not all(is_library_function(getattr(h, "__func__", h)) for h in hooks)
 
 
-def _codes(code: CodeType) -> Iterator[CodeType]:
-    """The code and all code nested in it: comprehensions and functions."""
-    yield code
-    for value in code.co_consts:
-        if isinstance(value, CodeType):
-            yield from _codes(value)
+def _is_graph_of_layers(module: nn.Module) -> bool:
+    """Return whether torch.fx has generated the forward, as for a pipeline stage, from only layers and sizes."""
+    if not isinstance(module, fx.GraphModule) or "forward" in vars(module):
+        return False
+    functions = {*HANDLERS, *_QUESTIONS, len, getattr, operator.getitem, operator.mul, operator.floordiv}
+    return all(
+        node.op in ("placeholder", "call_module", "output")
+        or (node.op == "call_function" and node.target in functions)
+        or (node.op == "call_method" and getattr(Tensor, str(node.target), None) in functions)
+        for node in module.graph.nodes
+    )

@@ -4,7 +4,8 @@ For small and medium networks on a CPU, PyTorch spends most of its time on Pytho
 caches; here a batch goes through all layers without these. Gradients are those of ``eager`` up to rounding, and the
 same on every run on one machine. Where two numbers of a pooling window are equal but for rounding, a gradient may go to
 the other one, as between torch's own engines. Torch computes models, losses and batches that the program does not
-support, and logs one note; `partly_native` and `single_operators` still take over parts of such a model.
+support, and logs one note; `partly_native` and `single_operators` still take over parts of such a model. A user's own
+``forward`` is never part of a chain.
 
 Speed depends on the data: gradients that are zero behind ReLU and pooling are skipped, and so are the zeros of a first
 linear layer's inputs, such as the background of handwritten digits.
@@ -14,6 +15,7 @@ Memory beside the parameters: the layers' outputs for a group of samples, whatev
 
 from __future__ import annotations
 
+import logging
 import math
 from collections.abc import Sequence
 from typing import Any, ClassVar
@@ -22,14 +24,17 @@ import torch
 from torch import Tensor, nn
 
 from manyhands.engines.engine import Engine, Program, Remark
-from manyhands.engines.lowering import lower
-from manyhands.engines.native_loss import NativeLoss, native_loss
+from manyhands.engines.lowering import has_gradient_hooks, lower
+from manyhands.engines.native_loss import NativeLoss, list_loss_modules, native_loss
 from manyhands.engines.native_outputs import NativeOutputs
 from manyhands.engines.partly_native import Parts
 from manyhands.engines.single_operators import has_layers_that_gain, use_operators
-from manyhands.engines.torch_functions import Unfit
+from manyhands.engines.snapshot import Snapshot
+from manyhands.engines.torch_functions import Unfit, UserCode
 from manyhands.operators import library
 from manyhands.operators.chain import Chain, Layer, addresses, draw_dropout
+
+log = logging.getLogger(__name__)
 
 #: The library adds losses in float64, and torch refuses to round a larger number to float32.
 LARGEST = torch.finfo(torch.float32).max
@@ -53,6 +58,8 @@ class Native(Engine):
             return ""
         try:
             native_loss(loss, logarithms=lower(model, inputs).logarithms)
+        except UserCode:  # it gets operators layer by layer, and a worker logs that
+            return ""
         except (Unfit, TypeError) as e:  # a model that returns its loss lacks the target here
             return "" if has_layers_that_gain(model) or Parts(model).prepare(inputs) else str(e)
         return ""
@@ -80,6 +87,9 @@ class NativeStep:
         self._fewest_samples = 1  # samples in a batch
         self._dropouts: list[Layer] = []
         self._rule: NativeLoss
+        self._snapshot = Snapshot(())
+        self._parameters: list[Tensor] = []
+        self._has_warned = False
 
     def prepare(self, inputs: Any) -> str:
         """Read the model's layers; returns why torch computes it (except for some parts), or an empty string."""
@@ -100,12 +110,18 @@ class NativeStep:
         self.draws = bool(self._dropouts)
         self._fewest_samples = 1 + any(layer.kind == "batch_normalisation" for layer in lowered.layers)
         self.changes = [tensor for layer in lowered.layers for tensor in layer.running]
-        parameters = (p for layer in lowered.layers for p in (layer.weight, layer.bias))
-        self.written = frozenset(id(p) for p in parameters if p is not None and p.grad is not None)
+        self._parameters = [p for layer in lowered.layers for p in (layer.weight, layer.bias) if p is not None]
+        self.written = frozenset(id(p) for p in self._parameters if p.grad is not None)
+        self._snapshot = Snapshot([*self._model.modules(), *list_loss_modules(self._loss)])
         return ""
 
     def __call__(self, inputs: Any, target: Any, *, part: float, add: bool) -> Tensor | None:
         if type(inputs) is not Tensor or type(target) is not Tensor or not self._model.training:
+            return None
+        if not self._snapshot.is_current() or any(map(has_gradient_hooks, self._parameters)):
+            if not self._has_warned:
+                log.warning("engine=native: torch computes this model while it or its loss differs from the first step")
+            self._has_warned = True
             return None
         form = inputs.shape, target.shape, inputs.dtype, target.dtype
         if form != self._kind:  # only an epoch's last batch differs from the others

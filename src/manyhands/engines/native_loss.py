@@ -9,6 +9,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
+from manyhands.engines.lowering import check_modules
 from manyhands.engines.torch_functions import Unfit
 from manyhands.models.losses import CrossEntropy, SquaredError, TorchSum
 from manyhands.operators.chain import CROSS_ENTROPY, SQUARED_ERROR
@@ -47,6 +48,8 @@ def native_loss(loss: Any, *, logarithms: bool) -> NativeLoss:
         return NativeLoss(CROSS_ENTROPY, classes=True)
     is_sum = kind is TorchSum
     torch_loss = loss.loss if is_sum else loss
+    if isinstance(torch_loss, nn.Module):
+        check_modules(torch_loss)
     if torch_loss is F.cross_entropy or (type(torch_loss) is nn.CrossEntropyLoss and _plain(torch_loss)):
         return NativeLoss(CROSS_ENTROPY, classes=True, mean=not is_sum)
     if logarithms and (torch_loss is F.nll_loss or (type(torch_loss) is nn.NLLLoss and _plain(torch_loss))):
@@ -56,6 +59,12 @@ def native_loss(loss: Any, *, logarithms: bool) -> NativeLoss:
     if (torch_loss is F.mse_loss or type(torch_loss) is nn.MSELoss) and not logarithms:
         return NativeLoss(SQUARED_ERROR, classes=False, mean=not is_sum, per_output=True)
     raise Unfit(f"the loss {getattr(loss, '__name__', kind.__name__)} has no native version")
+
+
+def list_loss_modules(loss: Any) -> list[nn.Module]:
+    """Return the modules of torch's that compute a loss with a native form."""
+    torch_loss = loss.loss if type(loss) is TorchSum else loss
+    return list(torch_loss.modules()) if isinstance(torch_loss, nn.Module) else []
 
 
 def _plain(loss: Any) -> bool:

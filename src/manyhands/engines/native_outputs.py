@@ -9,6 +9,7 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 from manyhands.engines.lowering import Lowered
+from manyhands.engines.snapshot import Snapshot
 from manyhands.operators.chain import Chain
 
 #: Greatest difference that rounding may make, as a part of the norm of a batch's outputs.
@@ -20,14 +21,16 @@ GROUP = 64
 class NativeOutputs(nn.Module):
     """Replaces ``model`` in evaluations.
 
-    The first outputs are the model's own, and the chain is used only if it agrees with them. Torch evaluates models
-    with batch normalisation, because that uses other statistics in evaluations than in training.
+    The first outputs are the model's own, and the chain is used only if it agrees with them and the model is
+    unchanged. Torch evaluates models with batch normalisation, because that uses other statistics in evaluations than
+    in training.
     """
 
     def __init__(self, model: nn.Module) -> None:
         super().__init__()
         self.model = model
         self._chain: Chain | None = None
+        self._snapshot = Snapshot(())
         self._agreed = False
         self._shape: tuple[int, ...] = ()
         self._outputs: tuple[int, ...] = ()
@@ -39,10 +42,11 @@ class NativeOutputs(nn.Module):
         layers = [layer for layer in lowered.layers if layer.kind != "dropout"]
         if layers and not any(layer.kind == "batch_normalisation" for layer in layers):
             self._chain = Chain(layers, lowered.shape, gradients={})
+            self._snapshot = Snapshot(self.model.modules(), training=False)
 
     def forward(self, inputs: Any) -> Any:
         chain = None if self.training or torch.is_grad_enabled() else self._chain
-        if chain is None or not self._takes(inputs):
+        if chain is None or not self._takes(inputs) or not self._snapshot.is_current():
             return self.model(inputs)
         outputs = self._answer(chain, inputs.contiguous())
         if self._agreed:

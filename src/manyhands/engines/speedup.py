@@ -28,6 +28,7 @@ from manyhands.engines.partly_native import Parts
 from manyhands.engines.single_operators import has_layers_that_gain
 from manyhands.engines.torch_functions import Unfit
 from manyhands.operators.chain import Chain
+from manyhands.operators.layer_calls import working_copy
 from manyhands.operators.swapping import as_torch, replaceable
 
 #: Torch's Python, dispatch and autograd for a layer and its activation function.
@@ -111,7 +112,9 @@ def is_native_faster(model: nn.Module, loss: Any, inputs: Any, target: Any, *, s
         if any(isinstance(layer, nn.RNNBase) for layer in replaceable(model).values()):
             return True  # its many small steps outweigh the layers around it
         chained = {id(p) for module in parts.covered for p in module.parameters()}
-        layers = _measure_layers(model, inputs, in_chain=lambda weight: id(weight) in chained)
+        # The user's modules may edit their weights.
+        copied = working_copy(model, {id(p): p for p in model.parameters() if id(p) in chained})
+        layers = _measure_layers(copied, inputs, in_chain=lambda weight: id(weight) in chained)
         size = ModelSize(layers, is_one_chain=False, has_batch_norm=False)
     else:
         if type(target) is not Tensor or not chain_loss.takes(target, len(inputs), lowered.outputs[0]):

@@ -19,6 +19,10 @@ class Unfit(Exception):
     """Raised for something that a native chain cannot compute; the message says what."""
 
 
+class UserCode(Unfit):
+    """Raised for a user's Python that a native chain would skip."""
+
+
 def _pair(value: Any) -> tuple[int, int]:
     return (int(value), int(value)) if isinstance(value, int) else (int(value[0]), int(value[-1]))
 

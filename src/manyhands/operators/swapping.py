@@ -16,6 +16,7 @@ from torch.nn.utils import parametrize
 from manyhands.errors import BadInput, UnknownName
 from manyhands.operators import drop_ins
 from manyhands.operators.operator import TORCH, Operator
+from manyhands.operators.user_code import find_patched_function, find_user_method
 
 Model = TypeVar("Model", bound=nn.Module)
 
@@ -39,7 +40,12 @@ def computes_as(module: nn.Module, kind: type[Model]) -> TypeGuard[Model]:
 def replaceable(model: nn.Module) -> dict[str, nn.Module]:
     """The modules that are operators or can become one, by name. A subclass or a patched forward computes otherwise."""
     check_model(model)
-    return {name: m for name, m in model.named_modules() if type(m) in _classes() and "forward" not in vars(m)}
+    return {name: m for name, m in model.named_modules() if type(m) in _classes() and not is_patched(m)}
+
+
+def is_patched(layer: nn.Module) -> bool:
+    """Return whether a user has replaced a method or function that the operator for ``layer`` would bypass."""
+    return bool(find_user_method(layer) or find_patched_function(("linear", "conv2d")))
 
 
 def check_model(model: object) -> None:

@@ -1,7 +1,7 @@
 """The native operators in a user's loop: a layer's calls go to its operator where the operator's rule expects a gain.
 
 The layer keeps its class, so copies, pickles, type checks and TorchScript see plain torch. Torch computes a layer that
-has hooks or a parametrization, and every call that the operator does not take.
+has hooks, a parametrization or a patched method, and every call that the operator does not take.
 """
 
 from __future__ import annotations
@@ -12,13 +12,14 @@ from typing import Any
 
 import torch
 from torch import nn
+from torch.overrides import has_torch_function
 
 from manyhands.engines.lowering import has_hooks
 from manyhands.engines.single_operators import check_algorithm
 from manyhands.operators.kernels import is_watched
 from manyhands.operators.layer_calls import by_position
 from manyhands.operators.operator import TORCH, Operator
-from manyhands.operators.swapping import replaceable, view_as_operator
+from manyhands.operators.swapping import is_patched, replaceable, view_as_operator
 from manyhands.own_loop.torch_hooks import around_call
 
 
@@ -56,7 +57,7 @@ class _OperatorCall:
 
     def _takes(self, inputs: tuple[Any, ...]) -> bool:
         algorithm = self._operator.algorithm_for(*inputs)
-        if algorithm == TORCH:
+        if algorithm == TORCH or is_patched(self._layer) or has_torch_function(inputs):
             return False
         key = algorithm, torch.is_grad_enabled()
         if key not in self._agrees:

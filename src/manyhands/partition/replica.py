@@ -26,10 +26,10 @@ from manyhands.communication.compression.layout import Layout
 from manyhands.contract import BUCKET_B, Batch, Block, Piece, Ready, StateSlice, buffers_of, rows_of
 from manyhands.contract.guard import LossScale
 from manyhands.engines import engines
-from manyhands.engines.lowering import decides
 from manyhands.errors import BadInput
 from manyhands.models.loss_counts import counter, weight_of
 from manyhands.models.loss_terms import Terms, UsersLoss, own_loss
+from manyhands.operators.user_code import find_user_method
 from manyhands.partition import views
 from manyhands.partition.buckets import Announcer, runs
 from manyhands.partition.checked import CheckedStep
@@ -339,13 +339,14 @@ class DataReplica(FlatModel):
         self.places = buffers_of(self.model)  # the first forward pass may have created some
 
     def watch_every_step(self) -> None:
-        """See `contract.Replica.watch_every_step`; no effect on a model whose code does the same in every step."""
+        """See `contract.Replica.watch_every_step`; no effect on a model whose code is all torch's or ours."""
         self._watches_every_step = self._may_vary
 
     @functools.cached_property
     def _may_vary(self) -> bool:
         """Whether the parameters that backward reaches may change from step to step."""
-        return any(map(decides, self.model.modules()))
+        # `WholeBatch` gives SyncBatchNorm a forward of ours.
+        return any(find_user_method(m) for m in self.model.modules() if type(m) is not nn.SyncBatchNorm)
 
     def _refuse_replaced(self, parameter: Tensor) -> None:
         name = next(s.name for group in self.spans for s in group if s.parameter is parameter)
@@ -370,8 +371,8 @@ class DataReplica(FlatModel):
                 self._unsettled.discard(i)
             unused += names
         self.watching = bool(self._unsettled)
-        if unused and not self._warned and not self._watches_every_step and self._comm.rank == 0:
-            log.warning("parameters that no worker's loss depends on are not updated: %s", ", ".join(unused))
+        if unused and not self._warned and self._comm.rank == 0:
+            log.warning("parameters are not updated while no worker's loss depends on them: %s", ", ".join(unused))
         self._warned = True
 
     # -- state -----------------------------------------------------------------------------------------------------

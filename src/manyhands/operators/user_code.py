@@ -1,0 +1,65 @@
+"""Finds out whether calling a module runs a user's Python, which native code must never skip.
+
+The answer depends only on where classes and functions were defined; their code is not read.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from types import BuiltinFunctionType, FunctionType
+
+from torch import nn
+from torch.nn import functional as F
+
+#: The methods through which torch's layers and containers compute a call.
+CALL_METHODS = (
+    *("__call__", "_call_impl", "forward", "__getattr__", "__iter__", "_conv_forward", "_check_input_dim"),
+    *("check_forward_args", "permute_hidden"),
+)
+#: The functions of `torch.nn.functional` that native layers and losses replace.
+FUNCTIONS = (
+    *("linear", "conv2d", "max_pool2d", "avg_pool2d", "adaptive_avg_pool2d", "batch_norm", "dropout", "relu", "gelu"),
+    *("log_softmax", "cross_entropy", "nll_loss", "mse_loss"),
+)
+#: What a user's subclass may define although its base has it, since no call of a module uses it.
+_UNCALLED = frozenset({
+    "__init__", "__module__", "__doc__", "__annotations__", "__slotnames__", "__firstlineno__", "__static_attributes__",
+    "__repr__", "extra_repr", "reset_parameters", "__getstate__", "__dict__", "__weakref__",
+})  # fmt: skip
+#: `torch._jit_internal` defines the function behind ``max_pool2d``.
+_LIBRARIES = ("torch.nn.modules.", "torch.nn.functional", "torch._jit_internal", "manyhands.")
+
+
+def is_library_function(function: object) -> bool:
+    """Return whether torch or manyhands has defined ``function``. Its ``__module__`` may be copied from another."""
+    if isinstance(function, FunctionType):
+        return str(function.__globals__.get("__name__")).startswith(_LIBRARIES)
+    return isinstance(function, BuiltinFunctionType)
+
+
+def find_user_method(module: nn.Module) -> str:
+    """Return the name of a user's method or attribute that may take part in a call of ``module``, or an empty string.
+
+    Children and hooks are not examined.
+    """
+    kind = type(module)
+    for name in CALL_METHODS:
+        if name in vars(module) or (hasattr(kind, name) and not is_library_function(getattr(kind, name))):
+            return name
+    if kind.__module__.startswith(_LIBRARIES):
+        return ""
+    library_bases = [base for base in kind.__mro__ if base is object or base.__module__.startswith(_LIBRARIES)]
+    for base in kind.__mro__:
+        for name, value in () if base in library_bases else vars(base).items():
+            # A property, such as that of a parametrization, may stand in the place of a parameter or a setting.
+            is_descriptor = hasattr(value, "__get__") and not isinstance(
+                value, FunctionType | staticmethod | classmethod
+            )
+            if name not in _UNCALLED and (is_descriptor or any(name in vars(other) for other in library_bases)):
+                return name
+    return ""
+
+
+def find_patched_function(names: Iterable[str] = FUNCTIONS) -> str:
+    """Return the name of a function of `torch.nn.functional` that a user has replaced, or an empty string."""
+    return next((name for name in names if not is_library_function(getattr(F, name))), "")

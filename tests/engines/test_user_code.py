@@ -1,0 +1,290 @@
+"""The native engine never skips a user's Python, however that enters a model and whenever it does."""
+
+import contextlib
+import functools
+import random
+
+import pytest
+import torch
+from torch import nn
+from torch.nn import functional as F
+from torch.nn.utils import parametrize
+from torch.overrides import TorchFunctionMode
+
+from manyhands.engines.chain_function import Run as ChainRun
+from manyhands.engines.lowering import lower
+from manyhands.engines.native import Native
+from manyhands.models.cnn import ChannelsLast
+from manyhands.operators import library
+from manyhands.operators.chain import Chain
+from manyhands.own_loop.native_forward import NativeForward
+from manyhands.own_loop.native_operators import native_operators
+from manyhands.own_loop.torch_hooks import around_call
+from tests.engines.test_native import CLASSES, Run, batch, both
+from tests.own_loop.running import count_native_nodes
+
+pytestmark = pytest.mark.skipif(library.load() is None, reason=library.missing())
+
+BATCHES = [batch(6, (1, 4, 4), seed) for seed in range(4)]
+
+
+def build_chain(*last):
+    layers = nn.Conv2d(1, 2, 3), nn.Tanh(), nn.Flatten(), nn.Dropout(0.2), nn.Linear(8, CLASSES)
+    return nn.Sequential(ChannelsLast(), *layers, *last)
+
+
+def decay(model):
+    """Edit a weight, which no comparison of a pass's outputs or gradients reveals."""
+    model._modules["5"]._parameters["bias"].data.sub_(0.01 * torch.is_grad_enabled())
+
+
+def wrap(function, model):
+    @functools.wraps(function)
+    def wrapper(*args, **kwargs):
+        decay(model)
+        return function(*args, **kwargs)
+
+    return wrapper
+
+
+def subclass(path, name):
+    def change(model, patch, stack):
+        module = model.get_submodule(path)
+        module.__class__ = type("Own", (type(module),), {name: wrap(getattr(type(module), name), model)})
+
+    return change
+
+
+def patch_instance(path, name):
+    def change(model, patch, stack):
+        module = model.get_submodule(path)
+        setattr(module, name, wrap(getattr(module, name), model))
+
+    return change
+
+
+def patch_global(owner, name):
+    return lambda model, patch, stack: patch.setattr(owner, name, wrap(getattr(owner, name), model))
+
+
+def add_global_hook(model, patch, stack):
+    stack.enter_context(nn.modules.module.register_module_forward_hook(lambda *args: args[2] * 1.01))
+
+
+def add_property(model, patch, stack):
+    model[4].__class__ = type("Own", (nn.Dropout,), {"p": property(lambda _: decay(model) or 0.2)})
+
+
+def transpose(model, patch, stack):
+    model[1].weight.data = model[1].weight.data.mT
+
+
+CHANGES = {
+    "subclass": subclass("5", "forward"),
+    "subclass of the layout": subclass("0", "forward"),
+    "subclass of the container": subclass("", "forward"),
+    "__call__": subclass("2", "__call__"),
+    "__iter__": subclass("", "__iter__"),
+    "_conv_forward": subclass("1", "_conv_forward"),
+    "instance": patch_instance("2", "forward"),
+    "instance's _conv_forward": patch_instance("1", "_conv_forward"),
+    "class": patch_global(nn.Tanh, "forward"),
+    "function": patch_global(F, "dropout"),
+    "property": add_property,
+    "hook": lambda model, *_: model[2].register_forward_hook(lambda *args: 2 * args[2]),
+    "hook of the layout": lambda model, *_: model[0].register_forward_hook(lambda *args: 2 * args[2]),
+    "hook of the container": lambda model, *_: model.register_forward_hook(lambda *args: 2 * args[2]),
+    "global hook": add_global_hook,
+    "gradient hook": lambda model, *_: model[5].weight.register_hook(lambda gradient: 2 * gradient),
+    "parametrization": lambda model, *_: parametrize.register_parametrization(model[5], "weight", nn.Tanh()),
+    "setting": lambda model, *_: setattr(model[4], "p", 0.7),
+    "mode": lambda model, *_: model[4].eval(),
+    "child": lambda model, *_: model.__setitem__(2, nn.Sigmoid()),
+    "further child": lambda model, *_: model.append(nn.Tanh()),
+    "strides": transpose,
+}
+
+
+def train_in_loop(change, step, *, native):
+    torch.manual_seed(0)
+    model = build_chain()
+    optimizer = torch.optim.SGD(model.parameters(), 0.5)
+    with pytest.MonkeyPatch.context() as patch, contextlib.ExitStack() as stack:
+        if native:
+            stack.enter_context(native_operators(model))
+            stack.enter_context(around_call(model, NativeForward(model, lambda reason: None)))
+        for k, one in enumerate(BATCHES):
+            if k == step:
+                change(model, patch, stack)
+            optimizer.zero_grad()
+            loss = F.cross_entropy(model(one.inputs), one.target)
+            assert k >= step or count_native_nodes(loss) == native
+            loss.backward()
+            optimizer.step()
+    return model.state_dict()
+
+
+@pytest.mark.parametrize("step", [0, 2])
+@pytest.mark.parametrize("change", CHANGES)
+def test_a_users_loop_learns_what_torch_learns(change, step):
+    native, eager = (train_in_loop(CHANGES[change], step, native=native) for native in (True, False))
+    torch.testing.assert_close(native, eager, rtol=1e-4, atol=1e-5)  # float32 sums in another order
+
+
+@pytest.mark.parametrize("last", [(), (nn.Softplus(),)], ids=["whole", "in parts"])
+@pytest.mark.parametrize("change", [name for name in CHANGES if name != "strides"])
+def test_a_worker_follows_a_change_between_steps(change, last):
+    def train(engine):
+        steps = iter(range(len(BATCHES)))
+        with pytest.MonkeyPatch.context() as patch, contextlib.ExitStack() as stack:
+
+            def between(model):
+                if next(steps) == 1:
+                    CHANGES[change](model, patch, stack)
+
+            return Run(lambda: build_chain(*last), engine, BATCHES, lr=0.5, between=between).model.state_dict()
+
+    torch.testing.assert_close(train("native"), train("eager"), rtol=1e-4, atol=1e-5)
+
+
+class Clipped(nn.Linear):
+    def forward(self, x):
+        self.weight.data.mul_(0.9).clamp_(-0.3, 0.3)
+        return F.linear(x, self.weight, self.bias)
+
+
+class Repeated(nn.Linear):
+    def forward(self, x):
+        for _ in range(int(torch.randint(1, 3, ())) + random.randrange(2)):
+            x = F.linear(x, self.weight, self.bias)
+        return x
+
+
+@pytest.mark.parametrize("layer", [Clipped, Repeated])
+def test_a_users_layer_runs_once_in_each_step_behind_a_native_run(layer, monkeypatch):
+    results, passes, backward = [], [], Chain.backward
+    monkeypatch.setattr(Chain, "backward", lambda *args: passes.append(len(args[1])) or backward(*args))
+    for engine in ("native", "eager"):
+        random.seed(0)
+        results.append(Run(lambda: build_chain(layer(CLASSES, CLASSES)), engine, BATCHES).model.state_dict())
+    torch.testing.assert_close(*results, rtol=1e-4, atol=1e-5)
+    assert passes.count(6) == len(BATCHES)
+
+
+def test_a_subclass_that_only_builds_its_layers_is_a_chain():
+    class Network(nn.Sequential):
+        name = "network"
+
+        def __init__(self):
+            super().__init__(*build_chain())
+
+        def predict(self, x):
+            return self(x).argmax(1)
+
+    both(Network, batches=BATCHES)
+
+
+def test_hooks_of_a_loss_are_called():
+    loss = nn.CrossEntropyLoss()
+    loss.register_forward_hook(lambda *args: 1.0001 * args[2])  # too little for the comparison of the first step
+    native, eager = (Run(build_chain, engine, BATCHES, loss) for engine in ("native", "eager"))
+    assert not any(native.agreed)
+    assert native.losses == pytest.approx(eager.losses, rel=1e-5)
+
+
+def test_a_setting_of_the_loss_that_changes_is_followed_with_one_warning(caplog):
+    def train(engine):
+        loss = nn.CrossEntropyLoss()
+        return Run(build_chain, engine, BATCHES, loss, between=lambda _: setattr(loss, "label_smoothing", 0.5)).losses
+
+    assert train("native") == pytest.approx(train("eager"), rel=1e-5)
+    assert caplog.text.count("differs from the first step") == 1
+
+
+@pytest.mark.parametrize("create_graph", [False, True])
+def test_a_users_loss_may_differentiate_the_outputs(create_graph):
+    def train(engine):
+        models = []
+
+        def loss(outputs, target):
+            weight = models[0][1].weight
+            (slope,) = torch.autograd.grad(outputs.square().sum(), weight, retain_graph=True, create_graph=create_graph)
+            return F.cross_entropy(outputs, target) + 0.1 * (slope * weight).sum()
+
+        return Run(lambda: models.append(build_chain()) or models[0], engine, BATCHES, loss).model.state_dict()
+
+    torch.testing.assert_close(train("native"), train("eager"), rtol=1e-4, atol=1e-5)
+
+
+def test_an_evaluation_follows_a_change():
+    run = Run(build_chain, "native", BATCHES)
+    answering, x = run.replica.answering.eval(), BATCHES[0].inputs
+    with torch.no_grad():
+        answering(x)
+        run.model[2] = nn.Sigmoid().eval()
+        assert torch.equal(answering(x), run.model(x))
+
+
+def test_a_model_with_its_own_forward_is_not_rejected():
+    assert Native().refusal(Clipped(4, 2), nn.CrossEntropyLoss(), torch.eye(4)) == ""
+
+
+@pytest.mark.parametrize("patched", [(nn.Conv2d, "forward"), (nn.Conv2d, "_conv_forward"), (F, "conv2d")])
+def test_operators_do_not_bypass_a_patch(patched, monkeypatch):
+    layer, x = nn.Conv2d(64, 64, 3, padding=1), torch.randn(8, 64, 16, 16)
+    with native_operators(layer):
+        assert count_native_nodes(layer(x)) == 1
+        monkeypatch.setattr(*patched, lambda *args: x)
+        assert layer(x) is x
+
+
+def test_a_function_mode_sees_the_layers():
+    class Recorder(TorchFunctionMode):
+        def __torch_function__(self, func, types, args=(), kwargs=None):
+            seen.append(func)
+            return func(*args, **(kwargs or {}))
+
+    model, seen = build_chain(), []
+    with around_call(model, NativeForward(model, pytest.fail)), Recorder():
+        model(BATCHES[0].inputs)
+    assert seen.count(F.linear) == 1
+
+
+def test_second_derivatives_of_every_kind_of_layer_are_torchs():
+    torch.manual_seed(0)
+    model = nn.Sequential(
+        *(nn.Conv2d(2, 4, (3, 2), (1, 2), (1, 0)), nn.ReLU(), nn.MaxPool2d(2), nn.BatchNorm2d(4), nn.GELU()),
+        *(nn.AvgPool2d(3, 1, 1, count_include_pad=False), nn.MaxPool2d((2, 3), 1, (0, 1)), nn.AvgPool2d(2, 1, 1)),
+        *(nn.Dropout(0.3), nn.Sigmoid(), nn.Flatten(), nn.Linear(64, 9), nn.ReLU(), nn.Dropout(0.1), nn.Tanh()),
+        *(nn.Linear(9, 3), nn.LogSoftmax(1)),
+    )
+    x, results = torch.randn(7, 2, 8, 12, requires_grad=True), []
+    for compute in (model, ChainRun(lower(model, x.detach()))):
+        torch.manual_seed(1)
+        (slope,) = torch.autograd.grad(compute(x).square().sum(), x, create_graph=True)
+        results.append([slope, *torch.autograd.grad(slope.square().sum(), list(model.parameters()))])
+    torch.testing.assert_close(*results, rtol=1e-4, atol=1e-6)
+
+
+def vectorize_backward(function, x):
+    y = function(x.requires_grad_())
+    return torch.vmap(lambda v: torch.autograd.grad(y, x, v)[0])(torch.ones(2))
+
+
+@pytest.mark.parametrize(
+    "derivative",
+    [
+        functools.partial(torch.autograd.functional.hessian, vectorize=True),
+        lambda function, x: torch.func.jacrev(function)(x),
+        lambda function, x: torch.func.jvp(function, (x,), (x,)),
+        vectorize_backward,
+    ],
+    ids=["hessian", "jacrev", "jvp", "vmap of grad"],
+)
+@pytest.mark.filterwarnings("ignore:.*deprecated")
+def test_transforms_give_torchs_results(derivative):
+    torch.manual_seed(0)
+    model, x = nn.Sequential(nn.Linear(3, 4), nn.Tanh(), nn.Linear(4, 2)), torch.randn(2, 3)
+    expected = derivative(lambda x: model(x).square().sum(), x.clone())
+    with around_call(model, NativeForward(model, pytest.fail)):
+        torch.testing.assert_close(derivative(lambda x: model(x).square().sum(), x.clone()), expected)
