@@ -55,6 +55,14 @@ class Reader(nn.Module):
         return self.rows(x[:, 0])[0][:, -1]
 
 
+class Decaying(nn.Linear):
+    """Edits its weights in every call."""
+
+    def forward(self, x):
+        self.weight.data.mul_(0.9)
+        return super().forward(x)
+
+
 def build_perceptron(width: int, *between: nn.Module) -> nn.Module:
     layers = nn.Linear(64, width), nn.ReLU(), *between, nn.Linear(width, width), nn.ReLU(), nn.Linear(width, 10)
     return nn.Sequential(nn.Flatten(), *layers)
@@ -73,6 +81,7 @@ MODELS = {
     "residual convolutions": lambda: build_convolutional(Residual(nn.Conv2d(64, 64, 3, padding=1)), 64),
     "residual linear layer": lambda: nn.Sequential(nn.Flatten(), Residual(nn.Linear(64, 64))),
     "recurrent": Reader,
+    "user's forward": lambda: nn.Sequential(nn.Flatten(), Decaying(64, 10)),
 }
 
 
@@ -90,6 +99,7 @@ MODELS = {
         ("convolutional chain", 500, 16, "eager"),
         ("residual convolutions", 100, 2, "native"),
         ("residual linear layer", 100, 1, "eager"),
+        ("user's forward", 100, 1, "eager"),
         ("recurrent", 100, 16, "native"),
     ],
 )
@@ -156,6 +166,32 @@ def test_the_choice_leaves_the_model_and_all_generators_as_they_were():
     assert (model.calls, torch.get_num_threads()) == (calls, threads)
     assert all(torch.equal(before[name], x) for name, x in model.state_dict().items())
     assert all(p.grad is None for p in model.parameters())
+
+
+@pytest.mark.parametrize("engine", ["auto", pytest.param("native", marks=needs_library)])
+def test_the_choice_and_the_check_leave_weights_that_forward_edits(engine):
+    model = build_perceptron(16, Decaying(16, 16))
+    task = Task(model=model, data="digits")
+    _, splits = built(task, None)
+    before = model[3].weight.clone()
+    with_engine(task, resolved(task, Plan(workers=1, engine=engine)), model, splits)
+    assert torch.equal(model[3].weight, before)
+
+
+@needs_library
+def test_a_stored_native_run_of_a_users_forward_keeps_its_engine(tmp_path):
+    task = Task(model=MODELS["user's forward"](), data="digits")
+    (tmp_path / "plan.toml").write_text('[plan]\nworkers = 1\nengine = "native"\n')
+    assert decided(task, Plan(workers=1), resumed=tmp_path).plan.engine == "native"
+    assert decided(task, Plan(workers=1, engine="native"), resumed=tmp_path).plan.engine == "native"
+
+
+def test_only_graphs_skip_a_users_model_or_loss():
+    plain, own = build_perceptron(4), Reader()
+    assert not engine_choice.skips_user_code("graph", SMALL, plain)
+    assert engine_choice.skips_user_code("graph", SMALL, own)
+    assert engine_choice.skips_user_code("graph", dataclasses.replace(SMALL, loss=lambda y, _: y.sum()), plain)
+    assert not engine_choice.skips_user_code("native", SMALL, own)
 
 
 class Failing(torch.nn.Linear):

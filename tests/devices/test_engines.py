@@ -3,6 +3,7 @@
 import random
 from unittest import mock
 
+import numpy as np
 import pytest
 import torch
 from torch import nn
@@ -42,6 +43,33 @@ class Rows(nn.Module):
         return self.output(self.attention(self.lstm(x.view(-1, 8, 8))[0]).mean(1))
 
 
+class Decaying(nn.Linear):
+    def forward(self, x):
+        self.weight.data.mul_(0.9)
+        return super().forward(x.flatten(1))
+
+
+def stacked_rows():
+    model = Rows()
+    model.lstm = nn.LSTM(8, 8, 2, batch_first=True, dropout=0.2)
+    return model
+
+
+def drawing(generator):
+    model = Then(lambda m, y: y * m.generator.random())
+    model.generator = generator
+    return model
+
+
+def pick_labels(outputs, y, device):
+    return -outputs.log_softmax(1)[torch.arange(len(y), device=device), y].mean()
+
+
+def zero_columns(_, y):
+    y[:, [0, 2]] = 0
+    return y
+
+
 def noisy():
     return nn.Sequential(*normed(), nn.Dropout(0.3))
 
@@ -61,6 +89,7 @@ CAPTURED = {
     "user's loss": {"loss": lambda outputs, y: F.cross_entropy(outputs, y) + outputs.square().mean()},
     "unused parameters": {"model": lambda: Then(lambda _, y: y), "optimizer": "adamw(weight_decay=1.0)"},
     "noise": {"model": lambda: Then(lambda m, y: m.spare(y) + torch.randn(10, device=y.device))},
+    "index on the GPU": {"loss": lambda outputs, y: pick_labels(outputs, y, y.device)},
     "lstm and attention": {"model": Rows},
     **{name: {"precision": name} for name in ("bfloat16", "float16", "tf32")},
     "lbfgs": {"optimizer": "lbfgs(lr=0.1, max_iter=1)"},
@@ -111,6 +140,18 @@ REFUSED = {
     "attribute calls": then(lambda m, y: setattr(m, "calls", m.calls + 1) or y),
     "attribute shift": then(lambda m, y: setattr(m, "shift", m.shift + 1) or y),
     "use_reentrant": then(lambda m, y: checkpoint(m.spare, y, use_reentrant=True)),
+    "activation checkpointing": then(lambda m, y: checkpoint(nn.Dropout(), m.spare(y), use_reentrant=False)),
+    "LSTM with dropout": {"model": stacked_rows},
+    "tensor on the host": {"loss": lambda outputs, y: pick_labels(outputs, y, None)},
+    "by a list": then(lambda _, y: y + y[:, [0, 2]].sum()),
+    "indexes by": then(zero_columns),
+    "gaussian_nll_loss": {
+        "loss": lambda outputs, y: F.gaussian_nll_loss(outputs[:, 0], y.float(), outputs[:, 1].exp())
+    },
+    "repeat_interleave": then(lambda _, y: y + y[:, 0].repeat_interleave(y[:, 0].argsort()).sum()),
+    "draw only once": {"model": lambda: drawing(random.Random(0))},
+    "random numbers on": {"model": lambda: drawing(np.random.default_rng(0))},
+    "pass draws": then(lambda _, y: y * torch.rand((), generator=torch.Generator())),
     "has hooks": {"model": hooked},
     "named terms": {"loss": lambda outputs, y: {"fit": F.cross_entropy(outputs, y)}},
     "sparse": {"model": "factorisation", "data": "ratings", "loss": "squared_error"},
@@ -121,6 +162,12 @@ REFUSED = {
 def test_what_a_graph_cannot_repeat_is_refused_before_the_run(gpus, case):
     with pytest.raises(BadInput, match=f"engine=graph with model .*{case}.*Use engine=auto or eager"):
         train(engine="graph", **REFUSED[case])
+
+
+@pytest.mark.slow
+def test_weights_that_forward_edits_are_edited_once_in_each_step(gpus):
+    options = {"steps": 5, "model": lambda: Decaying(64, 10)}
+    assert_same_model(train(engine="graph", **options), train(**options), gpus)
 
 
 @pytest.mark.slow
@@ -157,10 +204,11 @@ def test_the_number_of_graphs_is_bounded(gpus):
 
 
 @pytest.mark.slow
-def test_a_replaced_buffer_and_another_mode_are_noticed(gpus):
-    model = Then(lambda m, y: y + m.shift + m.training)
+def test_a_replaced_buffer_a_changed_setting_and_another_mode_are_noticed(gpus):
+    model = Then(lambda m, y: y + m.shift + m.training + m.calls)
     forward, x = graphed(model), X.cuda()
-    for change in (model.train, lambda: setattr(model, "shift", model.shift + 1), model.eval):
+    changes = lambda: setattr(model, "shift", model.shift + 1), lambda: setattr(model, "calls", 5)
+    for change in (model.train, *changes, model.eval):
         change()
         for _ in range(2):
             assert forward({"x": x}, None).item() == pytest.approx(model(x).sum().item())

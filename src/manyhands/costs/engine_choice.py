@@ -23,7 +23,9 @@ from manyhands.engines.lowering import has_hooks
 from manyhands.engines.speedup import is_native_faster
 from manyhands.errors import BadInput, ManyhandsError
 from manyhands.models import losses
+from manyhands.models.loss_terms import UsersLoss
 from manyhands.operators import library
+from manyhands.operators.user_code import find_user_method
 from manyhands.plan import Decided, Plan
 from manyhands.plan.engines import EAGER
 from manyhands.task import Task, described
@@ -103,6 +105,13 @@ def count_pass_samples(task: Task, plan: Decided, splits: Splits) -> int:
 def is_hooked(model: nn.Module) -> bool:
     """Whether a module of ``model`` has a hook, which only torch's own passes call."""
     return any(map(has_hooks, model.modules()))
+
+
+def skips_user_code(engine: str, task: Task, model: nn.Module) -> bool:
+    """Return whether ``engine`` would skip Python of the user's, which is allowed only if a plan names the engine."""
+    if engine != "graph":
+        return False
+    return any(map(find_user_method, model.modules())) or isinstance(losses.build(task.loss), UsersLoss)
 
 
 def _fetch_samples(splits: Splits) -> tuple[Any, Any]:

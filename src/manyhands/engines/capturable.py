@@ -2,18 +2,22 @@
 
 A replay repeats kernels and no Python. CUDA itself refuses a pass in which the host waits for the GPU. It does not
 notice one that draws random numbers on the host or counts its calls; a replay of that would be wrong without an error.
-State outside the attributes of the modules and the loss, such as a global counter, is not seen here either.
+State outside the attributes of the modules and the loss, such as a global counter, is not seen here either. So this
+engine computes a user's own forward only if a plan names it.
 """
 
 from __future__ import annotations
 
 import contextlib
+import random
 from collections.abc import Iterator
 from typing import Any
 
+import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
+from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 from torch.utils.weak import WeakIdKeyDictionary
 
@@ -21,6 +25,7 @@ from manyhands.data import random_state
 from manyhands.engines.engine import Forward
 from manyhands.engines.lowering import has_hooks, restoring
 from manyhands.models.loss_terms import UsersLoss
+from manyhands.operators.user_code import find_user_method
 
 #: Functions that give a tensor's values to the host, or whose result's shape depends on the values.
 _READS = frozenset({
@@ -28,19 +33,27 @@ _READS = frozenset({
     "__index__", "__array__", "__contains__", "nonzero", "argwhere", "masked_select", "unique", "unique_consecutive",
     "bincount",
 })  # fmt: skip
+_INDEXING = frozenset({"__getitem__", "__setitem__"})
 _DRAWS = "the forward pass draws random numbers on the host, which a CUDA graph would draw only once"
+#: Forward and backward are two graphs. A generator state that one saves means nothing in the other, so a checkpoint
+#: would recompute other dropout masks.
+_SAVES = "it uses activation checkpointing or other hooks on saved tensors, whose backward cannot be captured"
 
 
 @contextlib.contextmanager
 def undone(model: nn.Module, device: torch.device) -> Iterator[None]:
-    """After ``with``, all random generators and the modules' buffers and attributes are as before."""
+    """After ``with``, all random generators and the modules' parameters, buffers and attributes are as before."""
     generators = random_state.capture(str(device), own_process=True)
     tables = [(table, dict(table)) for module in model.modules() for table in (vars(module), module._buffers)]
+    may_edit = any(map(find_user_method, model.modules()))  # a user's forward may clip or mask its weights
+    parameters = [(p, p.detach().clone()) for p in model.parameters() if may_edit]
     try:
         with restoring(model):
             yield
     finally:
         random_state.restore(generators, str(device), own_process=True)
+        for parameter, value in parameters:
+            parameter.data.copy_(value)
         for table, before in tables:
             table.update(before)
 
@@ -53,6 +66,9 @@ def model_problem(model: nn.Module) -> str:
             return f"{name} communicates, which a CUDA graph of one worker cannot"
         if isinstance(module, nn.Embedding | nn.EmbeddingBag) and (module.sparse or module.max_norm is not None):
             return f"{name} with sparse or max_norm works on a varying number of rows; a CUDA graph has fixed shapes"
+        if isinstance(module, nn.RNNBase) and module.dropout and module.num_layers > 1:
+            # cuDNN replaces that buffer in the first eager call after the generator's state was set (RNN.cpp).
+            return f"{name} with dropout keeps its random state in a buffer that cuDNN may free while a graph uses it"
         if has_hooks(module) or any(p._backward_hooks for p in module.parameters(recurse=False)):
             return f"{name} has hooks, which a CUDA graph would not call"
     return ""
@@ -64,13 +80,21 @@ def pass_problem(forward: Forward, batch: tuple[Any, Any], model: nn.Module, los
         loss.stop_reading_labels()
         loss = loss.loss
     holders = [*model.modules(), *(loss.modules() if isinstance(loss, nn.Module) else [loss])]
-    before, generators = [_attributes(holder) for holder in holders], _host_generators()
-    watch = _Watch([*tree_leaves(batch), *model.parameters(), *model.buffers()])
-    with watch:
-        result = forward(*batch)
+    before = [_attributes(holder) for holder in holders]
+    generators = _host_generators(before)
+    modules = [holder for holder in holders if isinstance(holder, nn.Module)]
+    tensors = [x for module in modules for x in (*module.parameters(recurse=False), *module.buffers(recurse=False))]
+    watch = _Watch([*tree_leaves(batch), *tensors])
+    try:
+        with torch.autograd.graph.disable_saved_tensors_hooks(_SAVES), watch:
+            result = forward(*batch)
+    except RuntimeError as e:
+        if _SAVES in str(e):
+            return _SAVES
+        raise
     if watch.problem:
         return watch.problem
-    if _host_generators() != generators:
+    if _host_generators(before) != generators:
         return _DRAWS
     for holder, old in zip(holders, before, strict=True):
         for name, value in _attributes(holder).items():
@@ -93,9 +117,19 @@ def _same(new: list[Any], old: list[Any]) -> bool:
     )
 
 
-def _host_generators() -> str:
-    """The states of Python's and NumPy's generators, in a form that can be compared."""
-    return repr(random_state.states()[1:])
+def _host_generators(attributes: list[dict[str, list[Any]]]) -> str:
+    """Return the states of Python's and NumPy's generators, and of those among ``attributes``, in a comparable form."""
+    states: list[Any] = [*random_state.states()[1:]]
+    for value in tree_leaves(attributes):
+        if isinstance(value, random.SystemRandom):
+            continue
+        if isinstance(value, random.Random):
+            states.append(value.getstate())
+        elif isinstance(value, np.random.Generator):
+            states.append(value.bit_generator.state)
+        elif isinstance(value, np.random.RandomState):
+            states.append(value.get_state())
+    return repr(states)
 
 
 def _has_reentrant_checkpoint(value: Tensor) -> bool:
@@ -118,24 +152,54 @@ class _Watch(TorchFunctionMode):
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         kwargs, name, generator = kwargs or {}, getattr(func, "__name__", ""), torch.get_rng_state()
-        result = func(*args, **kwargs)
+        with _Reads() as reads:
+            result = func(*args, **kwargs)
         given, results = _tensors((args, kwargs)), _tensors(result)
         placed = any(isinstance(x, torch.device) for x in (*args, *kwargs.values()))
         problem = ""
-        if placed or any(x.is_cuda or x in self._on_gpu for x in (*given, *results)):
-            for x in results:
-                self._on_gpu[x] = True
+        if placed or any(map(self._is_on_gpu, (*given, *results))):
+            # Only on the CPU does one_hot read its labels although it is given the number of classes.
+            has_classes = name == "one_hot" and kwargs.get("num_classes", args[1] if args[1:] else -1) != -1
             masks = name == "__getitem__" and any(x.dtype == torch.bool for x in given[1:])
             uploads = name in ("to", "cuda", "type_as") and given[0].is_cpu and results[0].is_cuda
-            if name in _READS or masks:
+            if name in _READS or masks or (reads.found and not has_classes):
                 how = "indexing by a mask" if masks else name.strip("_")
                 problem = f"the forward pass reads a tensor's values on the host ({how}), which a CUDA graph cannot"
             elif uploads or name == "new_tensor" or (name in ("tensor", "as_tensor") and not given):
                 problem = f"the forward pass copies values to the GPU ({name}), which a CUDA graph cannot"
-        elif not torch.equal(generator, torch.get_rng_state()):
+            elif name in _INDEXING and self._has_host_index(args[1]):
+                problem = "the forward pass indexes by a list or a tensor on the host, which a CUDA graph cannot"
+            elif name == "copy_" and not all(map(self._is_on_gpu, given)):
+                problem = "the forward pass copies values to or from the GPU (copy_), which a CUDA graph cannot"
+            for x in results:
+                self._on_gpu[x] = True
+        elif kwargs.get("generator") is not None or not torch.equal(generator, torch.get_rng_state()):
             problem = _DRAWS
         self.problem = self.problem or problem
         return result
+
+    def _is_on_gpu(self, x: Tensor) -> bool:
+        return x.is_cuda or x in self._on_gpu
+
+    def _has_host_index(self, index: Any) -> bool:
+        """Return whether torch has to copy a part of ``index`` to the GPU."""
+        return any(
+            part.dim() > 0 and not self._is_on_gpu(part)
+            if isinstance(part, Tensor)
+            else isinstance(part, list | tuple | range | np.ndarray)
+            for part in (index if isinstance(index, tuple) else (index,))
+        )
+
+
+class _Reads(TorchDispatchMode):
+    """Finds reads of values inside a torch function, such as the check of ``gaussian_nll_loss``."""
+
+    found = False
+
+    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        has_dynamic_shape = torch.Tag.dynamic_output_shape in func.tags and func is not torch.ops.aten.index.Tensor
+        self.found |= has_dynamic_shape or torch.Tag.data_dependent_output in func.tags
+        return func(*args, **(kwargs or {}))
 
 
 def _tensors(tree: Any) -> list[Tensor]:

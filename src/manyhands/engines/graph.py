@@ -4,8 +4,9 @@ Each shape of batch gets one graph for forward with the loss, and one for backwa
 the loss as it always does, so uneven shares, micro-batches and loss scaling need no second implementation. The kernels
 are those of ``eager``. Updates and evaluations are not captured, and gradients are sent only after backward.
 
-Torch computes the first batch of each shape, shapes beyond `MOST_SHAPES`, and steps that use ``mh.gather``. Python
-values that the model reads, such as a dropout rate, stay as they were at capture.
+Torch computes the first batch of each shape, shapes beyond `MOST_SHAPES`, and steps that use ``mh.gather``. A
+changed attribute of a module, such as a dropout rate, leads to a new capture. Other Python values that the model
+reads stay as they were at capture.
 
 Cost: a copy of a batch for each shape, and activations and a second set of gradients that stay allocated.
 """
@@ -25,6 +26,7 @@ from torch.utils._pytree import tree_flatten, tree_map_only, tree_unflatten
 
 from manyhands.engines.capturable import model_problem, pass_problem, undone
 from manyhands.engines.engine import Engine, Forward, Program
+from manyhands.engines.snapshot import Snapshot
 from manyhands.engines.torch_functions import Unfit
 from manyhands.errors import ManyhandsError
 from manyhands.models.loss_terms import Terms, UsersLoss, own_loss
@@ -83,6 +85,7 @@ class GraphedForward:
         self._modules = list(model.modules())
         self._with_buffers: list[nn.Module] = []
         self._addresses: list[int] = []
+        self._snapshot = Snapshot(())
         self._captures: dict[Any, Capture] = {}
         self._seen: set[Any] = set()
         self._captures_left = MOST_SHAPES
@@ -99,8 +102,8 @@ class GraphedForward:
         if not plain and not all(map(_is_static, leaves)):
             self._warn("torch computes batches that hold more than dense tensors, numbers and text")
             return self._forward(inputs, target)
-        if self._buffer_addresses() != self._addresses:  # a buffer was replaced, and the graphs use the old one
-            self._captures.clear()
+        if self._buffer_addresses() != self._addresses or not self._snapshot.has_same_attributes():
+            self._captures.clear()  # they use the old buffers and settings
         key = (str(structure), *shapes, *(module.training for module in self._modules))
         capture = self._captures.get(key) or self._capture(key, (inputs, target))
         return self._forward(inputs, target) if capture is None else capture(leaves)
@@ -112,7 +115,9 @@ class GraphedForward:
             self._seen.add(key)
             return None
         if not self._captures_left:
-            self._warn(f"torch computes batches of further shapes, since at most {MOST_SHAPES} are captured")
+            self._warn(
+                f"torch computes batches of further shapes or settings, since at most {MOST_SHAPES} are captured"
+            )
             return None
         pool = next((capture.forward.pool() for capture in self._captures.values()), None)
         try:
@@ -127,6 +132,7 @@ class GraphedForward:
         self._captures_left -= 1
         self._with_buffers = [module for module in self._modules if module._buffers]
         self._addresses = self._buffer_addresses()
+        self._snapshot = Snapshot(self._model.modules())
         return self._captures[key]
 
     def _buffer_addresses(self) -> list[int]:

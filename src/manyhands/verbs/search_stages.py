@@ -192,6 +192,7 @@ class Stages:
         if engine_choice.is_hooked(self._given.model):
             return [EAGER]
         given, possible = self._given, [name for name in ENGINES if not problems_of(name, plan, plan.mesh, plan.device)]
+        possible = [name for name in possible if not engine_choice.skips_user_code(name, given.task, given.model)]
         for name in possible:
             if (name, plan.device) not in self._refusals:
                 refusal = engine_choice.refusal(name, given.task, given.model, given.splits, plan.device)
