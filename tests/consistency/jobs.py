@@ -74,6 +74,13 @@ class Unused(nn.Module):
         return self.last(torch.tanh(self.first(x)))
 
 
+def unused_in_chain() -> nn.Module:
+    """`Unused` without a forward of its own, so that the native engine takes it."""
+    model = nn.Sequential(nn.Linear(INPUTS, 16), nn.Tanh(), nn.Linear(16, CLASSES))
+    model[1].spare = nn.Linear(16, CLASSES)
+    return model
+
+
 class UsedLater(Unused):
     """``spare`` enters from the third pass on."""
 
@@ -179,6 +186,7 @@ MODELS: dict[str, Any] = {
     "tied": Tied,
     "frozen": frozen,
     "unused": Unused,
+    "unused_in_chain": unused_in_chain,
     "used_later": UsedLater,
     "routed": Routed,
     "used_later_in_part": UsedLaterInPart,

@@ -596,7 +596,7 @@ NATIVE = {
     "momentum": problem(optimizer="momentum", dtype="float32", engine="native"),
     "uneven, clip": problem(dtype="float32", engine="native", shares="uneven", clip=0.05),
     "frozen": problem("frozen", "momentum", dtype="float32", engine="native"),
-    "unused": problem("unused", "decay", dtype="float32", engine="native"),
+    "unused": problem("unused_in_chain", "decay", dtype="float32", engine="native"),
     "fewer samples than workers": problem(dtype="float32", engine="native", batches=(8, 2, 1, 1, 8)),
     "sum and l2": problem("regression", "small_sgd", "sum_l2", dtype="float32", engine="native"),
     "micro": problem(optimizer="momentum", dtype="float32", engine="native", micro_batches=3),

@@ -147,6 +147,21 @@ def test_a_worker_follows_a_change_between_steps(change, last):
     torch.testing.assert_close(train("native"), train("eager"), rtol=1e-4, atol=1e-5)
 
 
+@pytest.mark.slow
+def test_the_compiled_engine_calls_a_hook_that_is_added_later(monkeypatch):
+    monkeypatch.setattr(torch, "compile", functools.partial(torch.compile, backend="eager"))  # needs no compiler
+
+    def train(engine):
+        steps = iter(range(len(BATCHES)))
+        run = Run(build_chain, engine, BATCHES, between=lambda model: next(steps) == 1 and CHANGES["hook"](model))
+        return run.model.state_dict()
+
+    try:
+        torch.testing.assert_close(train("compiled"), train("eager"), rtol=0, atol=0)
+    finally:
+        torch.compiler.reset()
+
+
 class Clipped(nn.Linear):
     def forward(self, x):
         self.weight.data.mul_(0.9).clamp_(-0.3, 0.3)

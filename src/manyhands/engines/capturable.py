@@ -152,7 +152,7 @@ class _Watch(TorchFunctionMode):
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         kwargs, name, generator = kwargs or {}, getattr(func, "__name__", ""), torch.get_rng_state()
-        with _Reads() as reads:
+        with _Reads() as reads:  # type: ignore[no-untyped-call]
             result = func(*args, **kwargs)
         given, results = _tensors((args, kwargs)), _tensors(result)
         placed = any(isinstance(x, torch.device) for x in (*args, *kwargs.values()))
@@ -191,7 +191,7 @@ class _Watch(TorchFunctionMode):
         )
 
 
-class _Reads(TorchDispatchMode):
+class _Reads(TorchDispatchMode):  # type: ignore[no-untyped-call]
     """Finds reads of values inside a torch function, such as the check of ``gaussian_nll_loss``."""
 
     found = False

@@ -12,6 +12,7 @@ import importlib.util
 import subprocess
 import sysconfig
 import tempfile
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any, ClassVar
 
@@ -43,7 +44,18 @@ class Compiled(Engine):
 
     def start(self, model: nn.Module, loss: Any) -> Program:
         """The compiled model, which computes with the parameters and buffers of ``model``."""
-        return Program(torch.compile(model))
+        return Program(compile_call(model))
+
+
+def compile_call(call: Callable[..., Any]) -> Callable[..., Any]:
+    """Compile ``call`` so that hooks that are added later are called; by default, `torch.compile` ignores them."""
+    compiled = torch.compile(call)
+
+    def call_compiled(*args: Any, **kwargs: Any) -> Any:
+        with torch._dynamo.config.patch(skip_nnmodule_hook_guards=False):
+            return compiled(*args, **kwargs)
+
+    return call_compiled
 
 
 def gpu_problem() -> str:
