@@ -122,7 +122,7 @@ def job(
     cluster, options = calibration.cached(), Options()
     real = prepare(member, task, plan, options)
     each = [task, *(dataclasses.replace(task, batch_size=n) for n in batches)]
-    made = [_mirrored(member, one, plan, cluster) for one in each]
+    made = [_mirrored(member, one, plan) for one in each]
     mirrors, plain = [steps for steps, _ in made], made[0][1]
     shares = real.sampler.batches(epochs=10**9, steps=None)
     _steps(real, shares, 5)
@@ -196,13 +196,13 @@ def _meters(
     ]
 
 
-def _mirrored(member: Member, task: Any, plan: Decided, cluster: Any) -> tuple[Steps, bool]:
+def _mirrored(member: Member, task: Any, plan: Decided) -> tuple[Steps, bool]:
     try:
-        found = steps_on_mirror(member, task, plan, cluster, None)
+        found = steps_on_mirror(member, task, plan, None)
         found.take(0.0)
     except NotAlike:
         plain = dataclasses.replace(plan, strategy=Synchronous(update="replicated"))
-        return steps_on_mirror(member, task, plain, cluster, None), True
+        return steps_on_mirror(member, task, plain, None), True
     return found, False
 
 

@@ -1,15 +1,20 @@
-"""Text files: reading any encoding that editors save, and writing so that a file is never half new."""
+"""Text files: reading any encoding that editors save, parsing within limits, and writing atomically."""
 
 from __future__ import annotations
 
 import codecs
 import contextlib
 import errno
+import json
 import os
+import re
+import tomllib
 import uuid
 from collections.abc import Iterator
 from pathlib import Path
-from typing import TextIO
+from typing import Any, TextIO
+
+from manyhands._internal.limits import MAX_DEPTH, MAX_FILE_B, MAX_INTEGER
 
 #: Byte-order marks and their encodings; UTF-32 comes first, as its mark begins with UTF-16's.
 _MARKS = (
@@ -19,15 +24,27 @@ _MARKS = (
     (codecs.BOM_UTF16_LE, "utf-16"),
     (codecs.BOM_UTF16_BE, "utf-16"),
 )
+#: TOML's strings and comments. The closing quotes are optional, so that no text is scanned twice.
+_QUOTED = re.compile(
+    r'''"""(?:[^"\\]|\\.|"(?!""))*+"{0,5}|"(?:[^"\\\n]|\\.)*+"?|#[^\n]*|''' r"'''(?:[^']|'(?!''))*+'{0,5}|'[^'\n]*+'?",
+    re.DOTALL,
+)
+_DEEP_KEY = re.compile(rf"(?:\.[^.,=\n]*+){{{MAX_DEPTH}}}")
+_TOO_DEEP = f"it is nested more than {MAX_DEPTH} levels deep, which is the limit"
 
 
 def read(path: str | os.PathLike[str]) -> str:
     """Return the text of a file, with every line end as a newline.
 
     The file may be UTF-8 with or without a byte-order mark, or UTF-16. Raises `OSError`, and for any other encoding
-    `ValueError` with cause and cure.
+    or a file above `MAX_FILE_B` `ValueError` with cause and cure.
     """
-    raw = Path(path).read_bytes()
+    with open(path, "rb") as file:
+        raw = file.read(MAX_FILE_B + 1)  # a pipe has no size to check beforehand
+    if len(raw) > MAX_FILE_B:
+        raise ValueError(
+            f"it is larger than {MAX_FILE_B // 10**6} MB, which is the limit. Check that it is the right file"
+        )
     encoding = next((name for mark, name in _MARKS if raw.startswith(mark)), None) or _unmarked(raw)
     try:
         text = raw.decode(encoding)
@@ -37,6 +54,38 @@ def read(path: str | os.PathLike[str]) -> str:
             f"it is not text in UTF-8: line {line} has the byte 0x{raw[e.start]:02x}. Save it as UTF-8 in your editor"
         ) from None
     return text.replace("\r\n", "\n").replace("\r", "\n")
+
+
+def parse_toml(text: str) -> dict[str, Any]:
+    """Parse TOML; raise `ValueError` if it is invalid or beyond the limits."""
+    if _DEEP_KEY.search(_QUOTED.sub("", text)):  # tomllib's time and memory are quadratic in the parts of a key
+        raise ValueError(_TOO_DEEP)
+    try:
+        table = tomllib.loads(text)
+    except RecursionError:
+        raise ValueError(_TOO_DEEP) from None
+    _check_values(table)
+    return table
+
+
+def parse_json(text: str) -> Any:
+    """Parse JSON; raise `ValueError` if it is invalid or beyond the limits."""
+    try:
+        document = json.loads(text)
+    except RecursionError:
+        raise ValueError(_TOO_DEEP) from None
+    _check_values(document)
+    return document
+
+
+def _check_values(value: Any, depth: int = 0) -> None:
+    if isinstance(value, dict | list):
+        if depth > MAX_DEPTH:
+            raise ValueError(_TOO_DEEP)
+        for item in value.values() if isinstance(value, dict) else value:
+            _check_values(item, depth + 1)
+    elif isinstance(value, int) and abs(value) > MAX_INTEGER:
+        raise ValueError(f"it has an integer beyond {MAX_INTEGER:,}, which is the limit")
 
 
 def _unmarked(raw: bytes) -> str:

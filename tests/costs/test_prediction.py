@@ -23,6 +23,7 @@ from manyhands.contract import Batch
 from manyhands.costs import lone_stage as alone
 from manyhands.costs import profile as profiles
 from manyhands.costs import profile_cache
+from manyhands.costs.given import Given
 from manyhands.costs.lone_stage import END, LoneHandover, feed
 from manyhands.costs.prediction import computed
 from manyhands.costs.profile_cache import Profile
@@ -44,7 +45,7 @@ from manyhands.simulation.stragglers import Recorded
 HERE = dataclasses.replace(load("laptop"), measured=Measured(when="2026-01-01"))
 
 
-def profile(rows=((1e-3, 1e-4, 5e-5, 0.0),) * 4, ranks=1, **more):
+def profile(rows=((1e-3, 1e-4, 5e-5),) * 4, ranks=1, **more):
     told = {"rows": torch.tensor(rows, dtype=torch.float64), "samples": 50, "elements": 100.0, "exchanges": []}
     return profiles.join_records([told | {"actions": [], "hops": []} | more for _ in range(ranks)])
 
@@ -137,12 +138,12 @@ def test_whose_steps_are_measured_by_themselves_though_they_have_servers(plan, s
     assert profiles._is_served(decided) == served
 
 
-def test_exchanges_inside_a_model_are_priced_and_no_others():
-    mirror = MirrorCommunicator(1, 4, transport="gloo", shares_memory=False, price=lambda op: op.payload_B / 1e3)
+def test_exchanges_inside_a_model_are_recorded_apart_from_others():
+    mirror = MirrorCommunicator(1, 4, transport="gloo", shares_memory=False)
     mirror.all_reduce(torch.zeros(10)).wait()
     with mirror.counting("cut"):
         mirror.all_reduce(torch.zeros(10)).wait()
-    assert mirror.spent_cut.priced_s == 0.04
+    assert [op.payload_B for op in mirror.exchanges] == [40, 40]
     assert [(op.purpose, n) for op, n in mirror.exchanges.items()] == [("step", 1), ("cut", 1)]
 
 
@@ -169,13 +170,13 @@ def test_what_is_gathered_is_filled_with_this_ranks_part():
 
 
 def test_ranks_are_joined_step_by_step():
-    quick = {"rows": torch.tensor([[1.0, 0.2, 0.0, 0.0]] * 6)}
-    slow = {"rows": torch.tensor([[3.0, 0.2, 0.0, 0.5]] * 4)}
+    quick = {"rows": torch.tensor([[1.0, 0.2, 0.0]] * 6)}
+    slow = {"rows": torch.tensor([[3.0, 0.2, 0.0]] * 4)}
     common = {"samples": 8, "elements": 10.0, "exchanges": [], "actions": [], "hops": []}
     found = profiles.join_records([common | quick, common | slow])
     assert found.steps == 4
     assert found.factors.shape == (4, 2)
-    assert found.compute_s == 2.0 + 0.25  # the median of both, and half of what the cut of one of them would take
+    assert found.compute_s == 2.0  # the median of both
     assert np.allclose(found.factors[:, 1] / found.factors[:, 0], 3.0)
     assert found.spread == 0.0
 
@@ -183,29 +184,31 @@ def test_ranks_are_joined_step_by_step():
 def test_a_profile_is_kept_and_read_again(tmp_path, monkeypatch):
     monkeypatch.setattr(profile_cache, "cache", lambda name: tmp_path / name)
     monkeypatch.setattr(profile_cache, "_HERE", {})
-    plan = mh.Plan(workers=2)
-    exchanges = [["all_reduce", 40, 2, [0, 1], None, None, False, "step", 1.0]]
+    given = Given(TASK, HERE, *verbs.built(TASK, None), here=True)
+    plan = verbs.resolved(TASK, mh.Plan(workers=2)).plan
+    exchanges = [["all_reduce", 40, 2, [0, 1], None, None, False, purpose, 1.0] for purpose in ("step", "cut")]
     found = profile(exchanges=exchanges, actions=[["F", 0, 1e-3]], hops=[[0, 64]])
-    profile_cache.store(TASK, plan, found)
+    profile_cache.store(given, plan, found)
     profile_cache._HERE.clear()
-    again = profile_cache.load(TASK, plan)
+    again = profile_cache.load(given, plan)
     assert isinstance(again, Profile)
     assert np.array_equal(again.factors, found.factors)
     assert dataclasses.replace(again, factors=0) == dataclasses.replace(found, factors=0)
     assert again.exchanges[0][0].ranks == (0, 1)
-    assert profile_cache.load(TASK, mh.Plan(workers=3)) is None
+    assert profile_cache.load(given, verbs.resolved(TASK, mh.Plan(workers=3)).plan) is None
     with monkeypatch.context() as m:
         m.setattr(profile_cache, "FRESH_S", -1.0)
-        assert profile_cache.load(TASK, plan) is None
+        assert profile_cache.load(given, plan) is None
     (file,) = (tmp_path / "profiles").iterdir()
     file.write_text('{"half": ')
-    assert profile_cache.load(TASK, plan) is None
+    assert profile_cache.load(given, plan) is None
 
 
 def test_a_factory_of_the_users_is_not_kept_on_disk():
-    assert profile_cache._lasting(mh.Task(model="cnn"))
-    assert not profile_cache._lasting(mh.Task(model="my_pkg:model"))
-    assert not profile_cache._lasting(mh.Task(model=torch.nn.Linear(2, 2)))
+    assert profile_cache._lasting(mh.Task(model="cnn"), mh.Plan())
+    assert not profile_cache._lasting(mh.Task(model="cnn"), mh.Plan(tensor="my_pkg:scheme"))
+    assert not profile_cache._lasting(mh.Task(model="my_pkg:model"), mh.Plan())
+    assert not profile_cache._lasting(mh.Task(model=torch.nn.Linear(2, 2)), mh.Plan())
 
 
 @given(st.integers(1, 9), st.integers(1, 4), st.integers(2, 12))
@@ -305,8 +308,8 @@ def given_profile(monkeypatch):
     monkeypatch.setattr(
         computed,
         "profile",
-        lambda task, plan, *_, **__: profile(
-            ranks=plan.workers, elements=NUMEL / plan.workers, samples=task.batch_size // plan.workers
+        lambda given, plan, **_: profile(
+            ranks=plan.workers, elements=NUMEL / plan.workers, samples=given.task.batch_size // plan.workers
         ),
     )
 
@@ -494,7 +497,7 @@ def test_more_stages_than_can_run_side_by_side_are_refused():
 
 def made(factors, *, exchanges=(), **more):
     """A profile of 1 ms of computing, no rest and 0.1 ms of updating, stretched by ``factors`` (steps × ranks)."""
-    common = {"compute_s": 1e-3, "update_s": 1e-4, "rest_s": 0.0, "cut_s": 0.0, "samples": 50.0, "elements": 1.0}
+    common = {"compute_s": 1e-3, "update_s": 1e-4, "rest_s": 0.0, "samples": 50.0, "elements": 1.0}
     factors = np.array(factors, dtype=float)
     return Profile(
         **common | more, steps=len(factors), factors=factors, spread=0.0, exchanges=tuple(exchanges), when=0.0
@@ -571,8 +574,11 @@ def test_stages_that_are_cut_themselves_exchange_in_their_actions(monkeypatch):
     plan = mh.Plan(mesh="tensor=2,pipeline=2", pipeline="gpipe", micro_batches=4, transport="shared", threads=1)
     of_four = dataclasses.replace(HERE, node=Node(devices=Figure(4, "count", "made up")))
     steps = []
-    for cut_s in (0.0, 3e-3):  # beside 12 ms: a quarter more
-        given = made([[1] * 4], actions=actions, compute_s=12e-3 + cut_s, cut_s=cut_s, update_s=0.0)
+    exchange = Operation("all_reduce", 400, 2, (0, 1), None, None, False, "cut")
+    curve = Curve(transport="shared", operation="all_reduce", ranks=2, sizes_B=(400,), seconds=(1e-3,), spread=(0.0,))
+    for times in (0.0, 3.0):  # beside 12 ms: a quarter more
+        exchanged = {"cut_exchanges": ((exchange, times),), "curves": (curve,)}
+        given = made([[1] * 4], actions=actions, compute_s=12e-3, update_s=0.0, **exchanged)
         monkeypatch.setattr(computed, "profile", lambda *_, given=given, **__: given)
         steps.append(mh.predict(TASK, plan, of_four, memory=False).step_s)
     assert steps[1] - steps[0] == pytest.approx(0.25 * 3e-3 * (4 + 2 - 1))
@@ -581,10 +587,10 @@ def test_stages_that_are_cut_themselves_exchange_in_their_actions(monkeypatch):
 def test_exchanges_inside_a_model_get_the_price_that_was_measured_just_now():
     exchange = Operation("all_reduce", 400, 2, (0, 1), None, None, False, "cut")
     here = Curve(transport="shared", operation="all_reduce", ranks=2, sizes_B=(400,), seconds=(2e-4,), spread=(0.0,))
-    given = made([[1, 1]], compute_s=1.5e-3, cut_s=5e-4, exchanges=[(exchange, 3.0)])
+    given = made([[1, 1]], cut_exchanges=((exchange, 3.0),))
     plan = mh.Plan(workers=2, transport="shared", strategy=mh.Synchronous())
-    found = computed.reprice_cut(computed.as_measured(plan, given), Prices(HERE, 2, "shared", [here]))
-    assert found.measured.cut_s == pytest.approx(6e-4)
+    found = computed.add_cut_cost(computed.as_measured(plan, given), Prices(HERE, 2, "shared", [here]))
+    assert found.cut_s == pytest.approx(6e-4)
     assert found.cost.compute_s == pytest.approx(1.6e-3)
 
 

@@ -20,6 +20,7 @@ from __future__ import annotations
 import dataclasses
 import functools
 import time
+from collections import defaultdict
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
@@ -27,7 +28,6 @@ from typing import Any
 import numpy as np
 import torch
 
-from manyhands.cluster import Cluster
 from manyhands.cluster.measured import Curve
 from manyhands.communication import futex, transport_named
 from manyhands.communication.communicator import Communicator
@@ -37,14 +37,15 @@ from manyhands.communication.transports.single import SingleCommunicator
 from manyhands.consistency.synchronous import Synchronous
 from manyhands.costs import profile_cache, visits
 from manyhands.costs.exchanges import curves_here
+from manyhands.costs.given import Given
 from manyhands.costs.lone_stage import LoneHandover, feed
 from manyhands.costs.measuring import measure
 from manyhands.costs.profile_cache import Profile, operation
 from manyhands.costs.visits import Visits
+from manyhands.errors import BadInput
 from manyhands.partition.precision import matrix_products_in
 from manyhands.plan import Decided
 from manyhands.plan.cuts import cut_of
-from manyhands.simulation.exchange_prices import Prices
 from manyhands.simulation.folded import NotAlike
 from manyhands.simulation.mirror import MirrorCommunicator
 from manyhands.task import Task
@@ -72,18 +73,16 @@ BUILDING_S = 60.0
 Step = Callable[[Share, Any, Any, float], None]
 
 
-def profile(task: Task, plan: Decided, cluster: Cluster, **options: Any) -> Profile:
+def profile(given: Given, plan: Decided, **options: Any) -> Profile:
     """`profiles` at the task's own batch size."""
-    return profiles(task, plan, [task.batch_size], cluster, **options)[task.batch_size]
+    return profiles(given, plan, [given.task.batch_size], **options)[given.task.batch_size]
 
 
 def profiles(
-    task: Task,
+    given: Given,
     plan: Decided,
     batches: Sequence[int],
-    cluster: Cluster,
     *,
-    data_dir: str | None = None,
     fresh: bool = False,
     asked: Callable[[], Sequence[Operation]] = tuple,
 ) -> dict[int, Profile]:
@@ -94,18 +93,26 @@ def profiles(
     Some strategies have ranks that exchange different things. For them, a plain synchronous step is measured:
     gradients, and an update of all parameters. ``asked`` returns the operations that such a strategy exchanges.
     """
-    tasks = {batch: dataclasses.replace(task, batch_size=batch) for batch in batches}
-    cached = {batch: None if fresh else profile_cache.load(tasks[batch], plan) for batch in tasks}
+    task, data_dir = given.task, given.data_dir
+    givens = {batch: dataclasses.replace(given, task=dataclasses.replace(task, batch_size=batch)) for batch in batches}
+    cached = {batch: None if fresh else profile_cache.load(givens[batch], plan) for batch in givens}
     by_batch = {batch: profile for batch, profile in cached.items() if profile is not None}
-    if missing := [batch for batch in tasks if batch not in by_batch]:
+    if missing := [batch for batch in givens if batch not in by_batch]:
         try:
-            measured = _measure(task, plan, cluster, data_dir, missing)
+            measured = _measure(task, plan, data_dir, missing)
         except NotAlike:
             plain = dataclasses.replace(plan, strategy=Synchronous(update="replicated"))
-            measured = _measure(task, plain, cluster, data_dir, missing, asked)
+            try:
+                measured = _measure(task, plain, data_dir, missing, asked)
+            except NotAlike as e:
+                raise BadInput(
+                    f"a modelled step of {plan.mesh} with tensor={plan.tensor or 'auto'}: parts of this model send "
+                    f"messages to each other ({e}), and only collectives are modelled. Predict it on this machine, "
+                    "without cluster and compute, or choose another partition."
+                ) from None
         for batch, profile in zip(missing, measured, strict=True):
             by_batch[batch] = profile
-            profile_cache.store(tasks[batch], plan, profile)
+            profile_cache.store(givens[batch], plan, profile)
     return by_batch
 
 
@@ -124,11 +131,11 @@ def co_runners(plan: Decided) -> int:
 
 def job(member: Member, batches: Sequence[int], seconds: float, data_dir: str | None) -> list[dict[str, Any]]:
     """Runs in each worker: measures its rank's steps on a mirror, for one global batch after the other."""
-    task, plan, cluster = member.live
+    task, plan = member.live
     by_batch = []
     for batch in batches:
         try:
-            steps = steps_on_mirror(member, dataclasses.replace(task, batch_size=batch), plan, cluster, data_dir)
+            steps = steps_on_mirror(member, dataclasses.replace(task, batch_size=batch), plan, data_dir)
             member.comm.barrier()
             with matrix_products_in(plan.precision):
                 steps.take(seconds / 2)
@@ -143,20 +150,17 @@ def job(member: Member, batches: Sequence[int], seconds: float, data_dir: str | 
     return by_batch
 
 
-def steps_on_mirror(member: Member, task: Task, plan: Decided, cluster: Cluster | None, data_dir: str | None) -> Steps:
+def steps_on_mirror(member: Member, task: Task, plan: Decided, data_dir: str | None) -> Steps:
     """Prepares this rank's run on a mirror communicator. Collective.
 
     Raises `NotAlike`, here or at the first step, if the strategy's ranks differ in what they exchange.
     """
-    prices = Prices(cluster, plan.workers, plan.transport if cluster is not None and cluster.measured else None)
-    prices.begin()
     piped = plan.mesh["pipeline"] > 1
     mirror = MirrorCommunicator(
         member.comm.rank if piped else 0,  # rank 0 has the largest share
         plan.workers,
         transport=plan.transport,
         shares_memory=transport_named(plan.transport).shares_memory,
-        price=prices,
         really=member.comm if piped else None,
         messages=plan.strategy.alike,
         served=_is_served(plan),
@@ -219,7 +223,7 @@ class Steps:
 
     def begin(self) -> None:
         """Discard the steps measured so far."""
-        self._rows: list[tuple[float, float, float, float]] = []
+        self._rows: list[tuple[float, float, float]] = []
         self._samples = self._steps_run = 0
         self._updated_before = self._run.replica.updated
         self._mirror.exchanges.clear()
@@ -234,16 +238,16 @@ class Steps:
         deadline, rows_before, steps = clock() + seconds, len(self._rows), 0
         while steps < FEWEST_STEPS or (clock() < deadline and steps < MOST_STEPS):
             steps += 1
-            before = self._computed_s, replica.update_s, cut.priced_s, cut.here_s + spent.here_s
+            before = self._computed_s, replica.update_s, cut.here_s + spent.here_s
             began = clock()
             share, inputs, target = next(self._batches)
             inputs, target = to_device((inputs, target), device)
             self._step(share, inputs, target, began)
             step_s = clock() - began
             compute_s, update_s = self._computed_s - before[0], replica.update_s - before[1] if separate else 0.0
-            mirrored_s = cut.here_s + spent.here_s - before[3]
+            mirrored_s = cut.here_s + spent.here_s - before[2]
             rest_s = max(step_s - compute_s - update_s - mirrored_s, 0.0)
-            self._rows.append((compute_s, update_s, rest_s, cut.priced_s - before[2]))
+            self._rows.append((compute_s, update_s, rest_s))
             self._samples = max(self._samples, len(share.indices))
         self._steps_run += steps
         del self._rows[rows_before : rows_before + skipped]
@@ -286,13 +290,12 @@ class Steps:
 def _measure(
     task: Task,
     plan: Decided,
-    cluster: Cluster | None,
     data_dir: str | None,
     batches: Sequence[int],
     asked: Callable[[], Sequence[Operation]] | None = None,
 ) -> list[Profile]:
     """One profile for each of ``batches``. The exchanges do not depend on the batch, so they are measured once."""
-    with _crew(task, plan, cluster) as crew:
+    with _crew(task, plan) as crew:
         by_rank = measure(crew, job, batches, SECONDS, data_dir, extra_s=BUILDING_S + 2 * SECONDS * len(batches))
         for first, *_ in by_rank:
             if "not_alike" in first:
@@ -330,12 +333,12 @@ def operations_of(measured: Profile) -> list[Operation]:
     return [*(exchange for exchange, _ in measured.exchanges), *hops]
 
 
-def _crew(task: Task, plan: Decided, cluster: Cluster | None) -> Team:
+def _crew(task: Task, plan: Decided) -> Team:
     """Starts the workers: on the plan's own transport if all of them are here, so that it can be measured, too."""
     kind = transport_named(plan.transport)
     on_own_transport = kind.races() or (kind.takes_objects() and exchanges_here(plan))
     transport = plan.transport if on_own_transport else between_processes()
-    live = (task, plan, cluster)
+    live = (task, plan)
     return team(transport, co_runners(plan), threads=plan.threads, allocator=plan.allocator, live=live)  # type: ignore[arg-type]
 
 
@@ -344,15 +347,18 @@ def join_records(records: Sequence[dict[str, Any]]) -> Profile:
     steps = min(len(record["rows"]) for record in records)
     rows = np.stack([record["rows"][:steps].numpy() for record in records], axis=1)  # (step, rank, part)
     medians = np.median(rows, axis=(0, 1))
-    cut_s = float(medians[3])
+    cut_exchanges: dict[Operation, float] = defaultdict(float)
+    for record in records:
+        for *fields, times in record["exchanges"]:
+            if (exchange := operation(fields)).purpose == "cut":
+                cut_exchanges[exchange] += times / len(records)
     computing = rows[:, :, 0] + rows[:, :, 2]
     median_s = float(np.median(computing))
     half_medians_s = [float(np.median(part)) for part in (computing[: steps // 2], computing[steps // 2 :])]
     return Profile(
-        compute_s=float(medians[0]) + cut_s,
+        compute_s=float(medians[0]),
         update_s=float(medians[1]),
         rest_s=float(medians[2]),
-        cut_s=cut_s,
         samples=float(max(record["samples"] for record in records)),
         elements=float(records[0]["elements"]),
         steps=steps,
@@ -364,4 +370,5 @@ def join_records(records: Sequence[dict[str, Any]]) -> Profile:
             (kind, int(stage), float(seconds)) for record in records for kind, stage, seconds in record["actions"]
         ),
         hops=tuple((int(boundary), int(size_B)) for record in records for boundary, size_B in record["hops"]),
+        cut_exchanges=tuple(cut_exchanges.items()),
     )

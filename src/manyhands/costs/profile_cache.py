@@ -1,6 +1,7 @@
 """A measured profile, and its cache: kept for a day in the user's cache folder, under a key of all that it depends on.
 
-The profile of a task with live objects is kept only as long as this process lives.
+A profile is independent of the cluster: it lists the exchanges, and each prediction computes their cost. The profile of
+a task with live objects is kept only as long as this process lives.
 """
 
 from __future__ import annotations
@@ -18,23 +19,30 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
+import torch
 from numpy.typing import NDArray
 
+from manyhands import text_files
 from manyhands.cluster.measured import Curve
-from manyhands.communication import futex
 from manyhands.communication.transports.events import Operation
+from manyhands.costs.calibration.calibration_cache import machine
+from manyhands.costs.fingerprints import fingerprint_data, fingerprint_model
+from manyhands.costs.given import Given
 from manyhands.data.places import cache
+from manyhands.operators import library
 from manyhands.plan import Decided
+from manyhands.plan.cuts import cut_of
 from manyhands.task import Task
-from manyhands.text_files import replacing
 from manyhands.training.conclusion import versions
 
 #: How long a measurement is valid: other load on the host changes.
 FRESH_S = 24 * 3600.0
 #: Version of a profile's fields; raise it when a field changes its meaning.
-MEANING = 3
+MEANING = 4
 #: The parts of a task that are either text or live objects.
 _PARTS = ("model", "data", "loss", "optimizer", "schedule")
+#: Fields of a task that do not change what a step costs. All others are part of the key.
+_NOT_IN_A_STEP = ("epochs", "steps", "seconds", "target_accuracy", "seed", "metrics")
 
 
 @dataclass(frozen=True)
@@ -44,8 +52,6 @@ class Profile:
     compute_s: float
     update_s: float
     rest_s: float
-    #: The part of ``compute_s`` that is exchanges of a cut model, at their prices.
-    cut_s: float
     samples: float  # in the largest share of a batch
     elements: float  # updated by the optimizer in a step
     steps: int
@@ -56,7 +62,7 @@ class Profile:
     #: Operations of an average step and how often each occurs, including those inside the model (``cut``).
     exchanges: tuple[tuple[Operation, float], ...]
     when: float
-    #: In a pipeline: (kind, stage, seconds) of its actions without ``cut_s``, see `lone_stage`, and (boundary, bytes)
+    #: In a pipeline: (kind, stage, seconds) of its actions without exchanges, see `lone_stage`, and (boundary, bytes)
     #: that a micro-batch hands over.
     actions: tuple[tuple[str, int, float], ...] = ()
     hops: tuple[tuple[int, int], ...] = ()
@@ -64,6 +70,8 @@ class Profile:
     plain: bool = False
     #: Prices of the plan's transport, with knots at the sizes of its exchanges.
     curves: tuple[Curve, ...] = ()
+    #: Operations inside the model, and how often each occurs in a step, averaged over ranks: pipeline stages differ.
+    cut_exchanges: tuple[tuple[Operation, float], ...] = ()
 
     @property
     def sent_here_B(self) -> int:
@@ -74,22 +82,22 @@ class Profile:
 _HERE: dict[str, Profile] = {}
 
 
-def load(task: Task, plan: Decided) -> Profile | None:
+def load(given: Given, plan: Decided) -> Profile | None:
     """The profile of ``plan`` from the last day, or None."""
-    key = _key(task, plan)
+    key = _key(given, plan)
     profile = _HERE.get(key) or _read(key)
     return profile if profile is not None and time.time() - profile.when < FRESH_S else None
 
 
-def store(task: Task, plan: Decided, profile: Profile) -> None:
+def store(given: Given, plan: Decided, profile: Profile) -> None:
     """Store ``profile``. If the cache cannot be written, the step is measured again next time."""
-    key = _key(task, plan)
+    key = _key(given, plan)
     _HERE[key] = profile
-    if _lasting(task):
+    if _lasting(given.task, plan):
         table = dataclasses.asdict(profile) | {"factors": profile.factors.tolist()}
         with contextlib.suppress(OSError):
             _file(key).parent.mkdir(parents=True, exist_ok=True)
-            with replacing(_file(key)) as file:
+            with text_files.replacing(_file(key)) as file:
                 json.dump(table, file)
 
 
@@ -98,21 +106,24 @@ def operation(fields: Sequence[Any]) -> Operation:
     return Operation._make([*fields[:3], tuple(fields[3]), *fields[4:]])
 
 
-def _key(task: Task, plan: Decided) -> str:
-    """A hash of everything that a step's cost depends on; live objects count by their `number`."""
-    parts = [getattr(task, name) for name in _PARTS]
-    texts = [part if isinstance(part, str) or part is None else f"<{number(part)}>" for part in parts]
-    table = {k: str(v) for k, v in plan.as_table().items() if k != "timeout_s"}
+def _key(given: Given, plan: Decided) -> str:
+    """Hash everything that a profile depends on; live objects count by their `number`."""
+    task = {name: value for name, value in vars(given.task).items() if name not in _NOT_IN_A_STEP}
+    task |= {name: f"<{number(task[name])}>" for name in _PARTS if not isinstance(task[name], str | None)}
+    schedule = cut_of(plan).schedule  # the plan may only name the file that holds it
     key_parts = [
         MEANING,
-        *texts,
-        task.clip,
-        task.batch_size,
-        sorted(table.items()),
-        sorted(versions().items()),
-        futex.cores(),
+        task,
+        fingerprint_model(given.model),
+        fingerprint_data(given.splits),
+        {name: str(value) for name, value in plan.as_table().items() if name != "timeout_s"},
+        None if schedule is None else repr(schedule.rows),
+        versions(),
+        library.name(),
+        machine(),  # several machines may share a home folder
+        torch.cuda.get_device_name() if plan.device == "cuda" else None,
     ]
-    return hashlib.sha256(json.dumps(key_parts, default=str).encode()).hexdigest()[:32]
+    return hashlib.sha256(json.dumps(key_parts, default=str, sort_keys=True).encode()).hexdigest()[:32]
 
 
 #: For each `id`: a function that returns the object while it lives, and its number. (Another object may get the same
@@ -135,21 +146,22 @@ def number(x: Any) -> str:
     return str(known)
 
 
-def _lasting(task: Task) -> bool:
-    """Whether text describes the task completely; a user's factory (``module:name``) may change between processes."""
-    parts = (getattr(task, name) for name in _PARTS)
+def _lasting(task: Task, plan: Decided) -> bool:
+    """Whether text describes task and plan completely; a user's code (``module:name``) may change between processes."""
+    parts = [*(getattr(task, name) for name in _PARTS), *map(str, plan.as_table().values())]
     return all(x is None or (isinstance(x, str) and ":" not in x) for x in parts)
 
 
 def _read(key: str) -> Profile | None:
     try:
-        table = json.loads(_file(key).read_bytes())
-        exchanges = tuple((operation(values), float(times)) for values, times in table["exchanges"])
-        fields = {"factors": np.array(table["factors"]), "exchanges": exchanges}
+        table = text_files.parse_json(text_files.read(_file(key)))
+        fields: dict[str, Any] = {"factors": np.array(table["factors"])}
+        for name in ("exchanges", "cut_exchanges"):
+            fields[name] = tuple((operation(values), float(times)) for values, times in table[name])
         fields |= {name: tuple(map(tuple, table[name])) for name in ("actions", "hops")}
         fields["curves"] = tuple(_curve(curve) for curve in table["curves"])
         return Profile(**table | fields)
-    except (OSError, ValueError, TypeError, KeyError):
+    except (OSError, ValueError, TypeError, LookupError, AttributeError):
         return None
 
 

@@ -2,8 +2,8 @@
 
 A strategy's worker and a cut model run here as they would among ``size`` ranks, on real tensors and in real time, but
 no collective moves anything: the peers are assumed to hold what this rank holds. Gathered tensors are filled with
-copies of this rank's part, so that they are valid. Exchanges inside a model's own forward and backward (counted as
-``cut``) are priced by ``price`` and added up here, since nothing else sees them.
+copies of this rank's part, so that they are valid. Exchanges are recorded, so that their cost can be computed for any
+cluster.
 
 Guarantee: the same operators run on the same shapes as on a real rank, in the same order. The values differ from
 training: a gradient stays this rank's own, and slices that others would update do not change.
@@ -19,7 +19,7 @@ import contextlib
 import itertools
 import time
 from collections import Counter, deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 
 import torch
@@ -37,9 +37,8 @@ SENT = 64
 
 @dataclass
 class Spent:
-    """The seconds that exchanges would take, and those spent here on replacing them, which are not computing."""
+    """The seconds spent here on replacing exchanges, which are not computing."""
 
-    priced_s: float = 0.0
     here_s: float = 0.0
     #: The operations on a server's memory under the current lock, and the different sequences under all locks so far.
     visit: list[str] = field(default_factory=list)
@@ -63,7 +62,6 @@ class MirrorCommunicator(Communicator):
         *,
         transport: str,
         shares_memory: bool,
-        price: Callable[[Operation], float] = lambda _: 0.0,
         members: tuple[int, ...] | None = None,
         really: Communicator | None = None,
         messages: bool = False,
@@ -71,7 +69,6 @@ class MirrorCommunicator(Communicator):
     ) -> None:
         super().__init__(rank, size)
         self.transport, self.shares_memory = transport, shares_memory  # type: ignore[misc]
-        self.price = price
         self._messages, self._served = messages, served
         self._sent: deque[Tensor] = deque(maxlen=SENT)
         #: A communicator for broadcasts while a run is set up; None afterwards.
@@ -90,8 +87,6 @@ class MirrorCommunicator(Communicator):
         purpose, size_B = self.context.purpose, 0 if x is None else x.nbytes
         operation = Operation(name, size_B, self.size, self._members, root, None, self._holds_for_all(x), purpose)
         spent = self.spent_cut if purpose == "cut" else self.spent
-        if purpose == "cut":
-            spent.priced_s += self.price(operation)
         self.exchanges[operation] += 1
         yield
         spent.here_s += time.perf_counter() - began
@@ -201,7 +196,6 @@ class MirrorCommunicator(Communicator):
             len(ranks),
             transport=self.transport,
             shares_memory=self.shares_memory,
-            price=self.price,
             messages=self._messages,
             served=self._served,
             members=tuple(self._members[p] for p in ranks),

@@ -22,6 +22,7 @@ from pathlib import Path
 
 from manyhands import data as data_sets
 from manyhands import verbs
+from manyhands._internal.limits import MAX_WORKERS
 from manyhands.cluster import Cluster, Figure, load
 from manyhands.communication import futex
 from manyhands.errors import BadInput
@@ -50,7 +51,9 @@ _PLACES = ("plan.workers", "plan.transport", "plan.threads")
 def counts(text: str) -> tuple[int, ...]:
     """The numbers of workers in a range: ``2..1024`` is 2, 4, 8 … 1024."""
     first, dots, last = text.partition("..")
-    if not (dots and first.isdecimal() and last.isdecimal() and 1 <= int(first) <= int(last)):
+    if last.isdecimal() and float(last) > MAX_WORKERS:  # `int` rejects more than 4,300 digits
+        raise BadInput(f"simulate={text!r}: the limit is {MAX_WORKERS:,} workers. E.g. --simulate 2..1024.")
+    if not (dots and first.isdecimal() and last.isdecimal() and 1 <= float(first) <= float(last)):
         raise BadInput(
             f"simulate={text!r}: it must be FIRST..LAST, for numbers of workers that double. E.g. --simulate 2..1024."
         )
@@ -84,7 +87,6 @@ def extended(study: Study, workers: str, cluster: str = "") -> Study:
     return dataclasses.replace(study, grids=(*measured, *added.values()), cluster=cluster)
 
 
-@functools.cache
 def cluster_of(name: str) -> Cluster:
     """The cluster of that name or file; by default nodes like this machine, as calibrated or with assumed figures."""
     if name:
@@ -117,8 +119,9 @@ def rows(study: Study, measured: Iterable[Row], *, data_dir: str | os.PathLike[s
     level = logger.level
     logger.setLevel(logging.ERROR)  # notes on a plan were logged when it was measured
     try:
+        cluster = cluster_of(study.cluster)
         for cell in cells:
-            yield record(study, decide(cell, cluster_of(study.cluster)), 1, simulator.run)
+            yield record(study, decide(cell, cluster), 1, simulator.run)
     finally:
         logger.setLevel(level)
 

@@ -36,6 +36,7 @@ from manyhands.communication import transport_named
 from manyhands.communication.topology import shares
 from manyhands.communication.transports.shared.communicator import STAGING_B
 from manyhands.contract import Strategy
+from manyhands.costs.fingerprints import fingerprint_data, fingerprint_model
 from manyhands.costs.memory import copies
 from manyhands.costs.memory.liveness import Pass, passes, peak_B, tree_B
 from manyhands.costs.memory.parts import Footprint, Memory
@@ -123,7 +124,7 @@ class _Workers:
         chunk = 0 if test is None else min(chunk_of(self.rows), shares(len(test), self.replicas)[0][1])
         key = (
             *(self.rows, self.micro_batches, chunk, str(self.task.loss), plan.precision, plan.tensor, plan.pipeline),
-            *(plan.mesh["tensor"], plan.mesh["pipeline"], splits.name, splits.inputs),
+            *(plan.mesh["tensor"], plan.mesh["pipeline"], fingerprint_model(self.model), fingerprint_data(splits)),
         )
         traces = _TRACES.setdefault(self.model, {})
         if key not in traces:
@@ -299,7 +300,7 @@ def _data(task: Task, splits: Splits, plan: Decided, folder: str | None) -> Load
     order_B = 8 * len(splits.train)  # the order of samples in an epoch
     copies = 1 if transport_named(plan.transport).own_process() else plan.workers
     if isinstance(task.data, str):
-        data_set = loaded(task.data, folder)
+        data_set = loaded(task.data, folder, fingerprint_data(splits))
         return Loaded(copies * (data_set.kept_B + order_B), copies * data_set.peak_B)
     kept_B = sum(
         sum(x.nbytes for x in (*tensors(part.inputs), *tensors(part.target)))

@@ -25,6 +25,8 @@ from torch import nn
 from torch.nn import functional as F
 
 from manyhands import data as data_sets
+from manyhands import text_files
+from manyhands.cluster.this_processor import processor
 from manyhands.communication import transport_named
 from manyhands.communication.topology import Mesh
 from manyhands.communication.transports import between_processes
@@ -34,6 +36,7 @@ from manyhands.data.places import cache
 from manyhands.plan import Decided
 from manyhands.task import Task
 from manyhands.training import memory
+from manyhands.training.conclusion import versions
 from manyhands.training.loop import work
 from manyhands.training.run import Options
 from manyhands.training.workers.member import Member
@@ -102,10 +105,10 @@ def process(transport: str, workers: int) -> Process:
     return Process(**_figures(f"process {transport} {size}", transport, size, idle))
 
 
-def loaded(data: str, folder: str | None) -> Loaded:
-    """The memory of a data set that is described by text, loaded by a worker."""
+def loaded(data: str, folder: str | None, fingerprint: str) -> Loaded:
+    """The memory of a data set that is described by text, loaded by a worker; ``fingerprint`` tells what it loads."""
     where = "" if folder is None else str(Path(folder))
-    return Loaded(**_figures(f"data {data} {where}", between_processes(), 1, load, data, where))
+    return Loaded(**_figures(f"data {data} {fingerprint}", between_processes(), 1, load, data, where))
 
 
 _RESULTS: dict[tuple[Path, str], dict[str, Any]] = {}
@@ -114,11 +117,11 @@ _RESULTS: dict[tuple[Path, str], dict[str, Any]] = {}
 def _figures(name: str, transport: str, size: int, job: Callable[..., Any], *arguments: Any) -> dict[str, Any]:
     """The figures ``name`` from the cache; if they are not there, a new team measures them with ``job``."""
     path = cache("memory") / "figures.json"
-    key = f"{name} | 4, torch {torch.__version__}, python {platform.python_version()}, {platform.release()}"
+    key = f"{name} | 5, {', '.join(versions().values())}, {platform.release()}, {processor()}"
     if (path, key) not in _RESULTS:
         file_content: Any = None
         with contextlib.suppress(OSError, ValueError):
-            file_content = json.loads(path.read_text(encoding="utf-8"))
+            file_content = text_files.parse_json(text_files.read(path))
         figures: dict[str, Any] = file_content if isinstance(file_content, dict) else {}
         if not isinstance(figures.get(key), dict):
             with team(transport, size, threads=1) as crew:

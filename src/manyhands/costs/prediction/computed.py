@@ -64,6 +64,8 @@ class Computed:
     bubble: tuple[float, ...] = ()
     #: Prices of its exchanges, if they were measured with it.
     curves: tuple[Curve, ...] = ()
+    #: The part of ``cost.compute_s`` that is exchanges inside a partitioned model, see `add_cut_cost`.
+    cut_s: float = 0.0
 
 
 def computing(
@@ -81,7 +83,7 @@ def computing(
     if compute is None:
         compute = "measured" if given.on_cores else "roofline"
     if compute == "measured":
-        measured = profile(given.task, plan, given.cluster, data_dir=given.data_dir, fresh=fresh, asked=asked)
+        measured = profile(given, plan, fresh=fresh, asked=asked)
         notes = () if given.here else ("computing is measured here; the cluster's cores are assumed to be as fast",)
         return replace(as_measured(plan, measured), notes=notes)
     if cut_of(plan).divides:
@@ -124,16 +126,13 @@ def as_measured(plan: Decided, measured: Profile) -> Computed:
     )
 
 
-def reprice_cut(computed: Computed, prices: Prices) -> Computed:
-    """``computed``, with the exchanges inside a cut model priced anew by ``prices``."""
-    measured = computed.measured
-    if measured is None or not measured.cut_s:
+def add_cut_cost(computed: Computed, prices: Prices) -> Computed:
+    """Add the cost of the exchanges inside a partitioned model, on the cluster of ``prices``."""
+    if computed.measured is None:
         return computed
     prices.begin()
-    cut_s = sum(prices(op) * times for op, times in measured.exchanges if op.purpose == "cut" and op.name != "send")
-    compute_s = max(measured.compute_s - measured.cut_s + cut_s, 0.0)
-    repriced = replace(measured, compute_s=compute_s, cut_s=cut_s)
-    return replace(computed, cost=replace(computed.cost, compute_s=compute_s), measured=repriced)
+    cut_s = sum(prices(exchange) * times for exchange, times in computed.measured.cut_exchanges)
+    return replace(computed, cost=replace(computed.cost, compute_s=computed.cost.compute_s + cut_s), cut_s=cut_s)
 
 
 def _calculate(given: Given, plan: Decided, compute: Source) -> Computed:
@@ -190,7 +189,7 @@ def through_stages(plan: Decided, computed: Computed, prices: Prices) -> Compute
     sizes_B = dict(measured.hops)
     last = {actions[-1] for actions in order.rows}
     # A stage may itself be cut and exchange in its actions. That time is spread in proportion to computing.
-    stretch = measured.compute_s / (measured.compute_s - measured.cut_s)
+    stretch = 1 + computed.cut_s / measured.compute_s
     prices.begin()
 
     def cost(action: Action) -> float:
@@ -206,6 +205,7 @@ def through_stages(plan: Decided, computed: Computed, prices: Prices) -> Compute
     busy = [sum(cost(a) for a in actions) / span_s for actions in order.rows]
     # Differences between stages are already in the path, so each rank varies about its own median.
     steady = measured.factors / np.median(measured.factors, axis=0)
-    whole_path = replace(measured, compute_s=span_s, cut_s=0.0, factors=steady)
+    whole_path = replace(measured, compute_s=span_s, factors=steady)
     path_cost = replace(computed.cost, compute_s=span_s)
-    return replace(computed, cost=path_cost, measured=whole_path, bubble=tuple(1 - busy_share for busy_share in busy))
+    bubble = tuple(1 - busy_share for busy_share in busy)
+    return replace(computed, cost=path_cost, measured=whole_path, bubble=bubble, cut_s=0.0)

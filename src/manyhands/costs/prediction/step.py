@@ -33,7 +33,7 @@ from manyhands.costs.memory.fitting import fits, would_fit
 from manyhands.costs.memory.footprint import footprint
 from manyhands.costs.memory.gpu import gpu_notes, gpu_peak_B
 from manyhands.costs.memory.parts import Memory
-from manyhands.costs.prediction.computed import Computed, Source, computing, reprice_cut, through_stages
+from manyhands.costs.prediction.computed import Computed, Source, add_cut_cost, computing, through_stages
 from manyhands.costs.prediction.virtual_run import by_sizes, in_lock_step, of_the_whole_run, requested_operations
 from manyhands.errors import BadInput
 from manyhands.plan import Decided
@@ -127,8 +127,8 @@ def predicted(
         computed = computing(given, plan, compute=compute, fresh=fresh, asked=lambda: requested_operations(given, plan))
     curves = computed.curves if here else ()
     prices = Prices(cluster, plan.workers, transport, curves)
-    if curves and computed.cost.compute_s:
-        computed = reprice_cut(computed, prices)
+    if cut_of(plan).divides:
+        computed = add_cut_cost(computed, prices)
     profiled = computed.measured is not None and not computed.measured.plain
     if not profiled and plan.strategy.servers_update:  # otherwise the price of a push includes it
         itemsize = next((p.element_size() for p in given.model.parameters() if p.requires_grad), 4)

@@ -6,7 +6,6 @@ from dataclasses import replace
 
 import numpy as np
 
-from manyhands.cluster import Cluster
 from manyhands.communication import transport_named
 from manyhands.communication.counting import ASIDE, reference_B
 from manyhands.communication.transports.events import Operation
@@ -61,7 +60,7 @@ def in_lock_step(given: Given, plan: Decided, computed: Computed, prices: Prices
     measured, workers = computed.measured, plan.workers
     assert measured is not None
     prices.begin()
-    # The measured computing time already includes the exchanges of a cut model.
+    # The exchanges inside a partitioned model are in `computed.cut_s`.
     own_exchanges = [(op, times) for op, times in measured.exchanges if op.purpose != "cut" and op.purpose not in ASIDE]
     per_step_s = sum(prices(op) * times for op, times in own_exchanges)
     counted_exchanges = [(op, times) for op, times in measured.exchanges if op.purpose in ("step", "cut")]
@@ -69,7 +68,7 @@ def in_lock_step(given: Given, plan: Decided, computed: Computed, prices: Prices
     sent_B += plan.micro_batches * measured.sent_here_B
     exchanges_per_step = min(max((times for _, times in own_exchanges), default=0.0), 1.0)
     steps_per_exchange = round(1 / exchanges_per_step) if exchanges_per_step else 0
-    rank_step_s = measured.factors * (measured.compute_s + measured.rest_s) + measured.update_s
+    rank_step_s = measured.factors * (measured.compute_s + measured.rest_s) + computed.cut_s + measured.update_s
     columns = [rank_step_s[:, rank % rank_step_s.shape[1]] for rank in range(workers)]
     clock, waited, ends = np.zeros(workers), np.zeros(workers), []
     for step, step_s in enumerate(np.stack(columns, axis=1)):
@@ -80,8 +79,8 @@ def in_lock_step(given: Given, plan: Decided, computed: Computed, prices: Prices
         ends.append(float(clock[0]))
     steps = len(ends)
     clocks = Clocks(ends, clock.tolist(), waited.tolist(), sent_B=round(sent_B * steps))
-    clocks.compute_s = float((measured.compute_s - measured.cut_s) * steps)
-    clocks.update_s, clocks.communicate_s = measured.update_s * steps, (per_step_s + measured.cut_s) * steps
+    clocks.compute_s = float(measured.compute_s * steps)
+    clocks.update_s, clocks.communicate_s = measured.update_s * steps, (per_step_s + computed.cut_s) * steps
     return Outcome(clocks, steps, steps * given.task.batch_size, 0.0, "mirrored")
 
 
@@ -104,10 +103,10 @@ def of_the_whole_run(given: Given, plan: Decided, outcome: Outcome) -> Measureme
 
 
 class _RecordingPrices(Prices):
-    """Prices that record which operations they are asked for."""
+    """Prices that record which operations they are asked for. All are free, as a profile has no cluster."""
 
-    def __init__(self, cluster: Cluster, workers: int) -> None:
-        super().__init__(cluster, workers)
+    def __init__(self, workers: int) -> None:
+        super().__init__(None, workers)
         self.operations: dict[Operation, None] = {}
 
     def __call__(self, operation: Operation) -> float:
@@ -119,7 +118,7 @@ def requested_operations(given: Given, plan: Decided) -> list[Operation]:
     """The operations that a plan's strategy requests in a few steps; none if they depend on values."""
     numel = sum(p.numel() for p in given.model.parameters() if p.requires_grad)
     computed = Computed(StepCost(1e-3, 1e-4, 1.0, numel), Delays((), plan.workers, given.task.seed), "roofline")
-    prices = _RecordingPrices(given.cluster, plan.workers)
+    prices = _RecordingPrices(plan.workers)
     try:
         by_sizes(replace(given, here=True), plan, computed, prices, steps=FEW_STEPS)
     except BadInput:

@@ -147,7 +147,7 @@ class Costs(Room, Pricer):
         alike = dataclasses.replace(plain(like, side_by_side, transport), threads=threads)
         batches = [min(share * side_by_side, len(given.splits.train)) for share in shares]
         if self._compute == "measured":
-            profiles(given.task, alike, batches, given.cluster, data_dir=given.data_dir, fresh=self._fresh)
+            profiles(given, alike, batches, fresh=self._fresh)
         knots: dict[float, Knot] = {}
         for batch in batches:
             task = dataclasses.replace(given.task, batch_size=batch)
