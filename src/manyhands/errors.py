@@ -24,20 +24,42 @@ Four are defined where they are raised: `CheckpointNotWritten` in ``training.che
 `LastCheckpointNotWritten` in ``verbs.train``, `NotAlike` in ``simulation.folded``, `NoNumbers` in
 ``simulation.size_only``.
 
-A message says what was asked, what the rule is and what would work, in that order.
+A message says what was asked, what the rule is and what would work, in that order. It quotes the user's names, paths
+and exceptions, so `escape_controls` makes it, and all other output, safe for a terminal.
 """
 
 from __future__ import annotations
 
 import difflib
+import re
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
+
+#: Longest line of a message; only an oversized value that it quotes makes it longer.
+MAX_LINE_LENGTH = 1500
+#: C0 and C1 controls except tab and newline, and the overrides of the writing direction.
+_CONTROLS = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f\u202a-\u202e\u2066-\u2069]")
+
+
+def escape_controls(text: str) -> str:
+    r"""Write each control character as ``\u001b``. JSON has the same notation, so a document stays valid."""
+    return _CONTROLS.sub(lambda match: f"\\u{ord(match[0]):04x}", text)
+
+
+def shorten(text: str, max_length: int = 200) -> str:
+    """Drop the middle of a text that is longer than ``max_length``."""
+    half = max_length // 2
+    return text if len(text) <= max_length else f"{text[:half]} … {text[-half:]}"
 
 
 class ManyhandsError(Exception):
     """Base class of all exceptions above."""
 
     exit_code = 1
+
+    def __str__(self) -> str:
+        """Return the message, safe to print also where Python reports it, outside the command line."""
+        return "\n".join(escape_controls(shorten(line, MAX_LINE_LENGTH)) for line in super().__str__().split("\n"))
 
     def details(self) -> dict[str, object]:
         """Return the attributes that can be sent to another process with the message."""

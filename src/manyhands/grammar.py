@@ -4,8 +4,8 @@ A value is a Python literal, ``inf``, ``nan`` or another ``name(…)``; position
 takes them. Text is parsed with `ast` and never evaluated. `parse_call` reads the output of `format_call` back to an
 equal `Call`.
 
-This module imports nothing of the package but `errors`, because descriptions at every level (strategies, compressors,
-models, meshes) print themselves with it.
+This module imports nothing of the package but `errors` and the limits, because descriptions at every level (strategies,
+compressors, models, meshes) print themselves with it.
 """
 
 from __future__ import annotations
@@ -13,15 +13,18 @@ from __future__ import annotations
 import ast
 import dataclasses
 import threading
+from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import Any
 
-from manyhands.errors import BadInput
+from manyhands._internal.limits import MAX_DEPTH, MAX_DIGITS, MAX_TEXT_LENGTH
+from manyhands.errors import BadInput, shorten
 
 #: Lock for parsing Python's grammar. CPython 3.11.4 to 3.11.7 and 3.12.0 to 3.12.1 count the depth of a syntax tree in
 #: one place for all threads, and raise SystemError when two threads build trees at once (gh-106905).
 PARSING = threading.RLock()
+_TOO_DEEP = f"it is nested more than {MAX_DEPTH} levels deep, which is the limit"
 
 
 @dataclass(frozen=True)
@@ -38,21 +41,43 @@ class Call:
 
 def parse_call(text: str, *, kind: str = "value") -> Call:
     """Parse ``text``; raises `BadInput` with the rule if it does not fit the grammar."""
+    check_length(text, kind=kind)
     module, colon, rest = text.strip().partition(":")
     source, prefix = (rest, module + ":") if colon and "(" not in module else (text.strip(), "")
     try:
         with PARSING:
             node = ast.parse(source, mode="eval").body
+            _check_tree(node)
             call = _value(node)
-    except (SyntaxError, ValueError) as e:
+    except (SyntaxError, ValueError, TypeError, RecursionError, MemoryError) as e:
         reason = e.msg if isinstance(e, SyntaxError) else str(e)
+        if isinstance(e, RecursionError | MemoryError):  # Python's parser reports its own limits so
+            reason = _TOO_DEEP
         raise BadInput(
-            f"{kind} {text!r} cannot be read ({reason}). The form is name or name(key=value, …); a value is a number, "
-            "a string, True/False/None, a list or another name(…)."
+            f"{kind} {shorten(text)!r} cannot be read ({reason}). The form is name or name(key=value, …); a value "
+            "is a number, a string, True/False/None, a list or another name(…)."
         ) from None
     if not isinstance(call, Call):
-        raise BadInput(f"{kind} {text!r} is a bare value; the form is name or name(key=value, …).")
+        raise BadInput(f"{kind} {shorten(text)!r} is a bare value; the form is name or name(key=value, …).")
     return dataclasses.replace(call, name=prefix + call.name) if prefix else call
+
+
+def check_length(text: str, *, kind: str) -> None:
+    """Raise `BadInput` if a description is longer than `MAX_TEXT_LENGTH`."""
+    if len(text) > MAX_TEXT_LENGTH:
+        raise BadInput(
+            f"{kind} {shorten(text, 60)!r} has {len(text):,} characters; the limit is {MAX_TEXT_LENGTH:,}. Put long "
+            "values into a function of your own, and name it as my_pkg.module:name."
+        )
+
+
+def _check_tree(node: ast.AST, depth: int = 0) -> None:
+    if depth > MAX_DEPTH:
+        raise ValueError(_TOO_DEEP)
+    if isinstance(node, ast.Constant) and isinstance(node.value, int) and node.value >= 10**MAX_DIGITS:
+        raise ValueError(f"it has an integer of more than {MAX_DIGITS} digits, which is the limit")
+    for child in ast.iter_child_nodes(node):
+        _check_tree(child, depth + isinstance(child, ast.expr))
 
 
 def parts(text: str) -> Iterator[str]:
@@ -71,8 +96,7 @@ def _value(node: ast.expr) -> Any:
     if isinstance(node, ast.Call):
         if any(k.arg is None for k in node.keywords) or any(isinstance(a, ast.Starred) for a in node.args):
             raise ValueError("* and ** are not allowed")
-        names = [k.arg for k in node.keywords]
-        if repeated := [n for n in names if names.count(n) > 1]:
+        if repeated := [name for name, count in Counter(k.arg for k in node.keywords).items() if count > 1]:
             raise ValueError(f"{repeated[0]} is given twice")
         return Call(
             _dotted(node.func),

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import math
+import sys
 from typing import Any, TypeGuard
 
+from manyhands._internal import limits
 from manyhands.errors import BadInput
 
 #: The label that torch's losses ignore by default; it is not a class.
@@ -18,11 +20,28 @@ def is_whole(value: object, at_least: int) -> bool:
 
 def is_positive(value: object) -> TypeGuard[float]:
     """Whether ``value`` is a finite number above 0."""
-    return isinstance(value, int | float) and not isinstance(value, bool) and 0 < value < math.inf
+    return isinstance(value, int | float) and not isinstance(value, bool) and 0 < value <= sys.float_info.max
 
 
-def whole(what: str, value: Any, *, at_least: int = 1) -> int:
-    """Return ``value`` if it is a whole number from ``at_least``; else raise `BadInput`, which calls it ``what``."""
+def whole(what: str, value: Any, *, at_least: int = 1, at_most: int | None = limits.MAX_INTEGER) -> int:
+    """Return ``value`` if it is an integer within the bounds; else raise `BadInput`, which calls it ``what``."""
     if not is_whole(value, at_least):
         raise BadInput(f"{what}={value!r}: it must be a whole number of at least {at_least}.")
+    if at_most is not None and value > at_most:
+        raise BadInput(f"{what}={format_integer(value)}: the limit is {at_most:,}.")
     return int(value)
+
+
+def format_integer(value: int) -> str:
+    """Format an integer of any size; Python rejects printing more than 4,300 digits."""
+    return str(value) if value < 10**30 else f"about 10**{round(math.log10(value))}"
+
+
+def check_memory(what: str, size_B: int, cure: str, *, memory_B: int | None = None) -> None:
+    """Raise `BadInput` if ``what`` takes too much of this process's memory, or of ``memory_B`` if that is lower."""
+    memory_B = min(limits.read_process_memory_B(), memory_B or limits.MAX_INTEGER)
+    if size_B > limits.MAX_MEMORY_FRACTION * memory_B:
+        raise BadInput(
+            f"{what} do not fit into memory: they take {min(size_B, 10**300) / 1e9:.3g} GB or more, and the limit "
+            f"is {limits.MAX_MEMORY_FRACTION:.0%} of the {memory_B / 1e9:.3g} GB available here. {cure}"
+        )

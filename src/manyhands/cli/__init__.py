@@ -216,7 +216,7 @@ def study(args: argparse.Namespace) -> Answer:
     console = None if "no_progress" in args else Console(stderr=True)
     run = {"predict": "no_predict" not in args, **_given(args, "out", "again", "trace")}
     result = running.run(args.name, console=console, spent_s=time.monotonic() - began, **settings, **run)
-    return Answer(result.as_dict(), result.lines, result.exit_code)
+    return Answer(result.as_dict(), result.lines, result.exit_code, styled=True)
 
 
 def _dry_run(args: argparse.Namespace, settings: Mapping[str, Any]) -> Answer:
@@ -239,7 +239,7 @@ def report(args: argparse.Namespace) -> Answer:
         from manyhands.studies import export
 
         export.export(result.rows, path)
-    return Answer(result.as_dict(), result.lines)
+    return Answer(result.as_dict(), result.lines, styled=True)
 
 
 def list_(args: argparse.Namespace) -> Answer:

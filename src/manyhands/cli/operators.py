@@ -12,6 +12,7 @@ import torch
 from torch import nn
 
 from manyhands import models
+from manyhands._internal.limits import MAX_THREADS
 from manyhands.communication.transports.single import SingleCommunicator
 from manyhands.contract import rows_of
 from manyhands.data import Splits
@@ -26,7 +27,7 @@ from manyhands.task import Task
 from manyhands.training import memory
 from manyhands.training.checkpoints import checkpoint
 from manyhands.training.evaluation import evaluate
-from manyhands.verbs.building import built, the_users
+from manyhands.verbs.building import build_within_limits, built, the_users
 
 #: The batch that is measured, and the largest that is tried for a deadline.
 BATCH_SIZE, LARGEST_BATCH = 32, 256
@@ -36,7 +37,7 @@ def measure(args: argparse.Namespace, progress: Callable[[str], None] | None) ->
     """Choose the algorithms; with a deadline, also precision and batch size."""
     given = vars(args)
     batch_size = whole("--batch-size", given.get("batch_size", LARGEST_BATCH if "deadline" in args else BATCH_SIZE))
-    threads = whole("--threads", given.get("threads", 1))
+    threads = whole("--threads", given.get("threads", 1), at_most=MAX_THREADS)
     settings: dict[str, Any] = {"workspace": limit_of(given.get("workspace")), "fresh": "fresh" in args}
     _check(args)
     memory.tune()  # as in a worker
@@ -66,7 +67,7 @@ def _build(args: argparse.Namespace, batch_size: int) -> tuple[nn.Module, Any, S
     inputs: Any
     if "shape" in args:
         shape = tuple(whole("--shape", size) for size in args.shape)
-        model, splits = models.build(args.model, inputs=shape), None
+        model, splits = build_within_limits(args.model, inputs=shape), None
         inputs, source = torch.randn(batch_size, *shape), f"of shape {shape}"
         settle(model, lambda: (inputs[:1], None), name=args.model)
     else:

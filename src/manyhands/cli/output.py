@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from manyhands.errors import FactoryFailed, InvalidPlan, ManyhandsError, UnknownName, WorkerFailed
+from manyhands.errors import FactoryFailed, InvalidPlan, ManyhandsError, UnknownName, WorkerFailed, escape_controls
 from manyhands.training import environment
 
 
@@ -26,6 +26,8 @@ class Answer:
     document: Mapping[str, Any] | None
     lines: Callable[[], Sequence[str]] = tuple
     status: int = 0
+    #: The lines have colours of their own, and their text is already escaped.
+    styled: bool = False
 
 
 def print_answer(answer: Answer, *, as_json: bool) -> None:
@@ -35,7 +37,7 @@ def print_answer(answer: Answer, *, as_json: bool) -> None:
     if answer.document is None:
         return
     text = json_text(answer.document, indent=2) if as_json else "\n".join(answer.lines())
-    sys.stdout.write(text + "\n")
+    sys.stdout.write((text if answer.styled and not as_json else escape_controls(text)) + "\n")
     sys.stdout.flush()
 
 
@@ -55,7 +57,7 @@ def print_how_to_continue(args: argparse.Namespace | None) -> None:
 def to_stderr(text: str) -> None:
     """Write a line to standard error, if that is open."""
     with contextlib.suppress(OSError):
-        sys.stderr.write(text + "\n")
+        sys.stderr.write(escape_controls(text) + "\n")
         sys.stderr.flush()
 
 

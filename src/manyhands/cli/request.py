@@ -18,7 +18,6 @@ from __future__ import annotations
 import argparse
 import dataclasses
 import os
-import tomllib
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -71,7 +70,9 @@ def requested(args: argparse.Namespace) -> tuple[Task, Plan, dict[str, Any]]:
                 f"--batch-per-worker {per_worker}: it must be a whole number from 1, e.g. --batch-per-worker 50."
             )
         # A simulated plan need not fit this machine, so that it is not resolved.
-        workers = split.workers if args.command == "simulate" else verbs.resolved(request, split).plan.workers
+        workers = split.workers
+        if args.command != "simulate":
+            workers = verbs.resolved(request, split, starts=False).plan.workers
         if workers is None or workers < 1:
             raise BadInput(
                 "--batch-per-worker without --workers: a simulation needs the number of workers, e.g. --workers 64."
@@ -106,11 +107,13 @@ def _read(file: Path) -> tuple[dict[str, Any], dict[str, Any], dict[str, Any], d
     from manyhands.training.checkpoints import formats
 
     try:
-        tables = tomllib.loads(text_files.read(file))
-    except tomllib.TOMLDecodeError as e:
-        raise BadInput(f"{file} is not TOML: {e}.") from None
+        text = text_files.read(file)
     except (OSError, ValueError) as e:
         raise BadInput(f"--config {file} cannot be read: {getattr(e, 'strerror', None) or e}.") from None
+    try:
+        tables = text_files.parse_toml(text)
+    except ValueError as e:
+        raise BadInput(f"{file} is not TOML: {e}.") from None
     tables, defaults = formats.migrate(tables, file)
     for name in tables:
         if name not in ("task", "plan", "asked", "run", "machine"):

@@ -3,18 +3,23 @@
 import argparse
 import math
 
+from manyhands._internal.limits import MAX_INTEGER
+
 
 def when(text: str) -> str | int:
     """A number of steps, or a word."""
-    return int(text) if text.isdecimal() else text
+    return integer(text) if text.isdecimal() else text
 
 
 def integer(text: str) -> int:
     """A whole number."""
     try:
-        return int(text)
+        value = int(text)
     except ValueError:
         raise argparse.ArgumentTypeError(f"{text!r} is not a whole number") from None
+    if abs(value) > MAX_INTEGER:
+        raise argparse.ArgumentTypeError(f"{text} is beyond {MAX_INTEGER:,}, the limit of any integer")
+    return value
 
 
 def integers(text: str) -> list[int]:

@@ -23,7 +23,6 @@ from __future__ import annotations
 import dataclasses
 import functools
 import os
-import tomllib
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
@@ -72,8 +71,8 @@ def read(path: str | os.PathLike[str]) -> Cluster:
 def parse(text: str, *, name: str = "(text)") -> Cluster:
     """The cluster that ``text`` describes; ``name`` is its name in error messages."""
     try:
-        table = tomllib.loads(text)
-    except tomllib.TOMLDecodeError as e:
+        table = text_files.parse_toml(text)
+    except ValueError as e:
         raise BadInput(f"cluster file {name}: it is not valid TOML: {e}.") from None
     return _cluster(table, Location(name, text))
 

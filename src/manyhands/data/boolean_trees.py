@@ -14,7 +14,7 @@ import torch
 
 from manyhands.data.dataset import Arrays, Splits
 from manyhands.errors import BadInput
-from manyhands.number_checks import whole
+from manyhands.number_checks import check_memory, whole
 
 OPERATORS = (
     lambda a, b: a and b,
@@ -32,15 +32,17 @@ def boolean_trees(*, samples: int = 10_000, test: int = 1000, leaves: int = 8, s
     Places are in ascending order. The same arguments give the same trees, drawn by NumPy's PCG64 from ``seed``.
     """
     whole("data boolean_trees: leaves", leaves, at_least=2)
-    whole("data boolean_trees: seed", seed, at_least=0)
+    whole("data boolean_trees: seed", seed, at_least=0, at_most=None)
     if leaves > _MAX_LEAVES:
         raise BadInput(
             f"data boolean_trees: leaves={leaves}; positions in such a deep tree do not fit into 64 bits. Use at "
             "most 62."
         )
+    count = whole("data boolean_trees: samples", samples) + whole("data boolean_trees: test", test)
+    check_memory(f"data boolean_trees: {count:,} expressions", count * 32 * leaves, "Take fewer.")
     generator = np.random.default_rng(seed)
-    train = _draw(whole("data boolean_trees: samples", samples), leaves, generator)
-    held_out = _draw(whole("data boolean_trees: test", test), leaves, generator)
+    train = _draw(samples, leaves, generator)
+    held_out = _draw(test, leaves, generator)
     return Splits(
         train,
         held_out,

@@ -16,7 +16,7 @@ import torch
 
 from manyhands.catalogue import Reference
 from manyhands.data.dataset import Arrays, Splits
-from manyhands.number_checks import whole
+from manyhands.number_checks import check_memory, whole
 
 OPERATORS = 4
 
@@ -27,10 +27,14 @@ def list_reduction(*, samples: int = 10_000, test: int = 1000, longest: int = 10
     The same arguments give the same lists, drawn by NumPy's PCG64 from ``seed``.
     """
     whole("data list_reduction: longest", longest, at_least=2)
-    whole("data list_reduction: seed", seed, at_least=0)
+    whole("data list_reduction: seed", seed, at_least=0, at_most=None)
+    count = whole("data list_reduction: samples", samples) + whole("data list_reduction: test", test)
+    check_memory(
+        f"data list_reduction: {count:,} lists of {longest:,} tokens", count * 8 * (longest + 2), "Take fewer."
+    )
     generator = np.random.default_rng(seed)
-    train = _draw(whole("data list_reduction: samples", samples), longest, generator)
-    held_out = _draw(whole("data list_reduction: test", test), longest, generator)
+    train = _draw(samples, longest, generator)
+    held_out = _draw(test, longest, generator)
     return Splits(
         train,
         held_out,

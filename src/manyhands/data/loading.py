@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import dataclasses
 import logging
+import os
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
@@ -80,6 +81,7 @@ def load(spec: DataSpec, *, folder: Path | None = None) -> Splits:
 def _resolve(spec: DataSpec, folder: Path | None) -> tuple[Any, str]:
     """The result of the factory, or ``spec`` itself if it is data; and its name."""
     if isinstance(spec, str):
+        _reject_path(spec)
         parsed = parse_call(spec, kind="data")
         factory, options = _factory(parsed.name), dict(parsed.kwargs)
         if not callable(factory) or _is_dataset(factory):
@@ -91,6 +93,16 @@ def _resolve(spec: DataSpec, folder: Path | None) -> tuple[Any, str]:
         name = getattr(spec, "__qualname__", type(spec).__name__)
         return call("data", name, spec, offered={"folder": folder}), name
     return spec, "given"
+
+
+def _reject_path(spec: str) -> None:
+    """Raise `BadInput` if ``spec`` is a path, which the grammar would report as a syntax error or an unknown name."""
+    if "(" in spec or ":" in spec or spec in (*datasets, "auto") or not (os.sep in spec or os.path.exists(spec)):
+        return
+    raise BadInput(
+        f"data {spec} is a path, and data is named by a function that reads it: write one that returns (x, y) or a "
+        "data set, and give it as my_pkg.module:factory. The folder of a built-in data set goes into --data-dir."
+    )
 
 
 def opened_anew(spec: DataSpec) -> DataSpec:

@@ -17,8 +17,7 @@ import torch
 from manyhands.catalogue import Reference
 from manyhands.data.dataset import Splits
 from manyhands.data.text import split
-from manyhands.errors import BadInput
-from manyhands.number_checks import whole
+from manyhands.number_checks import check_memory, whole
 
 #: For 16 characters h is then 1.64 nats, as for 5 equally likely ones; without any knowledge it is 2.77.
 _SHARPNESS = 2.0
@@ -34,16 +33,13 @@ def markov(
     """
     whole("data markov: characters", characters, at_least=20)
     whole("data markov: classes", classes, at_least=2)
-    whole("data markov: seed", seed, at_least=0)
+    whole("data markov: seed", seed, at_least=0, at_most=None)
+    size_B = 56 * (characters + classes**3)  # `_draw` holds both as arrays and as lists
+    check_memory(f"data markov: {characters:,} characters out of {classes:,}", size_B, "Take fewer.")
     generator = np.random.default_rng(seed)
-    try:
-        table = np.exp(_SHARPNESS * generator.standard_normal((classes, classes, classes)))
-        table /= table.sum(axis=2, keepdims=True)
-        text = _draw(table, generator.random(characters))
-    except MemoryError:
-        raise BadInput(
-            f"data markov: {characters:,} characters out of {classes:,} do not fit into memory. Take fewer."
-        ) from None
+    table = np.exp(_SHARPNESS * generator.standard_normal((classes, classes, classes)))
+    table /= table.sum(axis=2, keepdims=True)
+    text = _draw(table, generator.random(characters))
     train, test = split("markov", torch.from_numpy(text), length=length, limit=limit)
     least = -(table * np.log(table)).sum(axis=2)[text[:-2], text[1:-1]].mean()
     return Splits(

@@ -16,7 +16,7 @@ from manyhands.catalogue import Reference
 from manyhands.data.dataset import Arrays, Splits
 from manyhands.data.sparsity import delta
 from manyhands.errors import BadInput
-from manyhands.number_checks import whole
+from manyhands.number_checks import check_memory, whole
 
 _HOGWILD = Reference(
     "F. Niu, B. Recht, C. Ré, S. J. Wright",
@@ -50,11 +50,14 @@ def sparse_logistic(
     what = "data sparse_logistic"
     whole(f"{what}: samples", samples)
     whole(f"{what}: features", features)
-    whole(f"{what}: seed", seed, at_least=0)
+    whole(f"{what}: seed", seed, at_least=0, at_most=None)
     test = whole(f"{what}: test", max(1, samples // 4) if test is None else test)
     if whole(f"{what}: support", support) > features:
         raise BadInput(f"{what}: support={support}; it must be at most features={features}.")
     _fraction(f"{what}: noise", noise)
+    size_B = (samples + test) * (12 * support + 8) + 12 * features
+    described = f"{what}: {samples:,} + {test:,} samples of support {support} in {features:,} features"
+    check_memory(described, size_B, "Take fewer.")
     generator = np.random.default_rng(seed)
     weight = generator.standard_normal(features, dtype=np.float32)
 
@@ -66,12 +69,7 @@ def sparse_logistic(
         target[by_lot] = generator.random(int(by_lot.sum())) < 0.5
         return Arrays((torch.from_numpy(indices), torch.from_numpy(values)), torch.from_numpy(target.astype(np.int64)))
 
-    try:
-        train, held_out = draw(samples), draw(test)
-    except MemoryError:
-        raise BadInput(
-            f"{what}: {samples:,} + {test:,} samples of support {support} do not fit into memory. Take fewer."
-        ) from None
+    train, held_out = draw(samples), draw(test)
     dealt = f"Ω = {support}, Δ = {delta(train.inputs[0]):.2g}"
     return Splits(
         train,
@@ -105,7 +103,7 @@ def ratings(
     whole(f"{what}: users", users)
     whole(f"{what}: items", items)
     whole(f"{what}: rank", rank)
-    whole(f"{what}: seed", seed, at_least=0)
+    whole(f"{what}: seed", seed, at_least=0, at_most=None)
     _fraction(f"{what}: density", density)
     if type(noise) not in (int, float) or not 0 <= noise < float("inf"):
         raise BadInput(f"{what}: noise={noise!r}; it must be a finite number that is not negative.")
@@ -117,14 +115,13 @@ def ratings(
             f"{what}: {samples:,} entries to train and {test:,} to test are more than the matrix has: {entries:,}. Use "
             "a smaller density= or test=."
         )
+    size_B = (samples + test) * (8 * rank + 20) + 4 * rank * (users + items)
+    check_memory(f"{what}: {users:,} × {items:,} entries of rank {rank}", size_B, "Take fewer.")
     generator = np.random.default_rng(seed)
     size = np.float32(rank**-0.25)
     left = size * generator.standard_normal((users, rank), dtype=np.float32)
     right = size * generator.standard_normal((items, rank), dtype=np.float32)
-    try:
-        user, item = np.divmod(generator.choice(entries, samples + test, replace=False), items)
-    except MemoryError:
-        raise BadInput(f"{what}: {users:,} × {items:,} entries do not fit into memory. Take fewer.") from None
+    user, item = np.divmod(generator.choice(entries, samples + test, replace=False), items)
     target = (left[user] * right[item]).sum(axis=1)
     target += np.float32(noise) * generator.standard_normal(len(target), dtype=np.float32)
     rows, target = torch.from_numpy(np.stack([user, users + item], axis=1)), torch.from_numpy(target)

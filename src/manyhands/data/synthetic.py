@@ -17,7 +17,7 @@ import torch
 
 from manyhands.data.dataset import Arrays, Splits
 from manyhands.errors import BadInput
-from manyhands.number_checks import whole
+from manyhands.number_checks import check_memory, whole
 
 _LENGTH = 4.0  # of a centre; at noise 1 two centres are 5.7 standard deviations apart, an error of 0.2 % for each pair
 
@@ -40,12 +40,15 @@ def synthetic(
         raise BadInput(f"data synthetic: inputs={inputs!r} is not the shape of a sample; e.g. inputs=(1, 8, 8).")
     whole("data synthetic: samples", samples)
     whole("data synthetic: classes", classes)
-    whole("data synthetic: seed", seed, at_least=0)
+    whole("data synthetic: seed", seed, at_least=0, at_most=None)
     for i, n in enumerate(inputs):
         whole(f"data synthetic: inputs[{i}]", n)
     test = whole("data synthetic: test", max(1, samples // 4) if test is None else test)
     if type(noise) not in (int, float) or not 0 <= noise < float("inf"):
         raise BadInput(f"data synthetic: noise={noise!r}; it must be a finite number that is not negative.")
+    shape = "×".join(map(str, inputs))
+    size_B = (samples + test) * (4 * prod(inputs) + 8)
+    check_memory(f"data synthetic: {samples:,} + {test:,} samples of {shape}", size_B, "Take fewer or smaller.")
     generator = np.random.default_rng(seed)
     occurring = min(classes, max(samples, test))  # centres of classes that do not occur could take most of the memory
     centres = generator.standard_normal((occurring, prod(inputs)), dtype=np.float32)
@@ -58,13 +61,7 @@ def synthetic(
         x += centres[labels]
         return Arrays(torch.from_numpy(x).view(n, *inputs), torch.from_numpy(labels))
 
-    shape = "×".join(map(str, inputs))
-    try:
-        train, held_out = draw(samples), draw(test)
-    except MemoryError:
-        raise BadInput(
-            f"data synthetic: {samples:,} + {test:,} samples of {shape} do not fit into memory. Take fewer or smaller."
-        ) from None
+    train, held_out = draw(samples), draw(test)
     return Splits(
         train,
         held_out,

@@ -6,6 +6,7 @@ import dataclasses
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 
+from manyhands._internal import limits
 from manyhands.communication import transport_named, transports
 from manyhands.communication.topology import Mesh
 from manyhands.consistency import strategies
@@ -13,9 +14,11 @@ from manyhands.consistency.compressed import Compressing
 from manyhands.consistency.guarded import can_guard
 from manyhands.contract import Setting, Strategy
 from manyhands.errors import BadInput, InvalidPlan, Problem, UnknownName
-from manyhands.number_checks import is_positive, is_whole
+from manyhands.grammar import parse_call
+from manyhands.number_checks import format_integer, is_positive, is_whole
+from manyhands.partition.pipeline.pipelining import MICRO_BATCHES
 from manyhands.plan.cuts import check_cuts, cut_of, sharded
-from manyhands.plan.description import Decided, Plan
+from manyhands.plan.description import Decided, Plan, strategy_from
 from manyhands.plan.engines import AUTO, check_name, engine_for
 from manyhands.plan.facts import ALLOCATORS, BUFFER_POLICIES, DEVICES, PRECISIONS, Facts, Problems
 from manyhands.plan.placing import device_for, mesh_for, transport_for, workers_for
@@ -36,6 +39,7 @@ def resolve(plan: Plan, facts: Facts) -> Resolved:
 
     ``engine=auto`` stays if there is a choice, because the choice depends on the model.
     """
+    _check_limits(plan, facts)
     problems = Problems()
     notes: list[str] = []
     workers = workers_for(plan, facts, problems)
@@ -88,6 +92,37 @@ def resolve(plan: Plan, facts: Facts) -> Resolved:
         "engine": engine,
     }
     return Resolved(Decided(**vars(plan) | choices), setting, tuple(notes))
+
+
+def _check_limits(plan: Plan, facts: Facts) -> None:
+    """Reject numbers beyond the limits at once: the other checks take time and memory that grow with them."""
+    mesh = plan.mesh if isinstance(plan.mesh, Mesh) else Mesh()
+    workers = plan.workers if isinstance(plan.workers, int) else mesh.size
+    problems = Problems()
+    for name, value, limit in (
+        ("workers", plan.workers, limits.MAX_WORKERS),
+        ("mesh size", mesh.size, limits.MAX_WORKERS),
+        ("mesh axes", len(mesh.axes), limits.MAX_DEPTH),
+        ("servers", strategy_from(plan.strategy).server_ranks(in_memory=False), max(limits.MAX_SERVERS, workers)),
+        ("threads", plan.threads, limits.MAX_THREADS),
+        ("fetchers", plan.fetchers, limits.MAX_THREADS),
+        ("micro_batches", plan.micro_batches, limits.MAX_MICRO_BATCHES),
+        ("pipeline stages × micro_batches", _count_passes(plan, mesh["pipeline"]), limits.MAX_PIPELINE_PASSES),
+        ("batch_size", facts.batch_size, limits.MAX_BATCH_SIZE),
+    ):
+        if isinstance(value, int) and value > limit:
+            problems.add(f"{name}={format_integer(value)}", f"the limit is {limit:,}.", "Use a smaller number.")
+    if problems:
+        raise InvalidPlan(problems)
+
+
+def _count_passes(plan: Plan, ranks: int) -> int:
+    """Return the forward passes of a pipeline's schedule without building it; 0 if there is no pipeline."""
+    if ranks == 1:
+        return 0
+    chunks = parse_call(plan.pipeline, kind="pipeline").kwargs.get("chunks") if plan.pipeline else None
+    stages = ranks * chunks if isinstance(chunks, int) else ranks
+    return stages * (plan.micro_batches if isinstance(plan.micro_batches, int) else MICRO_BATCHES * ranks)
 
 
 def _plan_notes(facts: Facts, workers: int, threads: int, replicas: int, *, equally: bool) -> Iterator[str]:

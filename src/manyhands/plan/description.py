@@ -17,6 +17,7 @@ from manyhands.communication.topology import Mesh, parse_mesh
 from manyhands.consistency import strategies
 from manyhands.contract import Strategy
 from manyhands.errors import BadInput
+from manyhands.grammar import check_length
 from manyhands.partition import cut_strategies
 
 
@@ -88,6 +89,11 @@ class Plan:
     shares: str | list[float] | tuple[float, ...] = "equal"
 
     def __post_init__(self) -> None:
+        for name, value in vars(self).items():
+            if isinstance(value, str):
+                check_length(value, kind=name)
+            elif name in ("tensor", "pipeline") and value is not None:
+                raise BadInput(f"{name}={value!r}: it must be text. Quote it, or leave it out.")
         object.__setattr__(self, "strategy", strategy_from(self.strategy))
         if self.compress is not None and self.compress != "auto":
             object.__setattr__(self, "compress", str(compressor_from(self.compress)))

@@ -34,6 +34,7 @@ class Facts:
     nodes: int | None = None  # of the simulated cluster; None: real workers
     host_ranks: int | None = None  # the launcher's ranks on this host; None: unknown
     host_cores: int | None = None  # of those ranks together; more than `cores` if each is bound to a part
+    starts: bool = True  # False: the plan is only outlined or predicted, so its mesh need not fit this machine
 
     def cores_per_worker(self, workers: int) -> int:
         """One worker's share of the cores of its host, if there are ``workers`` on all hosts."""

@@ -6,6 +6,7 @@ import difflib
 import itertools
 from collections.abc import Iterator
 
+from manyhands._internal.limits import MAX_WORKERS_IN_PROCESS
 from manyhands.communication import transport_named, transports
 from manyhands.communication.topology import Mesh
 from manyhands.communication.transport import Transport
@@ -35,10 +36,13 @@ def _launcher_transports(launcher: str | None) -> dict[str, type[Transport]]:
     return {name: kind for name, kind in kinds.items() if launcher in kind.launchers}
 
 
-def _check_room(plan: Plan, workers: int, facts: Facts, problems: Problems) -> None:
+def check_room(plan: Plan, workers: int, facts: Facts, problems: Problems) -> None:
     """Refuse more processes than fit into memory; model and data need more on top."""
     requested = transport_asked(plan)
     in_caller = requested is not None and not requested.own_process()
+    if in_caller and facts.nodes is None and workers > MAX_WORKERS_IN_PROCESS:
+        rule = f"at most {MAX_WORKERS_IN_PROCESS:,} workers run in one process."
+        problems.add(f"workers={workers} with transport={plan.transport}", rule, f"E.g. workers={facts.cores}.")
     if facts.memory_B is None or in_caller or workers * WORKER_B <= facts.memory_B:
         return
     problems.add(
@@ -57,9 +61,11 @@ def workers_for(plan: Plan, facts: Facts, problems: Problems) -> int:
     if facts.launched is not None:
         return _launched_workers(plan, facts.launched, str(facts.launcher), problems)
     if plan.workers is not None:
-        _check_room(plan, plan.workers, facts, problems)
+        check_room(plan, plan.workers, facts, problems)
         return plan.workers
     if isinstance(plan.mesh, Mesh):
+        if facts.starts:
+            check_room(plan, plan.mesh.size, facts, problems)
         return plan.mesh.size
     requested = transport_asked(plan)
     if requested is not None and requested.alone():

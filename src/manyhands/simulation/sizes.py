@@ -21,6 +21,7 @@ from typing import Any, NamedTuple
 import numpy as np
 import torch
 
+from manyhands._internal.limits import MAX_WORKERS_ONE_BY_ONE
 from manyhands.communication.communicator import Communicator
 from manyhands.communication.topology import shares
 from manyhands.contract import Batch, Strategy
@@ -106,12 +107,23 @@ def few_steps(strategy: Strategy, workers: int, piece: Sizes, steps: int, cost: 
 
 def run(sized: Sized, prices: Callable[[], Prices], spans: Spans | None = None) -> Outcome:
     """Simulates a run: with one rank for all if possible, otherwise rank by rank."""
+    if spans is not None:
+        _check_one_by_one(sized)
     with refusing_numbers(sized.strategy):
         with contextlib.suppress(NotAlike):
             return _folded(sized, prices(), spans)
+        _check_one_by_one(sized)
         if spans is not None:
             spans.clear()
         return _by_rank(sized, prices(), spans)
+
+
+def _check_one_by_one(sized: Sized) -> None:
+    if sized.workers > MAX_WORKERS_ONE_BY_ONE:
+        raise BadInput(
+            f"{sized.strategy} with {sized.workers:,} workers, simulated or traced one by one: the limit is "
+            f"{MAX_WORKERS_ONE_BY_ONE:,}. Use fewer, or simulate --sizes without --exact and --trace."
+        )
 
 
 @contextlib.contextmanager

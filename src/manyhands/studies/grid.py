@@ -47,12 +47,14 @@ import functools
 import hashlib
 import itertools
 import json
+import math
 import re
-import tomllib
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Literal, get_args
 
+from manyhands import text_files
+from manyhands._internal.limits import MAX_CELLS, MAX_REPEATS
 from manyhands.communication.topology import Mesh
 from manyhands.errors import BadInput, UnknownName
 from manyhands.number_checks import is_positive, is_whole
@@ -212,6 +214,12 @@ class Study:
                     raise BadInput(
                         f"{factor} = [] in [grid]: a factor needs at least one value. Give one, or leave {factor} out."
                     )
+        count = sum(math.prod(map(len, grid.factors.values())) for grid in self.grids)
+        if count > MAX_CELLS:
+            raise BadInput(
+                f"study {self.name} has {count:,} cells, one for each combination of a grid's lists; the limit is "
+                f"{MAX_CELLS:,}. Shorten the lists, or vary the factors in separate [[grid]] tables."
+            )
 
     def cells(self) -> list[Cell]:
         """Every cell once, in the order of the file."""
@@ -249,6 +257,8 @@ class Study:
 def _check_repeats(where: str, repeats: object) -> None:
     if not is_whole(repeats, 1):
         raise BadInput(f"repeats={repeats!r} in {where}: it must be a whole number from 1. E.g. repeats = 3.")
+    if is_whole(repeats, MAX_REPEATS + 1):
+        raise BadInput(f"repeats={repeats} in {where}: the limit is {MAX_REPEATS:,}. E.g. repeats = 3.")
 
 
 def _check_seconds(key: str, seconds: float | None) -> None:
@@ -316,8 +326,8 @@ def _check(where: str, table: Mapping[str, Any], known: Iterable[str], values: I
 def parse(text: str, *, name: str = "study", where: str = "the study") -> Study:
     """Read a study from TOML; ``name`` is used if the text has none."""
     try:
-        table = tomllib.loads(text)
-    except tomllib.TOMLDecodeError as e:
+        table = text_files.parse_toml(text)
+    except ValueError as e:
         raise BadInput(f"{where} is not TOML: {e}.") from None
     for key in table:
         if key not in ("study", "task", "plan", "grid"):

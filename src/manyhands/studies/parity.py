@@ -31,16 +31,19 @@ from manyhands.communication.transports import transports as known_transports
 from manyhands.consistency import strategies as known_strategies
 from manyhands.consistency.parameter_server.server import serving
 from manyhands.contract import Batch, Setting, Strategy
-from manyhands.errors import BadInput, ManyhandsError
+from manyhands.errors import BadInput, InvalidPlan, ManyhandsError
 from manyhands.models import optimizers
 from manyhands.models.update_rules import served
 from manyhands.number_checks import is_whole
 from manyhands.partition.replica import DataReplica
 from manyhands.plan import Decided, Plan, strategy_from
+from manyhands.plan.facts import Problems
+from manyhands.plan.placing import check_room
 from manyhands.task import Task
 from manyhands.training import environment
 from manyhands.training.workers.member import Member
 from manyhands.training.workers.team import team
+from manyhands.verbs.deciding import machine_facts
 
 STEPS, BATCH = 6, 13
 #: Float64 rounds at 1e-16; six steps of sums in another order differ by far less than this.
@@ -130,11 +133,15 @@ def verify(
         return _check_launched(
             verbs.resolved(Task(), Plan(transport=transport, workers=workers)).plan, texts, optimizer
         )
-    for name in transports or ():
-        transport_named(name)  # raises for an unknown name
+    counts = {name: 1 if transport_named(name).alone() else workers or 3 for name in transports or _local_transports()}
+    for name, count in counts.items():
+        problems = Problems()
+        check_room(Plan(transport=name), count, machine_facts(), problems)
+        if problems:
+            raise InvalidPlan(problems)
     rows: list[Row] = []
-    for name in transports or _local_transports():
-        rows += _check_on(name, 1 if transport_named(name).alone() else workers or 3, texts, optimizer)
+    for name, count in counts.items():
+        rows += _check_on(name, count, texts, optimizer)
     return Verdict(optimizer, tuple(rows))
 
 

@@ -16,8 +16,8 @@ from pathlib import Path
 from typing import Any
 
 from rich.console import Console
-from rich.text import Text
 
+from manyhands import text_files
 from manyhands.errors import BadInput, ManyhandsError
 from manyhands.studies import planned
 from manyhands.studies.analysis import Analysis, Chart, Point, Series
@@ -26,7 +26,7 @@ from manyhands.studies.built_in import analyses
 from manyhands.studies.cell_summary import Line, summarize
 from manyhands.studies.grid import Study, parse
 from manyhands.studies.rows import STUDY, Row, read, write
-from manyhands.studies.text_table import Table, listed, table
+from manyhands.studies.text_table import Table, listed, safe_text, table
 from manyhands.studies.words import counted
 
 REPORT, FIGURES = "report.html", "figures"
@@ -97,12 +97,12 @@ class StudyResult:
                 console.print()
             if len(shown.body) > MOST_SHOWN:
                 text = f"{counted(len(shown.body), 'row')}: the table is in the report."
-                console.print(Text(f"{shown.title}, {text}" if shown.title else text), soft_wrap=True)
+                console.print(safe_text(f"{shown.title}, {text}" if shown.title else text), soft_wrap=True)
             else:
                 shown.show(console)
         gap = () if self.analysis.brief else ("",)
         for sentence in ("", *self._remarks(), *gap, f"Report: {self.report}"):
-            console.print(Text(sentence), soft_wrap=not console.is_terminal)
+            console.print(safe_text(sentence), soft_wrap=not console.is_terminal)
 
     def lines(self) -> list[str]:
         """What `show` prints, as lines."""
@@ -160,8 +160,8 @@ def report(folder: str | os.PathLike[str]) -> StudyResult:
     study_folder = Path(folder)
     rows = read(study_folder)
     try:
-        text = (study_folder / STUDY).read_text(encoding="utf-8")
-    except (OSError, UnicodeDecodeError) as e:
+        text = text_files.read(study_folder / STUDY)
+    except (OSError, ValueError) as e:
         raise BadInput(f"{study_folder} has no readable {STUDY} ({e}). Name the folder of a study.") from e
     result = result_of(parse(text, where=str(study_folder / STUDY)), study_folder, rows)
     write_page(result)

@@ -25,6 +25,7 @@ from typing import Any, Literal, TypeVar, get_type_hints
 from manyhands.contract import Measurement, Spread, StepParts
 from manyhands.errors import BadInput, ManyhandsError
 from manyhands.studies.grid import Cell, Measure, Study
+from manyhands.text_files import parse_json
 from manyhands.training.folder_lock import FolderLock
 from manyhands.training.run_log import json_text
 
@@ -138,7 +139,7 @@ def _by_column(row: Row) -> dict[str, Any]:
 def _read(value: Any, hint: Any) -> Any:
     if value is None:
         return None
-    return json.loads(value) if _is_json(hint) else bool(value) if hint is bool else value
+    return parse_json(value) if _is_json(hint) else bool(value) if hint is bool else value
 
 
 def _row_of(values: tuple[Any, ...]) -> Row:

@@ -14,6 +14,7 @@ from rich.progress import BarColumn, MofNCompleteColumn, ProgressColumn, Task, T
 from rich.progress import Progress as Bar
 from rich.text import Text
 
+from manyhands.errors import escape_controls
 from manyhands.studies.rows import Row
 
 
@@ -87,7 +88,7 @@ class StudyProgress:
         self._left.starts()
         if self._bar is not None:
             failed = f"{self._failed} failed · " if self._failed else ""
-            self._bar.update(self._bar.task_ids[0], description=failed + what)
+            self._bar.update(self._bar.task_ids[0], description=escape_controls(failed + what))
 
     def ends(self, what: str, row: Row) -> None:
         """Call when it has ended."""
@@ -99,7 +100,7 @@ class StudyProgress:
         elif self._console is not None:
             width = len(str(self._runs))
             line = f"[{self._ended:{width}}/{self._runs}] {what}: {_outcome(row)}"
-            self._console.print(Text(line), soft_wrap=True)
+            self._console.print(Text(escape_controls(line)), soft_wrap=True)
 
     def __enter__(self) -> StudyProgress:
         if self._bar is not None:

@@ -10,6 +10,7 @@ from rich.console import Console
 from rich.table import Table as RichTable
 from rich.text import Text
 
+from manyhands.errors import escape_controls
 from manyhands.studies.analysis import Listing
 from manyhands.studies.cell_summary import Line, family
 from manyhands.studies.scales import LOSS
@@ -39,6 +40,11 @@ COMPRESSION: dict[str, Callable[[Line], str]] = {
     "kept mass": lambda line: or_none(line.compression_kept, "{:.3g}"),
     "compressing, ms": lambda line: NONE if line.compression_s is None else in_ms(line.compression_s),
 }
+
+
+def safe_text(text: str, style: str = "") -> Text:
+    """Wrap ``text`` for rich, with its control characters escaped."""
+    return Text(escape_controls(text), style=style)
 
 
 @dataclass(frozen=True)
@@ -74,21 +80,23 @@ class Table:
     def show(self, console: Console) -> None:
         """Print the table: drawn on a terminal, else as plain text (to a file or a pipe)."""
         if not console.is_terminal:
-            console.print(Text(self.plain()), soft_wrap=True)
+            console.print(safe_text(self.plain()), soft_wrap=True)
             return
         if self.title:
-            console.print(Text(self.title, style="bold"))
+            console.print(safe_text(self.title, style="bold"))
         shown = self._fitting(console.width)
         rich_table = RichTable(box=None, header_style="bold", pad_edge=False)
         for i in shown:
-            rich_table.add_column(Text(self.head[i]), justify="left" if i in self.left else "right", overflow="fold")
+            rich_table.add_column(
+                safe_text(self.head[i]), justify="left" if i in self.left else "right", overflow="fold"
+            )
         for row in self.body:
-            rich_table.add_row(*(Text(row[i]) for i in shown))
+            rich_table.add_row(*(safe_text(row[i]) for i in shown))
         console.print(rich_table)
         hidden = [title for i, title in enumerate(self.head) if i not in shown]
         remarks = (*self.remarks, *([f"A wider terminal also shows {', '.join(hidden)}."] if hidden else []))
         for remark in ("", *remarks) if remarks else ():
-            console.print(Text(remark, style="dim"))
+            console.print(safe_text(remark, style="dim"))
 
     def _fitting(self, width: int) -> list[int]:
         """The columns that fit into ``width``."""

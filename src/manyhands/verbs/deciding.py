@@ -8,7 +8,6 @@ from __future__ import annotations
 import dataclasses
 import logging
 import os
-import tomllib
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -16,6 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
+from manyhands import text_files
 from manyhands.communication import futex
 from manyhands.communication.communicator import Communicator
 from manyhands.communication.transports.shared import Shared
@@ -23,6 +23,7 @@ from manyhands.data import Splits
 from manyhands.data.stream import Stream
 from manyhands.models import losses, optimizers, schedules
 from manyhands.models.update_rules import served
+from manyhands.number_checks import is_whole, whole
 from manyhands.plan import Decided, Facts, Plan, Resolved, resolve, strategy_from
 from manyhands.plan.engines import AUTO, EAGER
 from manyhands.plan.shares import check_for_stream
@@ -50,13 +51,14 @@ class Decision:
         decision.plan, decision.notes
 
     ``cluster``: decide for this cluster instead of this machine. ``resumed``: folder of a run that continues, with the
-    compressor, engine and fetchers that were chosen when it began.
+    compressor, engine and fetchers that were chosen when it began. ``starts``: whether the workers will be started.
     """
 
     task: Task
     asked: Plan
     cluster: Cluster | None = None
     resumed: Path | None = None
+    starts: bool = True
     resolved: Resolved = field(init=False)
     model: torch.nn.Module = field(init=False)
     splits: Splits = field(init=False)
@@ -114,7 +116,9 @@ class Decision:
             )
 
     def _resolved(self, plan: Plan) -> Resolved:
-        return resolved(self.task, plan) if self.cluster is None else resolved_on(self.cluster, self.task, plan)
+        if self.cluster is None:
+            return resolved(self.task, plan, starts=self.starts)
+        return resolved_on(self.cluster, self.task, plan)
 
     def _choose_compressor(self, comm: Communicator | None) -> None:
         """Decide ``compress=auto`` by how long exchanges take.
@@ -158,12 +162,12 @@ class Decision:
         self.note(note)
 
 
-def resolved(task: Task, plan: Plan, *, nodes: int | None = None) -> Resolved:
+def resolved(task: Task, plan: Plan, *, nodes: int | None = None, starts: bool = True) -> Resolved:
     """Return the plan with every ``auto`` decided for this machine; raise `InvalidPlan` with all problems.
 
-    ``nodes``: decide for a simulated cluster of this many nodes instead.
+    ``nodes``: decide for a simulated cluster of this many nodes instead. ``starts``: as in `Facts`.
     """
-    result = resolve(plan, facts(task, nodes=nodes))
+    result = resolve(plan, dataclasses.replace(facts(task, nodes=nodes), starts=starts))
     if plan.compress == AUTO:  # what the strategy decides depends on the compressor
         return dataclasses.replace(result, plan=dataclasses.replace(result.plan, strategy=strategy_from(plan.strategy)))
     return result
@@ -177,6 +181,9 @@ def resolved_on(cluster: Cluster, task: Task, plan: Plan) -> Resolved:
 
 def facts(task: Task, *, nodes: int | None = None) -> Facts:
     """Return what any plan for ``task`` is checked against; raise if the task itself is wrong."""
+    for name in ("batch_size", "epochs", "steps"):
+        if is_whole(value := getattr(task, name), 1):
+            whole(name, value)  # the upper limit; `Task.check` reports all else
     task.check()
     with the_users("loss", task.loss):
         losses.build(task.loss)
@@ -274,7 +281,7 @@ def chosen_before(folder: Path | None, name: str, kind: type, default: Any = Non
     if folder is None:
         return None
     try:
-        value = tomllib.loads((folder / "plan.toml").read_text(encoding="utf-8"))["plan"].get(name, default)
+        value = text_files.parse_toml(text_files.read(folder / "plan.toml"))["plan"].get(name, default)
     except (OSError, ValueError, KeyError):
         return None
     return value if isinstance(value, kind) else None

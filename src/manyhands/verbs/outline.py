@@ -5,6 +5,8 @@ from __future__ import annotations
 import os
 from typing import TYPE_CHECKING
 
+from manyhands._internal.limits import MAX_WORKERS_ONE_BY_ONE
+from manyhands.errors import BadInput
 from manyhands.plan import Plan
 from manyhands.task import Task
 from manyhands.verbs.borrowing import borrowing
@@ -24,7 +26,12 @@ def outlined(task: Task, plan: Plan | None = None, *, data_dir: str | os.PathLik
     """
     from manyhands.training.outline import outline
 
-    decision = Decision(task, plan or Plan())
+    decision = Decision(task, plan or Plan(), starts=False)
+    if decision.plan.workers > MAX_WORKERS_ONE_BY_ONE:
+        raise BadInput(
+            f"an outline of {decision.plan.workers:,} workers: it lists each of them, and the limit is "
+            f"{MAX_WORKERS_ONE_BY_ONE:,}. Use a shorter data axis; replicas are alike."
+        )
     decision.build(data_dir)
     decision.complete()
     return outline(decision.task, decision.plan, decision.notes, decision.model, decision.splits)

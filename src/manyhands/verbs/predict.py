@@ -57,7 +57,7 @@ def predict(
     if compute is not None and compute not in prediction.SOURCES:
         raise UnknownName("source of the computing time", compute, prediction.SOURCES)
     target, local, notes = priced_machine(cluster)
-    decision = Decision(task, plan or Plan(), None if local else target)
+    decision = Decision(task, plan or Plan(), None if local else target, starts=False)
     decision.build(data_dir)
     decision.complete()
     folder = None if data_dir is None else os.fspath(data_dir)

@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
+from manyhands._internal.limits import MAX_WORKERS
 from manyhands.contract import Strategy
 from manyhands.errors import BadInput
 from manyhands.models import optimizers
@@ -28,8 +29,8 @@ if TYPE_CHECKING:
     from manyhands.simulation.sizes import Sized
     from manyhands.simulation.stragglers import Stragglers
 
-#: The most workers by default, and at all: each takes up to 1 kB here.
-DEFAULT_WORKERS, MOST_WORKERS = 2**17, 2**21
+#: The most workers by default.
+DEFAULT_WORKERS = 2**17
 #: How often the run that looks for a target accuracy is evaluated, if it takes its full length.
 EVALUATIONS = 100
 
@@ -111,9 +112,9 @@ def scale(
 
 
 def _check(task: Task, workers: Sequence[int] | None, **positive: float | None) -> None:
-    listed = isinstance(workers, Sequence) and workers and all(is_whole(n, 1) and n <= MOST_WORKERS for n in workers)
+    listed = isinstance(workers, Sequence) and workers and all(is_whole(n, 1) and n <= MAX_WORKERS for n in workers)
     if workers is not None and not listed:
-        raise BadInput(f"workers={workers!r}: it is a list of whole numbers from 1 to {MOST_WORKERS:,}, e.g. 1,8,64.")
+        raise BadInput(f"workers={workers!r}: it is a list of whole numbers from 1 to {MAX_WORKERS:,}, e.g. 1,8,64.")
     for name, value in positive.items():
         if value is not None and not is_positive(value):
             raise BadInput(f"{name}={value!r}: it must be a number above 0. Give one, or leave it out.")

@@ -7,11 +7,15 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from manyhands._internal.limits import MAX_WORKERS, MAX_WORKERS_IN_PROCESS
+from manyhands.communication.topology import Mesh
 from manyhands.data.stream import Stream
 from manyhands.engines.single_operators import end_operators
 from manyhands.errors import BadInput
+from manyhands.number_checks import check_memory, format_integer
 from manyhands.plan import Plan
 from manyhands.task import Task
+from manyhands.training import environment
 from manyhands.verbs.borrowing import borrowing
 from manyhands.verbs.deciding import Decision, log
 from manyhands.verbs.judging import judged, target_note
@@ -24,6 +28,7 @@ if TYPE_CHECKING:
 
 #: The cluster if none is given: servers of 16 cores, as many as the plan needs.
 DEFAULT_CLUSTER = "ethernet_10g"
+_USE_SIZES = f"Use sizes=True (--sizes) for times and traffic of up to {MAX_WORKERS:,} workers."
 
 
 @borrowing
@@ -79,8 +84,13 @@ def simulate(
     )
     options.check()
     target = cluster if isinstance(cluster, Cluster) else load(cluster)
-    decision = Decision(task, plan or Plan(), target)
+    plan = plan or Plan()
+    if not sizes:
+        _check_worker_count(plan)
+    decision = Decision(task, plan, target)
     decision.build(data_dir)
+    if not sizes:
+        _check_replica_memory(decision)
     task, splits = decision.task, decision.splits
     if isinstance(splits.train, Stream) and not sizes:
         raise BadInput(
@@ -109,3 +119,19 @@ def simulate(
         assert simulation.trace is not None
         simulation.trace.write(Path(trace))
     return simulation
+
+
+def _check_worker_count(plan: Plan) -> None:
+    workers = plan.mesh.size if plan.workers is None and isinstance(plan.mesh, Mesh) else plan.workers
+    if isinstance(workers, int) and workers > MAX_WORKERS_IN_PROCESS:
+        raise BadInput(
+            f"simulate with workers={format_integer(workers)}: with values every worker computes in this process, and "
+            f"the limit is {MAX_WORKERS_IN_PROCESS:,}. {_USE_SIZES}"
+        )
+
+
+def _check_replica_memory(decision: Decision) -> None:
+    workers = decision.plan.workers
+    size_B = workers * sum(p.numel() * p.element_size() for p in decision.model.parameters())
+    what = f"simulate with values: the parameters of {workers:,} workers"
+    check_memory(what, size_B, _USE_SIZES, memory_B=environment.memory_B())

@@ -15,11 +15,12 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
+from manyhands._internal import limits
 from manyhands.cluster import Cluster
 from manyhands.communication.compression.compressor import compressor_from
 from manyhands.communication.topology import Mesh, parse_mesh
 from manyhands.errors import BadInput, InvalidPlan, Problem
-from manyhands.number_checks import is_whole
+from manyhands.number_checks import is_whole, whole
 from manyhands.plan import Plan
 from manyhands.plan.description import strategy_from
 
@@ -31,6 +32,10 @@ MICRO_BATCHES = (1, 2, 4)
 CUTS = (2, 4, 8)
 #: Nodes looked at if the cluster's size is unlimited.
 NODES = 8
+_TOO_MANY = (
+    f"this search has more than {limits.MAX_PLANS:,} plans, which is the limit. Name fewer workers, strategies, "
+    "compressors or meshes."
+)
 
 
 @dataclass(frozen=True)
@@ -105,12 +110,18 @@ def check(**options: Any) -> dict[str, Any]:
         "compressors": (compressor_from, "E.g. top_k."),
         "meshes": (_mesh, "E.g. data, or tensor=2."),
     }
+    maxima = {"workers": limits.MAX_WORKERS, "threads": limits.MAX_THREADS, "micro_batches": limits.MAX_MICRO_BATCHES}
     problems: list[Problem] = []
     lists: dict[str, Any] = {}
+    combinations = 1
     for name in ("workers", "threads", "micro_batches", *readers, "recompute"):
         if (given := options.get(name)) is None:
             continue
-        values = list(given) if isinstance(given, list | tuple | set | range | frozenset) else [given]
+        is_list = isinstance(given, list | tuple | set | range | frozenset)
+        values = list(itertools.islice(given, limits.MAX_PLANS + 1)) if is_list else [given]
+        combinations *= max(len(values), 1)
+        if combinations > limits.MAX_PLANS:
+            raise BadInput(_TOO_MANY)
         if not values:
             cure = f"Or leave {name} out for the default."
             problems.append(Problem(f"{name} is empty", "give at least one value.", cure))
@@ -122,6 +133,8 @@ def check(**options: Any) -> dict[str, Any]:
             for value in dict.fromkeys(values):
                 if not is_whole(value, 1):
                     problems.append(Problem(f"{name}={value!r}", "it is a whole number from 1.", f"E.g. {name}=1,2."))
+                else:
+                    whole(name, value, at_most=maxima[name])
         lists[name] = tuple(dict.fromkeys(values))
     if problems:
         raise InvalidPlan(problems)
@@ -169,15 +182,17 @@ def asked(
     available = cores if here else cluster.devices or NODES * cluster.devices_per_node
     lists = {"workers": powers_of_two(max(min(available, most), 1))} | lists
     space = Space(**lists, cores=cores if here else None, base=base)
-    plans = list(itertools.islice(space.plans(), limit + 1))
+    plans = list(itertools.islice(space.plans(), min(limit, limits.MAX_PLANS) + 1))
     workers = ",".join(map(str, space.workers))
     if not plans:
         raise BadInput(
             f"a search of meshes {'; '.join(space.meshes or ())} with workers {workers}: no mesh fits "
             "any of them. Use workers that are multiples of the meshes' sizes, or leave one of the two out."
         )
-    if len(plans) > limit:
-        count = sum(1 for _ in space.plans())
+    if len(plans) > min(limit, limits.MAX_PLANS):
+        count = sum(1 for _ in itertools.islice(space.plans(), limits.MAX_PLANS + 1))
+        if count > limits.MAX_PLANS:
+            raise BadInput(_TOO_MANY)
         raise BadInput(
             f"this search has {count:,} plans for workers {workers}, and limit={limit}. Name fewer "
             f"workers, strategies, compressors or meshes, or raise the limit: limit={count} (--limit {count})."
