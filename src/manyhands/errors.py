@@ -31,6 +31,7 @@ and exceptions, so `escape_controls` makes it, and all other output, safe for a 
 from __future__ import annotations
 
 import difflib
+import logging
 import re
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
@@ -44,6 +45,22 @@ _CONTROLS = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f\u202a-\u202e\u2066-\u2069]
 def escape_controls(text: str) -> str:
     r"""Write each control character as ``\u001b``. JSON has the same notation, so a document stays valid."""
     return _CONTROLS.sub(lambda match: f"\\u{ord(match[0]):04x}", text)
+
+
+def escape_log_records() -> None:
+    """Escape control characters in the package's log, whichever handler or process prints it."""
+    make_record = logging.getLogRecordFactory()
+
+    def make_escaped_record(*args: object, **kwargs: object) -> logging.LogRecord:
+        record = make_record(*args, **kwargs)
+        if str(record.name).partition(".")[0] == "manyhands":
+            message = record.getMessage()
+            if (escaped := escape_controls(message)) != message:
+                record.msg = escaped
+                record.args = ()
+        return record
+
+    logging.setLogRecordFactory(make_escaped_record)
 
 
 def shorten(text: str, max_length: int = 200) -> str:

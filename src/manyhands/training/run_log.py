@@ -23,7 +23,7 @@ from pathlib import Path
 from typing import Any, Protocol, SupportsFloat
 
 from manyhands.errors import BadInput
-from manyhands.text_files import replacing
+from manyhands.text_files import parse_json, read, replacing
 
 logger = logging.getLogger(__name__)
 
@@ -276,7 +276,7 @@ def forget_after(path: Path, step: int) -> None:
 
 def _step_of(line: str) -> float:
     try:
-        return float(json.loads(line)["step"])
+        return float(parse_json(line)["step"])
     except (ValueError, LookupError, TypeError):
         return math.inf
 
@@ -292,7 +292,7 @@ def write_summary(folder: Path, values: Mapping[str, Any]) -> Path:
 def read_summary(folder: Path) -> dict[str, Any] | None:
     """Read ``summary.json``; None if it is missing or cannot be read."""
     try:
-        values = json.loads((folder / SUMMARY).read_bytes())
+        values = parse_json(read(folder / SUMMARY))
     except (OSError, ValueError):
         return None
     return values if isinstance(values, dict) else None

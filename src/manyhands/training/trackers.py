@@ -22,7 +22,7 @@ from pathlib import Path
 from typing import Any
 
 from manyhands.errors import BadInput, UnknownName
-from manyhands.text_files import replacing
+from manyhands.text_files import parse_json, read, replacing
 from manyhands.training.run_log import Scalar, Sink, evaluated, json_text
 
 TENSORBOARD, WANDB, MLFLOW, NONE = "tensorboard", "wandb", "mlflow", "none"
@@ -219,7 +219,7 @@ def _flat(values: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, An
 
 def _stored_ids(folder: Path) -> dict[str, str]:
     with contextlib.suppress(OSError, ValueError):
-        ids = json.loads((folder / IDS).read_text(encoding="utf-8"))
+        ids = parse_json(read(folder / IDS))
         if isinstance(ids, dict):
             return ids
     return {}

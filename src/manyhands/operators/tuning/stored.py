@@ -40,7 +40,7 @@ def versions() -> str:
 def load(key: str) -> dict[str, dict[str, Cost]]:
     """The costs of a call under all versions that have measured it here, the newest last."""
     try:
-        table = json.loads(text_files.read(_file(key)))
+        table = text_files.parse_json(text_files.read(_file(key)))
         history = {version: {name: Cost(*cost) for name, cost in costs.items()} for version, costs in table.items()}
     except (OSError, ValueError, TypeError, AttributeError):
         return {}

@@ -23,7 +23,7 @@ from manyhands.partition.sharded.replica import ShardedReplica
 from manyhands.partition.sharded.units import units_of
 
 #: Results of `ShardCut.units_B` by model, since finding its units takes a forward pass.
-_UNITS_B: weakref.WeakKeyDictionary[nn.Module, dict[bool, tuple[int, int]]] = weakref.WeakKeyDictionary()
+_UNITS_B: weakref.WeakKeyDictionary[nn.Module, dict[object, tuple[int, int]]] = weakref.WeakKeyDictionary()
 
 
 @dataclass(frozen=True)
@@ -61,13 +61,14 @@ class ShardCut(Cut):
 
     def units_B(self, model: nn.Module, workload: Workload) -> tuple[int, int]:
         known, own_loss = _UNITS_B.setdefault(model, {}), workload.loss is None
-        if own_loss not in known:
-            sizes = {name: p.nbytes for name, p in model.named_parameters() if p.requires_grad}
+        sizes = {name: p.nbytes for name, p in model.named_parameters() if p.requires_grad}
+        key = own_loss, tuple(sizes.items())  # a live model may have changed
+        if key not in known:
             inputs = arguments(*workload.sample, losses.build(workload.loss))
             units = units_of(model, inputs, evaluated=not own_loss)
             largest = max((sum(sizes[name] for name in unit.parameters) for unit in units.units), default=0)
-            known[own_loss] = largest, sum(sizes[name] for name in units.kept)
-        return known[own_loss]
+            known[key] = largest, sum(sizes[name] for name in units.kept)
+        return known[key]
 
     def divide(self, model: nn.Module, workload: Workload, comm: Communicator) -> Division:
         """Leave the model whole: the replica divides the parameters, after the optimizer has been built on them."""

@@ -13,11 +13,11 @@ To change a default, or to add an option whose default changes what is learned, 
 from __future__ import annotations
 
 import dataclasses
-import tomllib
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
+from manyhands import text_files
 from manyhands.contract import Strategy
 from manyhands.errors import BadInput
 from manyhands.grammar import format_description, format_value
@@ -121,7 +121,7 @@ def read_run(folder: Path) -> tuple[dict[str, Any], dict[Key, Any]]:
     """Return what `migrate` makes of a run's ``plan.toml``; both are empty if there is no readable one."""
     file = folder / "plan.toml"
     try:
-        tables = tomllib.loads(file.read_text(encoding="utf-8"))
+        tables = text_files.parse_toml(text_files.read(file))
     except (OSError, ValueError):
         return {}, {}
     return migrate(tables, file)
