@@ -12,7 +12,6 @@ import hook that keeps old import paths working.
 from typing import TYPE_CHECKING, Any
 
 from manyhands._internal import moved as _moved
-from manyhands.errors import escape_log_records
 
 if TYPE_CHECKING:
     from manyhands import operators as operators
@@ -82,8 +81,6 @@ __all__ = [
     "simulate",
     "train",
 ]
-
-escape_log_records()
 
 
 def __getattr__(name: str) -> Any:

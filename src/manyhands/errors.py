@@ -47,20 +47,11 @@ def escape_controls(text: str) -> str:
     return _CONTROLS.sub(lambda match: f"\\u{ord(match[0]):04x}", text)
 
 
-def escape_log_records() -> None:
-    """Escape control characters in the package's log, whichever handler or process prints it."""
-    make_record = logging.getLogRecordFactory()
+class EscapingFormatter(logging.Formatter):
+    """Formats log records for a terminal."""
 
-    def make_escaped_record(*args: object, **kwargs: object) -> logging.LogRecord:
-        record = make_record(*args, **kwargs)
-        if str(record.name).partition(".")[0] == "manyhands":
-            message = record.getMessage()
-            if (escaped := escape_controls(message)) != message:
-                record.msg = escaped
-                record.args = ()
-        return record
-
-    logging.setLogRecordFactory(make_escaped_record)
+    def format(self, record: logging.LogRecord) -> str:
+        return escape_controls(super().format(record))
 
 
 def shorten(text: str, max_length: int = 200) -> str:

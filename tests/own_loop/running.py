@@ -32,7 +32,15 @@ class NoWorker:
     def mean(self, x):
         return x
 
-    any = gather = mean
+    any = gather = sum = mean
+
+    def backward(self, loss, *, count=None, reduction=None, retain_graph=None):
+        loss.backward(retain_graph=retain_graph)
+
+    def agree(self):
+        pass
+
+    start_over = agree
 
 
 @contextlib.contextmanager
@@ -79,6 +87,11 @@ def warnings_logged():
     finally:
         logging.getLogger("manyhands").removeHandler(handler)
         messages += [record.getMessage() for record in handler.buffer]
+
+
+def unexpected(messages):
+    """Leave out the line that every run logs."""
+    return [message for message in messages if "samples in all" not in message]
 
 
 def weights(*models):

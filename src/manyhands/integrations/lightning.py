@@ -19,7 +19,7 @@ servers or a compressor starts anew when one is resumed.
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import torch
@@ -34,10 +34,10 @@ from manyhands.contract import Strategy
 from manyhands.errors import BadInput
 from manyhands.integrations.lightning_fabric import ManyhandsFabricStrategy
 from manyhands.integrations.lightning_workers import OnWorkers
-from manyhands.own_loop import loss_weight, same_update
 from manyhands.own_loop.joining import draw_alike
 from manyhands.own_loop.loader import DividedLoader, Share, is_divided
 from manyhands.own_loop.prepared_loader import passes_of
+from manyhands.own_loop.replica_checks import copy_parameters
 from manyhands.own_loop.torch_hooks import around_method, replaced
 from manyhands.plan import Plan
 
@@ -61,7 +61,6 @@ class ManyhandsStrategy(OnWorkers, ParallelStrategy):
         self._loaders: dict[DividedLoader, list[Share]] = {}  # for training, each with its two newest shares
         self._share: Share | None = None  # of the batch that is trained on
         self._logged_share: Share | None = None  # the same, while a figure of that batch is logged
-        self._summed_loss: Tensor | None = None
         self._metrics: list[Metric] = []  # of the module
         self._partial: dict[int, bool] = {}  # by a metric's id: whether it has seen only this worker's samples
 
@@ -133,7 +132,7 @@ class ManyhandsStrategy(OnWorkers, ParallelStrategy):
         self.worker.agree()
         self.worker.barrier()
         for learner in self.worker.coordinator.learners:  # a callback may have put in its average of own weights
-            same_update.mend_parameters(learner)
+            copy_parameters(learner)
         draw_alike(self.worker.coordinator.comm, str(self.root_device))  # the script may split data again
 
     def teardown(self) -> None:
@@ -193,15 +192,11 @@ class ManyhandsStrategy(OnWorkers, ParallelStrategy):
         self._notice_new_groups()
         is_filler = self._share is not None and not self._share.own
         with self._noting_metrics(), _unchanged(self._metrics if is_filler else []):
-            output = super().training_step(*args, **kwargs)
-        loss: Any = output.get("loss") if isinstance(output, Mapping) else output
-        is_ours = self.lightning_module.automatic_optimization and isinstance(loss, Tensor)
-        self._summed_loss = loss if is_ours and loss_weight.SUM in loss_weight.terms_of(loss).counts else None
-        return output
+            return super().training_step(*args, **kwargs)
 
     def backward(self, closure_loss: Tensor, *args: Any, **kwargs: Any) -> Any:
-        if self._summed_loss is not None:  # Lightning has divided it, and a divided sum would be taken for a mean
-            closure_loss, self._summed_loss = self._summed_loss * (1 / self._trainer.accumulate_grad_batches), None
+        if self.lightning_module.automatic_optimization:  # Lightning has divided the loss by this constant
+            self.worker.coordinator.losses.constants[:] = [self._trainer.accumulate_grad_batches]
         if self._share is not None:
             self.worker.coordinator.loaders.training = self._share
         return super().backward(closure_loss, *args, **kwargs)

@@ -27,7 +27,6 @@ from torch import Tensor, nn
 from manyhands.contract import Partners
 from manyhands.errors import BadInput, InvalidPlan, Problem
 from manyhands.integrations.transformers_evaluation import divided_evaluation, from_all
-from manyhands.own_loop import loss_weight
 from manyhands.own_loop.joining import join, joined
 from manyhands.own_loop.loader import Share
 from manyhands.own_loop.prepared_loader import passes_of
@@ -148,25 +147,23 @@ class Trainer(transformers.Trainer):
     def _step_on_share(self, step: Callable[..., Tensor], model: nn.Module, inputs: Any, labels: Any = None) -> Any:
         """Run ``training_step``. Return the batch's loss, or this worker's term of it if workers do not meet.
 
-        A worker with the fraction f of a batch is told f·N of the N labels. Its loss S / (f·N) gets the weight f
-        (`loss_weight`), so the workers' losses add up to ΣS / N. A model that ignores N is weighted by its own mean.
+        A model that takes the number N of labels divides its sum by it, so the workers' losses add up to the batch's. A
+        model that ignores N is weighted by its own mean.
         """
         worker, coordinator = self.worker, self.worker.coordinator
         share = coordinator.loaders.training = self._shares.popleft()
         self._filler = not share.own
-        fraction = 1.0 if coordinator._reduction == "sum" else (share.hi - share.lo) / share.total
-
-        def compute_loss(compute: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-            # The Trainer divides every loss by a constant, after which a sum would be taken for a mean.
-            loss = compute(*args, **kwargs)
-            is_read = coordinator._reduction == "auto" and isinstance(loss, Tensor)
-            return loss / fraction if is_read and {*loss_weight.terms_of(loss).counts} == {loss_weight.SUM} else loss
-
-        with worker.accumulate(bool(self._shares)), around_method(self, "compute_loss", compute_loss):
-            loss = step(model, inputs, None if labels is None else labels * fraction)
+        fraction = (share.hi - share.lo) / share.total
+        if labels is not None and coordinator.losses.reduction == "mean":
+            labels = labels * fraction
+        coordinator.losses.constants[:] = [] if labels is None else [float(labels)]
+        if (labels is None or not self.model_accepts_loss_kwargs) and self.compute_loss_func is None:
+            coordinator.losses.constants.append(self.current_gradient_accumulation_steps)  # as the Trainer divides
+        with worker.accumulate(bool(self._shares)):
+            loss = step(model, inputs, labels)
         if worker.plan.strategy.joins_gradients:
             return coordinator.whole_loss(loss)
-        return torch.zeros_like(loss) if self._filler else loss * fraction
+        return torch.zeros_like(loss) if self._filler else loss if coordinator.has_summed else loss * fraction
 
     # -- figures ---------------------------------------------------------------------------------------------------
 

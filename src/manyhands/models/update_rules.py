@@ -33,6 +33,8 @@ import torch
 from torch import Tensor
 from torch.optim.optimizer import _global_optimizer_post_hooks, _global_optimizer_pre_hooks
 
+from manyhands._internal.torch_compat import has_step_hooks
+
 #: ``rule(θ, g, state, t, group)``: ``group`` is the optimizer's parameter group, read at every update. ``state`` has
 #: vectors, then numbers (tensors without dims) that are the same for all elements.
 Apply = Callable[[Tensor, Tensor, Sequence[Tensor], int, Mapping[str, Any]], None]
@@ -247,8 +249,7 @@ _RULES_WITHOUT_OPTIONS: dict[type[torch.optim.Optimizer], VectorRule] = {
 
 def _has_hooks(optimizer: torch.optim.Optimizer) -> bool:
     """Whether step hooks are registered, for this optimizer or for all."""
-    own_hooks = optimizer._optimizer_step_pre_hooks or optimizer._optimizer_step_post_hooks
-    return bool(own_hooks or _global_optimizer_pre_hooks or _global_optimizer_post_hooks)
+    return bool(has_step_hooks(optimizer) or _global_optimizer_pre_hooks or _global_optimizer_post_hooks)
 
 
 def rule_of(optimizer: torch.optim.Optimizer, group: int = 0) -> Rule | None:
@@ -259,7 +260,7 @@ def rule_of(optimizer: torch.optim.Optimizer, group: int = 0) -> Rule | None:
     g = optimizer.param_groups[group]
     if g.get("maximize") or g.get("amsgrad") or g.get("differentiable") or g.get("fused"):
         return None
-    if isinstance(g.get("lr"), Tensor) or optimizer._optimizer_step_pre_hooks or optimizer._optimizer_step_post_hooks:
+    if isinstance(g.get("lr"), Tensor) or has_step_hooks(optimizer):
         return None
     kind = type(optimizer)
     if kind is torch.optim.SGD:

@@ -20,13 +20,16 @@ from manyhands.consistency import buffers as buffer_policy
 from manyhands.consistency.agreement import values_of_all
 from manyhands.contract import buffers_of
 from manyhands.errors import BadInput, OutOfStep
-from manyhands.own_loop import loss_weight, same_update
+from manyhands.own_loop.gradient_hooks import GradientHooks
 from manyhands.own_loop.learner import Learner
 from manyhands.own_loop.loader import Loaders, Passes, Share, is_divided
-from manyhands.own_loop.loss_weight import SUM, UNKNOWN, Terms
+from manyhands.own_loop.local_passes import LocalPasses
+from manyhands.own_loop.losses.reader import Loss, LossReader, is_scaled
+from manyhands.own_loop.losses.terms import Term
+from manyhands.own_loop.replica_checks import ReplicaChecks
 from manyhands.own_loop.roll_call import Event, RollCall, who_does_what
 from manyhands.own_loop.step_times import StepTimes
-from manyhands.own_loop.torch_hooks import Backward
+from manyhands.own_loop.torch_hooks import Backward, BackwardCall
 from manyhands.plan import Decided
 from manyhands.plan.cuts import cut_of
 from manyhands.training.gather import from_first
@@ -36,8 +39,20 @@ log = logging.getLogger(__name__)
 
 #: For each worker the arguments of its call; None for a worker that only takes part.
 Calls = list[list[float] | None]
-#: Calls the optimizer's own step.
-Update = Callable[[], None]
+
+NO_LOADER = (
+    "no prepared loader divides the batches, so a step has the samples of all {0} workers, {0} times those of one "
+    "process. Give the loader to worker.prepare() and loop over the result, unless the script divides the batches"
+)
+IN_PARTS = (
+    "backward() at {} runs on several parts of one batch. Workers average their gradients in each such pass, so a sum "
+    "over the parts comes out too small, and clipping a part sees other workers' samples. Compute one loss for the "
+    "batch, or take the parts' gradients with torch.autograd.grad"
+)
+SECOND_ORDER = (
+    "backward(create_graph=True) at {}: .grad has the whole batch's gradient, but its derivative covers only this "
+    "worker's samples. Average what is computed from it with worker.mean(…)"
+)
 
 
 class Coordinator(ABC):
@@ -55,6 +70,12 @@ class Coordinator(ABC):
         self.accumulating = False
         #: Whether the loop is inside `LoopWorker.first`.
         self.alone = False
+        #: Whether the loop is inside the step of a prepared optimizer.
+        self.in_step = False
+        #: The number of backward passes that the workers have made together.
+        self.passes = 0
+        #: Whether the loss of the last pass was a sum over samples.
+        self.has_summed = False
         #: Whether there were steps since workers last agreed.
         self.trained = False
         #: The samples of all workers in the first update, if prepared loaders have given them.
@@ -62,14 +83,20 @@ class Coordinator(ABC):
         #: How this worker takes part in an event that only others have called.
         self.stand_ins: dict[Event, Callable[[int, Calls], object]] = {
             Event.AGREE: lambda *_: self.agree_now(),
-            Event.SHUFFLE: lambda index, _: self._shuffle(index),
             Event.ORDER: self._reorder,
+            Event.SHUFFLE: self._shuffle,
         }
-        #: Closed when the first optimizer is prepared.
-        self.until_prepared = contextlib.ExitStack()
+        #: Called when a backward pass finds prepared models, but no prepared optimizer.
+        self.adopt_models: Callable[[], None] | None = None
+        self.losses = LossReader(comm, self.replicas.size, reduction, self.warn_once)
+        self.checks = ReplicaChecks(self.models, self.learners, self.replicas, plan.buffers, self.warn_main)
+        self.local = LocalPasses(self.models, self.learners, self.losses, self.checks)
+        self._hooks = GradientHooks(self.learners, self.warn_once)
         self._channels = contextlib.ExitStack()
         self._roll_call = RollCall(comm, self._channels.enter_context(comm.short_rows()))
-        self._reduction = reduction
+        self._in_backward = False
+        self._partial_share: Share | None = None  # the batch of which the last pass had a part
+        self._update_began = (0.0, 0.0)  # the clock, and the time that slices have taken
         self._window: list[float] = []  # the weights of the micro-batches so far
         self._passes = 0  # backward passes since the loop last called a step
         self._warned: set[str] = set()
@@ -81,83 +108,140 @@ class Coordinator(ABC):
         """Add an optimizer. Collective."""
         self.learners.append(learner)
 
+    def remove(self, learner: Learner) -> None:
+        """Remove an optimizer. Collective."""
+        self.learners.remove(learner)
+        learner.close()
+
     def before_forward(self, learner: Learner) -> None:
         """A training forward pass is about to use the learner's parameters."""
         return
 
-    def backward(self, loss: Tensor | None, run: Backward) -> None:
-        """The loop has called backward."""
+    def backward(self, call: BackwardCall, run: Backward, given: Term | None = None) -> None:
+        """The loop has called backward; ``given`` is what the user has declared the loss to be."""
+        if self._in_backward:  # `LoopWorker.backward` has called torch's
+            return run(1.0)
+        began, several = time.perf_counter(), self.comm.size > 1
+        if not self.learners and self.adopt_models is not None and not self.alone and self.local.are_training():
+            self.adopt_models()
         if not self.learners:
             self.loaders.train_on_current()  # so that the end of the epoch finds an optimizer that is not prepared
             return run(1.0)
-        began = time.perf_counter()
+        for learner in self.learners:
+            if learner.is_outdated:
+                self.lay_out(learner)
+
+        def timed(factor: float) -> None:
+            started, self._in_backward = time.perf_counter(), True
+            try:
+                self._hooks.run(run, factor)
+            finally:
+                self._in_backward = False
+            self.times.exchange_s -= time.perf_counter() - started
+
+        site = self.losses.visit()
+        if not several and self.plan.micro_batches == 1:
+            given = given or Term("samples")  # the weight is 1 in any case
+        loss = self.losses.read(site, call, self.rows(), given)
+        if several and not self.split and self.local.is_local(call, loss, may_be=not self.in_step):
+            return run(1.0)
+        self._count_pass(call)
+        share = self.loaders.train_on_current()
+        if self.replicas.size > 1:
+            self._check_pass(call, loss, share)
+        self._backward(call, loss, timed, share)
+        if call.create_graph:
+            for learner in self.learners:
+                learner.gradients.attach_graphs()
+        self.times.exchange_s += time.perf_counter() - began
+        return None
+
+    def rows(self) -> tuple[int, ...]:
+        """Return the number of rows that each prepared loader has given for the present step."""
+        return tuple([share.hi - share.lo for share in self.loaders.training_shares()])
+
+    def _count_pass(self, call: BackwardCall) -> None:
+        self.passes += 1
         self._passes += 1
-        if self._passes > 1 and self.plan.micro_batches > 1 and not (loss is not None and loss_weight.is_scaled(loss)):
+        if self._passes > 1 and self.plan.micro_batches > 1 and not is_scaled(call):
             raise BadInput(
                 f"micro_batches={self.plan.micro_batches} with two backward passes before optimizer.step(): it "
                 "accumulates for a loop that steps after every batch. Leave it out; a loop that accumulates by itself "
                 "works as it is, and is faster with `with worker.accumulate():`."
             )
-        for learner in self.learners:
-            if learner.has_thawed:
-                self.lay_out(learner)
 
-        def timed(factor: float) -> None:
-            started = time.perf_counter()
-            run(factor)
-            self.times.exchange_s -= time.perf_counter() - started
+    def _check_pass(self, call: BackwardCall, loss: Loss, share: Share | None) -> None:
+        """Warn of what is not exact on several workers, as far as this worker can see it."""
+        site, terms = loss.site, loss.reading.terms
+        if site.is_due:
+            self._hooks.watch()
+        if call.create_graph:
+            self.warn_main("create_graph", SECOND_ORDER.format(site.line))
+        if terms and terms[0].partial and terms[0].reduction == "mean" and not terms[0].factors:
+            if self._passes > 1 and share is not None and share is self._partial_share:
+                self.warn_once("parts", IN_PARTS.format(site.line))
+            self._partial_share = share
+        if self._passes > 1 and not self.exchanges_at_once:
+            self.checks.check_without_step(self._passes)
 
-        self._backward(loss, timed, self.loaders.train_on_current())
-        self.times.exchange_s += time.perf_counter() - began
-        return None
+    @property
+    def exchanges_at_once(self) -> bool:
+        """Whether ``.grad`` is the whole batch's gradient after backward, so that any update is right."""
+        return False
 
     def norm_of(self, gradients: Sequence[Tensor], order: float) -> Sequence[Tensor]:
         """The loop clips ``gradients``; return tensors whose norm is the one to clip by."""
         return gradients
 
-    def step(self, learner: Learner, update: Update) -> None:
-        """The loop has called the optimizer's step."""
+    def begin_update(self, learner: Learner) -> bool:
+        """The optimizer is about to update; return whether it should. `end_update` has to follow in either case."""
+        self.losses.end_step(self._passes)
         self._passes = 0
         if self._window:
+            return False
+        began, slices_before_s = time.perf_counter(), learner.inner.update_s
+        updates = self._begin_update(learner, self.local.take())
+        if updates:
+            learner.gradients.attach_graphs()
+        self._update_began = time.perf_counter(), slices_before_s
+        self.times.exchange_s += self._update_began[0] - began
+        return updates
+
+    def end_update(self, learner: Learner) -> None:
+        """The optimizer has updated, or was told not to."""
+        if self._window:
             return
-        began, times = time.perf_counter(), self.times
-        update_before_s, slices_before_s = times.update_s, learner.inner.update_s
-
-        def timed() -> None:
-            started = time.perf_counter()
-            update()
-            times.update_s += time.perf_counter() - started
-
-        self._step(learner, timed)
-        times.update_s += learner.inner.update_s - slices_before_s
-        times.exchange_s += time.perf_counter() - began - (times.update_s - update_before_s)
+        updated, times = time.perf_counter(), self.times
+        began, slices_before_s = self._update_began
+        self._passes = 0
+        self._end_update(learner)
+        slices_s = learner.inner.update_s - slices_before_s
+        times.update_s += updated - began + slices_s
+        times.exchange_s += time.perf_counter() - updated - slices_s
         if learner is self.learners[0]:
             times.end_step()
+
+    def count_foreign_update(self, learner: Learner) -> None:
+        """An optimizer that is not prepared has updated the learner's parameters. May be collective."""
+        return
+
+    def complete_gradients(self, learner: Learner) -> None:
+        """An optimizer is about to read the gradients; exchange them if that is due. May be collective."""
+        return
 
     def whole_loss(self, loss: Any) -> Any:
         """The loss that belongs to the gradients of the last backward pass, given this worker's. May be collective."""
         return loss
 
     @abstractmethod
-    def _backward(self, loss: Tensor | None, run: Backward, share: Share | None) -> None: ...
+    def _backward(self, call: BackwardCall, loss: Loss, run: Backward, share: Share | None) -> None: ...
 
     @abstractmethod
-    def _step(self, learner: Learner, update: Update) -> None: ...
+    def _begin_update(self, learner: Learner, local: Sequence[Loss]) -> bool:
+        """``local`` has the losses whose gradients this worker has computed alone since the last pass or update."""
 
-    def _terms(self, loss: Tensor | None, share: Share | None) -> Terms:
-        """The terms of ``loss``; the user's ``reduction`` goes first. A guess about them is logged."""
-        if self._reduction != "auto" or loss is None:
-            return Terms([SUM if self._reduction == "sum" else UNKNOWN])
-        terms, guess = loss_weight.terms_of(loss), ""
-        if SUM in terms.counts:
-            guess = "has a sum over samples, so the workers' gradients of that are added"
-        elif UNKNOWN in terms.counts:
-            guess = "is no plain mean or sum, and is taken for a mean over samples"
-        elif share is not None and share.total in terms.divisors and self.global_batch is None:
-            guess = f"is a sum divided by {share.total}, and is taken for a mean over this worker's samples"
-        if guess and self.comm.rank == 0 and self.replicas.size > 1:
-            self.warn_once("loss", f"the loss {guess}; mh.join(reduction='mean' or 'sum') decides that instead")
-        return terms
+    @abstractmethod
+    def _end_update(self, learner: Learner) -> None: ...
 
     def _ends_window(self, weight: float, *, sums: bool, last: bool) -> bool:
         """Add a micro-batch's gradients to those before it; return whether the next step applies them."""
@@ -176,7 +260,10 @@ class Coordinator(ABC):
     def _count_step(self, learner: Learner) -> None:
         learner.steps += 1
         self.trained, self.comm.step = True, self.learners[0].steps
-        if self.global_batch is None and self.loaders.samples:
+        if learner.steps == 1 and not self.loaders.samples and not self.plan.strategy.whole_batch:
+            if self.replicas.size > 1:
+                self.warn_main("no loader", NO_LOADER.format(self.replicas.size))
+        elif self.global_batch is None and self.loaders.samples:
             workers, own_batches = self.replicas.size, any(is_divided(p.loader) for p in self.loaders if p.trained)
             self.global_batch = self.loaders.samples * (workers if own_batches else 1)
             if self.comm.rank == 0 and self.comm.size * self.plan.micro_batches > 1:
@@ -237,19 +324,25 @@ class Coordinator(ABC):
             self._warned.add(kind)
             log.warning("%s", message)
 
+    def warn_main(self, kind: str, message: str) -> None:
+        """`warn_once` on worker 0, for what all workers find."""
+        if self.comm.rank == 0:
+            self.warn_once(kind, message)
+
     def agree(self) -> None:
         """Give every worker's models the parameters and buffers that all agree on."""
         self.meet(Event.AGREE)
         self.agree_now()
 
-    def agree_now(self) -> None:
-        """`agree` for workers that have just met."""
+    def agree_now(self, *, at_end: bool = False) -> None:
+        """`agree` for workers that have just met; ``at_end`` if the script has ended."""
         with self.comm.counting("consensus"):
             self.loaders.check_same_order(values_of_all(self.loaders.orders(), self.comm))
-            same_update.check_unprepared(self.models, self.learners, self.replicas)
-        if not self.trained:
+        self.checks.check_unprepared()
+        if self.trained:
+            self._agree_on_parameters()
+        elif self.split or not self.checks.do_statistics_differ(warn=at_end):
             return
-        self._agree_on_parameters()
         self.trained = False
         for model in self.models if self.replicas.size > 1 and self.plan.buffers != "local" else ():
             places = buffers_of(model)
@@ -262,10 +355,10 @@ class Coordinator(ABC):
 
     def shuffle(self, index: int) -> None:
         """Agree on the order of the next pass over loader ``index``."""
-        self.meet(Event.SHUFFLE, index)
-        self._shuffle(index)
+        self._shuffle(index, self.meet(Event.SHUFFLE, index, *self.checks.probe()))
 
-    def _shuffle(self, index: int) -> None:
+    def _shuffle(self, index: int, calls: Calls) -> None:
+        self._before_epoch(calls)
         self.loaders[index].next_epoch()
         self.agree_on_order(self.loaders[index])
 
@@ -288,18 +381,22 @@ class Coordinator(ABC):
         if not keeps_order:
             self.agree_on_order(passes)
 
+    def _before_epoch(self, calls: Calls) -> None:
+        return
+
     def agree_on_order(self, passes: Passes) -> None:
         """Let the next pass draw from worker 0's generators as they are now. Collective."""
         others = [other.order for other in self.loaders if other is not passes]
         passes.order.renew(from_first(self.comm, passes.order.current()), others)
 
     def lay_out(self, learner: Learner) -> None:
-        """The learner's optimizer has more parameters to train than before: start its strategy anew."""
+        """The learner's optimizer has other parameters to train than before: start its strategy anew."""
         if self.split or learner.replica.sliced or self.comm.servers is not None:
             raise BadInput(
-                f"An optimizer got more parameters to train after worker.prepare(): with {self.plan.strategy} on "
-                f"{self.plan.mesh} and transport={self.plan.transport}, its state is divided already. Prepare all "
-                "parameters as trainable, and freeze those that begin later afterwards."
+                "An optimizer got more parameters to train after worker.prepare(), or their dtype, device or shape "
+                f"has changed: with {self.plan.strategy} on {self.plan.mesh} and transport={self.plan.transport}, its "
+                "state is divided already. Convert the model first, prepare all parameters as trainable, and freeze "
+                "those that begin later afterwards."
             )
         self.meet(Event.PREPARE, 1)
         self.end_open_steps()
@@ -320,6 +417,7 @@ class Coordinator(ABC):
     def leave(self, *, failed: bool) -> None:
         """Free what the coordinator holds."""
         self._channels.close()
+        self._hooks.close()
         for learner in self.learners:
             learner.close()
         for passes in self.loaders:

@@ -12,6 +12,7 @@ from collections.abc import Iterator, Sequence
 import torch
 from torch import Tensor
 
+from manyhands._internal.torch_compat import tensor_version
 from manyhands.contract import Piece
 from manyhands.partition.update import Span
 
@@ -25,6 +26,10 @@ class Gradients:
         self.parameters = [span.parameter for span in self.spans]
         self.views: list[Tensor] = [p.grad for p in self.parameters if p.grad is not None]
         self.index = {id(view): i for i, view in enumerate(self.views)}
+        # `Module.to` and `p.grad.data = …` keep the Python object of a view, but give it other memory.
+        self._homes = [view.data for view in self.views]
+        self._addresses = [view.data_ptr() for view in self.views]
+        self._graphs: dict[int, Tensor] = {}  # the gradients that can be differentiated again
         self._reached = [False] * len(self.views)
         self._window: list[Tensor] = []  # the weighted sum over the micro-batches so far
         self.clear()
@@ -36,21 +41,43 @@ class Gradients:
 
     def collect(self) -> None:
         """Make every ``.grad`` the view into its flat vector, with the values that it has; zeros for None."""
+        if list(map(Tensor.data_ptr, self.views)) != self._addresses:
+            self._restore_views()
         for i, (parameter, view) in enumerate(zip(self.parameters, self.views, strict=True)):
             if parameter.grad is not view:
                 self._take(i)
+
+    def _restore_views(self) -> None:
+        for parameter, view, home in zip(self.parameters, self.views, self._homes, strict=True):
+            if view.data_ptr() != home.data_ptr():
+                if parameter.grad is view:
+                    parameter.grad = view.data
+                view.data = home
 
     def _take(self, i: int) -> None:
         parameter, view = self.parameters[i], self.views[i]
         grad = parameter.grad
         self._reached[i] = grad is not None
+        if self._graphs:
+            self._graphs.pop(i, None)
         if grad is None:
             view.zero_()
         elif grad.is_sparse:
             view.zero_().add_(grad)
+        elif grad.requires_grad:
+            self._graphs[i] = grad
+            view.copy_(grad.detach())
         else:
-            view.copy_(grad.detach() if grad.requires_grad else grad)
+            view.copy_(grad)
         parameter.grad = view
+
+    def attach_graphs(self) -> None:
+        """Let the gradients from ``create_graph=True`` be differentiated again; their derivative is this worker's."""
+        for i, grad in self._graphs.items():
+            if self.parameters[i].grad is self.views[i]:
+                with torch.enable_grad():
+                    self.parameters[i].grad = self.views[i] + (grad - grad.detach())
+        self._graphs.clear()
 
     @contextlib.contextmanager
     def watching(self) -> Iterator[None]:
@@ -77,9 +104,26 @@ class Gradients:
             if not is_used:
                 parameter.grad = None
 
+    def owns(self, gradients: Sequence[Tensor]) -> list[bool]:
+        """For each of ``gradients``, whether it is the ``.grad`` of one of the parameters."""
+        if all(id(gradient) in self.index for gradient in gradients):
+            return [True] * len(gradients)
+        own = self.views_by_gradient()
+        return [id(gradient) in own for gradient in gradients]
+
+    def views_by_gradient(self) -> dict[int, Tensor]:
+        """Map the ``id`` of each present ``.grad`` to the view that `collect` puts in its place."""
+        return {id(p.grad): view for p, view in zip(self.parameters, self.views, strict=True)}
+
+    def are_assigned(self) -> bool:
+        """Whether some ``.grad`` is another tensor than its view."""
+        return any(
+            p.grad is not None and p.grad is not view for p, view in zip(self.parameters, self.views, strict=True)
+        )
+
     def stamp(self) -> list[tuple[int, int] | None]:
         """A value that changes when a backward pass reaches any of the parameters."""
-        return [None if (grad := p.grad) is None else (id(grad), grad._version) for p in self.parameters]
+        return [None if (grad := p.grad) is None else (id(grad), tensor_version(grad)) for p in self.parameters]
 
     def scale(self, factor: float) -> None:
         """Multiply all gradients; 0 also removes NaN."""

@@ -4,7 +4,7 @@ Until gradients are exchanged, the whole gradient is a weighted mean of what the
 
     G = Σ_p a_p G_p,   Σ_p a_p = 1;      a backward pass adds  (c_p / a_p) ∇L_p  to G_p
 
-c_p is the weight of worker p's loss (`loss_weight`), and a_p is its c_p in the first pass, so the factor is usually 1.
+c_p is the weight of worker p's loss (`losses`), and a_p is its c_p in the first pass, so the factor is usually 1.
 After an exchange all G_p equal G, and further passes may follow.
 
 A plain mean is exchanged at the end of every backward pass, so the loop sees the whole gradient. Compressed, robust and
@@ -13,7 +13,7 @@ sliced exchanges cannot be repeated; they wait until the loop clips by the norm 
 
 from __future__ import annotations
 
-import functools
+import contextlib
 import math
 import time
 from collections.abc import Callable, Sequence
@@ -27,39 +27,44 @@ from manyhands.communication.communicator import Communicator
 from manyhands.consistency.agreement import rows_of_all, values_of_all
 from manyhands.consistency.running_state import RunningState, running_state
 from manyhands.contract import is_finite
-from manyhands.own_loop import loss_weight, same_update, split_model
-from manyhands.own_loop.coordinator import Calls, Coordinator, Update
+from manyhands.errors import OutOfStep
+from manyhands.own_loop import same_update, split_model
+from manyhands.own_loop.coordinator import Calls, Coordinator
 from manyhands.own_loop.learner import Learner
 from manyhands.own_loop.loader import Share
-from manyhands.own_loop.loss_weight import MIXED, SUM, UNKNOWN, Terms
+from manyhands.own_loop.losses.reader import Loss, Weighing, is_scaled
+from manyhands.own_loop.losses.weights import Doubt, Weights
 from manyhands.own_loop.replica import Pause
+from manyhands.own_loop.replica_checks import is_check_step
 from manyhands.own_loop.roll_call import Event
-from manyhands.own_loop.torch_hooks import Backward
+from manyhands.own_loop.torch_hooks import Backward, BackwardCall
 from manyhands.plan import Decided
+
+#: Workers without a prepared loader are told that they repeat each other after so many passes with equal losses.
+EQUAL_PASSES = 3
+SAME_WORK = (
+    "all workers compute the same loss and gradient, so further workers add nothing. Give the loader to "
+    "worker.prepare() and loop over the result, or divide each batch by worker.rank"
+)
 
 
 class Pass(NamedTuple):
-    """What a worker tells the others of its backward pass."""
+    """What a worker tells the others of its backward pass, before its `Loss.message`."""
 
-    counted: float  # see `Terms.counted`
-    samples: float  # or `UNKNOWN`
+    samples: float  # NaN if unknown
     exchanges: float  # it is outside `LoopWorker.accumulate`
     last: float  # of its loader's batches
     scaled: float
+    probe: float  # see `ReplicaChecks.probe`
 
 
-def weights_of(passes: Sequence[Pass | None]) -> tuple[list[float], bool]:
-    """The weight of each worker's loss, and whether losses are sums; None stands for a worker without a pass.
+class Step(NamedTuple):
+    """What a worker tells the others of its update."""
 
-    >>> weights_of([Pass(7, 2, 1, 0, 0), Pass(3, 2, 1, 0, 0), Pass(5, 0, 1, 0, 0), None])
-    ([7, 3, 0.0, 0.0], False)
-    """
-    real = [p if p is not None and p.samples else None for p in passes]
-    if all(p is None or p.counted >= 0 for p in real):
-        return [0.0 if p is None else p.counted for p in real], False
-    sums = all(p is None or p.counted == SUM for p in real)
-    equal = sums or any(p is not None and p.samples == UNKNOWN for p in real)
-    return [0.0 if p is None else 1.0 if equal else p.samples for p in real], sums
+    uses_all: float  # every parameter has a gradient
+    options: float  # a checksum
+    clipped_apart: float
+    has_local: float  # it has computed gradients alone since the last pass
 
 
 @dataclass
@@ -71,6 +76,8 @@ class _Progress:
     exchanged: bool = False
     overflowed: bool = False  # a scaled gradient is not finite
     uneven: bool = False  # some worker has missed a call, so it may not have clipped as the others have
+    options_differ: bool = False  # in the last update
+    options: contextlib.ExitStack | None = None  # another worker's, during an update
 
 
 class InStep(Coordinator):
@@ -85,20 +92,40 @@ class InStep(Coordinator):
         self._progress: dict[Learner, _Progress] = {}
         self._weights = [1.0] * comm.size  # a_p, up to a common factor
         self._share = 1.0  # this worker's c_p in the last pass
+        self._all_present = True  # in the last pass
+        self._equal_passes: int | None = 0  # so far; None once that is settled
         self._missed = [0] * comm.size  # backward passes of each worker, since the last step
         self._own_steps = [0] * comm.size  # of the uneven steps, those that each worker has called itself
         self._clipped_apart = False  # the loop clips by a norm that differs between workers
         if self._whole:
             self.stand_ins |= {Event.BACKWARD: self._idle_pass, Event.CLIP: self._clip, Event.STEP: self._idle_step}
 
+    @property
+    def exchanges_at_once(self) -> bool:
+        return self.at_once and not self.split
+
     def add(self, learner: Learner) -> None:
         super().add(learner)
+        self._watch_replicas()
         buffers = running_state(lambda: learner.inner.places, self.replicas, self.plan.buffers)
         self._progress[learner] = _Progress(buffers)
         if buffers is not None:
             buffers.begin()
         if isinstance(learner.optimizer, torch.optim.LBFGS):  # it cannot step without the loop's closure
             self.stand_ins.pop(Event.BACKWARD, None)
+
+    def remove(self, learner: Learner) -> None:
+        super().remove(learner)
+        del self._progress[learner]
+        self._watch_replicas()
+
+    def _lay_out(self, learner: Learner) -> None:
+        super()._lay_out(learner)
+        self._watch_replicas()
+
+    def _watch_replicas(self) -> None:
+        if not self.split and self.comm.size > 1:
+            self.checks.watch_parameters()
 
     def before_forward(self, learner: Learner) -> None:
         progress = self._progress[learner]
@@ -109,27 +136,35 @@ class InStep(Coordinator):
 
     # -- backward --------------------------------------------------------------------------------------------------
 
-    def _backward(self, loss: Tensor | None, run: Backward, share: Share | None) -> None:
-        samples, last = (UNKNOWN, False) if share is None else (share.own, share.last)
-        scaled = not (self.at_once and self._whole) and loss is not None and loss_weight.is_scaled(loss)
-        terms = self._terms(loss, share)
-        self._pass(
-            self.meet(Event.BACKWARD, 0, terms.counted, samples, not self.accumulating, last, scaled), run, terms
-        )
+    def _backward(self, call: BackwardCall, loss: Loss, run: Backward, share: Share | None) -> None:
+        samples, last = (math.nan, False) if share is None else (share.own, share.last)
+        scaled = not (self.at_once and self._whole) and is_scaled(call)
+        (probe,) = self.checks.probe()
+        calls = self.meet(Event.BACKWARD, 0, samples, not self.accumulating, last, scaled, probe, *loss.message)
+        self._pass(calls, run, loss, call)
 
     def _idle_pass(self, _: int, calls: Calls) -> None:
         self._note_idle_step()
-        self._pass(calls, lambda factor: None, Terms([UNKNOWN]))
+        self._pass(calls, lambda factor: None, None, None)
 
-    def _pass(self, calls: Calls, run: Backward, terms: Terms) -> None:
-        passes = [None if call is None else Pass(*call[:5]) for call in calls]
-        present = [p for p in passes if p is not None]
-        if len(present) < len(passes):
+    def _pass(self, calls: Calls, run: Backward, loss: Loss | None, call: BackwardCall | None) -> None:
+        passes = [row and Pass(*row[:5]) for row in calls]
+        present = [p for p in passes if p]
+        self._all_present = len(present) == len(passes)
+        if not self._all_present:
             self._level_gradients(calls)
-        weights, sums = weights_of(passes)
-        factor = self._factor(weights, sums=sums)
-        if any(p.counted == MIXED for p in present):
-            run = terms.scaled(self._term_factors(passes, terms))(run)
+        self.checks.note_probes([p.probe for p in present])
+        samples = [0.0 if not p else None if math.isnan(p.samples) else p.samples for p in passes]
+        weighing = self.losses.weigh(loss, [row and row[5:] for row in calls], samples)
+        if self._equal_passes is not None:
+            self._check_same_work(call, has_loader=None not in samples)
+        if weighing.factors:
+            run = weighing.scale_terms()(run)
+        self._run_pass(run, weighing.weights, present)
+        self.checks.after_pass()
+
+    def _run_pass(self, run: Backward, weights: Weights, present: Sequence[Pass]) -> None:
+        factor, self.has_summed = self._factor(weights), weights.is_sum
         exchanges = self.at_once and any(p.exchanges for p in present)
         first = self.learners[0]
         if exchanges and self._overlaps:
@@ -140,7 +175,7 @@ class InStep(Coordinator):
             reached = [first]
         else:
             reached = self._reached_by(lambda: run(factor))
-        complete = self._ends_window(sum(weights), sums=sums, last=any(p.last for p in present))
+        complete = self._ends_window(sum(weights.values), sums=weights.is_sum, last=any(p.last for p in present))
         for learner in reached:
             progress = self._progress[learner]
             progress.pending, progress.overflowed = True, False
@@ -151,40 +186,43 @@ class InStep(Coordinator):
                 self._share_overflow(learner)
         return None
 
+    def _check_same_work(self, call: BackwardCall | None, *, has_loader: bool) -> None:
+        """Compare the first losses of workers that have no prepared loader."""
+        count, self._equal_passes = (self._equal_passes or 0) + 1, None
+        if has_loader or self.replicas.size == 1:
+            return
+        own = call and [float(root.detach().abs().sum()) for root in call.roots if isinstance(root, Tensor)]
+        with self.comm.counting("control"):
+            if not all(other and other == own for other in values_of_all(own, self.comm)):
+                return
+        if count < EQUAL_PASSES:
+            self._equal_passes = count
+        else:
+            self.warn_main("same work", SAME_WORK)
+
     @property
     def _overlaps(self) -> bool:
         """Whether gradients are sent while backward runs; with several optimizers nobody knows whose it will reach."""
         plain = self.comm.overlaps and len(self.learners) == 1 and self.plan.micro_batches == 1 and self._whole
-        return plain and self.learners[0].inner.runs > 1
+        return plain and self.learners[0].inner.runs > 1 and not self.losses.gathers
 
-    def _factor(self, weights: list[float], *, sums: bool) -> float:
+    def _factor(self, weights: Weights) -> float:
         """Choose the a_p of the file's head, and return this worker's c_p / a_p."""
-        rank, total = self.comm.rank, sum(weights)
-        self._share = self._own_part(weights, sums)
+        rank, size = self.comm.rank, self.comm.size
+        copies, equal = size // self.replicas.size, [1.0] * size
+        self._share = weights.of(rank, copies)
         pending = [learner for learner, progress in self._progress.items() if progress.pending]
+        # With `mh.gather`, a worker's rows get gradients from the others' losses even if its own counts nothing.
+        gathers = self.losses.gathers
         if self.plan.micro_batches > 1 or self.learners[0].sharded is not None:
-            self._weights = [1.0] * len(weights)
+            self._weights = equal
         elif not pending:
-            self._weights = weights if total and not sums else [1.0] * len(weights)
-        elif any(new and not old for new, old in zip(weights, self._weights, strict=True)):
-            for learner in pending:
-                learner.gradients.scale(self._weights[rank] * len(weights) / sum(self._weights))
-            self._weights = [1.0] * len(weights)
-        return self._share and self._share / self._own_part(self._weights)
-
-    def _term_factors(self, passes: Sequence[Pass | None], terms: Terms) -> list[float]:
-        """For each term of this worker's loss, its own c_p over that of the loss; none if workers have other terms."""
-        with self.comm.counting("control"):
-            pairs = list(zip(passes, values_of_all(terms.counts, self.comm), strict=True))
-        if not self._share or any(p is not None and len(counts) != len(terms.counts) for p, counts in pairs):
-            return []
-        of_terms = ([p and p._replace(counted=counts[k]) for p, counts in pairs] for k in range(len(terms.counts)))
-        return [self._own_part(*weights_of(of_term)) / self._share for of_term in of_terms]
-
-    def _own_part(self, weights: Sequence[float], sums: bool = False) -> float:
-        """This worker's c_p; ranks of one replica report the same loss."""
-        own, copies = weights[self.comm.rank], self.comm.size // self.replicas.size
-        return own if sums else own * copies / (sum(weights) or 1.0)
+            self._weights = equal if gathers or weights.is_sum or not any(weights.values) else weights.values
+        elif gathers or any(new and not old for new, old in zip(weights.values, self._weights, strict=True)):
+            for learner in pending if self._weights != equal else ():
+                learner.gradients.scale(self._weights[rank] * size / sum(self._weights))
+            self._weights = equal
+        return self._share and self._share / (self._weights[rank] * copies / sum(self._weights))
 
     def _reached_by(self, backward: Callable[[], None]) -> list[Learner]:
         """Run ``backward``; return the learners whose parameters it has reached on any worker."""
@@ -202,6 +240,11 @@ class InStep(Coordinator):
 
     def _level_gradients(self, calls: Calls) -> None:
         """Some workers miss this pass, and so the ``zero_grad`` before it: give them another worker's gradients."""
+        if self.losses.gathers:
+            raise OutOfStep(
+                f"At step {self.comm.step}, worker {calls.index(None)} leaves out a backward pass of the others. With "
+                "mh.gather or SyncBatchNorm all workers have to make the same passes: decide with `if worker.any(…):`."
+            )
         self._missed = [missed + (call is None) for missed, call in zip(self._missed, calls, strict=True)]
         for learner, progress in self._progress.items():
             progress.uneven = True
@@ -221,7 +264,7 @@ class InStep(Coordinator):
         learner.finish(updates=False)
         learner.gradients.collect()
         learner.exchange(weight, int(weight > 0), None, backward)
-        progress.pending, progress.exchanged = False, True
+        progress.pending, progress.exchanged, self.trained = False, True, True
 
     def _on_any(self, flags: Sequence[bool]) -> list[bool]:
         with self.comm.counting("control"):
@@ -229,6 +272,8 @@ class InStep(Coordinator):
         return result
 
     def whole_loss(self, loss: Any) -> Any:
+        if not self._all_present:  # a worker without a pass would not come
+            return loss
         part = float(loss.detach() if isinstance(loss, Tensor) else loss)
         total = torch.tensor([part * self._share if self._share else 0.0], dtype=torch.float64)
         with self.comm.counting("control"):
@@ -239,78 +284,122 @@ class InStep(Coordinator):
 
     def norm_of(self, gradients: Sequence[Tensor], order: float) -> Sequence[Tensor]:
         began = time.perf_counter()
+        owned = [learner.gradients.owns(gradients) for learner in self.learners]
         # Gradients of parameters that no optimizer has are not exchanged, so each worker clips by another norm.
-        ours = [any(id(gradient) in x.gradients.index for x in self.learners) for gradient in gradients]
+        ours = [any(flags) for flags in zip(*owned, strict=True)]
         self._clipped_apart |= self._whole and any(ours) and not all(ours)
         for index, (learner, progress) in enumerate(self._progress.items()):
-            ready = self._whole and not progress.pending
-            if ready or self._window or progress.overflowed:
+            if not any(owned[index]) or self._window or progress.overflowed:
                 continue
-            if any(id(gradient) in learner.gradients.index for gradient in gradients):
-                self._clip(index, self.meet(Event.CLIP, index))
+            if not self._whole or self._is_incomplete(learner):
+                own = learner.gradients.views_by_gradient()
+                self._clip(index, self.meet(Event.CLIP, index, self.local.has_losses))
+                gradients = [own.get(id(gradient), gradient) for gradient in gradients]
                 if not self._whole:
                     gradients = split_model.with_global_norm(learner, gradients, order)
         self.times.exchange_s += time.perf_counter() - began
         return gradients
 
+    def _is_incomplete(self, learner: Learner) -> bool:
+        """Whether the learner's gradients may differ between workers: from a pass, or set by the loop itself."""
+        progress, gradients = self._progress[learner], learner.gradients
+        if progress.pending or (self.local.has_losses and (self.at_once or not progress.exchanged)):
+            return True
+        return not progress.exchanged and gradients.are_assigned()
+
+    def complete_gradients(self, learner: Learner) -> None:
+        index = self.learners.index(learner)
+        if self._is_incomplete(learner) and not self._window:
+            self._clip(index, self.meet(Event.CLIP, index, self.local.has_losses))
+
     def _clip(self, index: int, calls: Calls) -> None:
-        learner = self.learners[index]
+        learner, is_present = self.learners[index], calls[self.comm.rank] is not None
         self._progress[learner].uneven |= None in calls
-        if self._progress[learner].pending:
-            self._exchange(learner)
+        local = self.local.take() if is_present else None
+        self._complete(learner, local, has_local=any(call[0] for call in calls if call is not None))
+
+    def _complete(self, learner: Learner, local: Sequence[Loss] | None, *, has_local: bool) -> None:
+        """Exchange the gradients unless that is done; ``local`` is None on a worker that only takes part."""
+        progress = self._progress[learner]
+        if not (progress.pending or progress.exchanged):  # the loop has set the gradients itself
+            self._weigh_assigned(learner, local)
+        elif not (progress.pending or (has_local and self.at_once)):  # it may have added gradients of its own
+            return
+        self._exchange(learner)
+
+    def _weigh_assigned(self, learner: Learner, local: Sequence[Loss] | None) -> None:
+        share = None if local is None else self.loaders.train_on_current()
+        loss = None if local is None else self.local.summarize(local)
+        own = [0.0, math.nan] if loss is None else [math.nan if share is None else share.own, *loss.message]
+        rows = self._roll_call(own)
+        samples = [None if math.isnan(row[0]) else row[0] for row in rows]
+        weighing = self.losses.weigh(loss, [None if math.isnan(row[1]) else row[1:] for row in rows], samples)
+        self._scale_assigned(learner, weighing, loss)
+
+    def _scale_assigned(self, learner: Learner, weighing: Weighing, loss: Loss | None) -> None:
+        if loss is not None and any(factor for _, factor in weighing.factors):
+            self.losses.report(loss.site.line, Doubt("has terms that count differently, but is not given to backward"))
+        if (factor := self._factor(weighing.weights)) != 1:
+            learner.gradients.scale(factor)
 
     # -- the update ------------------------------------------------------------------------------------------------
 
-    def _step(self, learner: Learner, update: Update) -> None:
+    def _begin_update(self, learner: Learner, local: Sequence[Loss]) -> bool:
         learner.gradients.collect()
-        index, options = self.learners.index(learner), same_update.checksum(learner.optimizer)
-        calls = self.meet(Event.STEP, index, all(learner.gradients.used()), options, self._clipped_apart)
-        self._update(learner, calls, update)
+        all_options = self._progress[learner].options_differ or is_check_step(learner.steps + 1)
+        options = same_update.checksum(learner.optimizer, all_options=all_options)
+        own = Step(all(learner.gradients.used()), options, self._clipped_apart, bool(local))
+        return self._open_update(learner, self.meet(Event.STEP, self.learners.index(learner), *own), local)
+
+    def count_foreign_update(self, learner: Learner) -> None:
+        if self._progress[learner].exchanged:  # a second optimizer for other parameters of the learner finds it done
+            self.meet(Event.FOREIGN_STEP, self.learners.index(learner))
+            self.losses.end_step(self._passes)
+            self.local.take()
+            self._passes = 0
+            self._end_update(learner)
 
     def _idle_step(self, index: int, calls: Calls) -> None:
         learner = self.learners[index]
         learner.gradients.collect()
-        self._update(learner, calls, learner.plain_step)
+        if self._open_update(learner, calls, None):
+            learner.plain_step()
+        self._end_update(learner)
 
-    def _update(self, learner: Learner, calls: Calls, update: Callable[[], object]) -> None:
-        progress, present = self._progress[learner], [call for call in calls if call is not None]
-        if not (progress.pending or progress.exchanged):  # the loop has set the gradients itself
-            self._weigh_by_samples(present=calls[self.comm.rank] is not None)
-        if progress.pending or not progress.exchanged:
-            self._exchange(learner)
-        uneven = progress.uneven or len(present) < len(calls) or any(call[2] for call in present)
+    def _open_update(self, learner: Learner, calls: Calls, local: Sequence[Loss] | None) -> bool:
+        progress, present = self._progress[learner], [Step(*call[:4]) for call in calls if call is not None]
+        self._complete(learner, local, has_local=any(step.has_local for step in present))
+        uneven = progress.uneven or len(present) < len(calls) or any(step.clipped_apart for step in present)
         if uneven:
             same_update.copy_gradients(learner, self._leader(calls))
-        all_used = not uneven and any(call[0] for call in present)
+        all_used = not uneven and any(step.uses_all for step in present)
         learner.keep_only([True] * len(learner.gradients.views) if all_used else self._on_any(learner.gradients.used()))
-        apply = functools.partial(self._apply, learner, update)
-        differ = any(call[1] != present[0][1] for call in present)
-        if differ and self.comm.rank == 0:
-            self.warn_once("options", same_update.OPTIONS_DIFFER.format(self.comm.step, self._leader(calls)))
-        if differ or uneven:
-            with same_update.options_of(self._leader(calls), learner):
-                apply()
+        progress.options_differ = any(step.options != present[0].options for step in present)
+        if progress.options_differ or uneven:
+            leader = self._leader(calls)
+            progress.options = contextlib.ExitStack()
+            changed = progress.options.enter_context(same_update.options_of(leader, learner))
+            if progress.options_differ:
+                self.warn_main("options", same_update.describe_options(changed, leader, self.comm))
             self._own_steps = [n + (call is not None) for n, call in zip(self._own_steps, calls, strict=True)]
             self._missed = [0] * len(calls)
-        else:
-            apply()
+        if not self._whole:
+            learner.collect_parameters()
+        return learner.paused is Pause.UPDATE and not learner.replica.sliced
+
+    def _end_update(self, learner: Learner) -> None:
+        progress = self._progress[learner]
+        learner.finish(updates=True)
+        if progress.options is not None:
+            progress.options.close()
+            progress.options = None
         progress.exchanged = progress.uneven = False
         if progress.buffers is not None:
             progress.buffers.join(math.ceil(self._weights[self.comm.rank]))
-            progress.buffers.begin()
         self._count_step(learner)
-
-    def _apply(self, learner: Learner, update: Callable[[], object]) -> None:
-        if not self._whole:
-            learner.collect_parameters()
-        if learner.paused is Pause.UPDATE and not learner.replica.sliced:
-            update()
-        learner.finish(updates=True)
-
-    def _weigh_by_samples(self, *, present: bool) -> None:
-        share = self.loaders.train_on_current() if present else None
-        rows = self._roll_call([float(present) if share is None else share.own])
-        self._factor([row[0] for row in rows], sums=False)
+        self.checks.after_update(learner)
+        if progress.buffers is not None:
+            progress.buffers.begin()
 
     def _leader(self, calls: Calls) -> int:
         """Among the workers that have made a call, the one whose loop has left out least."""
@@ -318,6 +407,11 @@ class InStep(Coordinator):
         return min(ranks, key=lambda rank: (self._missed[rank], -self._own_steps[rank]))
 
     def _agree_on_parameters(self) -> None:
-        for learner in () if self.split else self.learners:
-            if same_update.mend_parameters(learner) and self.comm.rank == 0:
-                self.warn_once("parameters", same_update.PARAMETERS_DIFFER.format(self.comm.step))
+        self.checks.compare()
+
+    def _before_epoch(self, calls: Calls) -> None:
+        self.checks.note_probes([call[0] for call in calls if call is not None])
+        if self.checks.before_epoch():
+            for progress in self._progress.values():
+                if progress.buffers is not None:
+                    progress.buffers.begin()  # what the loop has changed is no running state

@@ -24,7 +24,6 @@ from manyhands.consistency.parameter_server.server import serving
 from manyhands.contract import Strategy
 from manyhands.data import random_state
 from manyhands.errors import BadInput, OutOfStep, PeerLost, WorkerFailed
-from manyhands.own_loop import unprepared
 from manyhands.own_loop.loop_plan import decide, options_of
 from manyhands.own_loop.script_end import ScriptEnd, reason_of, status_of
 from manyhands.own_loop.worker import LoopWorker
@@ -109,8 +108,6 @@ def join(
             hooks.enter_context(closing.pop_all())
             closing.push(hooks)
             worker = LoopWorker(decided, facts, workers, hooks, device=device, out=folder, reduction=reduction)
-            if worker.size > 1:
-                hooks.enter_context(unprepared.watched(worker.coordinator))
             closing.pop_all()
     if worker is None:
         raise SystemExit(0)  # this rank was a parameter server, and the workers are done

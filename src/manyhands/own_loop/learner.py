@@ -13,8 +13,9 @@ from typing import cast
 
 import greenlet
 import torch
-from torch import nn
+from torch import Tensor, nn
 
+from manyhands._internal.torch_compat import tensor_version
 from manyhands.communication.communicator import Communicator
 from manyhands.contract import Batch, Partners, Replica, Strategy
 from manyhands.own_loop.gradients import Gradients
@@ -60,7 +61,10 @@ class Learner:
         self.gradients = Gradients(inner.pieces, inner.spans)
         for parameter, grad in earlier:
             parameter.grad = grad if grad.shape == parameter.shape else None
+        if self.sharded is None:
+            _separate_storages(self.gradients.parameters)
         self._homes = Homes(self.gradients.parameters)
+        self._addresses = list(map(Tensor.data_ptr, self.gradients.parameters))
         held_by_several = any(comm.over(piece.replicated_over).size > 1 for piece in inner.pieces)
         sliced = strategy.parameters == "common" and not common and held_by_several
         self.replica = LoopReplica(inner, self.gradients, sliced=sliced, agreed=strategy.joins_gradients)
@@ -70,9 +74,13 @@ class Learner:
         self._steps = greenlet.greenlet(self._all_steps)
 
     @property
-    def has_thawed(self) -> bool:
-        """Whether a parameter that was frozen at `lay_out` is trainable now."""
-        return bool(self._frozen) and any(p.requires_grad for p in self._frozen)
+    def is_outdated(self) -> bool:
+        """Whether a parameter has become trainable since `lay_out`, or has another dtype, device or shape."""
+        if self._frozen and any(p.requires_grad for p in self._frozen):
+            return True
+        if self.sharded is not None or list(map(Tensor.data_ptr, self.gradients.parameters)) == self._addresses:
+            return False
+        return self._homes.have_changed_form()
 
     def begin(self) -> None:
         """Begin a step, unless one waits for gradients already."""
@@ -119,6 +127,10 @@ class Learner:
         """Move values that the loop has assigned to a parameter's ``.data`` back into the flat vectors."""
         self._homes.bring_back()
 
+    def stamp(self) -> list[object]:
+        """Return a value that changes when parameters or gradients are changed in place, or gradients replaced."""
+        return [*map(tensor_version, self.gradients.parameters), *self.gradients.stamp()]
+
     def close(self) -> None:
         """End the strategy's step, and give parameters and gradients memory of their own again."""
         if self._steps:
@@ -137,6 +149,15 @@ class Learner:
         while True:
             self.worker.step(self._batch)
             pause(Pause.BETWEEN_STEPS)
+
+
+def _separate_storages(parameters: Sequence[Tensor]) -> None:
+    """Give each parameter a storage of its own size over the same memory; safetensors rejects parts of a storage."""
+    for parameter in parameters:
+        if parameter.numel():
+            start, size = int(parameter.storage_offset()), parameter.element_size()
+            storage = parameter.untyped_storage()[start * size : (start + parameter.numel()) * size]
+            parameter.data = parameter.new_empty(0).set_(storage, 0, parameter.shape, parameter.stride())
 
 
 @contextlib.contextmanager

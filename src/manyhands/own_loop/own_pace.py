@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import contextlib
 import time
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 from torch import Tensor
@@ -18,13 +19,13 @@ from torch import Tensor
 from manyhands.communication.communicator import NEVER, Bulletin, Communicator
 from manyhands.contract import Partners
 from manyhands.errors import BadInput, DeadlineExceeded, PeerLost
-from manyhands.own_loop.coordinator import Coordinator, Update
+from manyhands.own_loop.coordinator import Coordinator
 from manyhands.own_loop.learner import Learner
 from manyhands.own_loop.loader import Share
-from manyhands.own_loop.loss_weight import MIXED, SUM
+from manyhands.own_loop.losses.reader import Loss, Weighing
 from manyhands.own_loop.replica import Pause
-from manyhands.own_loop.same_update import fingerprint
-from manyhands.own_loop.torch_hooks import Backward
+from manyhands.own_loop.replica_checks import fingerprint
+from manyhands.own_loop.torch_hooks import Backward, BackwardCall
 from manyhands.plan import Decided
 
 #: A worker that waits sleeps for this part of the time that it has waited so far, and at most this long.
@@ -57,27 +58,31 @@ class OwnPace(Coordinator):
 
     def before_forward(self, learner: Learner) -> None:
         if learner.paused is Pause.BETWEEN_STEPS and not self.alone:
-            if learner.has_thawed:
+            if learner.is_outdated:
                 self.lay_out(learner)
             began = time.perf_counter()
             self._begin(learner)
             self.times.exchange_s += time.perf_counter() - began
 
-    def _backward(self, loss: Tensor | None, run: Backward, share: Share | None) -> None:
-        terms = self._terms(loss, share)
-        counted, shares = terms.counted, 1 if self.plan.strategy.whole_batch else self.replicas.size
+    def _backward(self, call: BackwardCall, loss: Loss, run: Backward, share: Share | None) -> None:
+        weighing = self.losses.weigh_alone(loss, None if share is None else share.own)
+        weights, rank = weighing.weights, self.comm.rank
+        with weighing.scale_terms():
+            run(self._factor(weighing))
         samples, total = (1, None) if share is None else (share.own, share.total)
-        sums = counted == SUM
-        weight = 1.0 if sums else counted if counted >= 0 and samples else float(samples)
-        # A sum over a share stands for the sum over the batch.
-        if counted == MIXED:
-            run = terms.scaled([shares if count == SUM else 1.0 for count in terms.counts])(run)
-        run(0.0 if not samples else shares if sums else 1.0)
+        self.has_summed = weights.is_sum
+        weight = 1.0 if weights.is_sum else weights.values[rank]
         for pace in self._paces.values():
-            pace.passes.append((weight, samples, None if sums else total))
-        self._ends_window(weight, sums=sums, last=share is not None and share.last)
+            pace.passes.append((weight, samples, None if weights.is_sum else total))
+        self._ends_window(weight, sums=weights.is_sum, last=share is not None and share.last)
 
-    def _step(self, learner: Learner, update: Update) -> None:
+    def _factor(self, weighing: Weighing) -> float:
+        """Return the factor with which the gradient of this worker's share stands for that of the batch."""
+        weights, shares = weighing.weights, 1 if self.plan.strategy.whole_batch else self.comm.size
+        own = weights.values[self.comm.rank]
+        return own * shares if weights.is_sum else weights.scale * bool(own)
+
+    def _begin_update(self, learner: Learner, local: Sequence[Loss]) -> bool:
         pace, gradients = self._paces[learner], learner.gradients
         if learner.paused is Pause.BETWEEN_STEPS:  # no forward pass was seen
             self._begin(learner)
@@ -85,21 +90,31 @@ class OwnPace(Coordinator):
         if not pace.passes:  # the loop has set the gradients itself
             share = self.loaders.train_on_current()
             pace.passes.append((1.0, 1, None) if share is None else (share.own, share.own, share.total))
+            weighing = self.losses.weigh_alone(self.local.summarize(local), None if share is None else share.own)
+            if weighing.weights.is_sum:
+                gradients.scale(self._factor(weighing))
         weights, samples, totals = zip(*pace.passes, strict=True)
         gradients.collect()
-        self._end(learner, sum(weights), sum(samples), None if None in totals else sum(totals), update)
-        pace.passes.clear()
+        return self._exchange(learner, sum(weights), sum(samples), None if None in totals else sum(totals))
 
     def _begin(self, learner: Learner) -> None:
         self._advance(learner)
         learner.begin()
 
-    def _end(self, learner: Learner, weight: float, samples: int, total: int | None, update: Update | None) -> None:
+    def _exchange(self, learner: Learner, weight: float, samples: int, total: int | None) -> bool:
+        """Give the gradients to the strategy; return whether the loop's optimizer has to update."""
         self._advance(learner)
         learner.exchange(weight, samples, total)
-        if learner.paused is Pause.UPDATE and not learner.replica.sliced:
+        if updates := learner.paused is Pause.UPDATE and not learner.replica.sliced:
             learner.gradients.keep_only(learner.gradients.used())
-            (update or learner.plain_step)()
+        return updates
+
+    def _end_update(self, learner: Learner) -> None:
+        self._paces[learner].passes.clear()
+        self._finish(learner)
+
+    def _finish(self, learner: Learner) -> None:
+        if learner.paused is Pause.UPDATE and not learner.replica.sliced:
             learner.collect_parameters()
         learner.finish(updates=True)
         self._count_step(learner)
@@ -116,7 +131,9 @@ class OwnPace(Coordinator):
         accumulated = [None if p.grad is None else p.grad.clone() for p in gradients.parameters]
         gradients.clear()
         gradients.collect()
-        self._end(learner, 0.0, 0, 1, None)
+        if self._exchange(learner, 0.0, 0, 1):
+            learner.plain_step()
+        self._finish(learner)
         for parameter, grad in zip(gradients.parameters, accumulated, strict=True):
             parameter.grad = grad
 
@@ -170,9 +187,9 @@ class OwnPace(Coordinator):
             if learner.paused is Pause.GRADIENTS and self._partners is not Partners.ROUND:
                 self._idle_end(learner)
 
-    def agree_now(self) -> None:
+    def agree_now(self, *, at_end: bool = False) -> None:
         self.trained = any(row[0] for row in self._roll_call([any(p.shown is None for p in self._paces.values())]))
-        super().agree_now()
+        super().agree_now(at_end=at_end)
 
     def _agree_on_parameters(self) -> None:
         for learner, pace in self._paces.items():

@@ -15,14 +15,14 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from manyhands.contract import Partners, carried, put_down
+from manyhands.engines.compiled import compile_call
 from manyhands.errors import BadInput
 from manyhands.models import optimizers
 from manyhands.models.update_rules import served
 from manyhands.operators import library
 from manyhands.operators.swapping import replaceable
-from manyhands.own_loop import split_model
+from manyhands.own_loop import loop_batch, optimizer_step, split_model
 from manyhands.own_loop.coordinator import Coordinator
-from manyhands.own_loop.in_step import InStep
 from manyhands.own_loop.learner import Learner
 from manyhands.own_loop.loader import DividedLoader, Divider, Passes, divided_loader
 from manyhands.own_loop.native_forward import NativeForward
@@ -32,9 +32,17 @@ from manyhands.own_loop.roll_call import Event
 from manyhands.own_loop.same_objects import check_same_objects
 from manyhands.own_loop.saving import draw_apart
 from manyhands.own_loop.torch_hooks import around_call, around_method, replaced
+from manyhands.own_loop.unprepared import UnpreparedOptimizers
 from manyhands.plan import Facts, resolve
 
 log = logging.getLogger(__name__)
+
+#: With so many trainings after the first, as in cross-validation, the user is told how to free the earlier ones.
+MAX_TRAININGS = 2
+KEPT_MODELS = (
+    "every prepared model stays in memory and is part of each checkpoint. To free the earlier ones, call "
+    "worker.start_over() before preparing the next training"
+)
 
 
 class Prepared:
@@ -46,7 +54,11 @@ class Prepared:
         group = coordinator.replicas
         self._divider = Divider(0, 1) if self._plan.strategy.whole_batch else Divider(group.rank, group.size)
         self._results: dict[int, tuple[Any, Any]] = {}  # by id: the object, and what the loop gets for it
-        self._plain_mean = isinstance(coordinator, InStep) and coordinator.at_once and not coordinator.split
+        self._plain_mean = coordinator.exchanges_at_once
+        self._trainings = 0  # calls with a model and an optimizer after the first update
+        self._whole_batch = hooks.enter_context(loop_batch.provide(coordinator))
+        #: Watches optimizers that step without being prepared.
+        self.unprepared = hooks.enter_context(UnpreparedOptimizers(coordinator))
         #: Schedulers, scalers and whatever else is only saved and loaded.
         self.others: list[Any] = []
         #: Loaders before this one belong to an earlier training, such as another fold.
@@ -63,9 +75,15 @@ class Prepared:
     def _add_new(self, objects: Sequence[Any], example: Any) -> None:
         kinds = [_kind(x) for x in objects]
         self._coordinator.meet(Event.PREPARE)
+        if "optimizer" in kinds:
+            self.unprepared.release_models()
         check_same_objects(objects, kinds, self._comm, is_later=bool(self._coordinator.learners))
         if "loader" in kinds and "optimizer" in kinds:
             self.first_loader = len(self._coordinator.loaders)
+        if "model" in kinds and "optimizer" in kinds and self._comm.step:
+            self._trainings += 1
+            if self._trainings == MAX_TRAININGS:
+                self._coordinator.warn_main("trainings", KEPT_MODELS)
         adders: dict[str, Callable[[Any], Any]] = {
             "model": self._add_model,
             "loader": self._add_loader,
@@ -83,12 +101,16 @@ class Prepared:
 
     def _add_model(self, model: nn.Module) -> None:
         for name, module in model.named_modules():
-            if isinstance(module, nn.SyncBatchNorm | nn.parallel.DistributedDataParallel) and self._comm.size > 1:
+            where = f"{type(module).__name__} ({name or 'the model itself'})"
+            if isinstance(module, nn.parallel.DistributedDataParallel) and self._comm.size > 1:
                 raise BadInput(
-                    f"worker.prepare() of a model with {type(module).__name__} ({name or 'the model itself'}), which "
-                    "communicates by itself. Prepare the plain model, with BatchNorm; mh.train supports SyncBatchNorm."
+                    f"worker.prepare() of a model with {where}, which communicates by itself. Prepare the plain model."
                 )
-            if isinstance(module, nn.modules.batchnorm._BatchNorm):
+            if isinstance(module, nn.SyncBatchNorm) and self._comm.size > 1:
+                if self._whole_batch is None:
+                    raise BadInput(f"worker.prepare() of a model with {where}, but {loop_batch.UNAVAILABLE}")
+                self._hooks.enter_context(self._whole_batch.synchronize(module))
+            elif isinstance(module, nn.modules.batchnorm._BatchNorm):
                 self._divider.fewest = 2  # one sample has no variance
         with self._comm.counting("control"):
             for name, tensor in itertools.chain(model.named_parameters(), model.named_buffers()):
@@ -97,6 +119,7 @@ class Prepared:
                     if not torch.equal(value := put_down(first, tensor), tensor):
                         tensor.data.copy_(value)
         self._coordinator.models.append(model)
+        self.unprepared.note_model()
         self._start_engine(model)
 
     def _start_engine(self, model: nn.Module) -> None:
@@ -112,7 +135,7 @@ class Prepared:
         if engine == "eager":
             return
         if engine == "compiled":
-            enter(replaced(model, "_compiled_call_impl", torch.compile(model._call_impl)))
+            enter(replaced(model, "_compiled_call_impl", compile_call(model._call_impl)))
         elif library.load() is None:
             log_fallback(f"there is no native library: {library.missing()}")
         elif model._compiled_call_impl is None:
@@ -149,7 +172,7 @@ class Prepared:
 
     def _add_optimizer(self, optimizer: Optimizer, example: Any) -> None:
         coordinator, enter = self._coordinator, self._hooks.enter_context
-        coordinator.until_prepared.close()
+        self.unprepared.note_prepared()
         parameters = {p for group in optimizer.param_groups for p in group["params"]}
         models = [model for model in coordinator.models if not parameters.isdisjoint(model.parameters())]
         self._check_optimizer(optimizer, parameters, models)
@@ -159,7 +182,7 @@ class Prepared:
             example = self._example()
         learner = split_model.learner_for(model, optimizer, example, coordinator)
         coordinator.add(learner)
-        enter(around_method(optimizer, "step", functools.partial(self._step, learner)))
+        enter(around_method(optimizer, "step", functools.partial(optimizer_step.step, coordinator, learner)))
         enter(around_method(optimizer, "add_param_group", functools.partial(self._add_param_group, learner)))
         # A scaler would leave it to a fused optimizer to unscale and skip, which strategies and idle workers cannot.
         if self._comm.size > 1 or not self._plain_mean:
@@ -219,30 +242,6 @@ class Prepared:
     def _add_param_group(self, learner: Learner, add: Callable[[Any], None], param_group: Any) -> None:
         add(param_group)
         self._coordinator.lay_out(learner)
-
-    def _step(self, learner: Learner, step: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        """The optimizer's ``step``. A closure is called first, because its gradients have to be exchanged."""
-        coordinator, result = self._coordinator, None
-        closure = args[0] if args else kwargs.get("closure")
-        if callable(closure):
-            searches = isinstance(learner.optimizer, torch.optim.LBFGS)  # all workers must take the same path
-
-            def evaluate() -> Any:
-                with torch.enable_grad():
-                    loss = closure()
-                return coordinator.whole_loss(loss) if searches else loss
-
-            losses = [result := evaluate()]
-            args, kwargs = (lambda: losses.pop() if losses else evaluate(), *args[1:]), dict(kwargs)
-            kwargs.pop("closure", None)
-
-        def update() -> None:
-            nonlocal result
-            result = step(*args, **kwargs)
-
-        vars(learner.optimizer)["_opt_called"] = True  # or a scheduler warns where servers or slices update
-        coordinator.step(learner, update)
-        return result
 
 
 def _kind(x: Any) -> str:

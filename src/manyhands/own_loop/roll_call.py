@@ -17,7 +17,7 @@ import torch
 from manyhands.communication.communicator import Communicator, GatherRows
 
 #: Numbers in a row: the event, the model or optimizer that it concerns, and its arguments.
-WIDTH = 10
+WIDTH = 16
 
 
 class Event(IntEnum):
@@ -26,22 +26,25 @@ class Event(IntEnum):
     ORDER = -1  # every worker can take part, so it goes before all else
     MODEL_STATE = 0
     OPTIMIZER_STATE = 1
-    BACKWARD = 2
-    CLIP = 3
-    STEP = 4
-    AGREE = 5
-    SHUFFLE = 6
-    FORWARD = 7
-    PREPARE = 8
-    MEAN = 9
-    ANY = 10
-    GATHER = 11
-    BARRIER = 12
-    FIRST = 13
-    SAVE = 14
-    LOAD = 15
-    SUM = 16
-    END = 17
+    FIRST_BACKWARD = 2
+    BACKWARD = 3
+    CLIP = 4
+    STEP = 5
+    AGREE = 6
+    SHUFFLE = 7
+    FORWARD = 8
+    PREPARE = 9
+    MEAN = 10
+    ANY = 11
+    GATHER = 12
+    BARRIER = 13
+    FIRST = 14
+    SAVE = 15
+    LOAD = 16
+    SUM = 17
+    WHOLE_BATCH = 18
+    FOREIGN_STEP = 19
+    END = 20
 
     def __str__(self) -> str:
         return _DOING.get(self, f"calls worker.{self.name.lower()}()")
@@ -51,12 +54,15 @@ _DOING = {
     Event.ORDER: "begins a pass over a loader",
     Event.MODEL_STATE: "calls model.state_dict()",
     Event.OPTIMIZER_STATE: "calls optimizer.state_dict()",
+    Event.FIRST_BACKWARD: "calls backward()",
     Event.BACKWARD: "calls backward()",
     Event.CLIP: "clips gradients",
     Event.STEP: "calls optimizer.step()",
     Event.AGREE: "has ended its epoch",
     Event.SHUFFLE: "begins an epoch",
     Event.FORWARD: "calls the model",
+    Event.WHOLE_BATCH: "calls mh.gather() or SyncBatchNorm",
+    Event.FOREIGN_STEP: "steps with an optimizer that is not prepared",
     Event.END: "has ended its script",
 }
 
@@ -91,7 +97,7 @@ class RollCall:
 def who_does_what(rows: Sequence[Sequence[float]]) -> str:
     """The first worker for each thing that workers are about to do, in words.
 
-    >>> who_does_what([[9, 0], [17, 0], [9, 0]])
+    >>> who_does_what([[Event.MEAN, 0], [Event.END, 0], [Event.MEAN, 0]])
     'worker 0 calls worker.mean(), but worker 1 has ended its script'
     """
     first: dict[tuple[float, float], int] = {}

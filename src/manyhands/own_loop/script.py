@@ -18,7 +18,7 @@ import torch
 
 from manyhands.communication import transport_named
 from manyhands.consistency.parameter_server.server import serving
-from manyhands.errors import BadInput, OutOfStep, PeerLost, WorkerFailed
+from manyhands.errors import BadInput, EscapingFormatter, OutOfStep, PeerLost, WorkerFailed
 from manyhands.own_loop import interpreter, joining, signals, standard_input
 from manyhands.own_loop.interpreter import check_script as check_script
 from manyhands.own_loop.loop_plan import decide
@@ -207,7 +207,7 @@ def _as_a_script(*, quiet: bool) -> Iterator[None]:
             os.dup2(nowhere.fileno(), 1)
     sys.stdout.reconfigure(line_buffering=True)  # type: ignore[union-attr]  # a failure elsewhere kills this process
     handler, logger = logging.StreamHandler(), logging.getLogger("manyhands")
-    handler.setFormatter(logging.Formatter("manyhands: %(message)s"))
+    handler.setFormatter(EscapingFormatter("manyhands: %(message)s"))
     logger.addHandler(handler)
     logger.propagate = False
     with interpreter.as_new_process(), around_backward(_refuse_without_join):

@@ -13,18 +13,40 @@ from __future__ import annotations
 import contextlib
 import functools
 import threading
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from types import MethodType
-from typing import Any
+from typing import Any, NamedTuple, ParamSpec, TypeVar, cast
 
 import torch
 from torch import Tensor, nn
+from torch.autograd.graph import GradientEdge
 from torch.nn.utils import clip_grad
+
+from manyhands._internal.torch_compat import RUN_ENGINE, is_in_backward
 
 #: Runs the user's backward pass with the loss multiplied by a factor.
 Backward = Callable[[float], None]
 
+P = ParamSpec("P")
+R = TypeVar("R")
+
 _ABSENT = object()
+
+
+class BackwardCall(NamedTuple):
+    """The arguments of a backward pass."""
+
+    roots: Sequence[Any]  # tensors, or edges of the graph
+    gradients: Sequence[Tensor | None]
+    inputs: Sequence[Any] | None = None
+    create_graph: bool = False
+
+    def scale_gradients(self, factor: float) -> Sequence[Tensor | None]:
+        """Return the gradients with which the pass gives ``factor`` times its result."""
+        if factor == 1:
+            return self.gradients
+        pairs = zip(self.roots, self.gradients, strict=True)
+        return [torch.full_like(root, factor) if gradient is None else gradient * factor for root, gradient in pairs]
 
 
 @contextlib.contextmanager
@@ -42,35 +64,78 @@ def replaced(owner: Any, name: str, value: Any) -> Iterator[None]:
                 attributes[name] = before
 
 
-def around_backward(handle: Callable[[Tensor | None, Backward], None]) -> contextlib.AbstractContextManager[None]:
-    """Inside, this thread's backward passes go through ``handle``, which gets the loss if that is a single number."""
+def around_backward(handle: Callable[[BackwardCall, Backward], None]) -> contextlib.AbstractContextManager[None]:
+    """Inside, this thread's backward passes go through ``handle``."""
     original, thread = torch.autograd.backward, threading.get_ident()
     running = False  # under a function mode, such as `torch.set_default_device`, torch's backward calls ours again
 
     @functools.wraps(original)
-    def backward(tensors: Any, grad_tensors: Any = None, *args: Any, **kwargs: Any) -> None:
-        nested = torch._C._current_graph_task_id() != -1  # activation checkpointing calls backward within backward
+    @outside_compiler
+    def backward(
+        tensors: Any,
+        grad_tensors: Any = None,
+        retain_graph: bool | None = None,
+        create_graph: bool = False,
+        grad_variables: Any = None,
+        inputs: Any = None,
+    ) -> None:
+        nested = is_in_backward()  # activation checkpointing calls backward within backward
         if nested or running or threading.get_ident() != thread:
-            return original(tensors, grad_tensors, *args, **kwargs)
+            return original(tensors, grad_tensors, retain_graph, create_graph, grad_variables, inputs)
+        call = describe_call(tensors, grad_variables if grad_tensors is None else grad_tensors, inputs, create_graph)
 
         def run(factor: float) -> None:
             nonlocal running
-            gradients = grad_tensors if factor == 1 else _scaled(tensors, grad_tensors, factor)
             running = True
             try:
-                original(tensors, gradients, *args, **kwargs)
+                original(call.roots, call.scale_gradients(factor), retain_graph, create_graph, None, inputs)
             finally:
                 running = False
 
-        return handle(tensors if isinstance(tensors, Tensor) and tensors.numel() == 1 else None, run)
+        return handle(call, run)
 
     return replaced(torch.autograd, "backward", backward)
 
 
-def _scaled(tensors: Any, gradients: Any, factor: float) -> list[Tensor]:
-    roots = [tensors] if isinstance(tensors, Tensor) else tensors
-    given = [gradients] * len(roots) if gradients is None or isinstance(gradients, Tensor) else gradients
-    return [torch.full_like(root, factor) if g is None else g * factor for root, g in zip(roots, given, strict=True)]
+def describe_call(roots: Any, gradients: Any, inputs: Any, create_graph: bool) -> BackwardCall:
+    """Bring the arguments of `torch.autograd.backward` into one form."""
+    roots = (roots,) if isinstance(roots, Tensor | GradientEdge) else tuple(roots)
+    if gradients is None:
+        gradients = (None,) * len(roots)
+    if isinstance(inputs, Tensor | GradientEdge):
+        inputs = (inputs,)
+    elif isinstance(inputs, Mapping):
+        inputs = tuple(inputs.values())
+    elif not isinstance(inputs, Sequence):  # an iterator, which torch has yet to read
+        inputs = None
+    return BackwardCall(
+        roots, (gradients,) if isinstance(gradients, Tensor) else tuple(gradients), inputs, create_graph
+    )
+
+
+def before_grad(handle: Callable[[BackwardCall], None]) -> contextlib.AbstractContextManager[None]:
+    """Inside, ``handle`` sees this thread's calls of `torch.autograd.grad` before they run."""
+    original, thread = getattr(torch.autograd, RUN_ENGINE), threading.get_ident()
+
+    def run_engine(*args: Any, **kwargs: Any) -> Any:
+        if kwargs.get("accumulate_grad") is False and not is_in_backward() and threading.get_ident() == thread:
+            roots, gradients, _, create_graph, inputs, *_ = args
+            handle(BackwardCall(roots, gradients, inputs, create_graph))
+        return original(*args, **kwargs)
+
+    return replaced(torch.autograd, RUN_ENGINE, run_engine)
+
+
+def outside_compiler(function: Callable[P, R]) -> Callable[P, R]:
+    """Keep `torch.compile` from tracing ``function``, without loading the compiler for scripts that do not use it."""
+
+    @functools.wraps(function)
+    def wrapper(*args: P.args, **kwargs: P.kwargs) -> R:
+        if torch.compiler.is_compiling():
+            return cast(R, torch.compiler.disable(function)(*args, **kwargs))  # type: ignore[no-untyped-call]
+        return function(*args, **kwargs)
+
+    return wrapper
 
 
 @contextlib.contextmanager
@@ -78,6 +143,7 @@ def around_norm(handle: Callable[[Sequence[Tensor], float], Sequence[Tensor]]) -
     """Inside, `clip_grad_norm_` takes the norm of what ``handle`` returns for its gradients and its kind of norm."""
     original = clip_grad._get_total_norm
 
+    @outside_compiler
     def total_norm(tensors: Any, norm_type: float = 2.0, *args: Any, **kwargs: Any) -> Tensor:
         gradients = [tensors] if isinstance(tensors, Tensor) else list(tensors)
         return original(handle(gradients, float(norm_type)), norm_type, *args, **kwargs)
@@ -116,6 +182,7 @@ def around_method(owner: Any, name: str, handle: Callable[..., Any]) -> Iterator
     method, active = getattr(owner, name), True
 
     @functools.wraps(getattr(type(owner), name))
+    @outside_compiler
     def wrapper(_: Any, /, *args: Any, **kwargs: Any) -> Any:
         return handle(method, *args, **kwargs) if active else method(*args, **kwargs)
 

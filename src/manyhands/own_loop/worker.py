@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import builtins
 import contextlib
+import math
 import os
 import time
 from collections.abc import Iterator
@@ -21,12 +22,13 @@ from manyhands.own_loop import saving
 from manyhands.own_loop.batch_rows import join_rows
 from manyhands.own_loop.in_step import InStep
 from manyhands.own_loop.loader import Fillers
+from manyhands.own_loop.losses.terms import Term
 from manyhands.own_loop.own_pace import OwnPace
 from manyhands.own_loop.preparing import Prepared
 from manyhands.own_loop.roll_call import Event
 from manyhands.own_loop.step_times import LoopReport
-from manyhands.own_loop.torch_hooks import around_backward, around_norm
-from manyhands.partition import whole_batch
+from manyhands.own_loop.torch_hooks import BackwardCall, around_backward, around_norm, before_grad, describe_call
+from manyhands.own_loop.unprepared import whole_batches_for_update_bn
 from manyhands.plan import Decided, Facts
 from manyhands.training.gather import from_first, gather
 from manyhands.training.run_log import MetricsLog
@@ -78,8 +80,13 @@ class LoopWorker:
         self._sent_before_B = self._sent_B()
         closing.enter_context(around_backward(self.coordinator.backward))
         closing.enter_context(around_norm(self.coordinator.norm_of))
-        if self.coordinator.replicas.size > 1:
-            closing.enter_context(whole_batch.unavailable("an own loop has only this worker's rows. Use mh.train."))
+        if comm.size > 1 and not self.coordinator.split:
+            closing.enter_context(before_grad(self._before_grad))
+        if comm.size > 1:
+            closing.enter_context(whole_batches_for_update_bn())
+
+    def _before_grad(self, call: BackwardCall) -> None:
+        self.coordinator.local.note_grad(call, self.coordinator.rows())
 
     @overload
     def prepare(self, only: T, /, *, example: Any = None) -> T: ...
@@ -111,6 +118,33 @@ class LoopWorker:
         """The number of finished passes over the training loader: ``for epoch in range(worker.epoch, 10)``."""
         loaders = self.coordinator.loaders[self._prepared.first_loader :]
         return max((passes.epoch + passes.is_over for passes in loaders), default=0)
+
+    def backward(
+        self,
+        loss: Tensor,
+        *,
+        count: float | Tensor | None = None,
+        reduction: str | None = None,
+        retain_graph: bool | None = None,
+    ) -> None:
+        """Call ``loss.backward()`` for a loss of which you say how it combines over workers. Collective.
+
+        - ``count``: the loss is a mean of so many values on this worker, such as ``mask.sum()``
+        - ``reduction``: it is a ``sum`` over samples, or a ``mean`` over them
+
+        Constant factors may be part of the loss. For terms that count differently, call this once for each, with
+        ``retain_graph=True``; a penalty on the parameters is a ``mean``. Without either argument the loss is read from
+        its graph, as for ``loss.backward()``.
+        """
+        self._check_open("backward")
+        if not torch.is_tensor(loss) or loss.numel() != 1:
+            raise BadInput("worker.backward() takes a loss that is a single number. Reduce it with sum() or mean().")
+        call = describe_call(loss, None, None, create_graph=False)
+
+        def run(factor: float) -> None:
+            torch.autograd.backward(loss, call.scale_gradients(factor)[0], retain_graph)
+
+        self.coordinator.backward(call, run, _declared_term(count, reduction))
 
     @contextlib.contextmanager
     def accumulate(self, enabled: bool = True) -> Iterator[None]:
@@ -164,7 +198,9 @@ class LoopWorker:
         If a batch has fewer samples than there are workers, some get a copy. A value about such copies alone is left
         out. A count that has added them to other samples cannot be corrected; then this warns, and `gather` is exact.
         """
-        return self._reduce(Event.SUM, x, None)
+        total = self._reduce(Event.SUM, x, None)
+        self.coordinator.losses.note_total(total)
+        return total
 
     def _reduce(self, event: Event, x: T, weight: float | None) -> T:
         loaders, group = self.coordinator.loaders, self.coordinator.replicas
@@ -233,6 +269,7 @@ class LoopWorker:
         all). Gradients are not saved, so call it after a step. Returns the checkpoint's own folder.
         """
         self._check_open("save")
+        self._prepared.unprepared.check_saved()
         return saving.save(
             self.coordinator,
             self._prepared.others,
@@ -250,6 +287,7 @@ class LoopWorker:
         changes nothing.
         """
         self._check_open("load")
+        self._prepared.unprepared.release_models()
         others = self._prepared.others
         values = saving.load(self.coordinator, others, Path(folder), str(self.device), missing_ok=missing_ok)
         self._resumed_step, self._sent_before_B = self.step or None, self._sent_B()
@@ -328,7 +366,7 @@ class LoopWorker:
         try:
             self.coordinator.alone = False
             self.coordinator.meet(Event.END)
-            self.coordinator.agree_now()
+            self.coordinator.agree_now(at_end=True)
             self._comm.barrier()
         except BaseException as e:
             self._abandon(e)
@@ -343,3 +381,20 @@ class LoopWorker:
     def _check_open(self, verb: str) -> None:
         if self.closed:
             raise BadInput(f"worker.{verb}() after the worker was closed. Call mh.join() again.")
+
+
+def _declared_term(count: float | Tensor | None, reduction: str | None) -> Term | None:
+    """Return the term that the arguments of `LoopWorker.backward` declare."""
+    if reduction not in (None, "mean", "sum"):
+        raise BadInput(f"worker.backward(reduction={reduction!r}): a loss is a 'mean' or a 'sum' over samples.")
+    if count is None:
+        return None if reduction is None else Term("sum" if reduction == "sum" else "samples")
+    if reduction == "sum":
+        raise BadInput("worker.backward() with count and reduction='sum': only a mean has a count. Give one of them.")
+    try:
+        size = float(count.detach() if isinstance(count, Tensor) else count)
+    except (TypeError, ValueError, RuntimeError):
+        size = math.nan
+    if not 0 <= size < math.inf:
+        raise BadInput(f"worker.backward(count={count!r}): it is the number of values in the mean, 0 or more.")
+    return Term("mean", size)

@@ -59,7 +59,7 @@ def track_statistics(norm: nn.modules.batchnorm._BatchNorm, mean: Tensor, varian
 def _moments(x: Tensor, step: Together) -> tuple[Tensor, Tensor, int]:
     """Mean and biased variance of each channel over all workers, in float64, and the number of values in it."""
     channels, count = x.shape[1], x.numel() // max(x.shape[1], 1)
-    variance, mean = torch.var_mean(_wide(x), _others(x), correction=0)
+    variance, mean = torch.var_mean(_wide(x), _others(x), correction=0) if count else x.new_zeros(2, channels)
     rows = torch.zeros(step.group.size, 2 * channels + 1, dtype=torch.float64, device=x.device)
     rows[step.group.rank] = torch.cat([mean, variance, mean.new_tensor([count])])
     step.sum_(rows)

@@ -35,6 +35,11 @@ class Homes:
             if parameter.data_ptr() != address and (parameter.dtype, parameter.device) == (home.dtype, home.device):
                 parameter.data = home.copy_(parameter.data)
 
+    def have_changed_form(self) -> bool:
+        """Whether a parameter has another dtype, device or shape than its place in the flat vector."""
+        pairs = zip(self._parameters, self._homes, strict=True)
+        return any((p.dtype, p.device, p.shape) != (home.dtype, home.device, home.shape) for p, home in pairs)
+
 
 @contextlib.contextmanager
 def collecting(grads: Sequence[View]) -> Iterator[None]:

@@ -175,10 +175,10 @@ _under_way: ContextVar[WholeBatch | str | None] = ContextVar("manyhands_step", d
 
 
 @contextlib.contextmanager
-def unavailable(reason: str) -> Iterator[None]:
-    """Inside, `gather` refuses with ``reason`` in training, rather than return only this worker's rows."""
+def provided_by(source: WholeBatch | str) -> Iterator[None]:
+    """Inside, `gather` takes its rows from ``source``; a string is the reason why it raises in training instead."""
     before = _under_way.get()
-    _under_way.set(reason)
+    _under_way.set(source)
     try:
         yield
     finally:

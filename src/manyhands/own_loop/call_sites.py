@@ -1,0 +1,50 @@
+"""Finds the line of the user's script that has called into torch or manyhands."""
+
+from __future__ import annotations
+
+import functools
+import os
+import sys
+import sysconfig
+from types import CodeType, FrameType
+from typing import NamedTuple
+
+import torch
+
+_OURS = (os.path.dirname(torch.__file__) + os.sep, os.path.dirname(os.path.dirname(__file__)) + os.sep, "<frozen")
+_INSTALLED = tuple(sysconfig.get_path(name) + os.sep for name in ("stdlib", "purelib", "platlib"))
+
+
+class CallSite(NamedTuple):
+    """The innermost call outside torch and manyhands, and the innermost one outside all installed packages."""
+
+    code: CodeType
+    offset: int
+    users_code: CodeType
+    users_offset: int
+
+    @property
+    def key(self) -> tuple[int, ...]:
+        """Identifies the site while this object lives; hashing code objects is slow."""
+        return id(self.code), self.offset, id(self.users_code), self.users_offset
+
+    def __str__(self) -> str:
+        line = next((n for lo, hi, n in self.users_code.co_lines() if lo <= self.users_offset < hi), None)
+        return f"{os.path.basename(self.users_code.co_filename)}:{line}"
+
+
+def find_call_site() -> CallSite:
+    """Return the site of the current call."""
+    frame = sys._getframe(1)
+    while frame.f_back is not None and _origin(frame.f_code.co_filename) == "ours":
+        frame = frame.f_back
+    users: FrameType | None = frame
+    while users is not None and _origin(users.f_code.co_filename) != "user":
+        users = users.f_back
+    users = users or frame
+    return CallSite(frame.f_code, frame.f_lasti, users.f_code, users.f_lasti)
+
+
+@functools.cache
+def _origin(path: str) -> str:
+    return "ours" if path.startswith(_OURS) else "installed" if path.startswith(_INSTALLED) else "user"

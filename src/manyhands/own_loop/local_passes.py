@@ -1,0 +1,116 @@
+"""Gradients that a worker computes without the others: `torch.autograd.grad`, and backward passes that do not train.
+
+A saliency map, an adversarial example or the calibration of a temperature call backward, too, and often on worker 0
+alone. Such a pass runs as in a plain loop. If an update follows all the same, the workers exchange the gradients then.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+from torch import Tensor, nn
+
+from manyhands._internal.torch_compat import transform_depth
+from manyhands.own_loop.learner import Learner
+from manyhands.own_loop.losses.graph import iter_nodes
+from manyhands.own_loop.losses.reader import Loss, LossReader, Site
+from manyhands.own_loop.losses.terms import Term
+from manyhands.own_loop.losses.weights import Doubt
+from manyhands.own_loop.replica_checks import ReplicaChecks
+from manyhands.own_loop.torch_hooks import BackwardCall
+
+FROM_SEVERAL = (
+    "is one of several from which the loop sets .grad, and the result is taken for a mean over samples "
+    "(mh.join(reduction='mean' or 'sum') says which it is)"
+)
+DIFFERENTIATED = (
+    "is differentiated with create_graph=True, so its gradient is that of this worker's samples and not the whole "
+    "batch's (for gradients by the inputs, differentiate the sum over samples)"
+)
+
+
+class LocalPasses:
+    """One worker's gradients that are not exchanged when they are computed."""
+
+    def __init__(
+        self, models: Sequence[nn.Module], learners: Sequence[Learner], reader: LossReader, checks: ReplicaChecks
+    ) -> None:
+        self._models = models
+        self._learners = learners
+        self._reader = reader
+        self._checks = checks
+        self._losses: list[Loss] = []  # the first and the newest since the last pass together or update
+        self._last_site: Site | None = None
+        self._has_trained = False  # in training mode
+
+    @property
+    def has_losses(self) -> bool:
+        """Whether the worker has computed gradients of prepared parameters alone since the last pass or update."""
+        return bool(self._losses)
+
+    def are_training(self) -> bool:
+        """Whether some prepared model is in training mode."""
+        return any(model.training for model in self._models)
+
+    def is_local(self, call: BackwardCall, loss: Loss, *, may_be: bool) -> bool:
+        """Decide whether a backward pass is this worker's own affair."""
+        site, training = loss.site, self.are_training()
+        may_be = may_be and not site.feeds_updates and not self._reader.gathers
+        if call.inputs is not None and not self._has_prepared(call.inputs) and may_be:
+            return True
+        has_inputs = False
+        if site.is_due or site.is_aside:
+            roots = [root for root in call.roots if isinstance(root, Tensor)]
+            leaves = [node.variable for node in iter_nodes(roots) if hasattr(node, "variable")]
+            self._checks.watch_leaves(leaves, site.line)
+            has_inputs = any(not isinstance(leaf, nn.Parameter) for leaf in leaves)
+            site.is_aside = bool(leaves) and not self._has_prepared(leaves)
+            if site.is_aside and may_be:
+                self._last_site = site
+                return True
+        self._last_site = site
+        if may_be and self._models and not training and (self._has_trained or has_inputs):
+            site.is_aside = True  # so that the next pass is searched for inputs, too
+            self._losses[1:] = [loss]
+            return True
+        self._has_trained |= training
+        self._losses.clear()
+        return False
+
+    def _has_prepared(self, tensors: Sequence[Any]) -> bool:
+        prepared = {id(p) for learner in self._learners for p in learner.gradients.parameters}
+        return any(id(tensor) in prepared or not isinstance(tensor, Tensor) for tensor in tensors)
+
+    def note_grad(self, call: BackwardCall, rows: tuple[int, ...]) -> None:
+        """The loop calls `torch.autograd.grad`, or a transform of `torch.func` does."""
+        if not self._learners:
+            return
+        depth = transform_depth()
+        by_parameters = depth > 0 or self._has_prepared(call.inputs or ())
+        site = self._reader.visit()
+        checks_graph = call.create_graph and not depth and site.is_due
+        if not (by_parameters or checks_graph):
+            return
+        loss = self._reader.read(site, call, rows, Term("samples", doubt=FROM_SEVERAL) if depth > 1 else None)
+        if by_parameters:
+            self._losses[1:] = [loss]
+        # By the inputs, the gradient of a sum is each sample's own. A mean's is too large by the number of workers.
+        dependent = ("mean", "sum") if by_parameters else ("mean",)
+        if checks_graph and any(t.reduction in dependent and t.operation and not t.partial for t in loss.reading.terms):
+            self._reader.report(site.line, Doubt(DIFFERENTIATED))
+
+    def take(self) -> list[Loss]:
+        """Return and forget the local losses; an update or clipping follows."""
+        if self._last_site is not None:
+            self._last_site.feeds_updates, self._last_site.is_aside = True, False
+        losses, self._losses = self._losses, []
+        return losses
+
+    def summarize(self, losses: Sequence[Loss]) -> Loss:
+        """Return the loss that gradients which the loop has set itself belong to."""
+        if len(losses) == 1:
+            return losses[0]
+        site = losses[-1].site if losses else self._reader.visit()
+        given = Term("samples", doubt=FROM_SEVERAL if losses else "") if self._reader.reduction == "auto" else None
+        return self._reader.read(site, BackwardCall((), ()), (), given)

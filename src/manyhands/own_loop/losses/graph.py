@@ -1,0 +1,71 @@
+"""Small helpers that read the nodes of an autograd graph."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Iterable, Iterator
+from typing import Any
+
+from torch import Tensor
+
+from manyhands._internal.torch_compat import saved_value
+
+#: A node, and the index of one of its forward outputs. It stands for that tensor.
+Edge = tuple[Any, int]
+
+#: Operations that rearrange values without changing them, and keep their order.
+RESHAPES = frozenset({"View", "UnsafeView", "ReshapeAlias", "Squeeze", "Unsqueeze", "Clone", "Alias", "ToCopy"})
+#: Operations whose result is a sum of their inputs.
+ADDITIONS = frozenset({"Add", "Sub", "Rsub", "Neg"})
+#: Operations that select or join values.
+SELECTIONS = frozenset({"Stack", "Cat", "Select", "Unbind", "Slice", "Index", "MaskedSelect", "MaskedFill", "Where"})
+SUMS = frozenset({"Sum", "Nansum", "Mean"})
+
+#: The values of ``at::Reduction``, which torch's loss functions save.
+REDUCE_MEAN, REDUCE_SUM = 1, 2
+
+
+def operation_of(node: Any) -> str:
+    """Return the name of a node's forward operation, such as ``Mean``."""
+    return _operation_name(type(node))  # type: ignore[arg-type]
+
+
+@functools.lru_cache(maxsize=1024)
+def _operation_name(kind: type) -> str:
+    return kind.__name__.rpartition("Backward")[0] or kind.__name__
+
+
+def inputs_of(node: Any) -> list[Edge]:
+    """Return the inputs that require gradients."""
+    return [edge for edge in node.next_functions if edge[0] is not None]
+
+
+def saved_integer(node: Any, name: str) -> int:
+    """Return a saved integer with its sign; torch exposes it as an unsigned one."""
+    return _signed(saved_value(node, name))
+
+
+def saved_dims(node: Any, ndim: int) -> list[int] | None:
+    """Return the dims that an operation works along, counted from 0; None if it takes no such argument."""
+    dims = saved_value(node, "dim", saved_value(node, "dims", False))
+    if dims is False:
+        return None
+    if dims is None or dims == ():
+        return list(range(ndim))
+    return [_signed(dim) % max(ndim, 1) for dim in (dims if isinstance(dims, tuple) else [dims])]
+
+
+def _signed(value: int) -> int:
+    return value - 2**64 if value >= 2**63 else value
+
+
+def iter_nodes(roots: Iterable[Tensor]) -> Iterator[Any]:
+    """Yield every node of the graph below ``roots`` once."""
+    waiting = [root.grad_fn for root in roots]
+    seen: set[Any] = {None}
+    while waiting:
+        node: Any = waiting.pop()
+        if node not in seen:
+            seen.add(node)
+            yield node
+            waiting += [child for child, _ in node.next_functions]
