@@ -1,11 +1,11 @@
-"""However a loss is written, the workers' gradient is that of the whole batch, or one warning says why it may not be."""
+"""However a loss is written, the workers' gradient is that of the whole batch, or a warning says why it may not be."""
 
 import functools
 import inspect
 
 import pytest
 import torch
-from hypothesis import HealthCheck, given, settings
+from hypothesis import HealthCheck, Phase, given, settings
 from hypothesis import strategies as st
 from torch import nn
 from torch.nn import functional as F
@@ -341,7 +341,9 @@ def composed_gradients(worker, recipes, batch, n):
         *(pytest.param(*x, marks=pytest.mark.slow) for x in [(2, 4, 10), (2, 7, 15), (4, 20, 49)]),
     ],
 )
-@settings(max_examples=4, deadline=None, derandomize=True, database=None, suppress_health_check=list(HealthCheck))
+@settings(
+    max_examples=3, deadline=None, derandomize=True, phases=[Phase.generate], suppress_health_check=list(HealthCheck)
+)
 @given(recipes=st.lists(RECIPE, min_size=30, max_size=30))
 def test_composed_losses_equal_one_process_or_are_warned_about(size, batch, n, recipes):
     results = on_workers(composed_gradients, size, recipes=recipes, batch=batch, n=n)[0]

@@ -34,9 +34,9 @@ from manyhands.contract import Strategy
 from manyhands.errors import BadInput
 from manyhands.integrations.lightning_fabric import ManyhandsFabricStrategy
 from manyhands.integrations.lightning_workers import OnWorkers
-from manyhands.own_loop.joining import draw_alike
 from manyhands.own_loop.loader import DividedLoader, Share, is_divided
 from manyhands.own_loop.prepared_loader import passes_of
+from manyhands.own_loop.random_streams import draw_alike
 from manyhands.own_loop.replica_checks import copy_parameters
 from manyhands.own_loop.torch_hooks import around_method, replaced
 from manyhands.plan import Plan

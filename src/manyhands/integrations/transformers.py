@@ -30,7 +30,6 @@ from manyhands.integrations.transformers_evaluation import divided_evaluation, f
 from manyhands.own_loop.joining import join, joined
 from manyhands.own_loop.loader import Share
 from manyhands.own_loop.prepared_loader import passes_of
-from manyhands.own_loop.saving import draw_apart
 from manyhands.own_loop.torch_hooks import around_method
 from manyhands.own_loop.worker import LoopWorker
 
@@ -264,7 +263,7 @@ class Trainer(transformers.Trainer):
     def _load_rng_state(self, checkpoint: str) -> None:
         if not Path(checkpoint, STATE).is_dir():
             super()._load_rng_state(checkpoint)
-            draw_apart(self.worker.coordinator, self.state.global_step)
+            self.worker.coordinator.random.separate(self.state.global_step)
 
     def _run_epoch(self, **at: Any) -> None:
         if at["resume_from_checkpoint"] is not None and at["epoch"] == at["epochs_trained"]:

@@ -11,7 +11,9 @@ from typing import NamedTuple
 
 import torch
 
-_OURS = (os.path.dirname(torch.__file__) + os.sep, os.path.dirname(os.path.dirname(__file__)) + os.sep, "<frozen")
+_TORCH = os.path.dirname(torch.__file__) + os.sep
+_PACKAGE = os.path.dirname(os.path.dirname(__file__)) + os.sep
+_LOOP = os.path.dirname(__file__) + os.sep
 _INSTALLED = tuple(sysconfig.get_path(name) + os.sep for name in ("stdlib", "purelib", "platlib"))
 
 
@@ -45,6 +47,20 @@ def find_call_site() -> CallSite:
     return CallSite(frame.f_code, frame.f_lasti, users.f_code, users.f_lasti)
 
 
+def is_called_by_manyhands() -> bool:
+    """Whether the current call into torch comes from an engine or another part of the library."""
+    frame = sys._getframe(1)
+    while frame.f_back is not None and frame.f_code.co_filename.startswith((_TORCH, _LOOP)):
+        frame = frame.f_back
+    return frame.f_code.co_filename.startswith(_PACKAGE)
+
+
 @functools.cache
 def _origin(path: str) -> str:
-    return "ours" if path.startswith(_OURS) else "installed" if path.startswith(_INSTALLED) else "user"
+    return (
+        "ours"
+        if path.startswith((_TORCH, _PACKAGE, "<frozen"))
+        else "installed"
+        if path.startswith(_INSTALLED)
+        else "user"
+    )

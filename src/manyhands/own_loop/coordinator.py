@@ -26,6 +26,7 @@ from manyhands.own_loop.loader import Loaders, Passes, Share, is_divided
 from manyhands.own_loop.local_passes import LocalPasses
 from manyhands.own_loop.losses.reader import Loss, LossReader, is_scaled
 from manyhands.own_loop.losses.terms import Term
+from manyhands.own_loop.random_streams import RandomStreams
 from manyhands.own_loop.replica_checks import ReplicaChecks
 from manyhands.own_loop.roll_call import Event, RollCall, who_does_what
 from manyhands.own_loop.step_times import StepTimes
@@ -33,7 +34,7 @@ from manyhands.own_loop.torch_hooks import Backward, BackwardCall
 from manyhands.plan import Decided
 from manyhands.plan.cuts import cut_of
 from manyhands.training.gather import from_first
-from manyhands.training.run import replicas
+from manyhands.training.run import device_of, replicas
 
 log = logging.getLogger(__name__)
 
@@ -88,6 +89,7 @@ class Coordinator(ABC):
         }
         #: Called when a backward pass finds prepared models, but no prepared optimizer.
         self.adopt_models: Callable[[], None] | None = None
+        self.random = RandomStreams(comm, 0 if plan.strategy.whole_batch else self.replicas.rank, device_of(plan, comm))
         self.losses = LossReader(comm, self.replicas.size, reduction, self.warn_once)
         self.checks = ReplicaChecks(self.models, self.learners, self.replicas, plan.buffers, self.warn_main)
         self.local = LocalPasses(self.models, self.learners, self.losses, self.checks)
@@ -146,6 +148,7 @@ class Coordinator(ABC):
         if several and not self.split and self.local.is_local(call, loss, may_be=not self.in_step):
             return run(1.0)
         self._count_pass(call)
+        self._resume_training()
         share = self.loaders.train_on_current()
         if self.replicas.size > 1:
             self._check_pass(call, loss, share)
@@ -197,6 +200,7 @@ class Coordinator(ABC):
         """The optimizer is about to update; return whether it should. `end_update` has to follow in either case."""
         self.losses.end_step(self._passes)
         self._passes = 0
+        self._resume_training()
         if self._window:
             return False
         began, slices_before_s = time.perf_counter(), learner.inner.update_s
@@ -334,6 +338,17 @@ class Coordinator(ABC):
         self.meet(Event.AGREE)
         self.agree_now()
 
+    def end_epoch(self) -> None:
+        """`agree` at the end of a pass that was trained on; until the next, workers draw the same random numbers."""
+        calls = self.meet(Event.AGREE, 1, self.random.users_seed())
+        self.agree_now()
+        if self.replicas.size > 1 and None not in calls and len({call[0] for call in calls if call}) == 1:
+            self.random.align()
+
+    def _resume_training(self) -> None:
+        if self.random.are_alike:
+            self.random.separate(self.comm.step or 0)
+
     def agree_now(self, *, at_end: bool = False) -> None:
         """`agree` for workers that have just met; ``at_end`` if the script has ended."""
         with self.comm.counting("consensus"):
@@ -359,6 +374,7 @@ class Coordinator(ABC):
 
     def _shuffle(self, index: int, calls: Calls) -> None:
         self._before_epoch(calls)
+        self._resume_training()
         self.loaders[index].next_epoch()
         self.agree_on_order(self.loaders[index])
 
@@ -369,11 +385,13 @@ class Coordinator(ABC):
         elif self.alone or (self.learners and not self.plan.strategy.joins_gradients):
             return False
         else:
-            self._reorder(index, self.meet(Event.ORDER, index))
+            self._reorder(index, self.meet(Event.ORDER, index, *self.checks.probe()))
         return True
 
     def _reorder(self, index: int, calls: Calls) -> None:
         """Renew the order, unless an absent worker has begun a pass with it that the callers may be about to join."""
+        if None not in calls and not self.passes:  # the loop may have drawn weights or masks since `prepare`
+            self._before_epoch(calls)
         passes = self.loaders[index]
         is_ahead = calls[self.comm.rank] is None and passes.order.in_use
         with self.comm.counting("control"):

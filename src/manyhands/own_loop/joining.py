@@ -22,15 +22,14 @@ from manyhands.communication.communicator import Communicator
 from manyhands.communication.transports.single import SingleCommunicator
 from manyhands.consistency.parameter_server.server import serving
 from manyhands.contract import Strategy
-from manyhands.data import random_state
 from manyhands.errors import BadInput, OutOfStep, PeerLost, WorkerFailed
 from manyhands.own_loop.loop_plan import decide, options_of
+from manyhands.own_loop.random_streams import draw_alike as draw_alike
 from manyhands.own_loop.script_end import ScriptEnd, reason_of, status_of
 from manyhands.own_loop.worker import LoopWorker
 from manyhands.plan import Decided, Facts, Plan, server_ranks
 from manyhands.training import memory
 from manyhands.training.comparison.settings import check_same_settings, describe_plan
-from manyhands.training.gather import from_first
 from manyhands.training.run import device_of
 from manyhands.verbs.deciding import machine_facts, with_equal_threads
 
@@ -147,15 +146,6 @@ def seated(
 def has_joined() -> bool:
     """Whether the script has called `join`."""
     return _process.worker is not None
-
-
-def draw_alike(comm: Communicator, device: str = "cpu") -> None:
-    """Give all ranks rank 0's random state, so that they split and shuffle data alike. Collective.
-
-    If ``device`` is a GPU, its generator gets the state of rank 0's GPU.
-    """
-    if comm.size > 1:
-        random_state.restore(from_first(comm, random_state.capture(device, own_process=True)), device, own_process=True)
 
 
 def _check_others_can_join() -> None:

@@ -39,7 +39,7 @@ class Meetings(Protocol):
     comm: Communicator
     models: list[nn.Module]
 
-    def agree(self) -> None:
+    def end_epoch(self) -> None:
         """Synchronize the models, because a pass that was trained on has ended."""
 
     def shuffle(self, index: int) -> None:

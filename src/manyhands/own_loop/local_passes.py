@@ -9,25 +9,18 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
+import torch
 from torch import Tensor, nn
 
 from manyhands._internal.torch_compat import transform_depth
+from manyhands.own_loop.call_sites import is_called_by_manyhands
 from manyhands.own_loop.learner import Learner
 from manyhands.own_loop.losses.graph import iter_nodes
-from manyhands.own_loop.losses.reader import Loss, LossReader, Site
+from manyhands.own_loop.losses.reader import DIFFERENTIATED, FROM_SEVERAL, Loss, LossReader, Site
 from manyhands.own_loop.losses.terms import Term
 from manyhands.own_loop.losses.weights import Doubt
 from manyhands.own_loop.replica_checks import ReplicaChecks
 from manyhands.own_loop.torch_hooks import BackwardCall
-
-FROM_SEVERAL = (
-    "is one of several from which the loop sets .grad, and the result is taken for a mean over samples "
-    "(mh.join(reduction='mean' or 'sum') says which it is)"
-)
-DIFFERENTIATED = (
-    "is differentiated with create_graph=True, so its gradient is that of this worker's samples and not the whole "
-    "batch's (for gradients by the inputs, differentiate the sum over samples)"
-)
 
 
 class LocalPasses:
@@ -84,7 +77,7 @@ class LocalPasses:
 
     def note_grad(self, call: BackwardCall, rows: tuple[int, ...]) -> None:
         """The loop calls `torch.autograd.grad`, or a transform of `torch.func` does."""
-        if not self._learners:
+        if not self._learners or torch.compiler.is_compiling() or is_called_by_manyhands():
             return
         depth = transform_depth()
         by_parameters = depth > 0 or self._has_prepared(call.inputs or ())

@@ -156,7 +156,7 @@ class Passes:
         self.trained |= bool(run.skips)
         self._resumed_order = None
         if self.trained and not self.closed:
-            self._loaders.meetings.agree()
+            self._loaders.meetings.end_epoch()
 
     def mark_trained(self, run: Pass) -> None:
         """Record that the loop trains on ``run``; so it is an epoch, even if it is read without gradients."""

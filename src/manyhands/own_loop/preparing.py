@@ -30,7 +30,6 @@ from manyhands.own_loop.native_operators import native_operators
 from manyhands.own_loop.prepared_loader import passes_of
 from manyhands.own_loop.roll_call import Event
 from manyhands.own_loop.same_objects import check_same_objects
-from manyhands.own_loop.saving import draw_apart
 from manyhands.own_loop.torch_hooks import around_call, around_method, replaced
 from manyhands.own_loop.unprepared import UnpreparedOptimizers
 from manyhands.plan import Facts, resolve
@@ -95,7 +94,7 @@ class Prepared:
                 result = add(x)
                 self._results[id(x)] = x, x if result is None else result
         if "optimizer" in kinds:
-            draw_apart(self._coordinator, 0)
+            self._coordinator.random.separate(0)
 
     # -- models ----------------------------------------------------------------------------------------------------
 

@@ -30,8 +30,8 @@ PROBED_ELEMENTS = 4
 MAX_PASSES_PER_STEP = 64
 
 RANDOM = (
-    "After worker.prepare() each worker draws other random numbers, so reset_parameters(), random pruning and noise "
-    "differ between workers; so does what is computed from a worker's own samples"
+    "From worker.prepare() to the end of an epoch each worker draws other random numbers, so reset_parameters(), "
+    "random pruning and noise differ there; so does what is computed from a worker's own samples"
 )
 ON_SOME = "Only worker {} has changed it. Load or change weights on all workers, not under `if worker.main:`"
 ON_ALL = f"Each worker has changed it in its own way, outside the prepared optimizer. {RANDOM}"

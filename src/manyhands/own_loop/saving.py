@@ -14,7 +14,6 @@ from collections.abc import Iterable, Mapping, Sequence, Sized
 from pathlib import Path
 from typing import Any
 
-import torch
 from torch import nn
 
 from manyhands.data import random_state
@@ -24,7 +23,6 @@ from manyhands.own_loop.roll_call import Event
 from manyhands.training.checkpoints import checkpoint, formats, run_state
 from manyhands.training.checkpoints.same_run import check_same_model, optimizer_name
 from manyhands.training.gather import first_decides
-from manyhands.training.samples.sampler import worker_seed
 
 
 def save(
@@ -65,6 +63,7 @@ def save(
             "loaders": [passes.state_dict() for passes in coordinator.loaders],
             "others": [other.state_dict() for other in others],
             "values": dict(values),
+            "draws_alike": coordinator.random.are_alike,
         }
         whole = {**(states[0] or {}), "loop": loop}
         return str(checkpoint.save(folder / "checkpoints", learners[0].steps, model=model, state=whole, keep=keep))
@@ -116,7 +115,10 @@ def load(
     comm.barrier()
     # On other workers than before, worker 0 continues with its random numbers, from which later epochs are shuffled.
     random_state.restore(loaded.state["ranks"][0]["generators"], device, own_process=True)
-    draw_apart(coordinator, loaded.step)
+    are_alike = loop.get("draws_alike", False)
+    coordinator.random.adopt(are_alike=are_alike)
+    if not are_alike:
+        coordinator.random.separate(loaded.step)
     for learner, own in zip(learners, states, strict=True):
         if comm.rank == 0 and own["workers"] == comm.size and not formats.is_same_strategy(own, learner.strategy):
             coordinator.warn_once(
@@ -132,14 +134,9 @@ def load(
     for holder, own in zip([*coordinator.loaders, *others], [*loop["loaders"], *loop["others"]], strict=True):
         holder.load_state_dict(_with_types_of(holder.state_dict(), own))
     comm.step = loaded.step
+    coordinator.random.adopt(are_alike=are_alike)
     coordinator.agree_now()
     return dict(loop["values"])
-
-
-def draw_apart(coordinator: Coordinator, step: int) -> None:
-    """Give every replica but the first random numbers of its own, for dropout and augmentation."""
-    if coordinator.replicas.rank and not coordinator.plan.strategy.whole_batch:
-        random_state.seed_all(worker_seed(int(torch.randint(2**31, ())), coordinator.replicas.rank, step))
 
 
 def _read(coordinator: Coordinator, folder: Path, *, missing_ok: bool) -> checkpoint.Checkpoint | None:

@@ -79,13 +79,11 @@ class Layouts:
 
     - ``rows``: this worker's number of samples, from each loader that has given a batch; empty if unknown
     - ``gathers``: whether the script uses `mh.gather`, whose results may pass through further layers
-    - ``singly``: whether a layer's output of one row is a step of a loop over samples, although the batch has one row
     """
 
-    def __init__(self, rows: Collection[int], *, gathers: bool = False, singly: bool = False) -> None:
+    def __init__(self, rows: Collection[int], *, gathers: bool = False) -> None:
         self._rows = rows
         self._gathers = gathers
-        self._singly = singly
         self._known: dict[Edge, Layout] = {}
 
     def __getitem__(self, root: Edge) -> Layout:
@@ -114,11 +112,14 @@ class Layouts:
         if operation_of(edge[0]) == "_Gathered" or kinds - {Kind.PARAMETERS} == {Kind.GATHERED}:
             return _GATHERED
         shape = output_shape(*edge)
+        operation = operation_of(edge[0])
+        if "Convolution" in operation or (len(shape) == 2 and operation != "Mm"):  # the other dims are features
+            shape = [shape[0], *[-1] * (len(shape) - 1)]
         return self._by_shape(shape) if shape else _HIDDEN
 
     def _by_shape(self, shape: Sequence[int]) -> Layout:
         """Find the samples in a tensor whose inputs do not show them."""
-        if not shape or (self._singly and 1 in self._rows):
+        if not shape:
             return Layout(Kind.SAMPLE)
         dim = next((dim for dim, size in enumerate(shape) if size in self._rows), None)
         if dim is not None and (dim == 0 or shape[dim] > 1):
@@ -257,7 +258,7 @@ class Layouts:
             return Layout(Kind.SAMPLE, sample=saved_value(node, "index", edge[1]))
         is_batch = size in self._rows
         if operation in _SLICES:
-            if shape[layout.dim] == 1 and is_batch and (size > 1 or self._singly):
+            if shape[layout.dim] == 1 and is_batch and size > 1:
                 return Layout(Kind.SAMPLE, sample=saved_value(node, "start", edge[1]))
             return _POSITIONAL if is_batch and shape[layout.dim] < size else layout
         if operation in _SCATTERS:

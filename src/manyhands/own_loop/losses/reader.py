@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import logging
 import math
 import zlib
 from collections.abc import Callable, Iterator, Sequence
@@ -27,6 +28,8 @@ from manyhands.own_loop.losses.terms import Factor, Reading, Term, read_terms
 from manyhands.own_loop.losses.weights import Doubt, History, TermWeigher, Weights, sample_weights
 from manyhands.own_loop.torch_hooks import BackwardCall
 
+log = logging.getLogger(__name__)
+
 #: The numbers of a loss that fit into a roll call.
 INLINE_NUMBERS = 8
 #: The graph below a loss's reductions is searched in passes 1, 2, 4, …, and then in every so many.
@@ -35,9 +38,16 @@ SEARCH_PERIOD = 64
 MAX_TOTALS = 8
 
 SETTLE = (
-    "Say what it is with worker.backward(loss, count=n) for a mean of n values, or with reduction='sum' or 'mean'. "
-    "Compute a loss that needs the whole batch from mh.gather(…). `manyhands check` compares with one process"
+    "Declare it with worker.backward(loss, count=n) for a mean of n values, or with reduction='sum' or 'mean'. "
+    "Compute a loss that needs the whole batch from mh.gather(…)"
 )
+FROM_SEVERAL = "is one of several from which the loop sets .grad, and the result is taken for a mean over samples"
+DIFFERENTIATED = "is differentiated with create_graph=True, which gives the gradient of this worker's samples alone"
+#: What to do about doubts that `SETTLE` does not help with.
+FIXES = {
+    FROM_SEVERAL: "Say which it is with mh.join(reduction='mean' or 'sum')",
+    DIFFERENTIATED: "For gradients by the inputs, differentiate the sum over samples instead of their mean",
+}
 
 
 @dataclass
@@ -49,7 +59,6 @@ class Site:
     visits: int = 0
     rows: tuple[int, ...] = ()
     layouts: list[tuple[str, Layout]] = field(default_factory=list)  # in the order in which they are asked for
-    loops: str = "none"  # which of its terms are loops over samples: none, some or all
     is_aside: bool = False  # its last pass has reached no prepared parameter
     feeds_updates: bool = False  # an update has followed one of its passes
 
@@ -104,6 +113,7 @@ class LossReader:
         self._warn = warn
         self._sites: dict[tuple[int, ...], Site] = {}
         self._histories: dict[tuple[Any, ...], History] = {}
+        self._loops: dict[str, str] = {}  # by line, what a loss with a loop over samples is as a whole
         self._deferred: dict[Doubt, str] = {}  # until the number of the step's passes is known; each with its line
 
     def note_total(self, value: Any) -> None:
@@ -142,20 +152,21 @@ class LossReader:
             nonlocal asked, layouts
             operation = operation_of(edge[0])
             if asked == len(known) or known[asked][0] != operation:
-                layouts = layouts or Layouts(rows, gathers=self.gathers, singly=site.loops == "all")
+                layouts = layouts or Layouts(rows, gathers=self.gathers)
                 known[asked:] = [(operation, layouts[edge])]
             asked += 1
             return known[asked - 1][1]
 
-        reading = read_terms(
-            call.roots, call.gradients, layout_of, rows=rows, totals=self._totals, constants=self.constants
-        )
+        try:
+            reading = read_terms(
+                call.roots, call.gradients, layout_of, rows=rows, totals=self._totals, constants=self.constants
+            )
+        except (RuntimeError, TypeError, ValueError, LookupError, AttributeError) as error:
+            # An operation that saves something unusual must not end the training. Real faults recur in backward.
+            log.debug("the loss at %s cannot be read", site.line, exc_info=error)
+            return Reading([Term("samples", doubt="has operations that cannot be read")], [[]])
         if layouts is not None and any(x.kind is Kind.SAMPLE or x.partial for _, x in known):
             known.clear()  # these depend on the number of rows that a mask has left
-        if 1 in rows and site.loops == "some":
-            reading.terms.append(Term("samples", doubt="has a loop over samples, which a single sample does not show"))
-            reading.nodes.append([])
-        _note_loops(site, reading.terms)
         return reading
 
     def weigh(
@@ -165,6 +176,8 @@ class LossReader:
         first = messages[0]
         if loss is None or first is None or any(message is None or message[0] != first[0] for message in messages):
             return self._weigh_different(loss, samples)
+        if self._loops and (recalled := self._recall_loop(loss.site.line, samples)):
+            return recalled
         numbers: Any = [message[1:] for message in messages if message is not None]
         terms = loss.reading.terms
         if len(terms) == 1 and terms[0].reduction == "mean" and not terms[0].factors and not terms[0].doubt:
@@ -178,7 +191,18 @@ class LossReader:
     def weigh_alone(self, loss: Loss, samples: float | None) -> Weighing:
         """Weigh a pass as if all workers had this worker's loss. Local."""
         table = [[term] * self._comm.size for term in loss.reading.terms]
-        return self._weigh_table(loss.site.line, table, [samples] * self._comm.size, loss.reading.nodes)
+        line, of_all = loss.site.line, [samples] * self._comm.size
+        return self._recall_loop(line, of_all) or self._weigh_table(line, table, of_all, loss.reading.nodes)
+
+    def _recall_loop(self, line: str, samples: Sequence[float | None]) -> Weighing | None:
+        """Weigh a loop over samples as before if a worker has a single sample, whose graph shows no loop."""
+        if line not in self._loops or 1 not in samples:
+            return None
+        if self._loops[line] == "sum":
+            return Weighing(Weights([float(n != 0) for n in samples], is_sum=True))
+        if self._loops[line] != "mean":
+            self.report(line, Doubt("has a loop over samples, which a worker with a single sample does not show"))
+        return Weighing(sample_weights(samples))
 
     def _weigh_different(self, loss: Loss | None, samples: Sequence[float | None]) -> Weighing:
         """Weigh losses whose terms differ. A term that a worker lacks counts nothing there."""
@@ -188,8 +212,8 @@ class LossReader:
         of_ranks = [_decode(reports[rank][1]) if rank in lines else [] for rank in range(len(reports))]
         fullest = max(range(len(reports)), key=lambda rank: len(of_ranks[rank]))
         places = [_align(terms, of_ranks[fullest]) for terms in of_ranks]
-        if loss is not None:
-            _note_loops(loss.site, of_ranks[fullest])
+        if lines and (recalled := self._recall_loop(lines[fullest], samples)):
+            return recalled
         if None in places or len(set(lines.values())) > 1:
             doubts = [term.doubt for terms in of_ranks for term in terms if term.doubt]
             others = sorted(set(lines.values()) - {lines[fullest]})
@@ -222,6 +246,8 @@ class LossReader:
         for doubt in weigher.doubts:
             self.report(line, doubt)
         by_samples = sample_weights(samples)
+        if any(key[1] == "loop" for key in keys) and 1 not in samples:
+            self._loops[line] = _describe(of_terms, by_samples)
         # A term that is the same on all workers takes the weights of the others, if these add up to 1.
         fixed = [k for k, key in enumerate(keys) if key[0] != "replicated" or of_terms[k] != by_samples]
         weights = of_terms[fixed[0]] if fixed else by_samples
@@ -241,7 +267,8 @@ class LossReader:
         if doubt.if_passes is not None or doubt.unless_passes is not None:
             self._deferred[doubt] = line
         elif self._comm.rank == 0 and self._replicas > 1:
-            self._warn(line, f"the loss at {line} {doubt.text}: workers may not learn what one process would. {SETTLE}")
+            risk = "so workers may not learn what one process would (`manyhands check` tells)"
+            self._warn(line, f"the loss at {line} {doubt.text}, {risk}. {FIXES.get(doubt.text, SETTLE)}")
 
     def end_step(self, passes: int) -> None:
         """Warn of the doubts that hold for a step of so many backward passes."""
@@ -265,10 +292,12 @@ def _checksum(*structure: Any) -> float:
     return float(zlib.crc32(repr(structure).encode()))
 
 
-def _note_loops(site: Site, terms: Sequence[Term]) -> None:
-    loops = [term.operation == "loop" for term in terms if term.reduction != "replicated"]
-    if any(loops):
-        site.loops = "all" if all(loops) else "some"
+def _describe(of_terms: Sequence[Weights], by_samples: Weights) -> str:
+    """Return whether all terms together are a ``mean`` or a ``sum`` over samples, or ``mixed``."""
+    if all(weights.is_sum and set(weights.values) <= {0, 1} for weights in of_terms):
+        return "sum"
+    ranks = range(len(by_samples.values))
+    return "mean" if all(math.isclose(x.of(r), by_samples.of(r)) for x in of_terms for r in ranks) else "mixed"
 
 
 def _unpack(terms: Sequence[Term], numbers: Sequence[float]) -> list[Term]:

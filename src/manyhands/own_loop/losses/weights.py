@@ -177,6 +177,9 @@ class TermWeigher:
         is_observed = role is not None
         if role is None:
             role = self._assume(factor, terms, sum(samples.values()), is_matched, is_sum=is_sum, siblings=siblings)
+        has_changed = before is not None and not _are_close([before.value, now.value])
+        if is_sum and factor.divides and has_changed and role is Role.CONSTANT:
+            self.doubts.append(Doubt("is a sum divided by a changing number, which is taken for the whole batch's"))
         self._history.factors[key] = now._replace(role=role, is_observed=is_observed)
         return role
 
@@ -187,15 +190,8 @@ class TermWeigher:
         first, values = next(iter(factors.values())), [f.value for f in factors.values()]
         is_matched = not any(math.isnan(f.matched) for f in factors.values())
         if _are_close(values):
-            sizes = [term.size for term in terms.values()]
-            if (
-                is_sum
-                and first.divides
-                and not _are_close(sizes)
-                and _are_close([first.value, sum(sizes) / len(sizes)])
-            ):
-                return Role.COUNT  # the mean of the workers' counts, as scripts for DistributedDataParallel have it
-            return None if is_matched or _are_close(list(samples.values())) else Role.CONSTANT
+            may_count = is_matched or (is_sum and _is_average(first, terms))
+            return None if may_count or _are_close(list(samples.values())) else Role.CONSTANT
         if first.kind != "vector":
             if is_matched:
                 return _matched_role(next(f for f in factors.values() if f.value != 1))
@@ -219,30 +215,37 @@ class TermWeigher:
         how = f"is {'divided' if factor.divides else 'multiplied'} by {value:g}"
         as_count = Doubt(f"{how}, which may be a constant, but is taken for this worker's number of values")
         as_constant = Doubt(f"{how}, which may count this worker's values, but is taken for a constant")
+        rows = samples / len(terms)
+        if is_sum and not is_matched and _is_average(factor, terms):
+            self.doubts.append(Doubt(f"{how}, which is taken for the mean of the workers' numbers of values"))
+            return Role.COUNT
         if is_sum and (factor.divides or value < 1):
+            if is_matched and factor.divides:
+                if value > 1:  # it may count accumulated batches
+                    self.doubts.append(as_count._replace(if_passes=round(value)))
+                return Role.COUNT
             if is_matched:
-                passes = round(value) if factor.divides and value > 1 else None  # it may count accumulated batches
-                if passes or not factor.divides:
-                    self.doubts.append(as_count._replace(if_passes=passes))
-                return _matched_role(factor)
-            rows = samples / len(terms)
+                self.doubts.append(as_constant if _is_typical(value) else as_count)
+                return Role.CONSTANT if _is_typical(value) else Role.RECIPROCAL
             multiple = (value if factor.divides else 1 / value) / (rows or term.size or 1)
             if not _are_close([multiple, round(multiple)]) or (not factor.divides and _is_round(value)):
                 return Role.CONSTANT
             is_global = round(multiple) % workers == 0
             self.doubts.append(as_constant._replace(unless_passes=round(value)) if is_global else as_count)
             return Role.CONSTANT if is_global else _matched_role(factor)
-        if not is_matched or (value == 1 and (factor.divides or factor.kind == "float")):
+        is_half = factor.divides and rows > 1 and value == 2 * rows  # as in λ / 2m · Σ w²
+        if not (is_matched or is_half) or (value == 1 and (factor.divides or factor.kind == "float")):
             return Role.CONSTANT
         if factor.divides or value < 1:
             length = round(value if factor.divides else 1 / value)
-            if length != siblings and (factor.divides or not _is_round(value)):  # not the mean of the terms
+            if length != siblings and (factor.divides or not _is_typical(value)):  # not the mean of the terms
                 self.doubts.append(as_constant._replace(unless_passes=length))
             return Role.CONSTANT
         if factor.kind == "float" and value >= MIN_LOSS_SCALE and math.log2(value).is_integer():
             return Role.CONSTANT
-        self.doubts.append(as_count if factor.kind == "integer" else as_constant)
-        return Role.COUNT if factor.kind == "integer" else Role.CONSTANT
+        is_count = factor.kind == "integer" and not _is_typical(value)
+        self.doubts.append(as_count if is_count else as_constant)
+        return Role.COUNT if is_count else Role.CONSTANT
 
 
 def _observe_steps(before: _Seen, now: _Seen, factor: Factor) -> Role | None:
@@ -259,6 +262,11 @@ def _observe_steps(before: _Seen, now: _Seen, factor: Factor) -> Role | None:
         if _are_close([before.value * before.samples, now.value * now.samples]):
             return Role.RECIPROCAL
     return None
+
+
+def _is_average(factor: Factor, terms: dict[int, Term]) -> bool:
+    """Whether a divisor is the mean of the workers' counts, as in scripts for DistributedDataParallel."""
+    return factor.divides and _are_close([factor.value, sum(term.size for term in terms.values()) / len(terms)])
 
 
 def _matched_role(factor: Factor) -> Role:
@@ -288,3 +296,8 @@ def _are_close(values: Sequence[float]) -> bool:
 def _is_round(value: float) -> bool:
     """Whether a number has at most two significant digits, as constants that people type have."""
     return _are_close([value, float(f"{value:.1e}")])
+
+
+def _is_typical(value: float) -> bool:
+    """Whether a number is 1, 2 or 5 times a power of ten, as most coefficients are."""
+    return _are_close([value, float(f"{value:.0e}")]) and f"{value:.0e}"[0] in "125"
