@@ -9,10 +9,11 @@ import pytest
 
 from manyhands import cli, cluster
 from manyhands.errors import BadInput, WorkerFailed
-from manyhands.own_loop.advice import advising, landlock
+from manyhands.own_loop.advice import advising
 from manyhands.own_loop.advice.answer import Advice, Row
 from manyhands.own_loop.advice.prediction import predicted
 from manyhands.own_loop.advice.trial import Trial, Trials
+from manyhands.own_loop.dry_run import landlock, protection
 from manyhands.own_loop.step_times import PARTS, StepTimes
 from manyhands.verbs.deciding import machine_facts
 
@@ -46,6 +47,8 @@ for epoch in range(3):
         backward(x)
         optimizer.step()
 """
+UNPROTECTED = protection.find_gap() is not None
+ADVISE = ["advise", *["--unprotected"] * UNPROTECTED]
 
 
 @pytest.fixture(autouse=True)
@@ -61,7 +64,7 @@ def script(text):
 
 
 def one_trial(text, seconds=40, timeout_s=40):
-    trials = Trials([str(script(text))], machine_facts(), seconds=seconds, timeout_s=timeout_s)
+    trials = Trials([str(script(text))], machine_facts(), seconds=seconds, timeout_s=timeout_s, unprotected=UNPROTECTED)
     return trials.run(Trial()), trials
 
 
@@ -118,7 +121,7 @@ def test_bad_options_are_refused_before_the_script_runs(option, capsys):
 def test_each_row_has_its_share_of_the_batch_and_no_evaluation(lines, capsys):
     evaluation = "    list(DataLoader(torch.randn(500, 4), 100, collate_fn=collate))\n"
     script(SETUP + lines + "print('noise')\nassert sys.argv[1:] == ['--workers', '7']" + LOOP + evaluation)
-    assert cli.main(["advise", "--json", "--seconds", "40", "train.py", "--workers", "7"]) == 0
+    assert cli.main([*ADVISE, "--json", "--seconds", "40", "train.py", "--workers", "7"]) == 0
     answer = json.loads(capsys.readouterr().out)
     assert [(r["workers"], r["measured"]) for r in answer["rows"]] == [(1, True), (1, True), (2, True), (4, False)]
     for r in answer["rows"]:
@@ -138,15 +141,15 @@ def test_a_closure_counts_as_forward_and_backward():
 @pytest.mark.slow
 def test_without_a_loader_more_workers_take_more_samples(capsys):
     script(SETUP + "loader = torch.randn(10, 8, 4)" + LOOP)
-    assert cli.main(["advise", "-q", "--workers", "2", "train.py"]) == 0
+    assert cli.main([*ADVISE, "-q", "--workers", "2", "train.py"]) == 0
     out, err = capsys.readouterr()
     assert "2.0 ± 0.0 times the samples a second" in out
-    assert not err
+    assert bool(err) == UNPROTECTED
 
 
 @pytest.mark.slow
 def test_a_script_that_fails_only_on_several_workers_loses_that_row():
-    advice = advising.advise(script(SETUP + LOOP + "        x.view(8, 4)"), workers=[2])
+    advice = advising.advise(script(SETUP + LOOP + "        x.view(8, 4)"), workers=[2], unprotected=UNPROTECTED)
     assert len(advice.rows) == 1
     assert advice.notes[0].startswith("No row for 2 workers: train.py failed: RuntimeError: shape")
 

@@ -74,10 +74,24 @@ def advise(args: argparse.Namespace) -> Answer:
         from manyhands.own_loop.advice import advising
 
     settings = _given(args, "workers", "seconds", "timeout_s")
+    advice = advising.advise(args.script, args.arguments, **settings, **_dry_run_settings(args))
+    return Answer(advice.as_dict(), lambda: advice_table.lines(advice))
+
+
+def _dry_run_settings(args: argparse.Namespace) -> dict[str, Any]:
+    """Return what ``advise`` and ``check`` have in common. At a terminal, ask before files are put at risk."""
+    from manyhands.own_loop.dry_run import protection
+
+    settings: dict[str, Any] = {"unprotected": "unprotected" in args}
     if "no_progress" not in args:
         settings["progress"] = output.note
-    advice = advising.advise(args.script, args.arguments, **settings)
-    return Answer(advice.as_dict(), lambda: advice_table.lines(advice))
+    gap = protection.find_gap() if hasattr(os, "fork") and args.script.is_file() else None
+    if gap is not None and settings["unprotected"]:
+        output.note(f"--unprotected: {gap}")
+    elif gap is not None and all(stream is not None and stream.isatty() for stream in (sys.stdin, sys.stderr)):
+        output.note(f"what the Python code of {args.script} writes is discarded, but {gap}. Run it anyway? [y/N]")
+        settings["unprotected"] = sys.stdin.readline().strip().lower() in ("y", "yes")
+    return settings
 
 
 def _start_early(args: argparse.Namespace) -> None:

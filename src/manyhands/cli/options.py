@@ -40,6 +40,10 @@ A value such as perceptron(hidden=50) is a name with options; manyhands list pri
 data, loss, optimizer or strategy as my_pkg.module:name. Under torchrun or mpirun a command joins the ranks that they
 started.
 Exit status: 0 done, 1 the run failed, 2 bad input found before any work, 130 interrupted."""
+DRY_RUN = """\
+Existing files stay as they are: what the script writes is discarded, also downloads, and the kernel rejects writes by
+compiled code and other programs. Where it cannot (before Linux 6.2, on macOS), you are asked first. What the script
+sends over the network is sent."""
 
 
 def parse(arguments: Sequence[str]) -> argparse.Namespace:
@@ -184,14 +188,15 @@ def _run(parser: Parser) -> None:
 
 
 def _advise(parser: Parser) -> None:
-    parser.epilog = (
-        "The script is started twice for each row, and killed after some steps. Files that it writes are discarded,\n"
-        "except in caches and /dev/shm. Writes by compiled code or other programs are refused on Linux with Landlock,\n"
-        "and happen elsewhere. What the script sends over the network is sent."
-    )
+    parser.epilog = f"The script is started twice for each row, and killed after some steps.\n{DRY_RUN}"
     _option(parser, "--seconds", "S", "how long steps are timed for each row (default: 4)", number)
     _option(parser, "--workers", "N,…", "e.g. 1,2,4 (default: powers of two, to the first beyond the cores)", integers)
     _option(parser, "--timeout", "SECONDS", "longest wait for the first steps (default: 120)", number, dest="timeout_s")
+    _dry_run_options(parser)
+
+
+def _dry_run_options(parser: Parser) -> None:
+    _switch(parser, "--unprotected", "run the script even if this system cannot protect existing files from it")
     _progress_option(parser)
     _script(parser)
 

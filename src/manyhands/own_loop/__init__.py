@@ -22,5 +22,6 @@ native_forward   the native engine for a chain of layers
 native_operators the native engine for single layers
 saving           checkpoints
 step_times       where a step's time goes
+dry_run          runs a script for some steps without changing any file
 advice           `manyhands advise`
 """

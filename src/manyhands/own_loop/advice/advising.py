@@ -12,6 +12,7 @@ from manyhands.own_loop.advice.answer import Advice, Row
 from manyhands.own_loop.advice.prediction import predicted
 from manyhands.own_loop.advice.stopwatch import Timing
 from manyhands.own_loop.advice.trial import Trial, Trials
+from manyhands.own_loop.dry_run.launch import check_system
 from manyhands.own_loop.script import check_script
 from manyhands.own_loop.step_times import PARTS
 from manyhands.plan import Facts
@@ -30,19 +31,21 @@ def advise(
     workers: Sequence[int] | None = None,
     seconds: float = 4.0,
     timeout_s: float = 120.0,
+    unprotected: bool = False,
     progress: Callable[[str], None] = lambda _: None,
 ) -> Advice:
     """Time ``seconds`` of the script's steps as it is, and as many on each number of ``workers``.
 
     Every start of the script may take ``timeout_s`` on top. If it fails only on several workers, a note says so.
+    ``unprotected`` runs it even where the system cannot guarantee that existing files stay as they are.
     """
-    if not hasattr(os, "fork"):
-        raise BadInput("manyhands advise: starting worker processes needs Linux or macOS. Use WSL 2.")
-    facts, load = machine_facts(), os.getloadavg()[0]
+    facts = machine_facts()
+    _check(workers or (), seconds, timeout_s)
     check_script(script)
-    _check(workers or (), seconds, timeout_s, facts)
+    check_system("advise", facts, unprotected=unprotected)
+    load = os.getloadavg()[0]
     command = str(script), *arguments
-    trials = Trials(command, facts, seconds=seconds / ROUNDS, timeout_s=timeout_s)
+    trials = Trials(command, facts, seconds=seconds / ROUNDS, timeout_s=timeout_s, unprotected=unprotected)
     progress(f"timing {script} as it is")
     first = trials.run(Trial())
     others, notes = _trials_for(first, workers, facts)
@@ -81,15 +84,13 @@ def usual_workers(cores: int) -> list[int]:
     return sorted({cores, *(2**k for k in range(max(cores, 2).bit_length() + 1))})
 
 
-def _check(workers: Sequence[int], seconds: float, timeout_s: float, facts: Facts) -> None:
+def _check(workers: Sequence[int], seconds: float, timeout_s: float) -> None:
     for name, value, example in (("seconds", seconds, 4), ("timeout", timeout_s, 120)):
         if not value > 0:
             raise BadInput(f"--{name} {value:g}: a duration is above 0. Use e.g. --{name} {example}.")
     for count in workers:
         if not 1 <= count <= MOST_WORKERS:
             raise BadInput(f"--workers {count}: advise covers 1 to {MOST_WORKERS} workers. Use e.g. --workers 1,2,4.")
-    if (facts.launched or 1) > 1:
-        raise BadInput(f"manyhands advise under {facts.launcher}: both start workers. Start advise by itself.")
 
 
 def _trials_for(first: Timing, workers: Sequence[int] | None, facts: Facts) -> tuple[list[Trial], list[str]]:
@@ -155,6 +156,5 @@ def _notes_on_files(trials: Trials) -> Iterator[str]:
         more = f" and {len(names) - 3} more" if len(names) > 3 else ""
         yield f"What the script wrote was discarded: {', '.join(names[:3])}{more}."
     if trials.refused:
-        yield "The script failed after its steps with 'Permission denied': advise refuses writes it cannot discard."
-    unguarded = "" if trials.locked else ", and files written by compiled code or other programs"
-    yield f"Not held back: what the script sends over the network or puts into caches and /dev/shm{unguarded}."
+        yield "The script failed after its steps with 'Permission denied': advise rejects writes it cannot discard."
+    yield "Not held back: what the script sends over the network."

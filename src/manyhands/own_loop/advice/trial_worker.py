@@ -4,37 +4,23 @@ from __future__ import annotations
 
 import contextlib
 import math
-import multiprocessing
-import os
-import sys
-import tempfile
 import time
-from pathlib import Path
 from typing import Any
 
-from manyhands.communication.team_folder import PREFIX
 from manyhands.communication.transports.single import SingleCommunicator
 from manyhands.consistency.parameter_server.server import serving
 from manyhands.errors import WorkerFailed
 from manyhands.own_loop import joining, preparing
-from manyhands.own_loop.advice import landlock, two_lines
-from manyhands.own_loop.advice.scratch_files import ScratchFiles, is_within
+from manyhands.own_loop.advice import two_lines
 from manyhands.own_loop.advice.stopwatch import FEWEST_STEPS, Stopwatch
 from manyhands.own_loop.loader import Divider
 from manyhands.own_loop.script import execute
 from manyhands.training.workers.member import Member
 
-#: Variables that name caches of downloads and compiled code, which every trial would otherwise fill again.
-_CACHES = (
-    *("XDG_CACHE_HOME", "HF_HOME", "HF_HUB_CACHE", "HF_DATASETS_CACHE"),
-    *("TORCH_HOME", "TORCHINDUCTOR_CACHE_DIR", "TRITON_CACHE_DIR"),
-)
-
 
 def work(
     member: Member,
     command: list[str],
-    folder: str,
     seconds: float,
     options: dict[str, Any],
     shares: int,
@@ -48,9 +34,6 @@ def work(
     """
     comm = member.comm if member.comm.size > 1 else SingleCommunicator()
     report = member.report if comm.rank == 0 else lambda _: None
-    _detach(Path(folder, f"output-{comm.rank}"))
-    # A script without the two lines expects to be the only one that writes its files.
-    report({"locked": _protect_files(folder, 0 if loaders is None else comm.rank, command[0])})
     end = math.inf
 
     def after_step() -> None:
@@ -80,33 +63,3 @@ def work(
             finally:
                 if watch.steps >= FEWEST_STEPS:
                     report({"timing": vars(watch.timing())})
-
-
-def _detach(output: Path) -> None:
-    """Let the script have children, which are killed with it, and send what it prints to ``output``."""
-    os.setpgid(0, 0)
-    multiprocessing.current_process().daemon = False
-    multiprocessing.set_start_method(None, force=True)
-    with output.open("a") as file, open(os.devnull) as nothing:
-        for source, target in ((nothing, 0), (file, 1), (file, 2)):
-            os.dup2(source.fileno(), target)
-    sys.stdout.reconfigure(line_buffering=True)  # type: ignore[union-attr]
-
-
-def _protect_files(folder: str, view: int, script: str) -> bool:
-    """Keep the script's writes in ``folder``; return whether the kernel refuses all others."""
-    caches = [os.path.expanduser("~/.cache"), *(os.environ[name] for name in _CACHES if os.environ.get(name))]
-    users = os.getcwd(), os.path.abspath(script)
-    shared = [os.path.abspath(path) for path in (*caches, "/dev", "/proc")]
-    exempt = [folder, *(path for path in shared if not any(is_within(own, path) for own in users))]
-    for path in exempt:
-        with contextlib.suppress(OSError):
-            os.makedirs(path, exist_ok=True)
-    teams = map(str, Path(tempfile.gettempdir()).glob(f"{PREFIX}[0-9]*-*"))  # gloo and nccl meet in a file
-    tempfile.tempdir = os.environ["TMPDIR"] = folder
-    vars(multiprocessing.current_process())["_config"].pop("tempdir", None)  # the launcher's
-    os.environ["WANDB_MODE"] = "disabled"
-    sys.dont_write_bytecode = True
-    locked = landlock.write_only_in([*exempt, "/dev", *teams])
-    ScratchFiles(os.path.join(folder, f"files-{view}"), exempt).install()
-    return locked

@@ -1,4 +1,4 @@
-"""Sends what a script writes to a scratch folder, so that a trial cannot replace a real model, log or checkpoint.
+"""Sends what a script writes to a scratch folder, so that a dry run cannot replace a real model, log or checkpoint.
 
 The script reads its own version of a file if it has written one, else the real file. What it removes is only hidden.
 This covers Python's file functions, torch's and safetensors' files, and SQLite. It guards against accidents; it is no
@@ -12,11 +12,14 @@ import contextlib
 import errno
 import functools
 import importlib
-import io
 import os
 import shutil
+import sys
+import tempfile
 import threading
+import urllib.parse
 from collections.abc import Callable, Iterator, Sequence
+from types import FunctionType, ModuleType
 from typing import Any
 
 _WRITING_FLAGS = os.O_WRONLY | os.O_RDWR | os.O_CREAT | os.O_TRUNC
@@ -29,18 +32,20 @@ def is_within(path: str, folder: str) -> bool:
 
 
 class ScratchFiles:
-    """Keeps the script's files under ``root``, except for those in the folders ``exempt``."""
+    """Keeps the script's files under ``root``, except for those below ``exempt`` and not below ``not_exempt``."""
 
-    def __init__(self, root: str, exempt: Sequence[str]) -> None:
-        self._root, self._exempt = root, exempt
+    def __init__(self, root: str, *, exempt: Sequence[str], not_exempt: Sequence[str] = ()) -> None:
+        self._root = root
+        self._exempt = exempt
+        self._not_exempt = [folder for folder in not_exempt if not is_within(root, folder)]
+        self._wrappers: dict[int, Call] = {}  # by the id of the original function
         self._hidden: set[str] = set()
         self._thread = threading.local()
         os.makedirs(root, exist_ok=True)
 
     def install(self) -> None:
         """Replace the file functions of this process, for good."""
-        for module in (builtins, io):
-            self._wrap(module, "open", self._open)
+        self._wrap(builtins, "open", self._open)
         handlers: dict[str, Call] = {
             "open": self._open_descriptor,
             "mkdir": self._make_folder,
@@ -55,20 +60,34 @@ class ScratchFiles:
         self._wrap(shutil, "rmtree", self._remove_tree)
         for module_name, names, position, keyword, choose in (
             ("os", "stat lstat access readlink chdir listxattr getxattr", 0, "path", self._to_read),
-            ("os", "chmod chown utime truncate setxattr", 0, "path", self._to_change),
+            ("os", "chmod lchmod chown lchown chflags utime truncate setxattr removexattr", 0, "path", self._to_update),
+            ("os", "mkfifo mknod", 0, "path", self._to_replace),
             ("os", "symlink", 1, "dst", self._to_replace),
-            ("torch.serialization", "_open_zipfile_writer", 0, "name_or_buffer", self._to_replace),
-            ("safetensors.torch", "serialize_file", 1, "filename", self._to_replace),
-            ("safetensors.torch", "safe_open", 0, "filename", self._to_read),
+            ("torch", "save", 1, "f", self._to_replace),
+            ("torch", "load", 0, "f", self._to_read),
+            ("torch.jit", "save", 1, "f", self._to_replace),
+            ("torch.jit", "load", 0, "f", self._to_read),
+            ("pyarrow", "memory_map", 0, "path", self._to_read),  # Hugging Face's datasets read their cache with it
             ("safetensors", "serialize_file", 1, "filename", self._to_replace),
             ("safetensors", "safe_open", 0, "filename", self._to_read),
             ("sqlite3", "connect", 0, "database", self._database),
-            ("sqlite3.dbapi2", "connect", 0, "database", self._database),
         ):
             for name in names.split():
                 with contextlib.suppress(ImportError, AttributeError):  # not on every system
-                    handler = functools.partial(_with_path, position, keyword, choose)
+                    handler = functools.partial(self._with_path, position, keyword, choose)
                     self._wrap(importlib.import_module(module_name), name, handler)
+        self._rebind()
+
+    def _rebind(self) -> None:
+        """Replace the references that modules took when they were imported, such as ``tarfile.bltn_open``."""
+        for name, module in list(sys.modules.items()):
+            if issubclass(type(module), ModuleType) and name not in sys.builtin_module_names:
+                names = object.__getattribute__(module, "__dict__")  # a lazy module must not load
+                names.update({key: self._wrappers[id(x)] for key, x in list(names.items()) if id(x) in self._wrappers})
+        for owner in vars(tempfile).values():  # its classes keep os.unlink as a default argument
+            for method in vars(owner).values() if isinstance(owner, type) else ():
+                if isinstance(method, FunctionType) and method.__defaults__:
+                    method.__defaults__ = tuple(self._wrappers.get(id(x), x) for x in method.__defaults__)
 
     def _wrap(self, module: Any, name: str, handler: Call) -> None:
         original = getattr(module, name)
@@ -86,6 +105,7 @@ class ScratchFiles:
         wrapper = staticmethod(functools.wraps(original)(call))
         vars(wrapper).update(vars(call))
         setattr(module, name, wrapper)
+        self._wrappers[id(original)] = wrapper
         if original in os.supports_follow_symlinks:
             os.supports_follow_symlinks.add(wrapper)
 
@@ -99,7 +119,20 @@ class ScratchFiles:
         real = os.path.abspath(os.path.join(base, os.fsdecode(path)))
         if is_within(real, self._root):
             return real.removeprefix(self._root) or os.sep
-        return None if any(is_within(real, folder) for folder in self._exempt) else real
+        is_exempt = any(is_within(real, folder) for folder in self._exempt)
+        return None if is_exempt and not any(is_within(real, folder) for folder in self._not_exempt) else real
+
+    def _follow(self, path: Any, dir_fd: int | None = None) -> Any:
+        """Resolve an exempt path that leads to a real file through a link, as one in the temporary folder may."""
+        if dir_fd is not None or not isinstance(path, str | bytes | os.PathLike) or self._real(path) is not None:
+            return path
+        target = os.path.realpath(path)
+        return target if path and self._real(target) is not None else path
+
+    def _real_entry(self, path: Any, dir_fd: int | None) -> str | None:
+        """Return `_real` for a call that follows links to the folder, but not a link of that name."""
+        folder, name = os.path.split(os.fsdecode(path))
+        return self._real(os.path.join(self._follow(folder, dir_fd), name), dir_fd)
 
     def _is_hidden(self, real: str) -> bool:
         return any(is_within(real, path) for path in tuple(self._hidden))
@@ -114,6 +147,7 @@ class ScratchFiles:
         return path if as_written else real
 
     def _to_replace(self, path: Any, dir_fd: int | None = None) -> Any:
+        path = self._follow(path, dir_fd)
         if (real := self._real(path, dir_fd)) is None:
             return path
         own = self._root + real
@@ -124,7 +158,7 @@ class ScratchFiles:
         return own
 
     def _to_change(self, path: Any, dir_fd: int | None = None) -> Any:
-        source, own = self._to_read(path, dir_fd), self._to_replace(path, dir_fd)
+        source, own = self._to_read(self._follow(path, dir_fd), dir_fd), self._to_replace(path, dir_fd)
         if source != own and not os.path.lexists(own):
             if os.path.isdir(source):
                 os.makedirs(own, exist_ok=True)
@@ -132,8 +166,25 @@ class ScratchFiles:
                 shutil.copy(source, own)
         return own
 
+    def _to_update(self, path: Any, dir_fd: int | None = None) -> Any:
+        """Return `_to_change` of a file that has to exist. Under `seccomp`, the call itself would not notice."""
+        own = self._to_change(path, dir_fd)
+        if not isinstance(own, int):
+            os.lstat(own, dir_fd=dir_fd)
+        return own
+
     def _database(self, path: Any, _: int | None) -> Any:
-        return path if str(path).startswith((":memory:", "file:")) else self._to_change(path)
+        name, query = os.fsdecode(path), ""
+        is_uri = name.startswith("file:")
+        if is_uri:
+            parts = urllib.parse.urlsplit(name)
+            name, query = urllib.parse.unquote(parts.path), parts.query
+        if name in ("", ":memory:") or "mode=memory" in query:
+            return path
+        if not os.path.lexists(self._to_replace(name)):
+            self._to_change(f"{name}-wal")  # it has the newest rows
+        own = self._to_change(name)
+        return f"file:{urllib.parse.quote(own)}?{query}" if is_uri else own
 
     # -- the file functions ----------------------------------------------------------------------------------------
 
@@ -154,7 +205,7 @@ class ScratchFiles:
         call(self._to_replace(path, dir_fd), mode, dir_fd=dir_fd)
 
     def _remove(self, call: Call, path: Any, *, dir_fd: int | None = None) -> None:
-        if (real := self._real(path, dir_fd)) is None:
+        if (real := self._real_entry(path, dir_fd)) is None:
             call(path, dir_fd=dir_fd)
             return
         os.lstat(self._to_read(real))
@@ -163,7 +214,7 @@ class ScratchFiles:
         self._forget(real, call)
 
     def _remove_tree(self, call: Call, path: Any, *args: Any, **kwargs: Any) -> None:
-        if (real := self._real(path, kwargs.get("dir_fd"))) is None:
+        if (real := self._real_entry(path, kwargs.get("dir_fd"))) is None:
             call(path, *args, **kwargs)
         else:
             self._forget(real, call)
@@ -177,7 +228,9 @@ class ScratchFiles:
 
     def _move(self, call: Call, src: Any, dst: Any, **descriptors: int | None) -> None:
         src_fd = descriptors.get("src_dir_fd")
-        real, source, own = self._real(src, src_fd), self._to_read(src, src_fd), self._to_change(src, src_fd)
+        real = self._real_entry(src, src_fd)
+        source = self._to_read(real or src, src_fd)
+        own = src if real is None else self._to_change(real)
         if real is not None and source != own and os.path.isdir(source):
             shutil.copytree(source, own, copy_function=lambda file, _: self._to_change(file), dirs_exist_ok=True)
         call(own, self._to_replace(dst, descriptors.get("dst_dir_fd")), **descriptors)
@@ -198,14 +251,14 @@ class ScratchFiles:
             entries = {e.name: e for e in call(spell(own))} | entries
         return _Entries(iter(entries.values()))
 
-
-def _with_path(position: int, keyword: str, choose: Call, call: Call, /, *args: Any, **kwargs: Any) -> Any:
-    """Call a function with the path that ``choose`` gives for one of its arguments."""
-    if len(args) > position:
-        args = (*args[:position], choose(args[position], kwargs.get("dir_fd")), *args[position + 1 :])
-    elif keyword in kwargs:
-        kwargs[keyword] = choose(kwargs[keyword], kwargs.get("dir_fd"))
-    return call(*args, **kwargs)
+    def _with_path(self, position: int, keyword: str, choose: Call, call: Call, /, *args: Any, **kwargs: Any) -> Any:
+        """Call a function with the path that ``choose`` gives for one of its arguments."""
+        if len(args) > position:
+            args = (*args[:position], choose(args[position], kwargs.get("dir_fd")), *args[position + 1 :])
+        elif keyword in kwargs:
+            kwargs[keyword] = choose(kwargs[keyword], kwargs.get("dir_fd"))
+        self._thread.inside = False  # torch.save runs the script's code
+        return call(*args, **kwargs)
 
 
 class _Entries(Iterator[Any], contextlib.ExitStack):

@@ -1,0 +1,7 @@
+"""Runs a user's script for some steps without changing the user's files, for `advise` and `check`.
+
+launch          starts the workers, and kills them when the caller has what it needs
+protection      what this system cannot guarantee, and the set-up of a worker's process
+scratch_files   redirects the script's writes to a scratch folder
+landlock        makes the kernel reject the writes that this misses; `seccomp` covers permissions, owners and times
+"""
