@@ -33,7 +33,7 @@ def test_help_lists_each_command_once_in_its_group(printed, monkeypatch, columns
         "train": ["train", "run", "join"],
         "estimate": ["plan", "predict", "simulate", "scale", "advise", "calibrate"],
         "compare": ["study", "search", "operators", "report"],
-        "diagnose": ["doctor", "verify", "list"],
+        "diagnose": ["check", "doctor", "verify", "list"],
     }
     assert sorted(re.findall(r"^ {2,4}(\w+)(?:  |$)", listing, re.MULTILINE)) == sorted(cli.COMMANDS)
     assert max(len(line) for _, text in sections for line in text.splitlines()) <= max(columns, 42)

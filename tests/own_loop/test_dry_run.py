@@ -17,7 +17,7 @@ from manyhands.own_loop.dry_run.launch import DryRun, scratch_folder
 from manyhands.own_loop.script import execute
 from manyhands.verbs.deciding import machine_facts
 
-COMMANDS = ["advise"]
+COMMANDS = ["advise", "check"]
 
 #: Each of these succeeds, and the script sees its effect.
 PYTHON_WRITES = """

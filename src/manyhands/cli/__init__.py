@@ -78,6 +78,19 @@ def advise(args: argparse.Namespace) -> Answer:
     return Answer(advice.as_dict(), lambda: advice_table.lines(advice))
 
 
+def check(args: argparse.Namespace) -> Answer:
+    """Compare a script on several workers with the same script in one process."""
+    _start_early(args)
+    with importing():
+        from manyhands.own_loop.check import checking
+        from manyhands.plan import Plan
+
+    plan_options = _given(args, *(name for name in vars(Plan()) if name != "timeout_s"))
+    settings = _given(args, "steps", "seed", "timeout_s") | _dry_run_settings(args)
+    verdict = checking.check(args.script, args.arguments, plan_options, **settings)
+    return Answer(verdict.as_dict(), verdict.format_lines, 0 if verdict.is_equal else 1)
+
+
 def _dry_run_settings(args: argparse.Namespace) -> dict[str, Any]:
     """Return what ``advise`` and ``check`` have in common. At a terminal, ask before files are put at risk."""
     from manyhands.own_loop.dry_run import protection
@@ -300,6 +313,7 @@ COMMANDS = {
     "study": study,
     "report": report,
     "list": list_,
+    "check": check,
     "verify": verify,
     "doctor": doctor,
 }

@@ -106,6 +106,7 @@ def declare() -> tuple[Parser, dict[str, Parser]]:
             ("report", _report, "write the report of a study again"),
         ),
         "diagnose": (
+            ("check", _check, "check that a training script learns on several workers what it does in one process"),
             ("doctor", _doctor, "show what works on this machine, what is missing and how to get it"),
             ("verify", _verify, "check that every strategy trains as one process does, on this machine"),
             ("list", _list, "list the names of strategies, models, data sets and more; with a kind, its details"),
@@ -192,6 +193,25 @@ def _advise(parser: Parser) -> None:
     _option(parser, "--seconds", "S", "how long steps are timed for each row (default: 4)", number)
     _option(parser, "--workers", "N,…", "e.g. 1,2,4 (default: powers of two, to the first beyond the cores)", integers)
     _option(parser, "--timeout", "SECONDS", "longest wait for the first steps (default: 120)", number, dest="timeout_s")
+    _dry_run_options(parser)
+
+
+def _check(parser: Parser) -> None:
+    parser.epilog = (
+        "The script runs as plain PyTorch and on the workers, from the same seed, and is killed after some steps.\n"
+        "Gradients and updates are compared. Dropout, BatchNorm statistics and random draws for each sample are made\n"
+        "the same in both runs. Strategies such as local, and compression, are not meant to equal one process.\n"
+        f"{DRY_RUN}\n"
+        "Exit status: 0 equal, 1 not equal or the script failed, 2 bad input."
+    )
+    _option(parser, "--workers", "N", "number of workers; 3 also divides batches unevenly (default: 2)", integer)
+    _option(parser, "--steps", "N", "steps to compare (default: 5)", integer)
+    _option(parser, "--seed", "N", "seed of torch, NumPy and random, unless the script sets one (default: 0)", integer)
+    _option(parser, "--timeout", "SECONDS", "longest time for each run (default: 300)", number, dest="timeout_s")
+    plan = parser.add_argument_group("how the work is split, as for manyhands run")
+    _split_options(plan, with_workers=False)
+    _option(plan, "--micro-batches", "N", "batches of the loader that make one update (default: 1)", integer)
+    _placement_options(plan)
     _dry_run_options(parser)
 
 
@@ -339,10 +359,11 @@ def _task_and_plan(parser: Parser) -> None:
     _precision_option(plan)
 
 
-def _split_options(plan: argparse._ArgumentGroup) -> None:
+def _split_options(plan: argparse._ArgumentGroup, *, with_workers: bool = True) -> None:
     """Add the options of a plan that mean the same in a script's own loop."""
     _option(plan, "--strategy", "STRATEGY", "how the workers agree on an update (default: synchronous)")
-    _option(plan, "--workers", "N", "number of workers (default: what the launcher started, or cores)", integer)
+    if with_workers:
+        _option(plan, "--workers", "N", "number of workers (default: what the launcher started, or cores)", integer)
     _option(plan, "--mesh", "AXES", "how workers divide data and model, e.g. data=2,tensor=2 (default: data=WORKERS)")
     _option(plan, "--tensor", "RULES", "how layers are cut, e.g. 'up=column, down=row', or a scheme (default: auto)")
     _option(

@@ -24,4 +24,5 @@ saving           checkpoints
 step_times       where a step's time goes
 dry_run          runs a script for some steps without changing any file
 advice           `manyhands advise`
+check            `manyhands check`
 """

@@ -1,0 +1,43 @@
+"""Wraps functions for the rest of a dry run, and finds the line of the script that called them."""
+
+from __future__ import annotations
+
+import functools
+import os
+import sys
+from collections.abc import Callable, Iterator
+from typing import Any
+
+Call = Callable[..., Any]
+
+
+def wrap(owner: Any, name: str, handle: Call) -> None:
+    """Replace ``owner.name(…)`` by ``handle(original, …)``; ``owner`` is a module or a class."""
+    original = getattr(owner, name)
+
+    @functools.wraps(original)
+    def wrapper(*args: Any, **kwargs: Any) -> Any:
+        return handle(original, *args, **kwargs)
+
+    setattr(owner, name, wrapper)
+
+
+def list_callers() -> Iterator[str]:
+    """Yield the modules on the call stack from the innermost on, without this package, up to the user's code."""
+    frame: Any = sys._getframe(1)
+    while frame is not None and _is_library(name := frame.f_globals.get("__name__", "")):
+        if not name.startswith(__package__):
+            yield name
+        frame = frame.f_back
+
+
+def find_line() -> str:
+    """Return the innermost line on the call stack that is not torch's or ours, as ``file:number``."""
+    frame = sys._getframe(1)
+    while frame.f_back is not None and _is_library(frame.f_globals.get("__name__", "")):
+        frame = frame.f_back
+    return f"{frame.f_code.co_filename.removeprefix(os.getcwd() + os.sep)}:{frame.f_lineno}"
+
+
+def _is_library(module: str) -> bool:
+    return module.partition(".")[0] in ("torch", "manyhands", "contextlib")

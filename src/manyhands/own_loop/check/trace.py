@@ -1,0 +1,90 @@
+"""What one worker records of a run. These are plain dicts, so that they can be sent to the launcher."""
+
+from __future__ import annotations
+
+import zlib
+from typing import Literal, TypedDict
+
+import torch
+from torch import Tensor
+
+#: Of a larger tensor, evenly spaced elements are compared. Its checksum covers all.
+MAX_ELEMENTS = 2**14
+#: Names that stand in the place of an optimizer's: weights that the loop changes itself, and the end of the script.
+BY_HAND, END = "the update by hand", "the end of the script"
+
+#: What a script was seen to use.
+Feature = Literal[
+    "augmentation",
+    "batch_norm",
+    "batch_sampler",  # the user's own, in a prepared loader
+    "dropout",
+    "gradient_hook",
+    "loader",  # a prepared one
+    "low_precision",
+    "max_norm",
+    "partitioned",  # each worker holds a part of the model
+    "ready_batches",  # a prepared loader that is divided by the first dim of its tensors
+    "time_first",
+]
+
+
+class Excerpt(TypedDict):
+    """A tensor at one moment."""
+
+    values: Tensor
+    shape: list[int]
+    checksum: int
+
+
+Excerpts = dict[str, Excerpt]
+
+
+class Update(TypedDict):
+    """One step of one optimizer, with what has led to it."""
+
+    optimizer: str
+    step: int  # of this optimizer, from 1
+    is_prepared: bool
+    has_closure: bool
+    options: dict[str, float]
+    start: dict[str, int]  # checksums of weights and buffers at the first forward pass
+    inputs: list[Tensor]  # for each input of each forward pass, one number a row
+    input_elements: int
+    losses: list[float | None]  # of each backward pass; None for one that is not a single number
+    line: str  # of the last backward pass
+    before: Excerpts
+    gradients: Excerpts  # empty where a worker has only a part of them
+    after: Excerpts
+    buffers: Excerpts  # after the step
+    statistics: Excerpts  # the buffers of normalization layers
+
+
+class Draw(TypedDict):
+    """One call of a random function."""
+
+    backward_passes: int  # before it
+    values: Tensor | None
+
+
+class Trace(TypedDict):
+    """One worker's run."""
+
+    updates: list[Update]
+    features: dict[Feature, str]  # each with a line or a name, where that helps
+    draws: dict[str, list[Draw]]  # by call site; the lists are filled only by a run that aligns them
+    unaligned: list[str]  # call sites at which the workers' draws did not fit
+    batches: int  # of the longest prepared loader; 0 if that is unknown
+    has_joined: bool
+    keeps_own_buffers: bool
+
+
+def take_excerpt(tensor: Tensor) -> Excerpt:
+    """Copy what is compared of ``tensor``."""
+    flat = tensor.detach().to_dense().cpu().resolve_conj().contiguous().reshape(-1)
+    flat = torch.view_as_real(flat).reshape(-1) if flat.is_complex() else flat
+    stride = len(flat) // MAX_ELEMENTS + 1
+    while stride > 1 and any(size > 1 and (size % stride == 0 or stride % size == 0) for size in tensor.shape):
+        stride += 1  # or the excerpt would have only some of the columns
+    checksum = zlib.crc32(flat.view(torch.uint8).numpy().data) if len(flat) else 0
+    return {"values": flat[::stride].clone(), "shape": list(tensor.shape), "checksum": checksum}
