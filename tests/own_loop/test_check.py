@@ -166,9 +166,10 @@ def test_intended_differences_are_neutralized_and_reported():
         ({"join": "'local(every=4)'"}, {}, "local(every=4), which is not meant to equal one process"),
         ({"prepared": "worker.save('start'); worker.load('start')"}, {}, "resumes with worker.load()"),
         ({"prepared": "loader = DataLoader(data, 12)"}, {}, "Every worker computes the whole batch"),
+        ({"prepared": "torch.manual_seed(1); model[0].reset_parameters()"}, {}, ""),
         ({}, {"shard": 3}, ""),
     ],
-    ids=["zero_gradient", "line_search", "two_models", "local", "resume", "same_work", "sharded"],
+    ids=["zero_gradient", "line_search", "two_models", "local", "resume", "same_work", "late_seed", "sharded"],
 )
 def test_correct_loops_raise_no_alarm(parts, options, note):
     verdict = check(write_script(**parts), options)

@@ -78,13 +78,15 @@ def explain(evidence: Evidence) -> Finding:
 def compare_batches(expected: Update, actual: Sequence[Update]) -> Batches:
     """Return how the inputs of the workers' models relate to those in one process.
 
-    ``divided``: together they have the same rows; ``same``: each has all of them; ``own``: each has as many, but others
+    ``divided``: together they have the same rows; ``same``: each has all of them; ``own``: each has as many others
     """
     if not expected["inputs"] or not all(update["inputs"] for update in actual):
         return "unknown"
     whole = torch.cat(expected["inputs"])
     parts = [torch.cat(update["inputs"]) for update in actual]
     if all(len(part) == len(whole) for part in parts):
+        if any(update["input_elements"] != expected["input_elements"] for update in actual):  # samples are another dim
+            return "divided" if torch.allclose(torch.stack(parts).sum(0), whole, rtol=CLOSE) else "unknown"
         return "same" if all(torch.allclose(part, whole, rtol=CLOSE) for part in parts) else "own"
     # Rows may repeat, as fillers and as inputs that are not samples, such as a mask.
     joined = torch.cat(parts)
@@ -276,7 +278,7 @@ def _explain_batches(evidence: Evidence) -> Cause | None:
         return Cause(
             "batches",
             "together, the workers' models get other inputs than in one process. The data or its order depends on the "
-            "worker, or the inputs are computed from the whole batch, by its mean, its longest sample or a row's place.",
+            "worker, or the inputs are computed from the whole batch, such as its mean or its longest sample.",
             "Split and shuffle data with a fixed seed, and leave dividing it to worker.prepare(). Take statistics of a "
             "batch from worker.gather(x).",
         )

@@ -11,11 +11,10 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from manyhands.errors import BadInput, DeadlineExceeded, ManyhandsError, WorkerFailed
 from manyhands.own_loop.check import causes, comparison
-from manyhands.own_loop.check.comparison import Difference
 from manyhands.own_loop.check.draws import Calls
 from manyhands.own_loop.check.job import Job, is_exact, run_job
 from manyhands.own_loop.check.recorder import Settings
@@ -35,6 +34,8 @@ MAX_WORKERS = 64
 #: If two runs of one process differ by more than this many times the perturbation, they prove nothing.
 MAX_AMPLIFICATION, MAX_LOW_PRECISION_AMPLIFICATION = 1e4, 1e2
 
+#: Differences between workers, which are compared bit for bit.
+_EXACT_KINDS = "replicas", "statistics"
 _SYNCHRONOUS = {"strategy": "synchronous", "compress": None}
 _ONE_PROCESS = {**_SYNCHRONOUS, "workers": 1, "engine": "eager", "mesh": None, "tensor": None, "shard": None}
 
@@ -216,28 +217,30 @@ def _check_usable(script: str, trace: Trace, output: str) -> None:
         )
 
 
+class _Pair(NamedTuple):
+    """The runs that are compared, and the workers' draws if the reference has repeated them."""
+
+    reference: Trace
+    workers: list[Trace]
+    draws: Sequence[Calls] = ()
+
+
 def _compare(runs: _Runs) -> Verdict:
     size = runs.options["workers"]
     runs.progress(f"running {runs.command[0]} as one process")
     reference = runs.run_reference()
-    workers: list[Trace] = []
-    draws: list[Calls] = []
     try:
         runs.progress(f"running it on {size} workers")
-        workers = runs.run_workers()
+        pair = _Pair(reference, runs.run_workers())
     except _TooSlow:
         raise
     except ManyhandsError as e:
+        pair = _Pair(reference, [])
         finding: Finding | None = _describe_failure(e)
     else:
-        difference = comparison.find_difference(reference, workers, {})
-        if difference is not None and reference["draws"] and _may_be_random(difference, reference):
-            runs.progress("running both again, with the same random numbers for each sample")
-            workers = runs.run_workers(aligns_draws=True, leads=True)
-            draws = [trace["draws"] for trace in workers]
-            reference = runs.run_reference(draws=draws)
-            difference = comparison.find_difference(reference, workers, {})
-        finding = None if difference is None else _confirm(difference, runs, reference, workers, draws=draws)
+        pair = _align_draws(runs, pair)
+        finding = _find_fault(runs, pair)
+    reference, workers, draws = pair
     notes = [*runs.notes, *(() if finding else _list_limits(reference, workers))]
     return Verdict(
         command=tuple(runs.command),
@@ -251,24 +254,43 @@ def _compare(runs: _Runs) -> Verdict:
     )
 
 
-def _may_be_random(difference: Difference, reference: Trace) -> bool:
-    """Return whether intended randomness could explain ``difference``. Aligning it would hide the other two cases."""
-    if difference.kind in ("replicas", "statistics"):
-        return False
+def _align_draws(runs: _Runs, pair: _Pair) -> _Pair:
+    """Run both again with the same random numbers, if intended randomness could explain their difference."""
+    difference = comparison.find_difference(pair.reference, pair.workers)
+    # Aligning would hide replicas that differ, and workers that each draw a whole batch.
+    if difference is None or not pair.reference["draws"] or difference.kind in _EXACT_KINDS:
+        return pair
     batches = causes.compare_batches(difference.expected, difference.actual) if difference.actual else "unknown"
-    return "loader" in reference["features"] or batches not in ("own", "unknown")
+    if batches == "own" or (batches == "unknown" and "loader" not in pair.reference["features"]):
+        return pair
+    runs.progress("running both again, with the same random numbers for each sample")
+    try:
+        workers = runs.run_workers(aligns_draws=True, leads=True)
+        draws = [trace["draws"] for trace in workers]
+        return _Pair(runs.run_reference(draws=draws), workers, draws)
+    except WorkerFailed as e:
+        runs.notes.append(
+            f"The random numbers at {causes.list_sites(pair.reference['draws'])} may explain the difference. With the "
+            f"same numbers in both runs, {e}"
+        )
+        return pair
 
 
-def _confirm(
-    difference: Difference, runs: _Runs, reference: Trace, workers: list[Trace], *, draws: Sequence[Calls]
-) -> Finding | None:
+def _find_fault(runs: _Runs, pair: _Pair) -> Finding | None:
     """Describe the first difference that rounding does not explain, if there is one."""
-    if difference.kind in ("replicas", "statistics"):  # these are compared bit for bit
+    reference, workers, draws = pair
+    difference = comparison.find_difference(reference, workers)
+    if difference is None:
+        return None
+    if difference.kind in _EXACT_KINDS:
         return causes.explain(causes.Evidence(difference, reference, workers))
     runs.progress("running one process again, to measure the effect of rounding")
     is_coarse = "low_precision" in reference["features"]
     perturbation = comparison.LOW_PRECISION_PERTURBATION if is_coarse else comparison.PERTURBATION
-    perturbed = runs.run_reference(draws=draws, perturbation=perturbation)
+    try:
+        perturbed = runs.run_reference(draws=draws, perturbation=perturbation)
+    except WorkerFailed:  # the script may assert exact values
+        perturbed = reference
     noise = comparison.measure_overall_error(reference, perturbed)
     if noise > perturbation * (MAX_LOW_PRECISION_AMPLIFICATION if is_coarse else MAX_AMPLIFICATION):
         return Finding(
@@ -278,29 +300,35 @@ def _confirm(
             "training is unstable, so that rounding changes the result.",
             fix="Give the script a fixed seed, or a smaller learning rate.",
         )
-    sensitivity = comparison.measure_sensitivity(reference, perturbed)
-    confirmed = comparison.find_difference(reference, workers, sensitivity)
+    confirmed = comparison.find_difference(reference, workers, perturbed)
     if confirmed is not None:
         finding = causes.explain(causes.Evidence(confirmed, reference, workers))
-        if finding.code not in causes.GENERAL_CODES or runs.options.get("engine") == "eager":
-            return finding
-        runs.progress("running the workers again, with --engine eager")
-        runs.options["engine"] = "eager"
-        eager = runs.run_workers(aligns_draws=bool(draws), leads=False)
-        if comparison.find_difference(reference, eager, sensitivity) is not None:
-            return finding
-        return dataclasses.replace(
-            finding,
-            code="engine",
-            cause="with --engine eager the runs are equal, so the engine computes this model differently.",
-            fix='Use --engine eager or mh.join(engine="eager"), and report this as a bug in manyhands.',
-        )
-    if difference.error > 0.01:
+        if finding.code in causes.GENERAL_CODES and _is_equal_when_eager(runs, pair, perturbed):
+            return dataclasses.replace(
+                finding,
+                code="engine",
+                cause="with --engine eager the runs are equal, so the engine computes this model differently.",
+                fix='Use --engine eager or mh.join(engine="eager"), and report this as a bug in manyhands.',
+            )
+        return finding
+    if difference.tensors and difference.error > 0.01:
         runs.notes.append(
             f"The {difference.kind} of {difference.tensors[0]} differs by {format_error(difference.error)}, but "
             "rounding alone changes it as much in one process."
         )
     return None
+
+
+def _is_equal_when_eager(runs: _Runs, pair: _Pair, perturbed: Trace) -> bool:
+    if runs.options.get("engine") == "eager":
+        return False
+    runs.progress("running the workers again, with --engine eager")
+    runs.options["engine"] = "eager"
+    try:
+        workers = runs.run_workers(aligns_draws=bool(pair.draws))
+    except WorkerFailed:
+        return False
+    return comparison.find_difference(pair.reference, workers, perturbed) is None
 
 
 def _describe_failure(error: ManyhandsError) -> Finding:

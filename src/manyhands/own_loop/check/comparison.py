@@ -24,6 +24,8 @@ TOLERANCE, LOW_PRECISION_TOLERANCE = 1e-4, 3e-2
 #: A hundred roundings of float32, and one of bfloat16.
 PERTURBATION, LOW_PRECISION_PERTURBATION = 1e-5, 4e-3
 SENSITIVITY_FACTOR = 2.0
+#: Beyond this sensitivity, a line search has taken another path, and its result is arbitrary.
+MAX_SEARCH_SENSITIVITY = 0.05
 #: A tensor counts as at least this large, relative to the others. Otherwise one that is zero would have no tolerance.
 MIN_RELATIVE_SIZE = 1e-2
 
@@ -46,15 +48,17 @@ class Difference:
     is_before_step: bool = False  # for replicas
 
 
-def find_difference(reference: Trace, workers: Sequence[Trace], sensitivity: Errors) -> Difference | None:
-    """Return the first difference that neither the tolerance nor ``sensitivity`` explains."""
+def find_difference(reference: Trace, workers: Sequence[Trace], perturbed: Trace | None = None) -> Difference | None:
+    """Return the first difference that neither the tolerance nor the ``perturbed`` run explains."""
     tolerance = LOW_PRECISION_TOLERANCE if "low_precision" in reference["features"] else TOLERANCE
     made = _index(workers[0])
+    sensitivities = {} if perturbed is None else _measure_sensitivities(reference, perturbed)
     for expected, actual in match_updates(reference, workers):
         if made.pop((expected["optimizer"], expected["step"]), None) is None:
             if expected["optimizer"] == END:  # a partitioned model cannot be read after the end
                 continue
             return Difference("steps", [], math.inf, expected, actual)
+        sensitivity = sensitivities.get((expected["optimizer"], expected["step"]), {})
         errors = {
             key: error
             for key, error in measure_errors(expected, actual).items()
@@ -124,13 +128,21 @@ def measure_errors(expected: Update, actual: Sequence[Update]) -> Errors:
     return {(kind, name): error for kind, errors in by_kind.items() for name, error in errors.items()}
 
 
-def measure_sensitivity(reference: Trace, perturbed: Trace) -> Errors:
-    """Return the largest error of each tensor over all steps of the perturbed run."""
+def _measure_sensitivities(reference: Trace, perturbed: Trace) -> dict[tuple[str, int], Errors]:
+    """Return for each update the largest error of each tensor in the perturbed run.
+
+    That is over all steps, since a sign changes in one step or another by chance. A line search takes only the steps
+    so far: once it has diverged, so has the optimizer's state, but earlier steps are still valid.
+    """
     largest: Errors = {}
+    sensitivities = {}
     for expected, actual in match_updates(reference, [perturbed]):
         for key, error in measure_errors(expected, actual).items() if actual else ():
             largest[key] = max(largest.get(key, 0.0), error if math.isfinite(error) else 0.0)
-    return largest
+        so_far = {key: math.inf if error > MAX_SEARCH_SENSITIVITY else error for key, error in largest.items()}
+        searches = expected["has_closure"] and len(expected["losses"]) > 2
+        sensitivities[expected["optimizer"], expected["step"]] = so_far if searches else largest
+    return sensitivities
 
 
 def measure_overall_error(reference: Trace, other: Trace) -> float:

@@ -7,18 +7,20 @@ depends only on its line and count. The single process then repeats their calls:
     a call for a whole batch                 gets the workers' results, concatenated
     more calls, as in a loop over samples    take the seeds of worker 0's calls, then those of worker 1's, …
 
-Samplers draw as usual, since all workers shuffle alike anyway. So do initializers, whose differences are faults.
+No such call advances the shared generators, so torch's samplers, which draw as usual, shuffle alike in both runs. An
+initializer's seed also depends on the worker's generator, since weights that differ between workers are a fault.
 """
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import os
 import random
 import threading
 import zlib
 from collections import defaultdict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 import numpy as np
@@ -58,8 +60,8 @@ class Draws:
         aligns: bool,
         of_workers: Sequence[Calls],
     ) -> None:
-        #: Until then, all workers draw the same numbers anyway.
-        self.has_prepared = False
+        self._is_active = False  # until the first prepare, all workers draw the same numbers anyway
+        self._script_seed: int | None = None  # the last one since then
         self._trace = trace
         self._neutralizer = neutralizer
         self._count_passes = count_passes
@@ -76,31 +78,57 @@ class Draws:
         for owner, names in _FUNCTIONS:
             for name in names.split():
                 wrap(owner, name, functools.partial(self._draw, name))
+        wrap(torch, "manual_seed", self._seed)
+
+    @contextlib.contextmanager
+    def preparing(self) -> Iterator[None]:
+        """Leave the draws inside a call of ``worker.prepare`` alone, and control those after it."""
+        self._is_active = False
+        yield
+        self._is_active = True
+        self._script_seed = None
+
+    def _seed(self, manual_seed: Call, seed: int) -> Any:
+        if not self._is_active or self._neutralizer.is_fetching or self._is_ours():
+            return manual_seed(seed)
+        self._trace["draws"].setdefault(f"{find_line()} (manual_seed)", [])
+        if not self._aligns:
+            return manual_seed(seed)
+        self._script_seed = int(seed)  # a prepared loader's next order would not follow it, but a plain one's would
+        return torch.default_generator
+
+    def _is_ours(self) -> bool:
+        return next(list_callers(), "").startswith(("manyhands", "torch.utils.data"))
 
     def _draw(self, name: str, function: Call, /, *args: Any, **kwargs: Any) -> Any:
-        if not self.has_prepared or self._is_drawing or self._owner != (os.getpid(), threading.get_ident()):
+        if not self._is_active or self._is_drawing or self._owner != (os.getpid(), threading.get_ident()):
             return function(*args, **kwargs)
         if self._neutralizer.is_fetching:
             self._trace["features"]["augmentation"] = ""
             return function(*args, **kwargs)
-        if next(list_callers(), "").startswith(("manyhands", "torch.utils.data")):
+        if self._is_ours():
             return function(*args, **kwargs)
         # Worker 0 may evaluate alone, which must not shift the count of a line that also trains.
         site = f"{find_line()} ({name}){'' if torch.is_grad_enabled() else ' without gradients'}"
         calls = self._trace["draws"].setdefault(site, [])
-        if not self._aligns or any(isinstance(x, nn.Parameter) for x in args[:1]):
+        if not self._aligns:
             return function(*args, **kwargs)
         rank, count = self._find_call(site) if self._of_workers else (0, len(calls))
-        kwargs.pop("generator", None)
+        key = f"{site} {count}"
+        initializes = any(isinstance(x, nn.Parameter) for x in args[:1])
+        if not initializes:
+            kwargs.pop("generator", None)
+        elif self._script_seed is None:
+            key += f" {zlib.crc32(torch.get_rng_state().numpy().tobytes())}"
         self._is_drawing = True
         try:
-            with random_state.Apart(seed := zlib.crc32(f"{site} {count}".encode())), _fork_gpu():
+            with random_state.Apart(seed := zlib.crc32(key.encode())), _fork_gpu():
                 if torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
                     torch.cuda.manual_seed(seed)
                 result = function(*args, **kwargs)
         finally:
             self._is_drawing = False
-        values = _as_tensor(result)
+        values = None if initializes else _as_tensor(result)
         if not self._of_workers:
             copy = None if values is None else values.to("cpu", copy=True)
             calls.append({"backward_passes": self._count_passes(), "values": copy})

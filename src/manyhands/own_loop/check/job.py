@@ -65,9 +65,9 @@ def run_job(member: Member, job: Job) -> None:
         for model in objects:
             if isinstance(model, nn.Module):
                 neutralizer.adapt(model)
-        result = original(worker, *objects, **kwargs)
-        recorder.add(worker, objects)
-        draws.has_prepared = True
+        with draws.preparing():
+            result = original(worker, *objects, **kwargs)
+            recorder.add(worker, objects)
         return result
 
     if job["options"].get("engine") != "compiled":

@@ -150,8 +150,8 @@ class Recorder:
             for name, parameter in model.named_parameters():
                 names.setdefault(parameter, prefix + name)
         for owner in () if optimizer is None else (optimizer,):
-            for k, parameter in enumerate(_list_trained(owner)):
-                names.setdefault(parameter, f"parameter {k} of {self._names[owner]}")
+            for k, tensor in enumerate(_list_trained(owner)):
+                names.setdefault(tensor, f"parameter {k} of {self._names[owner]}")
         return {name: parameter for parameter, name in names.items()}
 
     def _list_buffers(self, *, of_norms: bool) -> dict[str, Tensor]:
