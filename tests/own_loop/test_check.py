@@ -161,7 +161,7 @@ def test_intended_differences_are_neutralized_and_reported():
     ("parts", "options", "note"),
     [
         ({"setup": ATTENTION}, {}, "rounding alone"),
-        ({"setup": LINE_SEARCH}, {}, ""),
+        ({"setup": LINE_SEARCH}, {}, "line search"),
         ({"setup": "epochs = 1", "prepared": SECOND_MODEL}, {}, "ended after 4 steps"),
         ({"join": "'local(every=4)'"}, {}, "local(every=4), which is not meant to equal one process"),
         ({"prepared": "worker.save('start'); worker.load('start')"}, {}, "resumes with worker.load()"),
@@ -299,3 +299,15 @@ def test_draws_are_joined_despite_padding_and_fillers():
     assert fill_from_parts(order, [torch.tensor([1, 0])] * 2, permutes=True)
     assert order.tolist() == [1, 0, 3, 2]
     assert not fill_from_parts(torch.zeros(9), [torch.ones(2)] * 2)
+
+
+@pytest.mark.parametrize(("gradients", "is_isolated"), [((1.0, 1.01, 1.0), True), ((1.0, 1.01, 1.01), False)])
+def test_difference_in_a_single_step_is_isolated(gradients, is_isolated):
+    def join_steps(values):
+        updates = [make_trace(gradient=x, step=k)["updates"][0] for k, x in enumerate(values, 1)]
+        return make_trace() | {"updates": updates}
+
+    reference, workers = join_steps([1.0] * 3), [join_steps(gradients)] * 2
+    difference = comparison.find_difference(reference, workers)
+    assert difference.expected["step"] == 2
+    assert comparison.is_isolated(difference, reference, workers, reference) == is_isolated

@@ -397,14 +397,14 @@ def _explain_loss(evidence: Evidence) -> Cause | None:
     if whole is not None and len(losses) == len(parts):
         rows = [len(update["inputs"][0]) if update["inputs"] else 1 for update in difference.actual]
         mean = sum(n * loss for n, loss in zip(rows, losses, strict=True)) / sum(rows)
-        if any(math.isclose(whole, combined, rel_tol=1e-5) for combined in (mean, sum(losses))):
+        if any(math.isclose(whole, combined, rel_tol=2e-6) for combined in (mean, sum(losses))):
             return Cause(
                 "gradient",
                 "the workers' losses combine to that of one process, but their gradients do not. Either "
                 f"{evidence.loss} has terms that are weighted differently, such as a penalty, or the loop changes "
                 "gradients before they are averaged.",
                 "Call worker.backward(term, count=n) or worker.backward(term, reduction=…) for each term, and change "
-                ".grad only after backward.",
+                f".grad only after backward. If the loss relates samples to each other, {_GATHER}.",
             )
         values = f" It is {whole:.6g} in one process, and {', '.join(f'{x:.6g}' for x in losses[:4])} on the workers."
     else:

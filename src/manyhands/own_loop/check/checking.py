@@ -33,6 +33,8 @@ MAX_STEPS = 10_000
 MAX_WORKERS = 64
 #: If two runs of one process differ by more than this many times the perturbation, they prove nothing.
 MAX_AMPLIFICATION, MAX_LOW_PRECISION_AMPLIFICATION = 1e4, 1e2
+#: What one activation of a thousand does to a gradient when it changes its sign.
+MAX_FLIP_ERROR = 0.05
 
 #: Differences between workers, which are compared bit for bit.
 _EXACT_KINDS = "replicas", "statistics"
@@ -278,7 +280,7 @@ def _align_draws(runs: _Runs, pair: _Pair) -> _Pair:
 
 def _find_fault(runs: _Runs, pair: _Pair) -> Finding | None:
     """Describe the first difference that rounding does not explain, if there is one."""
-    reference, workers, draws = pair
+    reference, workers, _ = pair
     difference = comparison.find_difference(reference, workers)
     if difference is None:
         return None
@@ -287,10 +289,7 @@ def _find_fault(runs: _Runs, pair: _Pair) -> Finding | None:
     runs.progress("running one process again, to measure the effect of rounding")
     is_coarse = "low_precision" in reference["features"]
     perturbation = comparison.LOW_PRECISION_PERTURBATION if is_coarse else comparison.PERTURBATION
-    try:
-        perturbed = runs.run_reference(draws=draws, perturbation=perturbation)
-    except WorkerFailed:  # the script may assert exact values
-        perturbed = reference
+    perturbed = _run_perturbed(runs, pair, perturbation)
     noise = comparison.measure_overall_error(reference, perturbed)
     if noise > perturbation * (MAX_LOW_PRECISION_AMPLIFICATION if is_coarse else MAX_AMPLIFICATION):
         return Finding(
@@ -301,6 +300,12 @@ def _find_fault(runs: _Runs, pair: _Pair) -> Finding | None:
             fix="Give the script a fixed seed, or a smaller learning rate.",
         )
     confirmed = comparison.find_difference(reference, workers, perturbed)
+    is_small = confirmed is not None and confirmed.error < MAX_FLIP_ERROR and not is_coarse
+    if confirmed and is_small and comparison.is_isolated(confirmed, reference, workers, perturbed):
+        # One ReLU of a narrow layer may have changed its sign, and by chance none in the perturbed run.
+        runs.progress("running one process again, with a larger perturbation")
+        perturbed = _run_perturbed(runs, pair, 10 * perturbation)
+        confirmed = comparison.find_difference(reference, workers, perturbed)
     if confirmed is not None:
         finding = causes.explain(causes.Evidence(confirmed, reference, workers))
         if finding.code in causes.GENERAL_CODES and _is_equal_when_eager(runs, pair, perturbed):
@@ -317,6 +322,13 @@ def _find_fault(runs: _Runs, pair: _Pair) -> Finding | None:
             "rounding alone changes it as much in one process."
         )
     return None
+
+
+def _run_perturbed(runs: _Runs, pair: _Pair, perturbation: float) -> Trace:
+    try:
+        return runs.run_reference(draws=pair.draws, perturbation=perturbation)
+    except WorkerFailed:  # the script may assert exact values
+        return pair.reference
 
 
 def _is_equal_when_eager(runs: _Runs, pair: _Pair, perturbed: Trace) -> bool:
@@ -372,6 +384,8 @@ def _list_limits(reference: Trace, workers: Sequence[Trace]) -> Iterator[str]:
     is_same = all(len(own) > 1 and causes.compare_batches(x, own) == "same" for x, own in updates)
     if is_same and "partitioned" not in workers[0]["features"]:
         yield "Every worker computes the whole batch, so more workers gain nothing. Prepare the loader, too."
+    if any(comparison.is_search(update) and update["step"] > 1 for update, _ in updates):
+        yield "A line search magnifies rounding, so after its first step only the workers were compared."
     gradients = [x["values"] for update, _ in updates for x in update["gradients"].values()]
     if not all(x.isfinite().all() for x in gradients):
         yield "Some gradients are not finite, also in one process. Those elements were not compared."

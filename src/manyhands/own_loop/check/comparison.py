@@ -21,6 +21,8 @@ from manyhands.own_loop.check.trace import BY_HAND, END, Excerpts, Trace, Update
 
 #: Sums in float32 in another order differ by 1e-7 to 1e-5, those in bfloat16 by up to 1e-2.
 TOLERANCE, LOW_PRECISION_TOLERANCE = 1e-4, 3e-2
+#: For an update whose gradient is compared as well, and for a line search. Both magnify rounding unevenly.
+UPDATE_TOLERANCE = 1e-2
 #: A hundred roundings of float32, and one of bfloat16.
 PERTURBATION, LOW_PRECISION_PERTURBATION = 1e-5, 4e-3
 SENSITIVITY_FACTOR = 2.0
@@ -52,17 +54,18 @@ def find_difference(reference: Trace, workers: Sequence[Trace], perturbed: Trace
     """Return the first difference that neither the tolerance nor the ``perturbed`` run explains."""
     tolerance = LOW_PRECISION_TOLERANCE if "low_precision" in reference["features"] else TOLERANCE
     made = _index(workers[0])
-    sensitivities = {} if perturbed is None else _measure_sensitivities(reference, perturbed)
+    sensitivity = {} if perturbed is None else _measure_sensitivity(reference, perturbed)
     for expected, actual in match_updates(reference, workers):
         if made.pop((expected["optimizer"], expected["step"]), None) is None:
             if expected["optimizer"] == END:  # a partitioned model cannot be read after the end
                 continue
             return Difference("steps", [], math.inf, expected, actual)
-        sensitivity = sensitivities.get((expected["optimizer"], expected["step"]), {})
+        loose = {"gradient", "update"} if is_search(expected) else {"update"} if actual[0]["gradients"] else set()
         errors = {
             key: error
             for key, error in measure_errors(expected, actual).items()
-            if error > max(tolerance, SENSITIVITY_FACTOR * sensitivity.get(key, 0.0))
+            if error
+            > max(tolerance, UPDATE_TOLERANCE * (key[0] in loose), SENSITIVITY_FACTOR * sensitivity.get(key, 0.0))
         }
         if difference := _explain_step(expected, actual, errors, keeps_own_buffers=workers[0]["keeps_own_buffers"]):
             return difference
@@ -119,8 +122,8 @@ def measure_errors(expected: Update, actual: Sequence[Update]) -> Errors:
     }
     by_kind: dict[Kind, dict[str, float]] = {
         "weights": _measure(_pair(expected["before"], first["before"])),
-        "gradient": _measure(pair_gradients(expected, first)),
-        "update": _measure(pair_updates(expected, first), roundings),
+        "gradient": _measure(pair_gradients(expected, first)) if _is_comparable(expected) else {},
+        "update": _measure(pair_updates(expected, first), roundings) if _is_comparable(expected) else {},
         "buffer": {
             name: _measure({name: pair})[name] for name, pair in _pair(expected["buffers"], first["buffers"]).items()
         },
@@ -128,28 +131,43 @@ def measure_errors(expected: Update, actual: Sequence[Update]) -> Errors:
     return {(kind, name): error for kind, errors in by_kind.items() for name, error in errors.items()}
 
 
-def _measure_sensitivities(reference: Trace, perturbed: Trace) -> dict[tuple[str, int], Errors]:
-    """Return for each update the largest error of each tensor in the perturbed run.
-
-    That is over all steps, since a sign changes in one step or another by chance. A line search takes only the steps
-    so far: once it has diverged, so has the optimizer's state, but earlier steps are still valid.
-    """
+def _measure_sensitivity(reference: Trace, perturbed: Trace) -> Errors:
+    """Return the largest error of each tensor in any step, since a sign changes in one step or another by chance."""
     largest: Errors = {}
-    sensitivities = {}
     for expected, actual in match_updates(reference, [perturbed]):
         for key, error in measure_errors(expected, actual).items() if actual else ():
-            largest[key] = max(largest.get(key, 0.0), error if math.isfinite(error) else 0.0)
-        so_far = {key: math.inf if error > MAX_SEARCH_SENSITIVITY else error for key, error in largest.items()}
-        searches = expected["has_closure"] and len(expected["losses"]) > 2
-        sensitivities[expected["optimizer"], expected["step"]] = so_far if searches else largest
-    return sensitivities
+            if math.isfinite(error):
+                is_arbitrary = is_search(expected) and error > MAX_SEARCH_SENSITIVITY
+                largest[key] = max(largest.get(key, 0.0), math.inf if is_arbitrary else error)
+    return largest
+
+
+def is_search(update: Update) -> bool:
+    """Return whether the optimizer has evaluated its closure repeatedly, as L-BFGS does."""
+    return update["has_closure"] and len(update["losses"]) > 2
+
+
+def _is_comparable(update: Update) -> bool:
+    """A search magnifies rounding through its history, which taking the other run's weights does not reset."""
+    return not (is_search(update) and update["step"] > 1)
+
+
+def is_isolated(difference: Difference, reference: Trace, workers: Sequence[Trace], perturbed: Trace) -> bool:
+    """Return whether there are other steps, and all of them are equal."""
+
+    def omit(trace: Trace) -> Trace:
+        rest = trace.copy()
+        rest["updates"] = [update for update in trace["updates"] if update["step"] != difference.expected["step"]]
+        return rest
+
+    return count_steps(reference) > 1 and find_difference(omit(reference), list(map(omit, workers)), perturbed) is None
 
 
 def measure_overall_error(reference: Trace, other: Trace) -> float:
     """Return the largest error in any step of the whole gradient, or of the weights where no gradient is known."""
     errors = [0.0]
     for expected, actual in match_updates(reference, [other]):
-        if actual:
+        if actual and _is_comparable(expected):
             gradients = {} if expected["has_closure"] else pair_gradients(expected, actual[0])
             errors.append(measure_joint_error(gradients or _pair(expected["after"], actual[0]["after"])))
     return max(errors)
