@@ -162,7 +162,7 @@ def test_intended_differences_are_neutralized_and_reported():
     [
         ({"setup": ATTENTION}, {}, "rounding alone"),
         ({"setup": LINE_SEARCH}, {}, "line search"),
-        ({"setup": "epochs = 1", "prepared": SECOND_MODEL}, {}, "ended after 4 steps"),
+        ({"setup": "epochs = 1", "prepared": SECOND_MODEL}, {}, "all of its training was compared"),
         ({"join": "'local(every=4)'"}, {}, "local(every=4), which is not meant to equal one process"),
         ({"prepared": "worker.save('start'); worker.load('start')"}, {}, "resumes with worker.load()"),
         ({"prepared": "loader = DataLoader(data, 12)"}, {}, "Every worker computes the whole batch"),
@@ -189,7 +189,10 @@ def test_correct_loops_raise_no_alarm(parts, options, note):
         ({"setup": "loss_of = lambda x, y: F.cross_entropy(model(x - x.mean(0)), y)"}, "batches"),
         ({"prepared": "loader = [data[torch.randint(45, (12,))] for _ in range(4)]"}, "own_batches"),
         ({"setup": "epochs = 3 - worker.size"}, "steps"),
-        ({"setup": "x += torch.tensor(list(os.urandom(270))).view(45, 6)"}, "not_repeatable"),
+        (
+            {"setup": "loss_of = lambda x, y: (model(x) * torch.tensor([*os.urandom(len(x))])[:, None].sin()).mean()"},
+            "not_repeatable",
+        ),
         ({"setup": "loss_of = lambda x, y: model(x.view(12, 6)).mean(); options['drop_last'] = True"}, "fails"),
     ],
     ids=lambda value: value if isinstance(value, str) else "",
