@@ -33,7 +33,6 @@ class Excerpt(TypedDict):
     """A tensor at one moment."""
 
     values: Tensor
-    shape: list[int]
     checksum: int
 
 
@@ -87,4 +86,4 @@ def take_excerpt(tensor: Tensor) -> Excerpt:
     while stride > 1 and any(size > 1 and (size % stride == 0 or stride % size == 0) for size in tensor.shape):
         stride += 1  # or the excerpt would have only some of the columns
     checksum = zlib.crc32(flat.view(torch.uint8).numpy().data) if len(flat) else 0
-    return {"values": flat[::stride].clone(), "shape": list(tensor.shape), "checksum": checksum}
+    return {"values": flat[::stride].clone(), "checksum": checksum}
