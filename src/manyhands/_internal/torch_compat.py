@@ -1,16 +1,144 @@
-"""The private names of torch that manyhands uses. No other module uses any, and each has a test."""
+"""The private names of torch that manyhands uses. No other module uses any, and each has a test.
+
+Importing this module loads nothing that ``import torch`` does not, in particular not torch's compiler.
+"""
 
 from __future__ import annotations
 
+import contextlib
+import sys
+from collections.abc import Callable, Iterator
+from datetime import timedelta
 from typing import Any
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
+from torch._compile import _disable_dynamo
+from torch._subclasses.fake_tensor import FakeTensorMode as FakeTensorMode
+from torch.autograd import forward_ad
+from torch.nn.modules.batchnorm import _BatchNorm, _NormBase
+from torch.optim.optimizer import Optimizer, _global_optimizer_post_hooks, _global_optimizer_pre_hooks
+from torch.utils._python_dispatch import TorchDispatchMode as TorchDispatchMode
+from torch.utils._pytree import tree_flatten as tree_flatten
+from torch.utils._pytree import tree_leaves as tree_leaves
+from torch.utils._pytree import tree_map as tree_map
+from torch.utils._pytree import tree_map_only as tree_map_only
+from torch.utils._pytree import tree_unflatten as tree_unflatten
+from torch.utils.data.dataloader import _BaseDataLoaderIter
+
+# -- tensors -----------------------------------------------------------------------------------------------------------
+
+#: Whether a tensor has memory of its own, which those inside `torch.vmap` lack.
+has_storage = torch._C._has_storage
+
+
+def tensor_version(tensor: Tensor) -> int:
+    """Return the number of in-place changes of ``tensor``."""
+    return tensor._version
+
+
+def view_base(tensor: Tensor) -> Tensor | None:
+    """Return the tensor of which ``tensor`` is a view, if any."""
+    return tensor._base
+
+
+def storage_id(tensor: Tensor) -> int:
+    """Return a number that identifies the storage of ``tensor``; unlike ``data_ptr``, on the meta device too."""
+    return int(tensor.untyped_storage()._cdata)
+
+
+def storage_use_count(storage: torch.UntypedStorage) -> int | None:
+    """Return the number of tensors that use ``storage``, plus one for itself; None if torch does not report it."""
+    count = getattr(torch._C, "_storage_Use_Count", None)
+    return None if count is None else int(count(storage._cdata))
+
+
+def share_storage(storage: torch.UntypedStorage) -> tuple[int, int]:
+    """Move ``storage`` to shared memory. Return its file descriptor, which it keeps owning, and its size in bytes."""
+    shared: tuple[int, int] = storage._share_fd_cpu_()
+    return shared
+
+
+# -- operators ---------------------------------------------------------------------------------------------------------
+
+foreach_add_ = torch._foreach_add_
+foreach_copy_ = torch._foreach_copy_
+fused_sgd_ = torch._fused_sgd_
+fused_adam_ = torch._fused_adam_
+fused_adamw_ = torch._fused_adamw_
+#: The two kernels of `torch.amp.GradScaler`.
+check_finite_and_unscale_ = torch._amp_foreach_non_finite_check_and_unscale_
+update_scale_ = torch._amp_update_scale_
+#: The functions of `torch.nn.functional` of these names, even where a user has replaced them there.
+builtin_linear = torch._C._nn.linear
+builtin_avg_pool2d = torch._C._nn.avg_pool2d
+builtin_gelu = torch._C._nn.gelu
+
+#: Names of operators, as `operator_name` returns them.
+TO_COPY = "_to_copy"
+UNSAFE_VIEW = "_unsafe_view"
+CPU_FLASH_ATTENTION = "_scaled_dot_product_flash_attention_for_cpu"
+MATH_ATTENTION = "_scaled_dot_product_attention_math"
+#: How the names of families of operators begin.
+FOREACH_PREFIX = "_foreach_"
+NATIVE_BATCH_NORM_PREFIX = "_native_batch_norm"
+
+#: The path of torch's extension module, whose dependencies include its OpenMP runtime.
+EXTENSION_PATH = torch._C.__file__
+
+
+def operator_packet(overload: Any) -> Any:
+    """Return the operator to which an overload belongs: ``aten.add`` for ``aten.add.Tensor``."""
+    return overload._overloadpacket
+
+
+def operator_name(overload: Any) -> str:
+    """Return the name of the operator to which an overload belongs: ``add`` for ``aten.add.Tensor``."""
+    name: str = overload._overloadpacket.__name__
+    return name
+
+
+def returns_views(overload: Any) -> bool:
+    """Whether every result of an operator shares memory with an operand, and is not written."""
+    returns = overload._schema.returns
+    return bool(returns) and all(r.alias_info is not None and not r.alias_info.is_write for r in returns)
+
+
+# -- modes of this thread ----------------------------------------------------------------------------------------------
+
+#: The number of active `TorchDispatchMode` objects.
+dispatch_mode_count = torch._C._len_torch_dispatch_stack
+#: Whether `torch.autocast` is active for any type of device.
+is_any_autocast_enabled = torch._C._is_any_autocast_enabled
+#: Whether a `torch.func` transform encloses the caller.
+is_in_transform = torch._C._are_functorch_transforms_active
+#: `torch.jit.is_tracing`, without its two Python calls.
+is_jit_tracing = torch._C._is_tracing
+
+
+def transform_depth() -> int:
+    """Return the number of `torch.func` transforms that enclose the caller."""
+    return torch._C._functorch.maybe_current_level() or 0
+
+
+def is_in_forward_ad() -> bool:
+    """Whether a `torch.autograd.forward_ad.dual_level` is open."""
+    return forward_ad._current_level >= 0
+
+
+def has_saved_tensors_hooks() -> bool:
+    """Whether hooks pack what autograd saves, as they do inside activation checkpointing."""
+    return torch._C._autograd._top_saved_tensors_default_hooks(True) is not None
+
 
 # -- autograd ----------------------------------------------------------------------------------------------------------
 
 #: The attribute of `torch.autograd` through which `torch.autograd.grad` starts the engine, however it was imported.
 RUN_ENGINE = "_engine_run_backward"
+#: The function that starts the engine, without the checks of `torch.autograd.backward`; None if torch lacks it.
+run_engine: Callable[..., Any] | None = getattr(torch.autograd.graph, RUN_ENGINE, None)
+#: The attribute of `torch.nn.utils.clip_grad` through which `clip_grad_norm_` computes the norm.
+TOTAL_NORM = "_get_total_norm"
 
 
 def saved_value(node: Any, name: str, default: Any = None) -> Any:
@@ -29,14 +157,17 @@ def is_in_backward() -> bool:
     return torch._C._current_graph_task_id() != -1
 
 
-def transform_depth() -> int:
-    """Return the number of `torch.func` transforms that enclose the caller."""
-    return torch._C._functorch.maybe_current_level() or 0
+def newest_node_number(default: int) -> int:
+    """Return the sequence number of this thread's newest autograd node; ``default`` if torch does not report it."""
+    upcoming = getattr(torch.autograd, "_get_sequence_nr", None)
+    return default if upcoming is None else int(upcoming()) - 1
 
 
-def tensor_version(tensor: Tensor) -> int:
-    """Return the number of in-place changes of ``tensor``."""
-    return tensor._version
+def running_node_number(default: int) -> int:
+    """Return the sequence number of the autograd node that is executing; ``default`` if torch reports none."""
+    current = getattr(torch._C, "_current_autograd_node", None)
+    node = None if current is None else current()
+    return default if node is None else int(node._sequence_nr())
 
 
 def gradient_hooks(tensor: Tensor) -> dict[int, Any]:
@@ -49,9 +180,266 @@ def post_accumulate_hooks(tensor: Tensor) -> dict[int, Any]:
     return tensor._post_accumulate_grad_hooks or {}
 
 
+# -- modules -----------------------------------------------------------------------------------------------------------
+
+#: The base of all batch normalization layers, and the base that they share with instance normalization.
+BatchNormBase = _BatchNorm
+NormBase = _NormBase
+
+#: The attributes of a module that hold `own_parameters` and `own_buffers`.
+PARAMETER_TABLE = "_parameters"
+BUFFER_TABLE = "_buffers"
+#: The attribute of a module that holds the hooks from `register_load_state_dict_pre_hook`.
+LOAD_PRE_HOOKS = "_load_state_dict_pre_hooks"
+#: The attribute of a module that, unless it is None, is called in the place of `plain_call`.
+CALL_OVERRIDE = "_compiled_call_impl"
+#: The private methods through which torch's layers compute a call.
+PRIVATE_CALL_METHODS = ("_call_impl", "_conv_forward", "_check_input_dim")
+#: The last part of the key under which `state_dict` stores the result of `get_extra_state`.
+EXTRA_STATE_KEY = "_extra_state"
+#: How the names begin under which `torch.fx` stores the constants of a trace in the traced module.
+FX_CONSTANT_PREFIX = "_tensor_constant"
+#: The Python module that defines the function behind `torch.nn.functional.max_pool2d`.
+BOOLEAN_DISPATCH_MODULE = "torch._jit_internal"
+
+#: Whether a hook is registered for all modules.
+has_global_module_hooks: Callable[[], Any] = nn.modules.module._has_any_global_hook
+
+
+def own_parameters(module: nn.Module) -> dict[str, nn.Parameter | None]:
+    """Return the live table of a module's own parameters, including repeated ones and those that are None."""
+    return module._parameters
+
+
+def own_buffers(module: nn.Module) -> dict[str, Tensor | None]:
+    """Return the live table of a module's own buffers, including repeated ones and those that are None."""
+    return module._buffers
+
+
+def own_children(module: nn.Module) -> dict[str, nn.Module | None]:
+    """Return the live table of a module's children, including repeated ones, which `named_children` leaves out."""
+    return module._modules
+
+
+def forward_pre_hooks(module: nn.Module) -> dict[int, Any]:
+    """Return the live table of the hooks from `Module.register_forward_pre_hook`."""
+    return module._forward_pre_hooks
+
+
+def forward_hooks(module: nn.Module) -> dict[int, Any]:
+    """Return the live table of the hooks from `Module.register_forward_hook`."""
+    return module._forward_hooks
+
+
+def backward_pre_hooks(module: nn.Module) -> dict[int, Any]:
+    """Return the live table of the hooks from `Module.register_full_backward_pre_hook`."""
+    return module._backward_pre_hooks
+
+
+def backward_hooks(module: nn.Module) -> dict[int, Any]:
+    """Return the live table of the hooks from `Module.register_full_backward_hook`."""
+    return module._backward_hooks
+
+
+def hook_tables(module: nn.Module) -> list[Any]:
+    """Return the live tables of all kinds of hooks of ``module``."""
+    return [table for name, table in vars(module).items() if name.endswith("_hooks")]
+
+
+def remove_forward_pre_hook(module: nn.Module, hook: Callable[..., Any]) -> None:
+    """Remove ``hook`` without its handle, which a copy of the module does not have."""
+    for number, registered in list(module._forward_pre_hooks.items()):
+        if registered is hook:
+            del module._forward_pre_hooks[number]
+            module._forward_pre_hooks_with_kwargs.pop(number, None)
+
+
+def plain_call(module: nn.Module) -> Callable[..., Any]:
+    """Return the method that runs the hooks and ``forward`` of ``module``."""
+    return module._call_impl
+
+
+def call_override(module: nn.Module) -> Callable[..., Any] | None:
+    """Return what is called in the place of `plain_call`, as after `Module.compile`."""
+    return module._compiled_call_impl
+
+
+def check_input_dim(norm: BatchNormBase, x: Tensor) -> None:
+    """Raise ValueError if ``norm`` does not accept an input with as many dims as ``x``."""
+    norm._check_input_dim(x)  # type: ignore[no-untyped-call]
+
+
+def has_packed_projections(attention: nn.MultiheadAttention) -> bool:
+    """Whether queries, keys and values have the same width, so that ``in_proj_weight`` holds all three projections."""
+    return bool(attention._qkv_same_embed_dim)
+
+
+def recurrent_weight_names(module: nn.RNNBase) -> list[str]:
+    """Return the names of the weights and biases of ``module`` in the order in which torch's kernels take them."""
+    return module._flat_weights_names
+
+
+def conv_forward(conv: nn.Conv2d, x: Tensor, weight: Tensor, bias: Tensor | None) -> Tensor:
+    """Apply torch's convolution with the settings of ``conv`` and the given weights."""
+    output: Tensor = conv._conv_forward(x, weight, bias)
+    return output
+
+
+def conv_pad_widths(conv: nn.Conv2d) -> list[int]:
+    """Return the padding of ``conv`` as `torch.nn.functional.pad` takes it."""
+    return conv._reversed_padding_repeated_twice
+
+
 # -- optimizers --------------------------------------------------------------------------------------------------------
 
+#: The attribute of an optimizer that makes `torch.amp.GradScaler` leave unscaling and skipping to its step.
+STEP_UNSCALES = "_step_supports_amp_scaling"
 
-def has_step_hooks(optimizer: torch.optim.Optimizer) -> bool:
+
+def has_step_hooks(optimizer: Optimizer) -> bool:
     """Whether an optimizer has hooks around its step; a wrapper that skips `Optimizer.__init__` has none."""
     return any(getattr(optimizer, f"_optimizer_step_{when}_hooks", None) for when in ("pre", "post"))
+
+
+def has_global_step_hooks() -> bool:
+    """Whether a hook is registered around the steps of all optimizers."""
+    return bool(_global_optimizer_pre_hooks or _global_optimizer_post_hooks)
+
+
+def mark_stepped(optimizer: Optimizer) -> None:
+    """Keep schedulers from warning that they advance before the first step of ``optimizer``."""
+    vars(optimizer)["_opt_called"] = True
+
+
+def set_lbfgs_parameters(optimizer: torch.optim.LBFGS, parameters: list[nn.Parameter]) -> None:
+    """Replace the list of parameters that LBFGS keeps apart from its ``param_groups``."""
+    optimizer._params = parameters
+
+
+# -- data loaders ------------------------------------------------------------------------------------------------------
+
+#: The base of what ``iter(loader)`` returns.
+LoaderIterator = _BaseDataLoaderIter
+#: The attribute in which a loader keeps the iterator that owns its persistent processes.
+PERSISTENT_ITERATOR = "_iterator"
+
+
+def stop_loader_processes(iterator: Any) -> None:
+    """End the processes of the iterator of a loader with ``num_workers`` above 0."""
+    iterator._shutdown_workers()
+
+
+# -- the compiler ------------------------------------------------------------------------------------------------------
+
+#: `torch.compiler.disable`, except that it loads the compiler only when its result is first called.
+disable_compiler_lazily = _disable_dynamo
+
+
+def is_compiler_loaded() -> bool:
+    """Whether torch's compiler has been imported, which takes seconds. Until then, nothing is compiled."""
+    return "torch._dynamo" in sys.modules
+
+
+def is_compiled_wrapper(module: nn.Module) -> bool:
+    """Whether ``module`` is what `torch.compile` returns for a module."""
+    return "_orig_mod" in module._modules
+
+
+def guarding_module_hooks() -> contextlib.AbstractContextManager[Any]:
+    """Return a context in which compiled code notices when the hooks of a module change."""
+    context: contextlib.AbstractContextManager[Any] = torch._dynamo.config.patch(skip_nnmodule_hook_guards=False)
+    return context
+
+
+def find_cpp_compiler() -> str:
+    """Return the C++ compiler that `torch.compile` uses, or raise torch's error if it finds none."""
+    from torch._inductor.cpp_builder import get_cpp_compiler
+
+    return get_cpp_compiler()
+
+
+@contextlib.contextmanager
+def adding_groups_without_compiler() -> Iterator[None]:
+    """Inside ``with``, adding parameter groups to a new optimizer does not load the compiler; later calls do.
+
+    Loading it takes two seconds in every process. `torch.optim.Optimizer` does so only to exclude its own methods from
+    compilation. While it is not loaded, nothing is compiled, and nothing needs to be excluded.
+    """
+    excluded = "__dynamo_disable"  # the attribute in which torch stores the excluded form of a method
+    method = getattr(Optimizer.add_param_group, "__wrapped__", None)
+    if method is None or hasattr(method, excluded) or is_compiler_loaded():
+        yield
+        return
+    setattr(method, excluded, method)
+    try:
+        yield
+    finally:
+        if getattr(method, excluded, None) is method:
+            delattr(method, excluded)
+
+
+# -- profilers ---------------------------------------------------------------------------------------------------------
+
+
+def is_profiling() -> bool:
+    """Whether one of torch's profilers is recording."""
+    return bool(torch.autograd._profiler_enabled())  # type: ignore[attr-defined]
+
+
+def record_allocations_B(work: Callable[[], object]) -> list[int]:
+    """Run ``work`` and return the sizes that it allocates (positive) and frees (negative) on the CPU, in order.
+
+    Its result is freed only afterwards. Torch's older profiler records them, because the newer one writes to standard
+    error.
+    """
+    profiler = torch._C._profiler
+    torch.autograd._enable_profiler_legacy(  # type: ignore[attr-defined]
+        profiler.ProfilerConfig(
+            profiler.ProfilerState.CPU, False, True, False, False, False, profiler._ExperimentalConfig()
+        )
+    )
+    try:
+        _results = work()  # alive until the recording ends
+    finally:
+        threads = torch.autograd._disable_profiler_legacy()  # type: ignore[attr-defined]
+    return [event.cpu_memory_usage() for events in threads for event in events]
+
+
+# -- torch.distributed -------------------------------------------------------------------------------------------------
+
+
+def default_store() -> Any:
+    """Return the store of the process group from `torch.distributed.init_process_group`."""
+    return torch.distributed.distributed_c10d._get_default_store()
+
+
+def gloo_options(devices: list[Any]) -> Any:
+    """Return the options of a ``ProcessGroupGloo`` that connects through the network ``devices``."""
+    options = torch.distributed.ProcessGroupGloo._Options()  # type: ignore[attr-defined]
+    options._devices = devices
+    return options
+
+
+def set_options_timeout(options: Any, timeout: timedelta) -> None:
+    """Set the timeout with which a gloo or NCCL backend is created from ``options``."""
+    options._timeout = timeout
+
+
+def set_backend_timeout(backend: Any, timeout: timedelta) -> None:
+    """Set the timeout of the later operations of a gloo backend."""
+    backend._set_default_timeout(timeout)
+
+
+def source_rank(work: Any) -> int:
+    """Return the sender of the message that a completed receive from any rank has got."""
+    return int(work._source_rank())
+
+
+def start_coalescing(backend: Any) -> None:
+    """Make an NCCL backend collect the following messages in one group."""
+    backend._start_coalescing()
+
+
+def end_coalescing(backend: Any) -> Any:
+    """Start the group of messages since `start_coalescing`, and return its work."""
+    return backend._end_coalescing()

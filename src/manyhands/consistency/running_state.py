@@ -24,6 +24,7 @@ from collections.abc import Callable, Sequence
 import torch
 from torch import Tensor
 
+from manyhands._internal.torch_compat import tensor_version
 from manyhands.communication.communicator import Communicator
 from manyhands.consistency.agreement import rows_of_all, values_of_all
 from manyhands.consistency.buffers import Form, empty, form_of
@@ -169,7 +170,7 @@ def _is_real(form: Form) -> bool:
 
 
 def _version(x: Tensor) -> int:
-    return -1 if x.is_inference() else x._version
+    return -1 if x.is_inference() else tensor_version(x)
 
 
 def _sum(x: Tensor) -> float:

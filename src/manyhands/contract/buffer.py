@@ -8,7 +8,8 @@ from typing import Any, Literal
 
 import torch
 from torch import Tensor, nn
-from torch.nn.modules.batchnorm import _NormBase
+
+from manyhands._internal.torch_compat import EXTRA_STATE_KEY, NormBase, foreach_copy_, own_buffers
 
 #: How a buffer is used.
 #: - ``statistic``: a normalisation keeps it for evaluations, each worker from its own samples; training never reads it.
@@ -54,13 +55,13 @@ def buffers_of(model: nn.Module) -> list[Buffer]:
     result = []
     for path, module in model.named_modules():
         use: Use = "state"
-        if isinstance(module, _NormBase):
+        if isinstance(module, NormBase):
             use = "common" if isinstance(module, nn.SyncBatchNorm) else "statistic"
-        for key, tensor in module._buffers.items():
+        for key, tensor in own_buffers(module).items():
             if tensor is None or id(tensor) not in seen:
                 seen.add(id(tensor))
                 name = f"{path}.{key}".removeprefix(".")
-                result.append(Buffer(name, module._buffers, key, "own" if key == OWN_STREAM else use))
+                result.append(Buffer(name, own_buffers(module), key, "own" if key == OWN_STREAM else use))
     return result
 
 
@@ -72,7 +73,7 @@ def load_state(model: nn.Module, values: Mapping[str, Tensor]) -> None:
         path, _, key = name.rpartition(".")
         if name in places and getattr(places[name].tensor, "shape", None) != value.shape:
             places[name].put(value)
-        elif path in modules and not hasattr(modules[path], key) and key != "_extra_state":
+        elif path in modules and not hasattr(modules[path], key) and key != EXTRA_STATE_KEY:
             modules[path].register_buffer(key, value.clone())
     model.load_state_dict(values)
 
@@ -89,14 +90,14 @@ class Kept:
     def take(self, places: Sequence[Buffer]) -> None:
         """Copy the buffers' present values."""
         if places is self._places and self._statistics:  # their shapes never change; every step comes here
-            torch._foreach_copy_(self._values, [holder[key] for holder, key in self._statistics])
+            foreach_copy_(self._values, [holder[key] for holder, key in self._statistics])
             return
         filled = [(b, x) for b in places if (x := b.tensor) is not None]
         tensors = [x for _, x in filled]
         if [x.shape for x in tensors] != [x.shape for x in self._values]:
             self._values = [x.detach().clone() for x in tensors]
         elif tensors:
-            torch._foreach_copy_(self._values, tensors)
+            foreach_copy_(self._values, tensors)
         self._places, self._buffers = places, [b for b, _ in filled]
         plain = all(b.use != "state" for b in places)
         self._statistics = [(b.holder, b.key) for b in self._buffers] if plain else []

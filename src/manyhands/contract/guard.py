@@ -14,6 +14,8 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor
 
+from manyhands._internal.torch_compat import check_finite_and_unscale_, update_scale_
+
 #: The defaults of `torch.amp.GradScaler`.
 FIRST_SCALE, GROWTH, BACKOFF, GROWTH_INTERVAL = 2.0**16, 2.0, 0.5, 2000
 #: float16's smallest normal number. If gradients are not finite even at this scale, the step fails.
@@ -29,12 +31,12 @@ class LossScale:
 
     def unscale_(self, gradients: list[Tensor], overflow: Tensor) -> None:
         """Divide ``gradients`` by the factor, and set ``overflow`` to whether any is not finite."""
-        torch._amp_foreach_non_finite_check_and_unscale_(gradients, overflow.zero_(), self.factor.reciprocal())
+        check_finite_and_unscale_(gradients, overflow.zero_(), self.factor.reciprocal())
 
     def update(self, overflow: Tensor, *, unless: Tensor) -> None:
         """Lower the factor after an overflow, and raise it after `GROWTH_INTERVAL` steps without one."""
         factor, good_steps = self.factor.clone(), self._good_steps.clone()
-        torch._amp_update_scale_(factor, good_steps, overflow, GROWTH, BACKOFF, GROWTH_INTERVAL)
+        update_scale_(factor, good_steps, overflow, GROWTH, BACKOFF, GROWTH_INTERVAL)
         self.factor = torch.where(unless, self.factor, factor)
         self._good_steps = torch.where(unless, self._good_steps, good_steps)
 
@@ -83,4 +85,4 @@ class Guard:
 
     def _check(self, x: Tensor) -> None:
         # One kernel, where `isfinite` takes several. It sets the flag and never clears it.
-        torch._amp_foreach_non_finite_check_and_unscale_([x], self.failed, self._one)
+        check_finite_and_unscale_([x], self.failed, self._one)

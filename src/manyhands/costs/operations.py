@@ -27,11 +27,17 @@ from typing import Any, Literal
 
 import torch
 from torch import Tensor, nn
-from torch._subclasses.fake_tensor import FakeTensorMode
 from torch.nn.parameter import is_lazy
-from torch.utils import _pytree as pytree
-from torch.utils._python_dispatch import TorchDispatchMode
 
+from manyhands._internal.torch_compat import (
+    FakeTensorMode,
+    TorchDispatchMode,
+    newest_node_number,
+    operator_name,
+    operator_packet,
+    running_node_number,
+    tree_map_only,
+)
 from manyhands.contract import Kept, buffers_of
 from manyhands.costs.operator_work import FILLS, bytes_of, flops_of, layout_of, moves_nothing, storage, tensors_in
 from manyhands.errors import BadInput
@@ -134,7 +140,7 @@ def update(parameter_B: Mapping[str, int], *, state: int = 0, dtype: str = "floa
 def _trace(model: nn.Module, inputs: Any, target: Any, loss: Callable[..., Any] | None, recorder: Recorder) -> None:
     with FakeTensorMode(allow_non_fake_inputs=True) as fake:  # a model may keep tensors besides parameters and buffers
         state = copy_state(model, fake.from_tensor)
-        batch, labels = pytree.tree_map_only(Tensor, fake.from_tensor, (inputs, target))
+        batch, labels = tree_map_only(Tensor, fake.from_tensor, (inputs, target))
         recorder.parameters = {storage(state[name]): name for name, _ in model.named_parameters()}
         with torch.enable_grad(), recorder, naming(model, recorder):
             total = total_loss(torch.func.functional_call(model, state, arguments(batch, labels, loss)), labels, loss)
@@ -182,7 +188,7 @@ class Recorder(TorchDispatchMode):
         return self.modules[-1]
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        name = func._overloadpacket.__name__
+        name = operator_name(func)
         if func.namespace != "prim":
             self.last = f"{func.namespace}.{name}"
         out = func(*args, **(kwargs or {}))
@@ -209,7 +215,7 @@ class Recorder(TorchDispatchMode):
                 tuple(tuple(x.shape) for x in operands),
                 tuple(tuple(x.shape) for x in results),
                 str(results[0].dtype).removeprefix("torch."),
-                flops_of(func._overloadpacket, name, args, kwargs, out, operands, results),
+                flops_of(operator_packet(func), name, args, kwargs, out, operands, results),
                 sum(map(bytes_of, read)),
                 sum(map(bytes_of, results)),
                 options,
@@ -250,16 +256,11 @@ def naming(model: nn.Module, recorder: Recorder) -> Iterator[None]:
 
 
 def _autograd_number(phase: Phase) -> int:
-    """Autograd's sequence number for the current operator: in forward it is the newest node's.
+    """Return autograd's sequence number for the current operator: in forward it is the newest node's.
 
-    Both functions are internal to torch and may disappear; operators of backward then belong to no module.
+    Where torch does not report them, the two defaults differ, so that operators of backward belong to no module.
     """
-    if phase == "forward":
-        newest = getattr(torch.autograd, "_get_sequence_nr", None)
-        return newest() - 1 if newest is not None else -1
-    current = getattr(torch._C, "_current_autograd_node", None)
-    node = current() if current is not None else None
-    return node._sequence_nr() if node is not None else -2
+    return newest_node_number(default=-1) if phase == "forward" else running_node_number(default=-2)
 
 
 # -- hooks, where tracing ends -----------------------------------------------------------------------------------------

@@ -6,8 +6,16 @@ from typing import Any
 
 import torch
 from torch import Tensor
-from torch.utils import _pytree as pytree
 from torch.utils.flop_counter import flop_registry, sdpa_backward_flop_count, sdpa_flop_count
+
+from manyhands._internal.torch_compat import (
+    CPU_FLASH_ATTENTION,
+    TO_COPY,
+    UNSAFE_VIEW,
+    returns_views,
+    storage_id,
+    tree_leaves,
+)
 
 #: Operators that only allocate, or view memory differently.
 _COMPUTE_NOTHING = {
@@ -16,7 +24,7 @@ _COMPUTE_NOTHING = {
     "empty_strided",
     "new_empty",
     "new_empty_strided",
-    "_unsafe_view",
+    UNSAFE_VIEW,
     "detach",
     "lift_fresh",
 }
@@ -24,24 +32,21 @@ _COMPUTE_NOTHING = {
 FILLS = {"zeros", "ones", "full", "zeros_like", "ones_like", "full_like", "new_zeros", "new_ones", "new_full", "fill_",
           "zero_", "arange", "scalar_tensor"}  # fmt: skip
 #: Operators that move data but compute nothing.
-_MOVES = {"copy_", "clone", "_to_copy", "cat", "stack", "embedding", "index", "index_select", "gather", "contiguous",
+_MOVES = {"copy_", "clone", TO_COPY, "cat", "stack", "embedding", "index", "index_select", "gather", "contiguous",
           "constant_pad_nd", "repeat", "roll", "flip", "tril", "triu", "slice_backward", "select_backward"}  # fmt: skip
 
 #: Attention operators that are missing in torch's own table.
-_ATTENTION, _ATTENTION_BACKWARD = (f"_scaled_dot_product_flash_attention_for_cpu{x}" for x in ("", "_backward"))
+_ATTENTION, _ATTENTION_BACKWARD = CPU_FLASH_ATTENTION, f"{CPU_FLASH_ATTENTION}_backward"
 
 
 def tensors_in(tree: Any) -> list[Tensor]:
     """The tensors among the leaves of ``tree``."""
-    return [x for x in pytree.tree_leaves(tree) if isinstance(x, Tensor)]
+    return [x for x in tree_leaves(tree) if isinstance(x, Tensor)]
 
 
 def moves_nothing(func: Any, name: str) -> bool:
     """Whether an operator returns a view: its result shares memory with its operand, and is not written."""
-    if name in _COMPUTE_NOTHING:
-        return True
-    returns = func._schema.returns
-    return bool(returns) and all(r.alias_info is not None and not r.alias_info.is_write for r in returns)
+    return name in _COMPUTE_NOTHING or returns_views(func)
 
 
 def flops_of(
@@ -82,4 +87,4 @@ def _order(x: Tensor) -> str:
 
 def storage(x: Tensor) -> int:
     """A number that two tensors share if they lie in the same memory."""
-    return int(x.untyped_storage()._cdata) if x.layout == torch.strided else 0
+    return storage_id(x) if x.layout == torch.strided else 0

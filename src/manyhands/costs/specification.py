@@ -19,6 +19,7 @@ import math
 
 import torch
 
+from manyhands._internal.torch_compat import NATIVE_BATCH_NORM_PREFIX
 from manyhands.cluster import Device
 from manyhands.costs import roofline, winograd
 from manyhands.costs.operations import Operation, Operations, Shape
@@ -52,7 +53,7 @@ def _roof_s(flops: float, moved_B: float, dtype: str, device: Device) -> float:
 
 
 def _streamed_B(operation: Operation) -> float:
-    reads_twice = operation.name.startswith(("native_batch_norm", "_native_batch_norm", "cudnn_batch_norm"))
+    reads_twice = operation.name.startswith(("native_batch_norm", NATIVE_BATCH_NORM_PREFIX, "cudnn_batch_norm"))
     if not reads_twice:
         return operation.moved_B
     itemsize: int = getattr(torch, operation.dtype).itemsize

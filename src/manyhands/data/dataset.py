@@ -12,10 +12,10 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any, Protocol, runtime_checkable
 
-import torch
 from torch import Tensor
 from torch.utils.data import default_collate
 
+from manyhands._internal.torch_compat import tree_leaves, tree_map
 from manyhands.data.opened import fresh, lock_of
 from manyhands.errors import BadInput
 
@@ -135,12 +135,12 @@ def rows_between(tree: Any, first: int, last: int) -> Any:
     """Samples ``[first, last)`` of a pytree of tensors, as views; other leaves stay as they are."""
     if isinstance(tree, Tensor):  # the usual case, for which a search of the pytree would take longer than the slice
         return tree[first:last]
-    return torch.utils._pytree.tree_map(lambda x: x[first:last] if isinstance(x, Tensor) else x, tree)
+    return tree_map(lambda x: x[first:last] if isinstance(x, Tensor) else x, tree)
 
 
 def rows_in(tree: Any) -> int:
     """The number of rows of a pytree's tensors."""
-    first = next((x for x in torch.utils._pytree.tree_leaves(tree) if isinstance(x, Tensor) and x.dim()), None)
+    first = next((x for x in tree_leaves(tree) if isinstance(x, Tensor) and x.dim()), None)
     if first is None:
         raise BadInput("data: the inputs of a batch have no tensor; they need one with a row for each sample.")
     return len(first)

@@ -16,6 +16,7 @@ from typing import Any
 from torch.utils.data import DataLoader, get_worker_info
 
 from manyhands import socket_paths
+from manyhands._internal.torch_compat import stop_loader_processes
 
 #: Processes are forked, so that the data set need not be sent to them; only one thread forks at a time.
 METHOD = "fork"
@@ -39,7 +40,7 @@ def running(loader: DataLoader[Any]) -> Iterator[Iterator[Any]]:
     try:
         yield batches
     finally:
-        batches._shutdown_workers()
+        stop_loader_processes(batches)
 
 
 class Begin:

@@ -20,6 +20,7 @@ import torch
 from torch import Tensor
 from torch.utils.data import DataLoader, IterableDataset, default_collate
 
+from manyhands._internal.torch_compat import tree_map
 from manyhands.data.dataset import Collated, pair_of, rows_between, rows_in
 from manyhands.data.opened import fresh
 from manyhands.data.processes import METHOD, Begin, running
@@ -181,7 +182,7 @@ def _sampler(loader: DataLoader[Any]) -> Any:
 
 def _single_row(tree: Any) -> Any:
     """The single row of a pytree of tensors."""
-    return torch.utils._pytree.tree_map(lambda x: x[0] if isinstance(x, Tensor) else x, tree)
+    return tree_map(lambda x: x[0] if isinstance(x, Tensor) else x, tree)
 
 
 def _fetch_within(apart: Apart, parts: Iterator[Part]) -> Iterator[Part]:

@@ -17,10 +17,9 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
-from torch.utils._python_dispatch import TorchDispatchMode
-from torch.utils._pytree import tree_leaves
 from torch.utils.weak import WeakIdKeyDictionary
 
+from manyhands._internal.torch_compat import BUFFER_TABLE, TorchDispatchMode, gradient_hooks, own_buffers, tree_leaves
 from manyhands.data import random_state
 from manyhands.engines.engine import Forward
 from manyhands.engines.lowering import has_hooks, restoring
@@ -44,7 +43,7 @@ _SAVES = "it uses activation checkpointing or other hooks on saved tensors, whos
 def undone(model: nn.Module, device: torch.device) -> Iterator[None]:
     """After ``with``, all random generators and the modules' parameters, buffers and attributes are as before."""
     generators = random_state.capture(str(device), own_process=True)
-    tables = [(table, dict(table)) for module in model.modules() for table in (vars(module), module._buffers)]
+    tables = [(table, dict(table)) for module in model.modules() for table in (vars(module), own_buffers(module))]
     may_edit = any(map(find_user_method, model.modules()))  # a user's forward may clip or mask its weights
     parameters = [(p, p.detach().clone()) for p in model.parameters() if may_edit]
     try:
@@ -69,7 +68,7 @@ def model_problem(model: nn.Module) -> str:
         if isinstance(module, nn.RNNBase) and module.dropout and module.num_layers > 1:
             # cuDNN replaces that buffer in the first eager call after the generator's state was set (RNN.cpp).
             return f"{name} with dropout keeps its random state in a buffer that cuDNN may free while a graph uses it"
-        if has_hooks(module) or any(p._backward_hooks for p in module.parameters(recurse=False)):
+        if has_hooks(module) or any(gradient_hooks(p) for p in module.parameters(recurse=False)):
             return f"{name} has hooks, which a CUDA graph would not call"
     return ""
 
@@ -106,8 +105,8 @@ def pass_problem(forward: Forward, batch: tuple[Any, Any], model: nn.Module, los
 
 
 def _attributes(holder: Any) -> dict[str, list[Any]]:
-    attributes = {**getattr(holder, "__dict__", {}), **getattr(holder, "_buffers", {})}
-    return {name: tree_leaves(value) for name, value in attributes.items() if name != "_buffers"}
+    attributes = {**getattr(holder, "__dict__", {}), **getattr(holder, BUFFER_TABLE, {})}
+    return {name: tree_leaves(value) for name, value in attributes.items() if name != BUFFER_TABLE}
 
 
 def _same(new: list[Any], old: list[Any]) -> bool:

@@ -19,6 +19,7 @@ from typing import Any, ClassVar
 import torch
 from torch import nn
 
+from manyhands._internal.torch_compat import find_cpp_compiler, guarding_module_hooks
 from manyhands.engines.engine import Engine, Program
 
 #: A program for testing the compiler. Torch's programs include Python's headers, so these must be installed.
@@ -52,7 +53,7 @@ def compile_call(call: Callable[..., Any]) -> Callable[..., Any]:
     compiled = torch.compile(call)
 
     def call_compiled(*args: Any, **kwargs: Any) -> Any:
-        with torch._dynamo.config.patch(skip_nnmodule_hook_guards=False):
+        with guarding_module_hooks():
             return compiled(*args, **kwargs)
 
     return call_compiled
@@ -73,9 +74,7 @@ def gpu_problem() -> str:
 def compiler_problem() -> str:
     """Why torch cannot compile here; empty if a small program compiles."""
     try:
-        from torch._inductor.cpp_builder import get_cpp_compiler
-
-        compiler = get_cpp_compiler()
+        compiler = find_cpp_compiler()
     except Exception as e:  # torch raises another class for each thing that may be missing
         return f"torch.compile finds no C++ compiler ({' '.join(str(e).split()) or type(e).__name__})"
     with tempfile.TemporaryDirectory() as folder:

@@ -22,8 +22,15 @@ from typing import Any, ClassVar
 
 import torch
 from torch import Tensor, nn
-from torch.utils._pytree import tree_flatten, tree_map_only, tree_unflatten
 
+from manyhands._internal.torch_compat import (
+    foreach_add_,
+    own_buffers,
+    post_accumulate_hooks,
+    tree_flatten,
+    tree_map_only,
+    tree_unflatten,
+)
 from manyhands.engines.capturable import model_problem, pass_problem, undone
 from manyhands.engines.engine import Engine, Forward, Program
 from manyhands.engines.snapshot import Snapshot
@@ -130,13 +137,13 @@ class GraphedForward:
             cause = str(e.__context__ or e).partition("\n")[0]
             raise ManyhandsError(f"engine=graph: the model cannot be captured ({cause}). Use engine=eager.") from e
         self._captures_left -= 1
-        self._with_buffers = [module for module in self._modules if module._buffers]
+        self._with_buffers = [module for module in self._modules if own_buffers(module)]
         self._addresses = self._buffer_addresses()
         self._snapshot = Snapshot(self._model.modules())
         return self._captures[key]
 
     def _buffer_addresses(self) -> list[int]:
-        return [b.data_ptr() for module in self._with_buffers for b in module._buffers.values() if b is not None]
+        return [b.data_ptr() for module in self._with_buffers for b in own_buffers(module).values() if b is not None]
 
     def _warn(self, message: str) -> None:
         if not self._warned:
@@ -183,7 +190,7 @@ class Capture:
             self.scale = torch.ones_like(value)
             with capturing(self.backward, pool=self.forward.pool()):
                 gradients = torch.autograd.grad(value, self.parameters, self.scale)
-                torch._foreach_add_([p.grad for p in self.parameters if p.grad is not None], gradients)
+                foreach_add_([p.grad for p in self.parameters if p.grad is not None], gradients)
         self._count = [x.detach() if isinstance(x, Tensor) else x for x in count]
         self._leaf = torch.zeros_like(self.value).requires_grad_()  # makes autograd call `_Replay.backward`
 
@@ -225,6 +232,6 @@ class _Replay(torch.autograd.Function):
         capture.scale.copy_(scale)
         capture.backward.replay()
         for parameter in reversed(capture.parameters):  # the replica learns from these hooks which gradients are there
-            for hook in (parameter._post_accumulate_grad_hooks or {}).values():
+            for hook in post_accumulate_hooks(parameter).values():
                 hook(parameter)
         return None, None

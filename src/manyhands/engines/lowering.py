@@ -18,8 +18,18 @@ from typing import Any
 import torch
 from torch import Tensor, fx, nn
 from torch.overrides import TorchFunctionMode, resolve_name
-from torch.utils._pytree import tree_leaves
 
+from manyhands._internal.torch_compat import (
+    BatchNormBase,
+    backward_hooks,
+    backward_pre_hooks,
+    forward_hooks,
+    forward_pre_hooks,
+    gradient_hooks,
+    has_global_module_hooks,
+    post_accumulate_hooks,
+    tree_leaves,
+)
 from manyhands.engines.torch_functions import HANDLERS, Unfit, UserCode
 from manyhands.operators.chain import Layer
 from manyhands.operators.operator import AUTO, Operator
@@ -170,7 +180,7 @@ def _fuse(layers: list[Layer]) -> list[Layer]:
 def _with_batch_count(layer: Layer, model: nn.Module) -> Layer:
     """Add its module's count of batches to a batch normalisation; no torch function receives that count."""
     for module in model.modules() if layer.running else ():
-        if isinstance(module, nn.modules.batchnorm._BatchNorm) and module.running_mean is layer.running[0]:
+        if isinstance(module, BatchNormBase) and module.running_mean is layer.running[0]:
             assert module.num_batches_tracked is not None
             return dataclasses.replace(layer, running=(*layer.running, module.num_batches_tracked))
     if layer.running:
@@ -183,14 +193,14 @@ def _with_batch_count(layer: Layer, model: nn.Module) -> Layer:
 
 def check_modules(model: nn.Module) -> None:
     """Raise `Unfit` for a user's code, hooks and whatever else a chain would leave out."""
-    if nn.modules.module._has_any_global_hook():  # type: ignore[no-untyped-call]
+    if has_global_module_hooks():
         raise Unfit("torch has hooks for all modules")
     if name := find_patched_function():
         raise UserCode(f"torch.nn.functional.{name} was replaced")
     for module in model.modules():
         if (name := find_user_method(module)) and not _is_graph_of_layers(module):
             raise UserCode(f"{type(module).__name__} has its own {name}, which must run in every step")
-        if isinstance(module, nn.modules.batchnorm._BatchNorm) and module.momentum is None:
+        if isinstance(module, BatchNormBase) and module.momentum is None:
             raise Unfit(f"{type(module).__name__} averages over all batches")
         if isinstance(module, nn.SyncBatchNorm):
             raise Unfit(f"{type(module).__name__} looks at all workers' samples")
@@ -212,13 +222,13 @@ def changes_layout_alone(module: nn.Module) -> bool:
 
 def has_hooks(module: nn.Module) -> bool:
     """Whether hooks are registered on ``module``."""
-    return any(getattr(module, f"_{kind}_hooks") for kind in ("forward", "forward_pre", "backward", "backward_pre"))
+    return any(hooks(module) for hooks in (forward_hooks, forward_pre_hooks, backward_hooks, backward_pre_hooks))
 
 
 def has_gradient_hooks(parameter: Tensor) -> bool:
     """Return whether a user's hooks wait for the gradient of ``parameter``."""
-    hooks = (parameter._post_accumulate_grad_hooks or {}).values()
-    return bool(parameter._backward_hooks) or not all(is_library_function(getattr(h, "__func__", h)) for h in hooks)
+    hooks = post_accumulate_hooks(parameter).values()
+    return bool(gradient_hooks(parameter)) or not all(is_library_function(getattr(h, "__func__", h)) for h in hooks)
 
 
 def _is_graph_of_layers(module: nn.Module) -> bool:

@@ -13,6 +13,7 @@ from typing import Any
 import torch
 from torch import nn
 
+from manyhands._internal.torch_compat import remove_forward_pre_hook
 from manyhands.operators.kernels import is_plain, is_watched
 from manyhands.operators.layer_calls import LayerCall, by_position
 from manyhands.operators.operator import TORCH, Operator
@@ -47,9 +48,7 @@ def end_operators(model: nn.Module) -> None:
 
 def _end_check(layer: nn.Module) -> None:
     """Remove the hook that waits for the first call of ``layer``."""
-    for number, hook in list(layer._forward_pre_hooks.items()):
-        if hook is _check_once:
-            del layer._forward_pre_hooks[number], layer._forward_pre_hooks_with_kwargs[number]
+    remove_forward_pre_hook(layer, _check_once)
 
 
 def _check_once(layer: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:

@@ -14,6 +14,7 @@ import torch
 from torch import nn
 from torch.nn import functional as F
 
+from manyhands._internal.torch_compat import has_global_module_hooks, own_buffers, own_parameters
 from manyhands.operators.user_code import CALL_METHODS, FUNCTIONS
 
 
@@ -32,7 +33,9 @@ class Snapshot:
         self._copies = [*(table | mode for table in attributes), *map(copy.copy, containers)]
         classes = set(map(type, self._modules))
         self._methods = [(kind, name) for kind in classes for name in CALL_METHODS if hasattr(kind, name)]
-        self._tables = [table for module in self._modules for table in (module._parameters, module._buffers) if table]
+        self._tables = [
+            table for module in self._modules for table in (own_parameters(module), own_buffers(module)) if table
+        ]
         # A chain knows only addresses, so these must stay valid.
         self._memory = [x.detach() for table in self._tables for x in table.values() if x is not None]
         self._facts = self._collect_facts()
@@ -44,7 +47,7 @@ class Snapshot:
             list(map(type, self._modules)),
             list(itertools.starmap(getattr, self._methods)),
             list(map(vars(F).get, FUNCTIONS)),
-            nn.modules.module._has_any_global_hook(),  # type: ignore[no-untyped-call]
+            has_global_module_hooks(),
         ]
 
     def has_same_attributes(self) -> bool:

@@ -12,6 +12,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
+from manyhands._internal.torch_compat import builtin_avg_pool2d, builtin_gelu, builtin_linear
 from manyhands.operators.chain import Layer
 
 
@@ -168,14 +169,14 @@ def _same(input: Tensor, *args: Any, **options: Any) -> None:
 
 HANDLERS: dict[Any, Callable[..., Layer | None]] = {
     **dict.fromkeys((torch.conv2d, F.conv2d), _conv2d),
-    **dict.fromkeys((F.linear, torch._C._nn.linear), _linear),
+    **dict.fromkeys((F.linear, builtin_linear), _linear),
     **dict.fromkeys((torch.max_pool2d, F.max_pool2d), _max_pool2d),
-    **dict.fromkeys((F.avg_pool2d, torch._C._nn.avg_pool2d), _avg_pool2d),
+    **dict.fromkeys((F.avg_pool2d, builtin_avg_pool2d), _avg_pool2d),
     F.adaptive_avg_pool2d: _adaptive_avg_pool2d,
     **dict.fromkeys((torch.relu, torch.relu_, F.relu, F.relu_, Tensor.relu, Tensor.relu_), _relu),
     **dict.fromkeys((torch.sigmoid, F.sigmoid, Tensor.sigmoid), _sigmoid),
     **dict.fromkeys((torch.tanh, F.tanh, Tensor.tanh), _tanh),
-    **dict.fromkeys((F.gelu, torch._C._nn.gelu), _gelu),
+    **dict.fromkeys((F.gelu, builtin_gelu), _gelu),
     F.dropout: _dropout,
     F.batch_norm: _batch_norm,
     **dict.fromkeys((torch.log_softmax, F.log_softmax, Tensor.log_softmax), _log_softmax),

@@ -27,9 +27,9 @@ from lightning.pytorch import Callback, LightningModule, Trainer
 from lightning.pytorch.strategies import ParallelStrategy
 from torch import Tensor, nn
 from torch.optim import Optimizer
-from torch.utils._pytree import tree_leaves, tree_map_only
 from torchmetrics import Metric
 
+from manyhands._internal.torch_compat import tree_leaves, tree_map_only
 from manyhands.contract import Strategy
 from manyhands.errors import BadInput
 from manyhands.integrations.lightning_fabric import ManyhandsFabricStrategy

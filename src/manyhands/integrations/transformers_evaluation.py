@@ -11,8 +11,8 @@ from collections.abc import Iterator
 from typing import Any
 
 from torch import Tensor
-from torch.utils._pytree import tree_map_only
 
+from manyhands._internal.torch_compat import tree_map_only
 from manyhands.data import random_state
 from manyhands.errors import OutOfStep
 from manyhands.own_loop.batch_order import CommonDraws

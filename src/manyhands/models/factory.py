@@ -15,6 +15,7 @@ import torch
 from torch import nn
 from torch.nn.parameter import is_lazy
 
+from manyhands._internal.torch_compat import gradient_hooks
 from manyhands.calling import call, label
 from manyhands.errors import BadInput
 from manyhands.grammar import parse_call
@@ -127,7 +128,7 @@ def copied(model: nn.Module) -> nn.Module:
     """A copy of ``model`` that includes the hooks on its parameters' gradients, which torch does not copy."""
     copy_ = copy.deepcopy(model)
     for own, original in zip(copy_.parameters(), model.parameters(), strict=True):
-        hooked(own, list((original._backward_hooks or {}).values()))
+        hooked(own, list(gradient_hooks(original).values()))
     return copy_
 
 

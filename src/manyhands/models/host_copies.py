@@ -12,20 +12,23 @@ from typing import Any
 from torch import Tensor
 from torch.utils.weak import WeakIdKeyDictionary
 
+from manyhands._internal.torch_compat import tensor_version, view_base
+
 _copies: Any = WeakIdKeyDictionary()
 
 
 def remember(x: Tensor, copy: Callable[[], Tensor]) -> None:
     """Note that ``copy()`` gives the present values of ``x`` on the host."""
     if x.is_contiguous() and not x.storage_offset() and not x.is_inference():
-        _copies[x] = x._version, copy
+        _copies[x] = tensor_version(x), copy
 
 
 def known(x: Tensor) -> Tensor | None:
     """The values of ``x`` on the host, if they are known there."""
-    whole = x if x._base is None or x in _copies else x._base
+    base = view_base(x)
+    whole = x if base is None or x in _copies else base
     version, copy = _copies.get(whole, (None, None))
-    if copy is None or version != x._version or whole.dtype != x.dtype:
+    if copy is None or version != tensor_version(x) or whole.dtype != x.dtype:
         return None
     values: Tensor = copy().contiguous()
     return values.as_strided(x.shape, x.stride(), values.storage_offset() + x.storage_offset())

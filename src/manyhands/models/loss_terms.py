@@ -17,8 +17,8 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch.utils._pytree import tree_leaves
 
+from manyhands._internal.torch_compat import tree_leaves
 from manyhands.errors import BadInput
 from manyhands.models.loss_counts import Counter, LabelMeans, counter, label_weight, loss_among
 

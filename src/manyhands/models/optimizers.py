@@ -10,18 +10,17 @@ Three properties decide which plans an optimizer fits:
 
 from __future__ import annotations
 
-import contextlib
 import dataclasses
 import functools
 import inspect
-import sys
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable
 from typing import Any
 
 import torch
 from torch import nn
 from torch.optim import Optimizer
 
+from manyhands._internal.torch_compat import adding_groups_without_compiler
 from manyhands.calling import call, label
 from manyhands.errors import BadInput, Problem
 from manyhands.grammar import parse_call
@@ -86,7 +85,7 @@ def build(spec: OptimizerSpec, params: Iterable[Any] | nn.Module, *, lr: float |
             options = {**options, "named_parameters": named_params}
         if names != ["named_parameters"]:
             arguments = (params, *arguments)
-        with _without_compiler():
+        with adding_groups_without_compiler():
             optimizer = call("optimizer", name, factory, arguments, options)
     except (TypeError, ValueError) as e:  # torch's errors for bad values: "Invalid learning rate: -1"
         raise BadInput(f"optimizer {spec if isinstance(spec, str) else label(spec)}: {e}.") from e
@@ -98,26 +97,6 @@ def build(spec: OptimizerSpec, params: Iterable[Any] | nn.Module, *, lr: float |
     if _declares_elementwise(factory):
         vars(optimizer)["elementwise"] = True
     return optimizer
-
-
-@contextlib.contextmanager
-def _without_compiler() -> Iterator[None]:
-    """Inside ``with``, adding parameter groups to a new optimizer does not load the compiler; later calls do.
-
-    Loading it takes two seconds in every process. `torch.optim.Optimizer` does so only to exclude its own methods from
-    compilation. While it is not loaded, nothing is compiled, and nothing needs to be excluded.
-    """
-    excluded = "__dynamo_disable"  # the attribute in which torch stores the excluded form of a method
-    method = getattr(Optimizer.add_param_group, "__wrapped__", None)
-    if method is None or hasattr(method, excluded) or "torch._dynamo" in sys.modules:
-        yield
-        return
-    setattr(method, excluded, method)
-    try:
-        yield
-    finally:
-        if getattr(method, excluded, None) is method:
-            delattr(method, excluded)
 
 
 def with_lr(spec: OptimizerSpec, lr: float | None) -> OptimizerSpec:

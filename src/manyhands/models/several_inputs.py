@@ -14,6 +14,8 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from manyhands._internal.torch_compat import forward_pre_hooks, remove_forward_pre_hook
+
 _BY_POSITION = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD)
 _BY_KEYWORD = (inspect.Parameter.POSITIONAL_OR_KEYWORD, inspect.Parameter.KEYWORD_ONLY)
 #: The name of the target in models that return their loss.
@@ -32,7 +34,7 @@ def _unpack(model: nn.Module, args: tuple[Any, ...], named: dict[str, Any]) -> t
 
 def unpack_inputs(model: nn.Module, inputs: Any, target: Any, *, loss: object) -> None:
     """Make ``model`` take each of ``inputs`` as an argument if it can, and the target if the task has no ``loss``."""
-    if isinstance(inputs, Tensor) or _unpack in model._forward_pre_hooks.values():
+    if isinstance(inputs, Tensor) or _unpack in forward_pre_hooks(model).values():
         return
     extra = 0 if loss is not None or target is None else 1
     if isinstance(inputs, Mapping):
@@ -46,10 +48,7 @@ def unpack_inputs(model: nn.Module, inputs: Any, target: Any, *, loss: object) -
 
 def as_it_was(model: nn.Module) -> None:
     """Remove the hook, so that the model is again as the user gave it."""
-    for number, hook in list(model._forward_pre_hooks.items()):
-        if hook is _unpack:
-            del model._forward_pre_hooks[number]
-            model._forward_pre_hooks_with_kwargs.pop(number, None)
+    remove_forward_pre_hook(model, _unpack)
 
 
 def _accepts_by_name(model: nn.Module, names: set[str]) -> bool:

@@ -31,9 +31,8 @@ from typing import Any
 
 import torch
 from torch import Tensor
-from torch.optim.optimizer import _global_optimizer_post_hooks, _global_optimizer_pre_hooks
 
-from manyhands._internal.torch_compat import has_step_hooks
+from manyhands._internal.torch_compat import has_global_step_hooks, has_step_hooks
 
 #: ``rule(θ, g, state, t, group)``: ``group`` is the optimizer's parameter group, read at every update. ``state`` has
 #: vectors, then numbers (tensors without dims) that are the same for all elements.
@@ -249,7 +248,7 @@ _RULES_WITHOUT_OPTIONS: dict[type[torch.optim.Optimizer], VectorRule] = {
 
 def _has_hooks(optimizer: torch.optim.Optimizer) -> bool:
     """Whether step hooks are registered, for this optimizer or for all."""
-    return bool(has_step_hooks(optimizer) or _global_optimizer_pre_hooks or _global_optimizer_post_hooks)
+    return has_step_hooks(optimizer) or has_global_step_hooks()
 
 
 def rule_of(optimizer: torch.optim.Optimizer, group: int = 0) -> Rule | None:

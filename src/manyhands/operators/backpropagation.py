@@ -28,6 +28,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
+from manyhands._internal.torch_compat import dispatch_mode_count, is_any_autocast_enabled
 from manyhands.catalogue import Reference
 from manyhands.errors import BadInput, UnknownName
 from manyhands.models.input_shape import as_rows, sample_shape
@@ -144,8 +145,8 @@ class Backpropagation(nn.Module):
             raise BadInput("its backward pass is one piece; model=perceptron is the same network, and can be cut")
         rows = as_rows("backpropagation", input, self.widths[0])
         # A dispatch mode, which `predict` counts with, sees every operator inside our function.
-        transformed = is_watched() and (torch.compiler.is_compiling() or not torch._C._len_torch_dispatch_stack())
-        if transformed or torch._C._is_any_autocast_enabled() or not len(rows):
+        transformed = is_watched() and (torch.compiler.is_compiling() or not dispatch_mode_count())
+        if transformed or is_any_autocast_enabled() or not len(rows):
             return reference(rows, weights, biases, f)
         output: Tensor = _Passes.apply(self.form, f, rows, *weights, *biases)  # type: ignore[no-untyped-call]
         return output

@@ -25,6 +25,7 @@ import torch
 from torch import Tensor
 from torch.nn import functional as F
 
+from manyhands._internal.torch_compat import tensor_version
 from manyhands.errors import BadInput
 from manyhands.operators.kernels import address, can_compute, kernel
 
@@ -133,7 +134,7 @@ class Quantised:
 
 def _stamp(weight: Tensor, bias: Tensor | None) -> tuple[object, ...]:
     try:
-        version = weight._version
+        version = tensor_version(weight)
     except RuntimeError:  # tensors that were made in inference mode have none
         version = None
     of_bias = None if bias is None else (bias.data_ptr(), bias.shape, bias.dtype, bias.is_contiguous())

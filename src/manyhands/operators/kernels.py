@@ -10,8 +10,15 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch.autograd import forward_ad
 
+from manyhands._internal.torch_compat import (
+    EXTENSION_PATH,
+    dispatch_mode_count,
+    has_storage,
+    is_in_forward_ad,
+    is_in_transform,
+    is_jit_tracing,
+)
 from manyhands.operators import library
 
 _TYPES: dict[str, Any] = {"p": ctypes.c_void_p, "i": ctypes.c_int, "l": ctypes.c_int64, "f": ctypes.c_float, "": None}
@@ -50,7 +57,7 @@ def is_plain(x: Any) -> bool:
         and not x.is_nested
         and not x.is_neg()
         and x.numel() > 0
-        and torch._C._has_storage(x)
+        and has_storage(x)
     )
 
 
@@ -58,10 +65,10 @@ def is_watched() -> bool:
     """Whether torch traces, compiles, counts or transforms its operators now; it would not see a kernel of ours."""
     return (
         torch.compiler.is_compiling()
-        or torch._C._is_tracing()
-        or torch._C._len_torch_dispatch_stack() > 0
-        or torch._C._are_functorch_transforms_active()
-        or forward_ad._current_level >= 0
+        or is_jit_tracing()
+        or dispatch_mode_count() > 0
+        or is_in_transform()
+        or is_in_forward_ad()
     )
 
 
@@ -70,7 +77,7 @@ def find_openmp() -> list[ctypes.c_void_p]:
 
     The order is the dynamic linker's: global symbols, which include those of ``LD_PRELOAD``, then torch's dependencies.
     """
-    for scope in (None, torch._C.__file__):
+    for scope in (None, EXTENSION_PATH):
         with contextlib.suppress(OSError, AttributeError):
             runtime = ctypes.CDLL(scope)
             return [ctypes.cast(runtime[name], ctypes.c_void_p) for name in _OPENMP]

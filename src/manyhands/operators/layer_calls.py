@@ -10,8 +10,8 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch.utils._pytree import tree_leaves, tree_map_only
 
+from manyhands._internal.torch_compat import hook_tables, tree_leaves, tree_map_only
 from manyhands.operators.operator import TORCH, Operator
 from manyhands.operators.swapping import make_operator, replaceable
 
@@ -131,7 +131,7 @@ def _tensors(tree: Any) -> list[Tensor]:
 def _twin(module: nn.Module, shared: Iterable[Tensor] = ()) -> Operator:
     """A copy of a layer as an operator without hooks."""
     attributes = vars(module)
-    dropped = {id(x): type(x)() for name, x in attributes.items() if name.endswith("_hooks")}
+    dropped = {id(x): type(x)() for x in hook_tables(module)}
     twin = working_copy(module, {id(attributes.get("forward")): None, **dropped, **{id(x): x for x in shared}})
     vars(twin).pop("forward", None)
     return make_operator(twin)

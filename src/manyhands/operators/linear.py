@@ -20,6 +20,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
+from manyhands._internal.torch_compat import own_children, own_parameters
 from manyhands.catalogue import Reference
 from manyhands.operators import fixed_point, library
 from manyhands.operators.kernels import address, can_compute, is_plain, is_watched, kernel
@@ -90,7 +91,7 @@ class Linear(Operator, nn.Linear):
         return _forward(input, weight, bias)
 
     def takes(self, algorithm: str, *inputs: Any) -> bool:
-        if "parametrizations" in self._modules:  # they compute the weight whenever it is read
+        if "parametrizations" in own_children(self):  # they compute the weight whenever it is read
             return False
         (input,), (weight, bias) = inputs, self._operands()
         if input is None or not can_compute(input, weight, bias) or weight.dim() != 2 or not weight.is_contiguous():
@@ -150,7 +151,7 @@ class Linear(Operator, nn.Linear):
 
     def _operands(self) -> tuple[Any, Any]:
         """Weight and bias, a few microseconds sooner than by ``Module.__getattr__``."""
-        parameters, attributes = self._parameters, self.__dict__
+        parameters, attributes = own_parameters(self), self.__dict__
         if "weight" in attributes or "bias" in attributes or len(parameters) != 2:  # pruned, for example
             return self.weight, self.bias
         return parameters["weight"], parameters["bias"]

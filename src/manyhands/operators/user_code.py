@@ -11,10 +11,12 @@ from types import BuiltinFunctionType, FunctionType
 from torch import nn
 from torch.nn import functional as F
 
+from manyhands._internal.torch_compat import BOOLEAN_DISPATCH_MODULE, PRIVATE_CALL_METHODS
+
 #: The methods through which torch's layers and containers compute a call.
 CALL_METHODS = (
-    *("__call__", "_call_impl", "forward", "__getattr__", "__iter__", "_conv_forward", "_check_input_dim"),
-    *("check_forward_args", "permute_hidden"),
+    *("__call__", "forward", "__getattr__", "__iter__", "check_forward_args", "permute_hidden"),
+    *PRIVATE_CALL_METHODS,
 )
 #: The functions of `torch.nn.functional` that native layers and losses replace.
 FUNCTIONS = (
@@ -26,8 +28,7 @@ _UNCALLED = frozenset({
     "__init__", "__module__", "__doc__", "__annotations__", "__slotnames__", "__firstlineno__", "__static_attributes__",
     "__repr__", "extra_repr", "reset_parameters", "__getstate__", "__dict__", "__weakref__",
 })  # fmt: skip
-#: `torch._jit_internal` defines the function behind ``max_pool2d``.
-_LIBRARIES = ("torch.nn.modules.", "torch.nn.functional", "torch._jit_internal", "manyhands.")
+_LIBRARIES = ("torch.nn.modules.", "torch.nn.functional", BOOLEAN_DISPATCH_MODULE, "manyhands.")
 
 
 def is_library_function(function: object) -> bool:

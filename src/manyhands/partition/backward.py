@@ -7,26 +7,24 @@ torch; if this version does not have it, the public function is used.
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import Any
-
 import torch
 from torch import Tensor
 
-_engine: Callable[..., Any] | None = getattr(torch.autograd.graph, "_engine_run_backward", None)
+from manyhands._internal.torch_compat import run_engine
+
 _ones: dict[tuple[torch.dtype, torch.device], Tensor] = {}
 
 
 def backward(loss: Tensor) -> None:
     """Accumulate the gradients of a 0-dim ``loss`` into the leaves; equal to ``loss.backward()``."""
-    if _engine is None or type(loss) is not Tensor or loss.dim() != 0:
+    if run_engine is None or type(loss) is not Tensor or loss.dim() != 0:
         loss.backward()  # type: ignore[no-untyped-call]
         return
     key = loss.dtype, loss.device
     ones = _ones.get(key)
     if ones is None:
         ones = _ones[key] = torch.ones((), dtype=loss.dtype, device=loss.device)
-    _engine((loss,), (ones,), False, False, (), allow_unreachable=True, accumulate_grad=True)
+    run_engine((loss,), (ones,), False, False, (), allow_unreachable=True, accumulate_grad=True)
 
 
 def backward_from(outputs: tuple[Tensor, ...], gradients: tuple[Tensor, ...]) -> None:
@@ -34,7 +32,7 @@ def backward_from(outputs: tuple[Tensor, ...], gradients: tuple[Tensor, ...]) ->
 
     Equal to `torch.autograd.backward`, but without its checks of these (35 µs for one output).
     """
-    if _engine is None:
+    if run_engine is None:
         torch.autograd.backward(outputs, gradients)
         return
-    _engine(outputs, gradients, False, False, (), allow_unreachable=True, accumulate_grad=True)
+    run_engine(outputs, gradients, False, False, (), allow_unreachable=True, accumulate_grad=True)

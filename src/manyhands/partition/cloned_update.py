@@ -11,6 +11,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from manyhands._internal.torch_compat import set_lbfgs_parameters
 from manyhands.contract import Piece, StateSlice
 from manyhands.partition.packing import pack
 from manyhands.partition.update import SliceUpdate, Span, in_memory_order, shaped
@@ -40,7 +41,7 @@ class ClonedUpdate(SliceUpdate):
         self._known_options = copy.deepcopy(options)
         clone.param_groups = [{**copy.deepcopy(options), "params": self._parts}]
         if isinstance(clone, torch.optim.LBFGS):
-            clone._params = self._parts
+            set_lbfgs_parameters(clone, self._parts)
         self._clone = clone
         self._has_modes = has_modes(clone)
         self._load_initial_state()

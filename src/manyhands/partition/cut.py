@@ -21,8 +21,8 @@ from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple
 
 import torch
 from torch import Tensor, nn
-from torch.utils._pytree import tree_map_only
 
+from manyhands._internal.torch_compat import tree_map_only
 from manyhands.communication.communicator import Communicator
 from manyhands.communication.topology import Mesh, shares
 from manyhands.contract import Block, Setting, Strategy

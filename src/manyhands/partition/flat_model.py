@@ -20,6 +20,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from manyhands._internal.torch_compat import own_buffers
 from manyhands.communication import transport_named
 from manyhands.communication.communicator import Communicator
 from manyhands.contract import (
@@ -357,8 +358,8 @@ def _separate_elements(model: torch.nn.Module) -> None:
     """Replace buffers made by ``expand`` with contiguous copies, so that averages and restored values fit."""
     copies: dict[int, Tensor] = {}
     for module in model.modules():
-        for name, b in module._buffers.items():
+        for name, b in own_buffers(module).items():
             if b is None or b.layout is not torch.strided:
                 continue
             if any(st == 0 and n > 1 for st, n in zip(b.stride(), b.shape, strict=True)):
-                module._buffers[name] = copies.setdefault(id(b), b.contiguous())
+                own_buffers(module)[name] = copies.setdefault(id(b), b.contiguous())

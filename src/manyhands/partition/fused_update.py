@@ -11,6 +11,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from manyhands._internal.torch_compat import fused_adam_, fused_adamw_, fused_sgd_
 from manyhands.contract import Piece, StateSlice
 from manyhands.models.update_rules import VectorRule, adam_, sgd_, vector_rule_of
 from manyhands.partition.update import Span
@@ -55,7 +56,7 @@ class FusedUpdate(VectorUpdate):
             # Without dampening, the first step is like any other from a momentum of zero.
             first = bool(state and group["dampening"] and not run.past.steps)
             options |= {name: group[name] for name in ("momentum", "dampening", "nesterov")}
-            torch._fused_sgd_([flat], [grad], state, is_first_step=first, **options)
+            fused_sgd_([flat], [grad], state, is_first_step=first, **options)
             if state and not (first and self._found_inf.item()):
                 run.past.steps = 1
             return
@@ -63,7 +64,7 @@ class FusedUpdate(VectorUpdate):
             self._steps[run] = torch.full_like(self._found_inf, run.past.steps)
         steps = self._steps[run].add_(1).sub_(self._found_inf)
         options |= {"beta1": group["betas"][0], "beta2": group["betas"][1], "eps": group["eps"]}
-        kernel = torch._fused_adamw_ if group.get("decoupled_weight_decay") else torch._fused_adam_
+        kernel = fused_adamw_ if group.get("decoupled_weight_decay") else fused_adam_
         kernel([flat], [grad], state[:1], state[1:2], state[2:], [steps], amsgrad=group["amsgrad"], **options)
 
     def _read_steps(self) -> None:

@@ -6,7 +6,8 @@ import itertools
 from typing import Any
 
 from torch import Tensor, nn
-from torch.utils._pytree import tree_leaves
+
+from manyhands._internal.torch_compat import BatchNormBase, tree_leaves
 
 
 def tensors_in(tree: Any) -> list[Tensor]:
@@ -16,7 +17,7 @@ def tensors_in(tree: Any) -> list[Tensor]:
 
 def batch_norms(model: nn.Module) -> nn.ModuleList:
     """The modules that normalise over samples; they cannot train on one sample, which has no variance."""
-    return nn.ModuleList(m for m in model.modules() if isinstance(m, nn.modules.batchnorm._BatchNorm))
+    return nn.ModuleList(m for m in model.modules() if isinstance(m, BatchNormBase))
 
 
 def parameter_names(model: nn.Module) -> dict[int, list[str]]:

@@ -16,6 +16,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from manyhands._internal.torch_compat import has_step_hooks
 from manyhands.contract import Piece, StateSlice
 
 
@@ -34,7 +35,7 @@ def updates_rows_alone(optimizer: torch.optim.Optimizer, group: int) -> bool:
     if type(optimizer) not in (torch.optim.SGD, torch.optim.Adagrad) or isinstance(options["lr"], Tensor):
         return False
     plain = not (options["weight_decay"] or options["maximize"] or options["differentiable"] or options.get("momentum"))
-    return plain and not (optimizer._optimizer_step_pre_hooks or optimizer._optimizer_step_post_hooks)
+    return plain and not has_step_hooks(optimizer)
 
 
 def take_gradient(piece: Piece, parameter: nn.Parameter) -> None:

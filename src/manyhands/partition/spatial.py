@@ -38,6 +38,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
+from manyhands._internal.torch_compat import BUFFER_TABLE, PARAMETER_TABLE, own_buffers, own_parameters
 from manyhands.catalogue import Reference
 from manyhands.communication.communicator import Communicator
 from manyhands.communication.topology import shares
@@ -232,7 +233,7 @@ class TiledBatchNorm(nn.BatchNorm2d):
 
     def __init__(self, norm: nn.BatchNorm2d, group: Communicator, height: int) -> None:
         super().__init__(norm.num_features, norm.eps, norm.momentum, norm.affine, norm.track_running_stats)
-        self._parameters, self._buffers = norm._parameters, norm._buffers
+        vars(self).update({PARAMETER_TABLE: own_parameters(norm), BUFFER_TABLE: own_buffers(norm)})
         self._group, self._height = group, height
 
     def forward(self, x: Tensor) -> Tensor:

@@ -22,6 +22,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
+from manyhands._internal.torch_compat import BatchNormBase, check_input_dim
 from manyhands.communication.communicator import Communicator
 
 
@@ -38,7 +39,7 @@ class Together(Protocol):
 
 def normalise(norm: nn.SyncBatchNorm, x: Tensor, step: Together) -> Tensor:
     """``x`` normalised by ``norm`` over all workers' samples in training; updates its running statistics."""
-    norm._check_input_dim(x)
+    check_input_dim(norm, x)
     mean, variance, count = _moments(x.detach(), step)
     if norm.track_running_stats:
         track_statistics(norm, mean, variance, count)
@@ -46,7 +47,7 @@ def normalise(norm: nn.SyncBatchNorm, x: Tensor, step: Together) -> Tensor:
 
 
 @torch.no_grad()
-def track_statistics(norm: nn.modules.batchnorm._BatchNorm, mean: Tensor, variance: Tensor, count: int) -> None:
+def track_statistics(norm: BatchNormBase, mean: Tensor, variance: Tensor, count: int) -> None:
     """Update the running statistics of ``norm``, if any, by the mean and biased variance of ``count`` values."""
     if norm.running_mean is not None and norm.running_var is not None:
         assert norm.num_batches_tracked is not None

@@ -5,8 +5,9 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Iterable, Iterator, Sequence
 
-import torch
 from torch import Tensor
+
+from manyhands._internal.torch_compat import foreach_copy_
 
 #: A parameter, and the view of a flat vector that belongs to it.
 View = tuple[Tensor, Tensor]
@@ -61,7 +62,7 @@ def collecting(grads: Sequence[View]) -> Iterator[None]:
                 views.append(view)
                 values.append(parameter.grad)
         if views:
-            torch._foreach_copy_(views, values)
+            foreach_copy_(views, values)
     finally:
         for parameter, view in grads:
             parameter.grad = view

@@ -20,6 +20,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from manyhands._internal.torch_compat import tree_map
 from manyhands.contract import Batch
 from manyhands.partition.replica import DataReplica
 
@@ -81,9 +82,7 @@ class BatchedGradients:
         shape = (self._workers, count // self._workers)
         parameters = {name: p.detach() for name, p in replica.model.named_parameters()}
         try:
-            by_worker = [
-                torch.utils._pytree.tree_map(lambda t: t.view(shape + t.shape[1:]), tree) for tree in (inputs, target)
-            ]
+            by_worker = [tree_map(lambda t: t.view(shape + t.shape[1:]), tree) for tree in (inputs, target)]
             gradients, losses = self._all(parameters, *by_worker)
         except Exception as e:  # an operator without a batching rule, data-dependent control flow, dropout …
             self._give_up(f"{type(e).__name__}: {str(e).splitlines()[0] if str(e) else ''}")

@@ -23,6 +23,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
+from manyhands._internal.torch_compat import storage_id
 from manyhands.communication.communicator import DONE, Board, Communicator, Lock, Received, Window, Work
 from manyhands.communication.reduction import check_veto
 from manyhands.communication.transports import SIMULATED
@@ -87,7 +88,7 @@ class FoldedCommunicator(Communicator):
             self.observe(doing, began, np.zeros_like(began), self.clocks)
 
     def is_common(self, x: Tensor) -> bool:
-        return any(x.untyped_storage()._cdata == memory.untyped_storage()._cdata for memory in self._common)
+        return any(storage_id(x) == storage_id(memory) for memory in self._common)
 
     def _allocate(self, numel: int, dtype: torch.dtype, common: bool) -> Tensor:
         memory = size_only.zeros(numel, dtype)

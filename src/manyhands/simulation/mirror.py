@@ -25,6 +25,7 @@ from dataclasses import dataclass, field
 import torch
 from torch import Tensor
 
+from manyhands._internal.torch_compat import storage_id
 from manyhands.communication.communicator import DONE, Board, Communicator, Lock, Received, Work
 from manyhands.communication.topology import Mesh
 from manyhands.communication.transports.events import Operation
@@ -93,12 +94,12 @@ class MirrorCommunicator(Communicator):
 
     def _holds_for_all(self, x: Tensor | None) -> bool:
         """Whether all ranks would share one copy of ``x``. Here every rank has its own, so `is_common` is false."""
-        return x is not None and x.untyped_storage()._cdata in self._common
+        return x is not None and storage_id(x) in self._common
 
     def _allocate(self, numel: int, dtype: torch.dtype, common: bool) -> Tensor:
         memory = torch.zeros(numel, dtype=dtype)
         if common and self.shares_memory:
-            self._common[memory.untyped_storage()._cdata] = memory
+            self._common[storage_id(memory)] = memory
         return memory
 
     def _all_reduce(self, x: Tensor, weight: float | None) -> Work:

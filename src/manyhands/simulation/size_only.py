@@ -14,6 +14,7 @@ from typing import Any, cast
 import torch
 from torch import Tensor
 
+from manyhands._internal.torch_compat import FOREACH_PREFIX
 from manyhands.errors import ManyhandsError
 
 _META = torch.device("meta")
@@ -194,7 +195,7 @@ class Sized:
             if name.endswith("_") or name == "__setitem__":
                 return first
             return next(a for a in args if type(a) is cls)._like()
-        if name.startswith("_foreach_"):
+        if name.startswith(FOREACH_PREFIX):
             return None if name.endswith("_") else [x._like() for x in first]
         if name in ("cat", "stack"):
             n = sum(x.numel() for x in first)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import torch
 from torch import Tensor
 
+from manyhands._internal.torch_compat import foreach_copy_
 from manyhands.contract import Kept, takes
 
 
@@ -33,9 +34,9 @@ class KeptOnDevice(Kept):
             condition = failed.bool()
             for members, before, after, views in self._vectors:
                 present = [x for i in members if (x := tensors[i]) is not None]
-                torch._foreach_copy_(views, present)
+                foreach_copy_(views, present)
                 torch.where(condition, before, after, out=after)
-                torch._foreach_copy_(present, views)
+                foreach_copy_(present, views)
 
     def _pack(self) -> None:
         self._packed, self._vectors = self._values, []

@@ -9,6 +9,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from manyhands._internal.torch_compat import tree_map
 from manyhands.communication.communicator import Communicator
 from manyhands.data import Dataset
 from manyhands.models.answers import Answers, Uses, share_of, way_of
@@ -118,7 +119,7 @@ def to_device(tree: Any, device: str) -> Any:
     """Return a pytree of tensors on ``device``; the same one if it is there already."""
     if device == "cpu" or tree is None:
         return tree
-    return torch.utils._pytree.tree_map(lambda t: t.to(device) if isinstance(t, Tensor) else t, tree)
+    return tree_map(lambda t: t.to(device) if isinstance(t, Tensor) else t, tree)
 
 
 def never_reached(target_accuracy: float, why: str) -> str:

@@ -16,6 +16,7 @@ from typing import Any
 
 import torch
 
+from manyhands._internal.torch_compat import mark_stepped
 from manyhands.communication import transport_named
 from manyhands.consistency.parameter_server.server import serving
 from manyhands.consistency.running_state import running_state
@@ -335,7 +336,7 @@ class Loop:
 def advance(schedule: Any) -> None:
     """Advance the learning-rate schedule by one step."""
     # torch warns if a schedule advances before optimizer.step(); here clones of the optimizer have updated slices.
-    schedule.optimizer._opt_called = True
+    mark_stepped(schedule.optimizer)
     schedule.step()
 
 

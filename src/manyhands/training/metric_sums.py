@@ -9,6 +9,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from manyhands._internal.torch_compat import tree_map
 from manyhands.communication.communicator import Communicator
 from manyhands.models.answers import Read, Way
 from manyhands.models.metrics import Metric, figure_of, flat, is_counting, sums_of
@@ -78,4 +79,4 @@ def _empty_copy(metric: Metric) -> Metric:
 
 
 def _on_cpu(tree: Any) -> Any:
-    return torch.utils._pytree.tree_map(lambda t: t.detach().cpu() if isinstance(t, Tensor) else t, tree)
+    return tree_map(lambda t: t.detach().cpu() if isinstance(t, Tensor) else t, tree)

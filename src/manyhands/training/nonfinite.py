@@ -7,8 +7,8 @@ from typing import Any
 
 import torch
 from torch import Tensor
-from torch.utils._pytree import tree_leaves
 
+from manyhands._internal.torch_compat import tree_leaves
 from manyhands.errors import NonFiniteLoss
 from manyhands.training.run import Run
 from manyhands.training.run_log import MetricsLog

@@ -13,6 +13,7 @@ from typing import Any, Protocol
 import torch
 from torch import nn
 
+from manyhands._internal.torch_compat import storage_use_count
 from manyhands.communication import transport_named
 from manyhands.communication.communicator import Communicator
 from manyhands.errors import BadInput, WorkerFailed
@@ -252,8 +253,7 @@ class Spare:
 
 def _is_used_once(storage: torch.UntypedStorage) -> bool:
     """Whether only one tensor uses the storage; False if this torch version does not tell."""
-    count = getattr(torch._C, "_storage_Use_Count", None)
-    return count is not None and count(storage._cdata) == 2  # that tensor, and ``storage`` itself
+    return storage_use_count(storage) == 2  # that tensor, and ``storage`` itself
 
 
 def _storages(model: nn.Module) -> Iterator[torch.UntypedStorage]:

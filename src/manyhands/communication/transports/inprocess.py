@@ -13,6 +13,7 @@ from typing import Any, ClassVar
 import torch
 from torch import Tensor
 
+from manyhands._internal.torch_compat import storage_id
 from manyhands.communication.communicator import DONE, Board, Communicator, Lock, Received, Work
 from manyhands.communication.topology import name_ranks
 from manyhands.communication.transports import exchange
@@ -344,4 +345,4 @@ def _copy_of_error(e: Exception) -> Exception:
 
 
 def _address(x: Tensor) -> int:
-    return int(x.untyped_storage()._cdata)  # unlike data_ptr, distinct on the meta device too
+    return storage_id(x)

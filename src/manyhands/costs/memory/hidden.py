@@ -19,13 +19,15 @@ from typing import Any
 
 from torch import Tensor
 
+from manyhands._internal.torch_compat import operator_name
+
 #: Most channels of an input that is read in place.
 _FEW = 3
 
 
 def hidden_B(func: Any, args: Any, out: Any) -> int:
     """Bytes that an operator allocates and frees while it runs."""
-    name = func._overloadpacket.__name__
+    name = operator_name(func)
     if name == "convolution":
         x, weight = args[:2]
         if _channels_last(out):

@@ -23,10 +23,8 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch._subclasses.fake_tensor import FakeTensorMode
-from torch.utils import _pytree as pytree
-from torch.utils._python_dispatch import TorchDispatchMode
 
+from manyhands._internal.torch_compat import FakeTensorMode, TorchDispatchMode, operator_name, tree_map_only
 from manyhands.costs.memory.hidden import hidden_B
 from manyhands.costs.operations import copy_state, total_loss
 from manyhands.costs.operator_work import tensors_in
@@ -96,7 +94,7 @@ class Watch(TorchDispatchMode):
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         out = func(*args, **(kwargs or {}))
-        self.operators.add(func._overloadpacket.__name__)
+        self.operators.add(operator_name(func))
         for x in tensors_in(out):
             if x.layout is torch.strided:
                 self._record(x)
@@ -165,7 +163,7 @@ def _passes(
     precision: str,
     take: Callable[[Tensor], Tensor],
 ) -> list[Pass]:
-    value, labels = (pytree.tree_map_only(Tensor, take, x) for x in (inputs, target))
+    value, labels = (tree_map_only(Tensor, take, x) for x in (inputs, target))
     mixed = precision in ("bfloat16", "float16") and learning  # both take two bytes
     by_stage = []
     for k, stage in enumerate(stages):
@@ -182,7 +180,7 @@ def _passes(
                 out = total_loss(out, labels, loss)
         forward = watch.cut()
         differentiable = [x for x in tensors_in(out) if x.requires_grad]
-        next_inputs = pytree.tree_map_only(Tensor, _next_input, out)
+        next_inputs = tree_map_only(Tensor, _next_input, out)
         output_gradients = [torch.ones_like(x) for x in differentiable]
         sizes = [tree_B(tree) for tree in (value, out, [] if last else output_gradients)]
         with watch:

@@ -26,6 +26,7 @@ from torch.nn import functional as F
 
 from manyhands import data as data_sets
 from manyhands import text_files
+from manyhands._internal.torch_compat import CPU_FLASH_ATTENTION, MATH_ATTENTION
 from manyhands.cluster.this_processor import processor
 from manyhands.communication import transport_named
 from manyhands.communication.topology import Mesh
@@ -46,7 +47,7 @@ from manyhands.training.workers.team import team
 KERNELS = {
     "convolution": ("convolution", "convolution_backward"),
     "normalisation": ("native_layer_norm", "native_batch_norm", "native_group_norm"),
-    "attention": ("_scaled_dot_product_flash_attention_for_cpu", "_scaled_dot_product_attention_math"),
+    "attention": (CPU_FLASH_ATTENTION, MATH_ATTENTION),
     "recurrence": ("mkldnn_rnn_layer", "lstm_cell", "gru_cell"),
     "embedding": ("embedding",),
 }

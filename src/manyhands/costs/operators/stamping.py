@@ -16,8 +16,8 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch.utils._python_dispatch import TorchDispatchMode
 
+from manyhands._internal.torch_compat import TorchDispatchMode
 from manyhands.costs.operations import Operation, Recorder, naming
 from manyhands.costs.operator_work import storage
 

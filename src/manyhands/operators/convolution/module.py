@@ -9,6 +9,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
+from manyhands._internal.torch_compat import conv_forward, conv_pad_widths
 from manyhands.catalogue import Reference
 from manyhands.errors import BadInput
 from manyhands.operators import convolution, kernels
@@ -48,8 +49,7 @@ class Conv2d(Operator, nn.Conv2d):
         if call is not None and name == AUTO:
             name = likely_fastest(call.problem, input.requires_grad)
         if call is None or name == TORCH or not named(name).takes(call.problem):
-            output: Tensor = self._conv_forward(input, weight, bias)
-            return output
+            return conv_forward(self, input, weight, bias)
         batch = input if input.dim() == 4 else input.unsqueeze(0)
         if call.edges:
             batch = functional.pad(batch, call.edges, "constant" if self.padding_mode == "zeros" else self.padding_mode)
@@ -112,7 +112,7 @@ class Conv2d(Operator, nn.Conv2d):
         if input.dim() != 4 or weight.dim() != 4 or (bias is not None and bias.shape != weight.shape[:1]):
             return None
         # With another mode than zeros, torch ignores later changes of `padding`.
-        padding = self.padding if self.padding_mode == "zeros" else tuple(self._reversed_padding_repeated_twice)
+        padding = self.padding if self.padding_mode == "zeros" else tuple(conv_pad_widths(self))
         settings = self.stride, padding, self.dilation, self.groups, self.padding_mode, torch.get_num_threads()
         try:
             return _call(input.shape, input.stride(), weight.shape, weight.stride(), *settings)

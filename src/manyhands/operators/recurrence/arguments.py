@@ -11,6 +11,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn.utils.rnn import PackedSequence
 
+from manyhands._internal.torch_compat import own_parameters, recurrent_weight_names
 from manyhands.operators.recurrence.stack import Stack
 
 
@@ -60,8 +61,10 @@ class Arguments:
             return None
         batch = (stack.batch,) if stack.packed or sequence.dim() == 3 else ()
         shapes = [(stack.layers * stack.directions, *batch, stack.hidden)] * len(states) + stack.shapes()
-        known = module._parameters  # ten times as fast as getattr, which finds pruned and parametrized weights too
-        weights: list[Any] = [known[n] if n in known else getattr(module, n, None) for n in module._flat_weights_names]
+        known = own_parameters(module)  # ten times as fast as getattr, which finds pruned and parametrized weights too
+        weights: list[Any] = [
+            known[n] if n in known else getattr(module, n, None) for n in recurrent_weight_names(module)
+        ]
         if [isinstance(x, Tensor) and x.shape for x in (*states, *weights)] != shapes:
             return None
         return cls(stack, sequence, states, weights, module.batch_first)

@@ -21,8 +21,8 @@ from typing import Any, TypeVar
 
 import torch
 from torch import Tensor, nn
-from torch.autograd import forward_ad
 
+from manyhands._internal.torch_compat import is_any_autocast_enabled, is_in_forward_ad, is_in_transform, is_jit_tracing
 from manyhands.catalogue import Reference
 from manyhands.errors import BadInput
 from manyhands.operators.gpu import recurrent as gpu
@@ -143,8 +143,8 @@ class Recurrent(Operator, nn.RNNBase):
         drops = self.training and self.dropout > 0
         if not (torch.is_grad_enabled() or drops):
             return self._keeping_all(sequence, hx)
-        is_traced = torch._C._get_tracing_state() is not None or torch.compiler.is_exporting()
-        if is_traced or torch._C._are_functorch_transforms_active() or forward_ad._current_level >= 0:
+        is_traced = is_jit_tracing() or torch.compiler.is_exporting()
+        if is_traced or is_in_transform() or is_in_forward_ad():
             raise BadInput(
                 f"{self} was called under torch.func, forward-mode AD, torch.export or torch.jit.trace, where its "
                 "memory budget cannot hold. Lift it with recurrent(model, memory=None)."
@@ -170,7 +170,7 @@ class Recurrent(Operator, nn.RNNBase):
         if arguments is None:
             return None
         tensors = arguments.tensors
-        dtypes = {x.dtype for x in (arguments.weights if torch._C._is_any_autocast_enabled() else tensors)}
+        dtypes = {x.dtype for x in (arguments.weights if is_any_autocast_enabled() else tensors)}
         is_dense = all(x.is_floating_point() and x.layout is torch.strided for x in tensors)
         return arguments if is_dense and len(dtypes) == len({x.device for x in tensors}) == 1 else None
 

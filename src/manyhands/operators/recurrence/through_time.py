@@ -10,15 +10,14 @@ of torch's mask cannot be drawn again by itself, so each block has its own seed,
 from __future__ import annotations
 
 import functools
-import sys
 import threading
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
-from torch._compile import _disable_dynamo
 
+from manyhands._internal.torch_compat import disable_compiler_lazily, has_storage, is_compiler_loaded
 from manyhands.errors import BadInput
 from manyhands.operators.kernels import is_plain
 from manyhands.operators.operator import TORCH
@@ -62,11 +61,11 @@ def needs_gradients(tensors: Iterable[Tensor]) -> bool:
 
 def uncompiled(function: Callable[..., Any]) -> Callable[..., Any]:
     """Hide a function from torch.compile, which skips a recurrent module's methods but would trace what they call."""
-    hidden = _disable_dynamo(function)  # its first call imports the compiler, which takes seconds
+    hidden = disable_compiler_lazily(function)  # its first call imports the compiler, which takes seconds
 
     @functools.wraps(function)
     def call(*args: Any) -> Any:
-        return (hidden if "torch._dynamo" in sys.modules else function)(*args)
+        return (hidden if is_compiler_loaded() else function)(*args)
 
     return call
 
@@ -222,7 +221,7 @@ class _ThroughTime(torch.autograd.Function):
         if run.recomputes:  # through .data, or autograd would take that for a user's change of a saved tensor
             kept = _Kept(*(x if x is None else x.data for x in kept))
         doutputs = tuple(x if x is None or is_plain(x) else x.to_dense().resolve_neg() for x in doutputs)
-        is_readable = torch._C._has_storage if run.method.algorithm == TORCH else is_plain
+        is_readable = has_storage if run.method.algorithm == TORCH else is_plain
         if not torch.is_grad_enabled() and all(x is None or is_readable(x) for x in doutputs):
             return None, *run.backward(inputs, kept, doutputs, wanted)
         if run.has_budget:

@@ -15,8 +15,8 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch.utils._pytree import tree_leaves
 
+from manyhands._internal.torch_compat import is_compiled_wrapper, is_profiling, tree_leaves
 from manyhands.catalogue import Reference
 from manyhands.cluster.figure import quantity
 from manyhands.cluster.this_processor import cache_B
@@ -204,9 +204,9 @@ def _check(model: nn.Module, inputs: Sequence[Any]) -> None:
             "the inputs hold no tensor, and algorithms are measured on a batch. Give the model's arguments by position "
             "and options by name: (model, x, workspace='64MB')."
         )
-    if any("_orig_mod" in module._modules for module in model.modules()):
+    if any(is_compiled_wrapper(module) for module in model.modules()):
         raise BadInput("the model is wrapped by torch.compile, which computes all layers itself. Give the plain model.")
-    if torch.autograd._profiler_enabled():  # type: ignore[attr-defined]
+    if is_profiling():
         raise BadInput("algorithms cannot be measured inside torch's profiler. Choose them before it starts.")
     for tensor in (*model.parameters(), *model.buffers()):
         if nn.parameter.is_lazy(tensor):

@@ -22,8 +22,8 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch.utils._pytree import tree_leaves, tree_map_only
 
+from manyhands._internal.torch_compat import tree_leaves, tree_map_only
 from manyhands.catalogue import Reference
 from manyhands.cluster.figure import quantity
 from manyhands.errors import BadInput

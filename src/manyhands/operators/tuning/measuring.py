@@ -12,6 +12,7 @@ from collections.abc import Callable, Collection, Mapping
 
 import torch
 
+from manyhands._internal.torch_compat import record_allocations_B
 from manyhands.operators.layer_calls import LayerCall
 from manyhands.operators.operator import TORCH
 from manyhands.operators.tuning.knapsack import Cost
@@ -65,19 +66,6 @@ def seconds_of(work: Callable[[], object], repeats: int = 1) -> float:
 
 
 def temporary_B(work: Callable[[], object]) -> int:
-    """The most memory that ``work`` holds from torch's allocator, beyond that of its results.
-
-    Torch's older profiler counts it, because the newer one writes to standard error.
-    """
-    profiler = torch._C._profiler
-    torch.autograd._enable_profiler_legacy(  # type: ignore[attr-defined]
-        profiler.ProfilerConfig(
-            profiler.ProfilerState.CPU, False, True, False, False, False, profiler._ExperimentalConfig()
-        )
-    )
-    try:
-        _results = work()  # alive until the count ends
-    finally:
-        threads = torch.autograd._disable_profiler_legacy()  # type: ignore[attr-defined]
-    held_B = [0, *itertools.accumulate(event.cpu_memory_usage() for events in threads for event in events)]
+    """The most memory that ``work`` holds from torch's allocator, beyond that of its results."""
+    held_B = [0, *itertools.accumulate(record_allocations_B(work))]
     return max(held_B) - held_B[-1]

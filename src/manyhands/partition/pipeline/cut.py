@@ -11,8 +11,8 @@ from typing import Any, ClassVar
 
 import torch
 from torch import Tensor, nn
-from torch.utils._pytree import tree_map_only
 
+from manyhands._internal.torch_compat import tree_map_only
 from manyhands.catalogue import Reference
 from manyhands.communication.communicator import Communicator
 from manyhands.contract import Setting

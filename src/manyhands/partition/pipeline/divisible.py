@@ -14,6 +14,7 @@ from dataclasses import dataclass
 
 from torch import nn
 
+from manyhands._internal.torch_compat import backward_hooks, forward_hooks, forward_pre_hooks, own_children
 from manyhands.errors import BadInput
 from manyhands.partition.inspection import parameter_names, parents_and_self
 
@@ -107,7 +108,7 @@ def in_mode(stage: nn.Module, model: nn.Module) -> nn.Module:
 
 def is_chain(module: nn.Module) -> bool:
     """Whether ``module`` does nothing but call its children in order."""
-    hooked = module._forward_hooks or module._forward_pre_hooks or module._backward_hooks
+    hooked = forward_hooks(module) or forward_pre_hooks(module) or backward_hooks(module)
     return isinstance(module, nn.Sequential) and type(module).forward is nn.Sequential.forward and not hooked
 
 
@@ -123,12 +124,12 @@ class Chain(Parts):
             raise BadInput(f"{type(model).__name__} is empty; there is nothing to cut.")
 
     def _walk(self, module: nn.Module, prefix: str) -> None:
-        for name, child in module._modules.items():
+        for name, child in own_children(module).items():
             if child is None:
                 continue
             self.starts[prefix + name] = len(self.names)
             layers = isinstance(child, nn.ModuleList) and type(module) is nn.TransformerEncoder
-            if (is_chain(child) or layers or type(child) is nn.TransformerEncoder) and len(child._modules):
+            if (is_chain(child) or layers or type(child) is nn.TransformerEncoder) and len(own_children(child)):
                 self._walk(child, f"{prefix}{name}.")
             else:
                 self.names.append(prefix + name)

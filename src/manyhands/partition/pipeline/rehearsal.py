@@ -20,8 +20,8 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch.utils._pytree import tree_map_only
 
+from manyhands._internal.torch_compat import tree_map_only
 from manyhands.errors import BadInput
 from manyhands.partition.inspection import tensors_in
 from manyhands.partition.pipeline.handover import tensors_of

@@ -19,6 +19,7 @@ from typing import Any, NoReturn
 import torch
 from torch import Tensor, nn
 
+from manyhands._internal.torch_compat import own_buffers, own_parameters
 from manyhands.contract import Batch, Ready
 from manyhands.engines.native_stage import NativeStage
 from manyhands.errors import BadInput
@@ -38,7 +39,7 @@ def keep_stages(model: nn.Module, stages: dict[int, nn.Module], every: Sequence[
     if 0 in stages and every:
         used |= _tensors_of([model]) - _tensors_of(every)
     for module in model.modules():
-        for place in (module._parameters, module._buffers):
+        for place in (own_parameters(module), own_buffers(module)):
             for name, tensor in place.items():
                 if tensor is not None and id(tensor) not in used:
                     place[name] = None

@@ -10,6 +10,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from manyhands._internal.torch_compat import FX_CONSTANT_PREFIX, own_buffers
 from manyhands.partition.inspection import tensors_in
 
 
@@ -21,7 +22,7 @@ def undo_changes(model: nn.Module) -> Iterator[None]:
     """
     buffers = [(b, b.clone()) for b in model.buffers()]
     gradients = [(p, p.grad) for p in model.parameters()]
-    attributes = [(m, dict(vars(m)), dict(m._buffers)) for m in model.modules()]
+    attributes = [(m, dict(vars(m)), dict(own_buffers(m))) for m in model.modules()]
     random_state = random.getstate()
     try:
         with torch.random.fork_rng(devices=cuda_devices([*model.parameters()])):
@@ -30,10 +31,10 @@ def undo_changes(model: nn.Module) -> Iterator[None]:
         random.setstate(random_state)
         for module, saved, saved_buffers in attributes:
             # torch.fx keeps the constants of a trace there, and stages need them.
-            saved |= {name: x for name, x in vars(module).items() if name.startswith("_tensor_constant")}
+            saved |= {name: x for name, x in vars(module).items() if name.startswith(FX_CONSTANT_PREFIX)}
             vars(module).clear()
             vars(module).update(saved)
-            module._buffers.update(saved_buffers)
+            own_buffers(module).update(saved_buffers)
         for p, gradient in gradients:
             p.grad = gradient
         with torch.no_grad():

@@ -22,8 +22,8 @@ from typing import Any, Protocol
 
 import torch
 from torch import Tensor, nn
-from torch.utils._pytree import tree_map_only
 
+from manyhands._internal.torch_compat import tensor_version, tree_map_only
 from manyhands.communication.communicator import Communicator
 from manyhands.contract import rows_of
 from manyhands.errors import BadInput, CommunicationError
@@ -224,11 +224,11 @@ class Pipeline:
         copies = []
         if self._overwrites.get(stage, True):
             given = tree_map_only(Tensor, Tensor.clone, given)
-            copies = [(t, t._version) for t in tensors_in(given)]
+            copies = [(t, tensor_version(t)) for t in tensors_in(given)]
         with self._autocast():
             outputs = self.stages[stage](given)
             if stage not in self._overwrites:
-                self._overwrites[stage] = any(t._version != version for t, version in copies)
+                self._overwrites[stage] = any(tensor_version(t) != version for t, version in copies)
             if stage == self._last:
                 return [self._objective(i, outputs)], True
         return tensors_of(outputs, stage, self.stages[stage]), isinstance(outputs, Tensor)

@@ -19,8 +19,8 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch.utils._pytree import tree_map_only
 
+from manyhands._internal.torch_compat import tree_map_only
 from manyhands.errors import BadInput, UnknownName
 from manyhands.number_checks import whole
 from manyhands.partition.inspection import tensors_in

@@ -23,8 +23,8 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
-from torch.utils._pytree import tree_leaves, tree_map
 
+from manyhands._internal.torch_compat import tree_leaves, tree_map
 from manyhands.communication.counting import reference_B
 from manyhands.contract import BUCKET_B
 from manyhands.partition.inspection import batch_norms

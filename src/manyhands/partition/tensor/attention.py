@@ -15,6 +15,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
+from manyhands._internal.torch_compat import has_packed_projections
 from manyhands.communication.communicator import Communicator
 from manyhands.communication.topology import shares
 from manyhands.errors import BadInput
@@ -35,7 +36,7 @@ class CutAttention(nn.Module):
         heads, width = whole.num_heads, whole.head_dim
         if heads < group.size:
             raise ValueError(f"it has {heads} heads, fewer than the {group.size} ranks")
-        if not whole._qkv_same_embed_dim:
+        if not has_packed_projections(whole):
             raise ValueError("its keys or values have another width than its queries (kdim, vdim)")
         if whole.bias_k is not None or whole.add_zero_attn:
             raise ValueError("it adds a key and a value of its own (add_bias_kv, add_zero_attn)")

@@ -16,6 +16,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from manyhands._internal.torch_compat import own_buffers, own_parameters
 from manyhands.communication.communicator import Communicator
 from manyhands.communication.topology import shares
 from manyhands.contract import OWN_STREAM, Block
@@ -158,14 +159,14 @@ def _channels(module: nn.Module, group: Communicator) -> CutModule:
     count = module.num_features
     lo, hi = shares(count, group.size)[group.rank]
     blocks = {}
-    for name, tensor in [*module._parameters.items(), *module._buffers.items()]:
+    for name, tensor in [*own_parameters(module).items(), *own_buffers(module).items()]:
         if tensor is not None and tensor.dim() == 1:
             block = blocks[name] = Block.of(tensor, 0, [(lo, hi)])
             part = block.take(tensor.detach())
-            if name in module._parameters:
-                module._parameters[name] = nn.Parameter(part, requires_grad=tensor.requires_grad)
+            if name in own_parameters(module):
+                own_parameters(module)[name] = nn.Parameter(part, requires_grad=tensor.requires_grad)
             else:
-                module._buffers[name] = part
+                own_buffers(module)[name] = part
     module.num_features = hi - lo
     return module, blocks, f"channels, {hi - lo} of {count}"
 

@@ -17,8 +17,8 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch.utils._pytree import tree_map_only
 
+from manyhands._internal.torch_compat import BatchNormBase, tree_map_only
 from manyhands.calling import call
 from manyhands.communication.communicator import Communicator
 from manyhands.communication.transports.simulated import SimulatedWorld
@@ -210,7 +210,7 @@ def rehearse_scheme(model: nn.Module, way: Way, size: int, inputs: Any, *, text:
 def _advice(model: nn.Module, rules: Mapping[str, Rule], path: str) -> str:
     """A suggestion for the user whose cut model failed at ``path``."""
     stopped = model.get_submodule(path)
-    if isinstance(stopped, nn.modules.batchnorm._BatchNorm):
+    if isinstance(stopped, BatchNormBase):
         return f"It receives only some of the channels, so cut its own in the same way: {path}=channels."
     kinds = {rule.kind for rule in rules.values() if not rule.gathered}
     if "column" in kinds and "row" not in kinds:

@@ -26,6 +26,7 @@ from dataclasses import dataclass
 
 from torch import nn
 
+from manyhands._internal.torch_compat import own_children
 from manyhands.errors import BadInput, UnknownName
 from manyhands.grammar import format_call, parse_call, parts
 from manyhands.number_checks import is_whole
@@ -204,7 +205,7 @@ def _pairs(chain: nn.Sequential, size: int) -> dict[str, Rule]:
     rules: dict[str, Rule] = {}
     column: tuple[str, int] | None = None  # the last layer that may become a column layer, and its number of outputs
     between: list[str] = []  # norms since then
-    for name, module in zip(chain._modules, chain, strict=True):  # named_children() leaves out repeated modules
+    for name, module in zip(own_children(chain), chain, strict=True):  # named_children() leaves out repeated modules
         inputs, outputs = _sizes(module)
         if column is not None and inputs is not None and inputs % column[1] == 0:
             rules[column[0]] = Rule("column")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from torch import Tensor, nn
 
+from manyhands._internal.torch_compat import own_children
 from manyhands.contract import Block
 from manyhands.errors import BadInput
 from manyhands.operators.swapping import computes_as
@@ -27,7 +28,7 @@ def sequence(model: nn.Module, scheme: str) -> list[tuple[str, nn.Module]]:
             "unknown. Use rules, e.g. tensor='first=column, second=row', or auto."
         )
     modules: list[tuple[str, nn.Module]] = []
-    for name, module in zip(model._modules, model, strict=True):  # named_children() leaves out repeated modules
+    for name, module in zip(own_children(model), model, strict=True):  # named_children() leaves out repeated modules
         if type(module) is nn.Sequential:
             modules += [(f"{name}.{path}", inner) for path, inner in sequence(module, scheme)]
         else:

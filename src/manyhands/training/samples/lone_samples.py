@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import torch
 from torch import Tensor, nn
-from torch.utils._pytree import tree_map_only
 
+from manyhands._internal.torch_compat import BatchNormBase, tree_map_only
 from manyhands.communication.topology import shares
 from manyhands.data import Splits, random_state
 from manyhands.data.data_loader import Loaded
@@ -19,7 +19,7 @@ from manyhands.training.model_division import workload
 
 def normalises(model: nn.Module) -> bool:
     """Whether the model has a batch normalisation."""
-    return any(isinstance(module, nn.modules.batchnorm._BatchNorm) for module in model.modules())
+    return any(isinstance(module, BatchNormBase) for module in model.modules())
 
 
 def fewest(task: Task, model: nn.Module, splits: Splits, workers: int, micro_batches: int = 1) -> int:

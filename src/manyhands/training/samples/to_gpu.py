@@ -10,8 +10,8 @@ from typing import Any, TypeGuard
 
 import torch
 from torch import Tensor
-from torch.utils._pytree import tree_map_only
 
+from manyhands._internal.torch_compat import tree_map_only
 from manyhands.data.dataset import Arrays, Dataset, tensors
 from manyhands.data.pixels import Pixels
 from manyhands.models.host_copies import remember

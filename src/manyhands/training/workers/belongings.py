@@ -27,6 +27,13 @@ import torch
 from torch import Tensor, nn
 from torch.nn.utils import parametrize
 
+from manyhands._internal.torch_compat import (
+    BUFFER_TABLE,
+    LOAD_PRE_HOOKS,
+    PARAMETER_TABLE,
+    gradient_hooks,
+    share_storage,
+)
 from manyhands.communication import memory_file, quota
 from manyhands.models.factory import hooked
 
@@ -115,12 +122,12 @@ class _Packer(ForkingPickler):
     def reducer_override(self, obj: Any) -> Any:
         """Handle the bytes of tensors; torch does the rest."""
         if isinstance(obj, nn.Module):
-            tensors = [*vars(obj).get("_parameters", {}).values(), *vars(obj).get("_buffers", {}).values()]
+            tensors = [*vars(obj).get(PARAMETER_TABLE, {}).values(), *vars(obj).get(BUFFER_TABLE, {}).values()]
             self._owned |= {address for t in tensors if (address := _address(t))}
             if parametrize.is_parametrized(obj):
                 return _parametrized, _plain(obj), _state(obj)
-        elif isinstance(obj, nn.Parameter) and obj._backward_hooks:
-            return hooked, (nn.Parameter(obj.detach(), obj.requires_grad), list(obj._backward_hooks.values()))
+        elif isinstance(obj, nn.Parameter) and gradient_hooks(obj):
+            return hooked, (nn.Parameter(obj.detach(), obj.requires_grad), list(gradient_hooks(obj).values()))
         elif isinstance(obj, torch.UntypedStorage) and obj.device.type == "cpu":
             return _storage, self._place(obj)
         return NotImplemented
@@ -136,7 +143,7 @@ class _Packer(ForkingPickler):
     def _write_storage(self, storage: torch.UntypedStorage, size_B: int, *, owned: bool) -> tuple[Any, ...]:
         packed = self._packed
         if not owned and size_B >= LARGE_B and len(packed.large) < DESCRIPTORS and _can_share(storage):
-            packed.large.append(storage._share_fd_cpu_())
+            packed.large.append(share_storage(storage))
             return "large", len(packed.large) - 1, size_B
         content = torch.empty(0, dtype=torch.uint8).set_(storage)
         return (
@@ -159,7 +166,7 @@ def _plain(module: nn.Module) -> tuple[type[nn.Module], list[str]]:
 def _state(module: nn.Module) -> Any:
     """Return the state that a module's own class pickles, without torch's hook that reads old ``weight_norm`` files."""
     state: Any = _plain(module)[0].__getstate__(module)  # type: ignore[no-untyped-call]
-    hooks = "_load_state_dict_pre_hooks"
+    hooks = LOAD_PRE_HOOKS
     if not isinstance(state, dict) or hooks not in state:
         return state
     own_hooks = {k: hook for k, hook in state[hooks].items() if hook.__module__ != "torch.nn.utils.parametrizations"}

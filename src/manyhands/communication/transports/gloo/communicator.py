@@ -13,6 +13,7 @@ from typing import Any, ClassVar, Literal, Self
 import torch
 from torch import Tensor
 
+from manyhands._internal.torch_compat import gloo_options, set_backend_timeout, set_options_timeout
 from manyhands.communication.communicator import Communicator, Received
 from manyhands.communication.transports.external import Pending
 from manyhands.communication.transports.gloo import Gloo
@@ -150,7 +151,7 @@ class GlooCommunicator(TorchCommunicator):
         self._wait_for_members(store, members)
         group = self._group(store, members, timeout_s=min(self.timeout_s, CONNECTED_S_PER_MEMBER * len(members)))
         for backend in group._backends:
-            backend._set_default_timeout(timedelta(seconds=self.timeout_s))
+            set_backend_timeout(backend, timedelta(seconds=self.timeout_s))
         group.timeout_s, group.context, group.servers = self.timeout_s, self.context, self.servers
         self._open_groups.append(group)
         return group
@@ -169,14 +170,13 @@ class GlooCommunicator(TorchCommunicator):
 
     def _connect(self) -> Any:
         gloo = dist.ProcessGroupGloo
-        options = gloo._Options()
-        options._devices = self._network_devices()
+        options = gloo_options(self._network_devices())
         connect_s = self.timeout_s
         if self._address and not self._one_host and self._world is self:  # all ranks have just met
             connect_s = min(connect_s, NETWORK_S + CONNECTED_S_PER_MEMBER * self.size)
-        options._timeout = timedelta(seconds=connect_s)
+        set_options_timeout(options, timedelta(seconds=connect_s))
         backend = gloo(self._store, self.rank, self.size, options)
-        backend._set_default_timeout(timedelta(seconds=self.timeout_s))
+        set_backend_timeout(backend, timedelta(seconds=self.timeout_s))
         return backend
 
     def _network_devices(self) -> list[Any]:

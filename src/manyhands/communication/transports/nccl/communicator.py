@@ -16,6 +16,7 @@ from typing import Any, ClassVar
 import torch
 from torch import Tensor
 
+from manyhands._internal.torch_compat import end_coalescing, set_options_timeout, start_coalescing
 from manyhands.communication.communicator import Received, Work
 from manyhands.communication.gpus import take_gpu
 from manyhands.communication.transports.gloo.communicator import GlooCommunicator
@@ -61,7 +62,7 @@ class NcclCommunicator(TorchCommunicator):
             within=(self, range(self.size)),
         )
         options = dist.ProcessGroupNCCL.Options()
-        options._timeout = WATCHDOG
+        set_options_timeout(options, WATCHDOG)
         return dist.ProcessGroupNCCL(self._store, self.rank, self.size, options)
 
     def _check_own_gpus(self) -> None:
@@ -103,9 +104,9 @@ class NcclCommunicator(TorchCommunicator):
     ) -> list[Any]:
         if not send and not receive:
             return []
-        self._backend._start_coalescing()  # only the messages of one group proceed together
+        start_coalescing(self._backend)  # only the messages of one group proceed together
         super()._start_messages(send, receive)
-        return [self._backend._end_coalescing()]
+        return [end_coalescing(self._backend)]
 
     def _send(self, x: Tensor, to: int, tag: int) -> Work:
         return super()._send(x, to, tag) if self.size == 1 else self._host._send(x, to, tag)

@@ -40,6 +40,7 @@ import torch
 import torch.distributed
 from torch import Tensor
 
+from manyhands._internal.torch_compat import source_rank
 from manyhands.communication.communicator import Bulletin, GatherRows, Received, Work, wrong_length
 from manyhands.communication.reduction import coefficients, reduce_into, slices
 from manyhands.communication.transports.external import ExternalCommunicator, Pending
@@ -267,7 +268,7 @@ class TorchCommunicator(ExternalCommunicator):
         with self._calling("recv", frm):
             work = self._start_receive(on_device, frm, tag)
         Pending(self, "recv", [work], lambda: _copy_back(on_device, like), peer=frm).wait()
-        return Received(work._source_rank() if frm is None else frm, like)
+        return Received(source_rank(work) if frm is None else frm, like)
 
     def _start_receive(self, here: Tensor, frm: int | None, tag: int) -> Any:
         return self._backend.recv_anysource([here], tag) if frm is None else self._backend.recv([here], frm, tag)

@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 
 import torch.distributed
 
+from manyhands._internal.torch_compat import default_store
 from manyhands.communication.topology import name_ranks
 from manyhands.communication.transports.torch_distributed import addresses, slurm
 from manyhands.errors import BadInput, CommunicationError, DeadlineExceeded
@@ -42,7 +43,7 @@ def this_rank(transport: str, timeout_s: float) -> LaunchedRank:
     missing = [name for name in ("RANK", "WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT") if name not in os.environ]
     task = slurm.this_task() if missing else None
     if dist.is_initialized():
-        store, rank, size = dist.distributed_c10d._get_default_store(), dist.get_rank(), dist.get_world_size()
+        store, rank, size = default_store(), dist.get_rank(), dist.get_world_size()
     elif task is not None:
         store, rank, size = slurm.store_of(task, timeout_s), task.rank, task.size
     elif missing:
