@@ -29,6 +29,7 @@ from torch.utils.data import (
     get_worker_info,
 )
 
+from manyhands._internal.torch_compat import PERSISTENT_ITERATOR
 from manyhands.data import random_state
 from manyhands.data.order import BLOCK
 from manyhands.data.processes import Begin
@@ -62,7 +63,7 @@ class BatchReader:
         self._rank = divider.rank
         self.divider = Divider(0, 1) if is_divided(loader) else divider
         self._index_batches = _IndexBatches(loader)
-        self._overrides: dict[str, Any] = {"_iterator": None, "in_order": True}
+        self._overrides: dict[str, Any] = {PERSISTENT_ITERATOR: None, "in_order": True}
         self._unread: list[Any] = []  # the batch that `peek` has taken from an iterator
 
     @property
@@ -85,7 +86,7 @@ class BatchReader:
 
     def close(self) -> None:
         """End persistent loader processes."""
-        self._overrides["_iterator"] = None
+        self._overrides[PERSISTENT_ITERATOR] = None
         self._index_batches.open = lambda: iter(())
 
     def peek(self, common: CommonDraws) -> Any:

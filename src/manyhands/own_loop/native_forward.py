@@ -13,6 +13,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from manyhands._internal.torch_compat import has_global_module_hooks, has_saved_tensors_hooks
 from manyhands.engines.chain_function import Run, is_plain_batch
 from manyhands.engines.lowering import check_modules, lower, restoring
 from manyhands.engines.snapshot import Snapshot
@@ -48,10 +49,7 @@ class NativeForward:
 
     def _is_plain(self, x: Any) -> bool:
         """Return whether this is an ordinary training pass over a float32 batch."""
-        watched = (
-            torch._C._autograd._top_saved_tensors_default_hooks(True) is not None
-            or nn.modules.module._has_any_global_hook()  # type: ignore[no-untyped-call]
-        )
+        watched = has_saved_tensors_hooks() or has_global_module_hooks()
         return self._model.training and torch.is_grad_enabled() and is_plain_batch(x) and not watched
 
 

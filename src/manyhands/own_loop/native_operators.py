@@ -14,6 +14,7 @@ import torch
 from torch import nn
 from torch.overrides import has_torch_function
 
+from manyhands._internal.torch_compat import call_override, has_global_module_hooks
 from manyhands.engines.lowering import has_hooks
 from manyhands.engines.single_operators import check_algorithm
 from manyhands.operators.kernels import is_watched
@@ -28,7 +29,7 @@ def native_operators(model: nn.Module) -> Iterator[None]:
     """Compute the layers of ``model`` with operators, except those that are operators or compiled already."""
     with contextlib.ExitStack() as stack:
         for layer in replaceable(model).values():
-            if not isinstance(layer, Operator) and layer._compiled_call_impl is None:
+            if not isinstance(layer, Operator) and call_override(layer) is None:
                 stack.enter_context(around_call(layer, _OperatorCall(layer)))
         yield
 
@@ -53,7 +54,7 @@ class _OperatorCall:
         layer = self._layer
         if type(layer) is not self._operator.replaces or "forward" in vars(layer) or has_hooks(layer):
             return False
-        return not (is_watched() or nn.modules.module._has_any_global_hook())  # type: ignore[no-untyped-call]
+        return not (is_watched() or has_global_module_hooks())
 
     def _takes(self, inputs: tuple[Any, ...]) -> bool:
         algorithm = self._operator.algorithm_for(*inputs)

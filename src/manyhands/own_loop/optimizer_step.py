@@ -9,6 +9,7 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
+from manyhands._internal.torch_compat import mark_stepped
 from manyhands.contract import Partners
 from manyhands.errors import BadInput
 from manyhands.own_loop.coordinator import Coordinator
@@ -19,7 +20,7 @@ Closure = Callable[[], Any]
 
 def step(coordinator: Coordinator, learner: Learner, method: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
     """Call ``method``, the plain ``step`` of the learner's optimizer."""
-    vars(learner.optimizer)["_opt_called"] = True  # or a scheduler warns where servers or slices update
+    mark_stepped(learner.optimizer)  # or a scheduler warns where servers or slices update
     closure = args[0] if args else kwargs.get("closure")
     coordinator.in_step = True
     try:

@@ -14,6 +14,7 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from manyhands._internal.torch_compat import CALL_OVERRIDE, STEP_UNSCALES, BatchNormBase, call_override, plain_call
 from manyhands.contract import Partners, carried, put_down
 from manyhands.engines.compiled import compile_call
 from manyhands.errors import BadInput
@@ -109,7 +110,7 @@ class Prepared:
                 if self._whole_batch is None:
                     raise BadInput(f"worker.prepare() of a model with {where}, but {loop_batch.UNAVAILABLE}")
                 self._hooks.enter_context(self._whole_batch.synchronize(module))
-            elif isinstance(module, nn.modules.batchnorm._BatchNorm):
+            elif isinstance(module, BatchNormBase):
                 self._divider.fewest = 2  # one sample has no variance
         with self._comm.counting("control"):
             for name, tensor in itertools.chain(model.named_parameters(), model.named_buffers()):
@@ -134,10 +135,10 @@ class Prepared:
         if engine == "eager":
             return
         if engine == "compiled":
-            enter(replaced(model, "_compiled_call_impl", compile_call(model._call_impl)))
+            enter(replaced(model, CALL_OVERRIDE, compile_call(plain_call(model))))
         elif library.load() is None:
             log_fallback(f"there is no native library: {library.missing()}")
-        elif model._compiled_call_impl is None:
+        elif call_override(model) is None:
             enter(native_operators(model))
             if engine == "native" or self._plan.threads == 1:  # a chain uses one core
                 enter(around_call(model, NativeForward(model, log_no_chain)))
@@ -185,7 +186,7 @@ class Prepared:
         enter(around_method(optimizer, "add_param_group", functools.partial(self._add_param_group, learner)))
         # A scaler would leave it to a fused optimizer to unscale and skip, which strategies and idle workers cannot.
         if self._comm.size > 1 or not self._plain_mean:
-            enter(replaced(optimizer, "_step_supports_amp_scaling", False))
+            enter(replaced(optimizer, STEP_UNSCALES, False))
         if coordinator.split:
             enter(split_model.as_whole_model(learner, coordinator, names))
         if coordinator.split or learner.replica.sliced:

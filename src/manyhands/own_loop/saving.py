@@ -16,6 +16,7 @@ from typing import Any
 
 from torch import nn
 
+from manyhands._internal.torch_compat import mark_stepped
 from manyhands.data import random_state
 from manyhands.errors import BadInput
 from manyhands.own_loop.coordinator import Coordinator
@@ -130,7 +131,7 @@ def load(
         run_state.restore(own, learner.worker, learner.strategy, comm, None, device=device)
         run_state.put_hyperparameters(learner.optimizer, own["options"])
         learner.steps = own["steps"]
-        vars(learner.optimizer)["_opt_called"] = True  # its scheduler may be the next to step
+        mark_stepped(learner.optimizer)  # its scheduler may be the next to step
     for holder, own in zip([*coordinator.loaders, *others], [*loop["loaders"], *loop["others"]], strict=True):
         holder.load_state_dict(_with_types_of(holder.state_dict(), own))
     comm.step = loaded.step

@@ -13,6 +13,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from manyhands._internal.torch_compat import CALL_OVERRIDE
 from manyhands.communication.reduction import slices
 from manyhands.consistency.agreement import rows_of_all
 from manyhands.errors import BadInput
@@ -157,7 +158,7 @@ def as_whole_model(learner: Learner, coordinator: Coordinator, names: Sequence[s
         around_method(model, "load_state_dict", load_state_dict),
     ):
         yield
-    vars(model).update(state_dict=_refuse_after_close, _compiled_call_impl=_refuse_after_close)
+    vars(model).update({"state_dict": _refuse_after_close, CALL_OVERRIDE: _refuse_after_close})
 
 
 def _refuse_after_close(*_: object, **__: object) -> None:

@@ -22,7 +22,14 @@ from torch import Tensor, nn
 from torch.autograd.graph import GradientEdge
 from torch.nn.utils import clip_grad
 
-from manyhands._internal.torch_compat import RUN_ENGINE, is_in_backward
+from manyhands._internal.torch_compat import (
+    CALL_OVERRIDE,
+    RUN_ENGINE,
+    TOTAL_NORM,
+    call_override,
+    is_in_backward,
+    plain_call,
+)
 
 #: Runs the user's backward pass with the loss multiplied by a factor.
 Backward = Callable[[float], None]
@@ -141,7 +148,7 @@ def outside_compiler(function: Callable[P, R]) -> Callable[P, R]:
 @contextlib.contextmanager
 def around_norm(handle: Callable[[Sequence[Tensor], float], Sequence[Tensor]]) -> Iterator[None]:
     """Inside, `clip_grad_norm_` takes the norm of what ``handle`` returns for its gradients and its kind of norm."""
-    original = clip_grad._get_total_norm
+    original: Callable[..., Tensor] = getattr(clip_grad, TOTAL_NORM)
 
     @outside_compiler
     def total_norm(tensors: Any, norm_type: float = 2.0, *args: Any, **kwargs: Any) -> Tensor:
@@ -149,14 +156,14 @@ def around_norm(handle: Callable[[Sequence[Tensor], float], Sequence[Tensor]]) -
         return original(handle(gradients, float(norm_type)), norm_type, *args, **kwargs)
 
     # Accelerate clips in two calls, and asks for the norm by its public name.
-    with replaced(clip_grad, "_get_total_norm", total_norm), replaced(nn.utils, "get_total_norm", total_norm):
+    with replaced(clip_grad, TOTAL_NORM, total_norm), replaced(nn.utils, "get_total_norm", total_norm):
         yield
 
 
 def around_call(module: nn.Module, handle: Callable[..., Any]) -> contextlib.AbstractContextManager[None]:
     """Inside, ``module(…)`` is ``handle(call, …)``, where ``call`` does what the module did before."""
-    call = module._compiled_call_impl or module._call_impl
-    return replaced(module, "_compiled_call_impl", _CallWrapper(call, handle))
+    call = call_override(module) or plain_call(module)
+    return replaced(module, CALL_OVERRIDE, _CallWrapper(call, handle))
 
 
 class _CallWrapper:

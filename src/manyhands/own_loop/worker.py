@@ -14,8 +14,8 @@ from typing import Any, TypeVar, TypeVarTuple, cast, overload
 import numpy as np
 import torch
 from torch import Tensor
-from torch.utils._pytree import tree_leaves, tree_map_only
 
+from manyhands._internal.torch_compat import tree_leaves, tree_map_only
 from manyhands.communication.communicator import Communicator
 from manyhands.errors import BadInput
 from manyhands.own_loop import saving
