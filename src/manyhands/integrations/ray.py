@@ -23,7 +23,7 @@ from typing import Any
 import ray
 import torch.distributed as dist
 from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
-from torch.distributed import TCPStore
+from torch.distributed import TCPStore  # type: ignore[attr-defined]
 
 from manyhands.communication.transports.torch_distributed.meeting import arrivals
 from manyhands.contract import Strategy
