@@ -51,6 +51,7 @@ class EscapingFormatter(logging.Formatter):
     """Formats log records for a terminal."""
 
     def format(self, record: logging.LogRecord) -> str:
+        """Return the record's text with control characters escaped."""
         return escape_controls(super().format(record))
 
 

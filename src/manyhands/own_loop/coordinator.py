@@ -50,6 +50,10 @@ IN_PARTS = (
     "over the parts comes out too small, and clipping a part sees other workers' samples. Compute one loss for the "
     "batch, or take the parts' gradients with torch.autograd.grad"
 )
+ZIPPED_SUM = (
+    "the loss at {} has a sum over samples, but every worker has all of a zipped batch of {}. A sum over that one counts "
+    "once for each worker; take its mean instead"
+)
 SECOND_ORDER = (
     "backward(create_graph=True) at {}: .grad has the whole batch's gradient, but its derivative covers only this "
     "worker's samples. Average what is computed from it with worker.mean(…)"
@@ -97,6 +101,7 @@ class Coordinator(ABC):
         self._channels = contextlib.ExitStack()
         self._roll_call = RollCall(comm, self._channels.enter_context(comm.short_rows()))
         self._in_backward = False
+        self._has_begun = False  # there was a backward pass since an optimizer was prepared
         self._partial_share: Share | None = None  # the batch of which the last pass had a part
         self._update_began = (0.0, 0.0)  # the clock, and the time that slices have taken
         self._window: list[float] = []  # the weights of the micro-batches so far
@@ -109,6 +114,7 @@ class Coordinator(ABC):
     def add(self, learner: Learner) -> None:
         """Add an optimizer. Collective."""
         self.learners.append(learner)
+        self._has_begun = False
 
     def remove(self, learner: Learner) -> None:
         """Remove an optimizer. Collective."""
@@ -165,6 +171,7 @@ class Coordinator(ABC):
 
     def _count_pass(self, call: BackwardCall) -> None:
         self.passes += 1
+        self._has_begun = True
         self._passes += 1
         if self._passes > 1 and self.plan.micro_batches > 1 and not is_scaled(call):
             raise BadInput(
@@ -184,6 +191,10 @@ class Coordinator(ABC):
             if self._passes > 1 and share is not None and share is self._partial_share:
                 self.warn_once("parts", IN_PARTS.format(site.line))
             self._partial_share = share
+        if site.is_due and (shares := self.loaders.training_shares())[1:]:
+            whole = [share.total for share in shares if share.hi - share.lo == share.total]
+            if whole and any(term.reduction == "sum" and not term.factors for term in terms):
+                self.warn_main("zipped", ZIPPED_SUM.format(site.line, whole[0]))
         if self._passes > 1 and not self.exchanges_at_once:
             self.checks.check_without_step(self._passes)
 
@@ -390,7 +401,7 @@ class Coordinator(ABC):
 
     def _reorder(self, index: int, calls: Calls) -> None:
         """Renew the order, unless an absent worker has begun a pass with it that the callers may be about to join."""
-        if None not in calls and not self.passes:  # the loop may have drawn weights or masks since `prepare`
+        if None not in calls and not self._has_begun:  # the loop may have drawn weights or masks since `prepare`
             self._before_epoch(calls)
         passes = self.loaders[index]
         is_ahead = calls[self.comm.rank] is None and passes.order.in_use

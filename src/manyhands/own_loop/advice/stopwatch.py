@@ -19,10 +19,9 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 from torch.optim.optimizer import Optimizer, register_optimizer_step_post_hook, register_optimizer_step_pre_hook
-from torch.utils._pytree import tree_leaves
 from torch.utils.data import DataLoader
-from torch.utils.data.dataloader import _BaseDataLoaderIter
 
+from manyhands._internal.torch_compat import LoaderIterator, tree_leaves
 from manyhands.own_loop import coordinator, joining
 from manyhands.own_loop.loader import is_divided
 from manyhands.own_loop.step_times import StepTimes
@@ -84,7 +83,7 @@ class Stopwatch(StepTimes):
         """Hook into torch and `mh.join`, for good."""
         vars(coordinator)["StepTimes"] = lambda: self
         wrap_method(DataLoader, "__iter__", self._begin_pass)
-        wrap_method(_BaseDataLoaderIter, "__next__", self._next_batch)
+        wrap_method(LoaderIterator, "__next__", self._next_batch)
         self._outside_hooks = [
             register_optimizer_step_pre_hook(self._before_update),
             register_optimizer_step_post_hook(self._after_update),

@@ -12,6 +12,7 @@ from torch import nn
 from torch.optim import Optimizer
 from torch.utils.data import DataLoader
 
+from manyhands._internal.torch_compat import PARAMETER_TABLE
 from manyhands.own_loop import joining
 from manyhands.own_loop.advice.stopwatch import loader_name, wrap_method
 from manyhands.own_loop.torch_hooks import Backward, around_backward
@@ -59,7 +60,7 @@ def _models_of(optimizers: list[Optimizer]) -> list[nn.Module]:
     """The outermost modules that have parameters of the optimizers, in the order of these parameters."""
     parameters = [p for optimizer in optimizers for group in optimizer.param_groups for p in group["params"]]
     places = {p: k for k, p in enumerate(parameters)}
-    modules = [x for x in gc.get_objects() if nn.Module in type(x).__mro__ and "_modules" in vars(x)]
+    modules = [x for x in gc.get_objects() if nn.Module in type(x).__mro__ and PARAMETER_TABLE in vars(x)]
     children = {id(child) for module in modules for child in module.children()}
     roots = [([places[p] for p in m.parameters() if p in places], m) for m in modules if id(m) not in children]
     return [module for own, module in sorted(roots, key=lambda root: root[0]) if own]

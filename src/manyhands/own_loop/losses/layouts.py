@@ -149,6 +149,9 @@ class Layouts:
             return self._of_samples(edge, layouts)
         if Kind.ROWS not in kinds:
             return _TOTAL if _is_linear(node, varying) else _NONLINEAR
+        if kinds == {Kind.ROWS, Kind.SAMPLE} and len({tuple(output_shape(*x)) for x in varying}) == 1:
+            # A recurrent layer has taken one time step of sequences that are as long as the batch.
+            return next(layout for layout in layouts if layout.kind is Kind.ROWS)
         if kinds != {Kind.ROWS}:
             return _NONLINEAR if Kind.TOTAL in kinds else _PAIRWISE
         operation = operation_of(node)
