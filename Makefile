@@ -85,7 +85,7 @@ validate: .venv/.stamp native ## predictions against what was measured here and 
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "Python 3.11 or newer is needed, this is " + sys.version.split()[0] + "; name another one: make PYTHON=python3.12")'
 	@echo "Installing manyhands into .venv and compiling its native engine. This takes a few minutes, once."
 	@test -x $(BIN)/pip || $(PYTHON) -m venv .venv || { $(PYTHON) -m venv --clear --without-pip .venv && $(PYTHON) -m pip --python .venv install --quiet pip; }
-	@command -v nvidia-smi >/dev/null || $(BIN)/python -m pip config list | grep -qE 'index|find-links' \
+	@command -v nvidia-smi >/dev/null || $(BIN)/python -m pip config list | grep -E 'index|find-links' >/dev/null \
 		|| $(INSTALL) --retries 1 --index-url $(CPU_TORCH) --no-deps torch || echo "Taking torch from PyPI instead."
 	@$(INSTALL) -e .
 	@touch $@

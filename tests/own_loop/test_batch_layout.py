@@ -7,11 +7,16 @@ from torch.nn import functional as F
 from torch.utils.data import BatchSampler, DataLoader, RandomSampler
 
 from manyhands.errors import BadInput
-from tests.own_loop.running import assert_all_equal, network, on_workers, plain, samples, warnings_logged, weights
-
-
-def without_status_line(messages):
-    return [message for message in messages if "samples in all" not in message]
+from tests.own_loop.running import (
+    assert_all_equal,
+    network,
+    on_workers,
+    plain,
+    samples,
+    unexpected,
+    warnings_logged,
+    weights,
+)
 
 
 class Attention(nn.MultiheadAttention):
@@ -28,7 +33,7 @@ def train_on_sequences(worker, shape, transposes=False, batch_first=False, atten
             optimizer.zero_grad()
             model(x.transpose(0, 1) if transposes else x)[0].square().mean().backward()
             optimizer.step()
-    return weights(model), without_status_line(messages)
+    return weights(model), unexpected(messages)
 
 
 @pytest.mark.parametrize("options", [{}, {"attends": True}, {"batch_first": True, "transposes": True}])
@@ -73,7 +78,7 @@ def train_with_samplers(worker):
             for x, y in loader:
                 F.cross_entropy(model(x), y).backward()
                 optimizer.step()
-        result[name] = ["one loader for each role" in message for message in without_status_line(messages)]
+        result[name] = ["one loader for each role" in message for message in unexpected(messages)]
     return result
 
 
@@ -94,7 +99,7 @@ def train_zipped(worker, sizes):
             optimizer.step()
             if worker.size > 1:
                 assert tuple(share.total for share in worker.coordinator.loaders.training_shares()) == tuple(sizes)
-    return weights(model), without_status_line(messages)
+    return weights(model), unexpected(messages)
 
 
 @pytest.mark.parametrize("sizes", [(7, 1), (1, 7)])
@@ -119,9 +124,14 @@ def count_samples(worker, count, batch_size):
         return worker.sum(sum(map(len, loader))), messages
 
 
-@pytest.mark.parametrize(("count", "batch_size"), [(10, 4), (5, 1)])
-def test_a_sum_over_a_pass_is_exact_if_no_worker_has_both_fillers_and_own_samples(count, batch_size):
-    assert on_workers(count_samples, count=count, batch_size=batch_size) == [(count, [])] * 2
+def test_a_sum_over_a_pass_without_fillers_is_exact():
+    assert on_workers(count_samples, count=10, batch_size=4) == [(10, [])] * 2
+
+
+def test_a_sum_leaves_out_a_worker_that_had_only_fillers_and_says_so():
+    (total, (message,)), other = on_workers(count_samples, count=5, batch_size=1)
+    assert (total, other) == (5, (5, []))
+    assert "leaves out the workers that had only copies" in message
 
 
 def test_a_sum_over_fillers_and_own_samples_gets_a_warning_that_names_gather():

@@ -17,7 +17,7 @@ from torch.utils.data import DataLoader, TensorDataset
 
 import manyhands as mh
 from manyhands.data.random_state import seed_all
-from manyhands.errors import WorkerFailed
+from manyhands.errors import BadInput
 from tests.own_loop.running import (
     assert_all_equal,
     epochs,
@@ -422,8 +422,9 @@ def without_loader(worker):
 
 
 def sum_over_a_zipped_batch_of_one(worker):
+    singles = worker.prepare(DataLoader(samples(4), 1))
     model, optimizer, loader = usual(worker, n=52)
-    for (single, _), (x, y) in zip(worker.prepare(DataLoader(samples(4), 1)), loader, strict=True):
+    for (single, _), (x, y) in zip(singles, loader, strict=True):
         optimizer.zero_grad()
         (F.cross_entropy(model(x), y) + model(single).sum()).backward()
         optimizer.step()
@@ -455,56 +456,65 @@ def run_each(worker, names):
     return results
 
 
-@functools.cache
-def results_of_workers():
+@pytest.fixture(scope="module")
+def of_workers():
     return on_workers(run_each, 3, names=tuple(LOOPS))
 
 
-def compare(name):
+def compare(results, name):
     """Return the workers' weights, those of one process, and worker 0's warnings."""
-    results = results_of_workers()
     return [r[name][0] for r in results], plain(run_each, names=(name,))[name][0], results[0][name][1]
 
 
 @pytest.mark.parametrize("name", EXACT)
-def test_loop_equals_one_process_without_a_warning(name):
-    results, expected, messages = compare(name)
+def test_loop_equals_one_process_without_a_warning(of_workers, name):
+    results, expected, messages = compare(of_workers, name)
     assert messages == []
     assert_all_equal(results, expected)
 
 
 @pytest.mark.parametrize("cause", REPAIRED)
-def test_replicas_are_repaired_and_the_cause_is_named(cause):
-    results, expected, (message,) = compare(cause)
+def test_replicas_are_repaired_and_the_cause_is_named(of_workers, cause):
+    results, expected, (message,) = compare(of_workers, cause)
     assert cause in message
     assert_all_equal(results, expected)
 
 
 @pytest.mark.parametrize("cause", INEXACT)
-def test_inexact_loop_gets_one_warning_with_its_cause(cause):
-    results, expected, (message,) = compare(cause)
+def test_inexact_loop_gets_one_warning_with_its_cause(of_workers, cause):
+    results, expected, (message,) = compare(of_workers, cause)
     assert cause in message
     assert not torch.allclose(results[0], expected, rtol=0, atol=1e-9)
     assert_all_equal(results, results[0], tolerance=0)
 
 
-@pytest.mark.parametrize("name", ["sharpness", "second_order"])
+@pytest.mark.parametrize("name", ["sharpness", "its derivative covers only this worker's samples"])
 def test_one_worker_is_the_plain_loop(name):
-    name = next(key for key, loop in LOOPS.items() if getattr(loop, "__name__", "") == name)
     ((result, messages),) = on_workers(run_each, 1, names=(name,))[0].values()
     assert_all_equal([result], plain(run_each, names=(name,))[name][0], tolerance=1e-15)
     assert messages == []
 
 
 def test_closures_work_under_a_strategy_that_averages_weights():
-    # With a single sample for all, each worker of `local` computes the whole batch or nothing.
     results = on_workers(run_each, 1, "local(every=2)", names=("sharpness",))
     assert_all_equal([results[0]["sharpness"][0]], plain(run_each, names=("sharpness",))["sharpness"][0])
 
 
+class Lookback(SGD):
+    def step(self, closure):
+        super().step()
+        return closure()
+
+
+def late_closure(worker):
+    model, optimizer, loader = prepare(worker, network(), optimizer=Lookback)
+    for x, y in loader:
+        optimizer.step(lambda x=x, y=y: F.cross_entropy(model(x), y).backward())
+
+
 def test_an_optimizer_that_moves_before_its_closure_is_rejected_with_micro_batches():
-    with pytest.raises(WorkerFailed, match="micro_batches=2"):
-        on_workers(run_each, 2, {"micro_batches": 2}, names=("sharpness",))
+    with pytest.raises(BadInput, match="Lookback calls its closure again, or after it has changed weights"):
+        on_workers(late_closure, 2, {"micro_batches": 2})
 
 
 def same_work(worker):
@@ -520,7 +530,7 @@ def test_workers_that_repeat_each_other_are_told():
 
 
 def by_hand_with_an_optimizer(worker):
-    model, optimizer, loader = usual(worker)
+    model, _, loader = usual(worker)
     with warnings_logged() as messages:
         train(model, SGD(model.parameters(), 0.1), loader)
     return messages
@@ -559,7 +569,7 @@ def gathers(worker):
 
 def test_gather_works_with_a_divided_update_and_says_where_it_cannot():
     assert_all_equal(on_workers(gathers, 3, {"shard": 1}), plain(gathers))
-    with pytest.raises(WorkerFailed, match="whole models together"):
+    with pytest.raises(BadInput, match="whole models together"):
         on_workers(gathers, 2, "local")
 
 

@@ -95,8 +95,9 @@ def own_batches(worker):
 def test_a_worker_that_runs_out_of_data_is_named_and_keeps_the_same_weights(on):
     results, (messages, _) = zip(*on_workers(own_batches, on=on), strict=True)
     assert_all_equal(results, plain(own_batches)[0])
-    assert len(messages) == 1
-    assert "worker 0 calls worker.mean() at step 2 while others still train" in messages[0]
+    no_loader, idle = messages
+    assert "no prepared loader divides the batches" in no_loader
+    assert "worker 0 calls worker.mean() at step 2 while others still train" in idle
 
 
 def drifting(worker):

@@ -2,17 +2,23 @@
 
 joining          `join`: finds the other workers; `loop_plan` decides the plan
 worker           `LoopWorker`: what the script calls
-preparing        connects its models, optimizers and loaders; `unprepared` notices if that is missing
+preparing        connects its models, optimizers and loaders; `unprepared` handles updates without that
 same_objects     checks that all workers prepare the same
 script           runs a script on a team of workers, with `interpreter`, `signals` and `script_end`
 standard_input   gives worker 0 the launcher's input; `standard_error` shows each line of the workers once
 torch_hooks      how backward, clipping and forward passes reach us
 coordinator      what workers do at backward, at a step and when they meet; `in_step` and `own_pace` are its two kinds
 roll_call        workers tell each other what they are about to do
-same_update      keeps replicas identical when their loops differ
+optimizer_step   runs an optimizer's step and its closure
+same_update      gives workers the same gradients and options when their loops differ
+replica_checks   finds, repairs and explains replicas that differ
+random_streams   when workers draw the same random numbers
 learner          one optimizer, and the strategy's step that the loop drives; `replica` is what that strategy sees
 gradients        moves the loop's gradients into flat vectors
-loss_weight      reads from a loss what it is a mean of
+gradient_hooks   warns of hooks that are not linear
+local_passes     gradients that a worker computes alone
+losses           how the workers' losses combine; `call_sites` finds a loss's line
+loop_batch       `mh.gather` and `SyncBatchNorm`
 prepared_loader  the proxy that the loop iterates over; `passes` counts its epochs and resumes them
 batch_reader     reads this worker's part of each batch (`batch_shares`, `batch_rows`), in worker 0's `batch_order`
 batch_layout     detects batches that must not be divided by rows

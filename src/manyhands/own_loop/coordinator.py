@@ -51,8 +51,8 @@ IN_PARTS = (
     "batch, or take the parts' gradients with torch.autograd.grad"
 )
 ZIPPED_SUM = (
-    "the loss at {} has a sum over samples, but every worker has all of a zipped batch of {}. A sum over that one counts "
-    "once for each worker; take its mean instead"
+    "the loss at {} has a sum over samples, but every worker has all of a zipped batch of {}. A sum over that one "
+    "counts once for each worker; take its mean instead"
 )
 SECOND_ORDER = (
     "backward(create_graph=True) at {}: .grad has the whole batch's gradient, but its derivative covers only this "

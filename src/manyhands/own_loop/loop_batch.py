@@ -20,7 +20,7 @@ from manyhands.partition import whole_batch
 from manyhands.partition.whole_batch import WholeBatch
 
 UNAVAILABLE = (
-    "that needs workers that run whole models together. Use strategy=synchronous with shard=1 at most, or one worker."
+    "these workers do not run whole models together. Use strategy=synchronous with shard=1 at most, or one worker."
 )
 
 

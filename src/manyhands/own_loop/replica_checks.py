@@ -37,8 +37,8 @@ ON_SOME = "Only worker {} has changed it. Load or change weights on all workers,
 ON_ALL = f"Each worker has changed it in its own way, outside the prepared optimizer. {RANDOM}"
 BY_GRADIENTS = f"The loop has changed its gradient after backward() in a way that differs between workers. {RANDOM}"
 BY_OPTIMIZER = (
-    "The optimizer's step gives different results for equal gradients: it draws random numbers, which differ between "
-    "workers after worker.prepare(), or has a state or a loss value that is only this worker's"
+    "The optimizer's step, or code just before it, gives different results for equal gradients: it draws random "
+    "numbers, which differ between workers while they train, or uses a state or a loss that is only this worker's"
 )
 UNKNOWN = f"It was changed outside the prepared optimizer, on some workers only or differently on each. {RANDOM}"
 
@@ -80,7 +80,7 @@ class ReplicaChecks:
         self._after_update = self._latest = b""  # probes
         self._changed: list[str] | None = None  # by the loop on this worker, when the probes first differed
         self._suspect_passes = 0
-        self._have_differed = False
+        self._drifting: set[Learner] = set()  # since their last update that gave equal results
         self._leaves: dict[int, _Leaf] = {}
         self._without_step: list[int] = []
 
@@ -137,7 +137,7 @@ class ReplicaChecks:
             return
         if is_check_step(learner.steps):
             self.check_unprepared()
-        if is_check_step(learner.steps) or self._suspect_passes or self._have_differed:
+        if is_check_step(learner.steps) or self._suspect_passes or learner in self._drifting:
             self.compare(updated=learner)
         self._after_update = self._read_probe()
 
@@ -169,7 +169,7 @@ class ReplicaChecks:
                 self._warn("parameters", message)
             for name in _differing([report[1] for report in reports]):
                 self._repair(name, buffers[name])
-        self._have_differed = bool(differing)
+        self._drifting = (self._drifting - {updated}) | set(differing)
         self._suspect_passes, self._changed, self._after_update = 0, None, self._read_probe()
 
     def _explain(self, learner: Learner, *, has_updated: bool) -> str:
@@ -181,13 +181,16 @@ class ReplicaChecks:
         name, gradient = spans[index].name, learner.gradients.views[index]
         is_changed = self._changed is not None and name in self._changed
         gradient_bits = 0 if learner.replica.sliced else checksum(gradient)
-        changed, gradients = rows_of_all(torch.tensor([is_changed, gradient_bits]), comm).T
+        probed = bytes(
+            byte for byte, owner in zip(self._read_probe(), self._probed_names, strict=True) if owner == name
+        )
+        changed, gradients, probes = rows_of_all(torch.tensor([is_changed, gradient_bits, zlib.crc32(probed)]), comm).T
         if changed.any():
             cause = ON_ALL if changed.all() else ON_SOME.format(int(changed.argmax()))
         elif has_updated and (gradients != gradients[0]).any():
             cause = BY_GRADIENTS
-        else:  # a change that no probe has met may be older than this update, unless there was a comparison before it
-            cause = BY_OPTIMIZER if has_updated and learner.steps == 2 else UNKNOWN
+        else:  # probed elements were still equal in the last backward pass
+            cause = BY_OPTIMIZER if has_updated and self._changed is None and (probes != probes[0]).any() else UNKNOWN
         more = f" and {int(differs.sum()) - 1} more" if differs.sum() > 1 else ""
         return f"the workers' parameters differ at step {comm.step} ({name}{more}), so all take worker 0's. {cause}"
 

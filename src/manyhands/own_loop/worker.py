@@ -137,7 +137,7 @@ class LoopWorker:
         its graph, as for ``loss.backward()``.
         """
         self._check_open("backward")
-        if not torch.is_tensor(loss) or loss.numel() != 1:
+        if loss.numel() != 1:
             raise BadInput("worker.backward() takes a loss that is a single number. Reduce it with sum() or mean().")
         call = describe_call(loss, None, None, create_graph=False)
 
@@ -206,7 +206,7 @@ class LoopWorker:
         loaders, group = self.coordinator.loaders, self.coordinator.replicas
         fillers = loaders.find_fillers() if weight is None else Fillers(only=False, mixed=False)
         value = torch.as_tensor(x, dtype=torch.float64).detach().to("cpu", copy=True).contiguous()
-        calls = self._meet(event, value.numel(), fillers.mixed, loaders.identify_evaluation())
+        calls = self._meet(event, value.numel(), fillers.mixed, loaders.identify_evaluation(), fillers.only)
         if len(sizes := {int(call[0]) for call in calls}) > 1:
             raise BadInput(f"The script {event!s} with {sorted(sizes)} numbers: all need as many. Use worker.gather().")
         if self.main:
@@ -217,6 +217,12 @@ class LoopWorker:
                 "worker.sum() after a batch with too few samples for all workers: some got a copy of another's "
                 "samples, so a count over the pass is not exact. Collect one value for each sample and use "
                 "worker.gather(values), which has each sample once, or leave that loader unprepared",
+            )
+        if self.main and loaders.current is None and builtins.any(call[3] for call in calls):
+            self.coordinator.warn_once(
+                "only fillers",
+                "every batch of the last pass had fewer samples than there are workers, so worker.sum() leaves out the "
+                "workers that had only copies, until the next pass. For other sums use sum(worker.gather(value))",
             )
         repeats = fillers.only or (self.plan.strategy.whole_batch and group.rank > 0)
         with group.counting("consensus"):

@@ -307,7 +307,7 @@ def _factor_of(operand: Tensor | complex, *, divides: bool) -> Factor:
                 return Factor("vector", divides, float(values @ torch.linspace(1, 2, len(values)).to(values)))
             operand = operand.flatten()[0]
         operand = operand.item()
-    return Factor("integer" if isinstance(operand, int) else "float", divides, abs(operand))
+    return Factor("integer" if type(operand) in (int, bool) else "float", divides, abs(operand))
 
 
 def _mask_of(node: Any) -> Tensor | None:
