@@ -337,8 +337,7 @@ def composed_gradients(worker, recipes, batch, n):
     ("size", "batch", "n"),
     [
         (2, 12, 24),
-        (3, 13, 28),
-        *(pytest.param(*x, marks=pytest.mark.slow) for x in [(2, 4, 10), (2, 7, 15), (4, 20, 49)]),
+        *(pytest.param(*x, marks=pytest.mark.slow) for x in [(3, 13, 28), (2, 4, 10), (2, 7, 15), (4, 20, 49)]),
     ],
 )
 @settings(

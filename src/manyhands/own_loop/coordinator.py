@@ -147,16 +147,14 @@ class Coordinator(ABC):
                 self._in_backward = False
             self.times.exchange_s -= time.perf_counter() - started
 
-        site = self.losses.visit()
-        if not several and self.plan.micro_batches == 1:
-            given = given or Term("samples")  # the weight is 1 in any case
-        loss = self.losses.read(site, call, self.rows(), given)
-        if several and not self.split and self.local.is_local(call, loss, may_be=not self.in_step):
-            return run(1.0)
+        loss = None  # with one worker and one batch for each update, its weight is 1 in any case
+        if several or self.plan.micro_batches > 1:
+            loss = self.losses.read(self.losses.visit(), call, self.rows(), given)
+            if several and not self.split and self.local.is_local(call, loss, may_be=not self.in_step):
+                return run(1.0)
         self._count_pass(call)
-        self._resume_training()
         share = self.loaders.train_on_current()
-        if self.replicas.size > 1:
+        if loss is not None and self.replicas.size > 1:
             self._check_pass(call, loss, share)
         self._backward(call, loss, timed, share)
         if call.create_graph:
@@ -171,8 +169,9 @@ class Coordinator(ABC):
 
     def _count_pass(self, call: BackwardCall) -> None:
         self.passes += 1
-        self._has_begun = True
         self._passes += 1
+        self._has_begun = True
+        self._resume_training()
         if self._passes > 1 and self.plan.micro_batches > 1 and not is_scaled(call):
             raise BadInput(
                 f"micro_batches={self.plan.micro_batches} with two backward passes before optimizer.step(): it "
@@ -249,7 +248,7 @@ class Coordinator(ABC):
         return loss
 
     @abstractmethod
-    def _backward(self, call: BackwardCall, loss: Loss, run: Backward, share: Share | None) -> None: ...
+    def _backward(self, call: BackwardCall, loss: Loss | None, run: Backward, share: Share | None) -> None: ...
 
     @abstractmethod
     def _begin_update(self, learner: Learner, local: Sequence[Loss]) -> bool:
@@ -365,6 +364,8 @@ class Coordinator(ABC):
         with self.comm.counting("consensus"):
             self.loaders.check_same_order(values_of_all(self.loaders.orders(), self.comm))
         self.checks.check_unprepared()
+        if not any(learner.steps for learner in self.learners) and self.trained:  # the loop updates by hand
+            self.losses.end_step(1)
         if self.trained:
             self._agree_on_parameters()
         elif self.split or not self.checks.do_statistics_differ(warn=at_end):

@@ -32,7 +32,7 @@ from manyhands.own_loop import same_update, split_model
 from manyhands.own_loop.coordinator import Calls, Coordinator
 from manyhands.own_loop.learner import Learner
 from manyhands.own_loop.loader import Share
-from manyhands.own_loop.losses.reader import Loss, Weighing, is_scaled
+from manyhands.own_loop.losses.reader import UNWEIGHTED, Loss, Weighing, is_scaled
 from manyhands.own_loop.losses.weights import Doubt, Weights
 from manyhands.own_loop.replica import Pause
 from manyhands.own_loop.replica_checks import is_check_step
@@ -136,7 +136,10 @@ class InStep(Coordinator):
 
     # -- backward --------------------------------------------------------------------------------------------------
 
-    def _backward(self, call: BackwardCall, loss: Loss, run: Backward, share: Share | None) -> None:
+    def _backward(self, call: BackwardCall, loss: Loss | None, run: Backward, share: Share | None) -> None:
+        if loss is None:
+            self._run_pass(run, UNWEIGHTED.weights, [Pass(1, not self.accumulating, False, False, 0)])
+            return
         samples, last = (math.nan, False) if share is None else (share.own, share.last)
         scaled = not (self.at_once and self._whole) and is_scaled(call)
         (probe,) = self.checks.probe()

@@ -22,7 +22,7 @@ from manyhands.errors import BadInput, DeadlineExceeded, PeerLost
 from manyhands.own_loop.coordinator import Coordinator
 from manyhands.own_loop.learner import Learner
 from manyhands.own_loop.loader import Share
-from manyhands.own_loop.losses.reader import Loss, Weighing
+from manyhands.own_loop.losses.reader import UNWEIGHTED, Loss, Weighing
 from manyhands.own_loop.replica import Pause
 from manyhands.own_loop.replica_checks import fingerprint
 from manyhands.own_loop.torch_hooks import Backward, BackwardCall
@@ -64,11 +64,10 @@ class OwnPace(Coordinator):
             self._begin(learner)
             self.times.exchange_s += time.perf_counter() - began
 
-    def _backward(self, call: BackwardCall, loss: Loss, run: Backward, share: Share | None) -> None:
-        weighing = self.losses.weigh_alone(loss, None if share is None else share.own)
+    def _backward(self, call: BackwardCall, loss: Loss | None, run: Backward, share: Share | None) -> None:
+        weighing = UNWEIGHTED if loss is None else self.losses.weigh_alone(loss, None if share is None else share.own)
         weights, rank = weighing.weights, self.comm.rank
-        with weighing.scale_terms():
-            run(self._factor(weighing))
+        (weighing.scale_terms()(run) if weighing.factors else run)(self._factor(weighing))
         samples, total = (1, None) if share is None else (share.own, share.total)
         self.has_summed = weights.is_sum
         weight = 1.0 if weights.is_sum else weights.values[rank]

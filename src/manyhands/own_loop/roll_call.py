@@ -75,6 +75,7 @@ class RollCall:
         self._bounds = [(rank * WIDTH, (rank + 1) * WIDTH) for rank in range(comm.size)]
         # Two tables in turn: in common memory a worker may write its next row while another still reads.
         tables = [comm.allocate(comm.size * WIDTH, torch.float64, common=True).cpu() for _ in range(2)]
+        self._is_common = comm.is_common(tables[0])
         self._tables = [(table, table.numpy().reshape(comm.size, WIDTH)) for table in tables]
 
     def __call__(self, row: Sequence[float]) -> list[list[float]]:
@@ -89,7 +90,7 @@ class RollCall:
             numbers = np.frombuffer(self._quicker(numbers[comm.rank].tobytes())).reshape(comm.size, WIDTH)
         else:
             with comm.counting("control"):
-                comm.all_gather(table, self._bounds).wait()
+                comm.barrier() if self._is_common else comm.all_gather(table, self._bounds).wait()
         rows: list[list[float]] = numbers.tolist()
         return rows
 

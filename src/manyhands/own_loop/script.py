@@ -24,7 +24,7 @@ from manyhands.own_loop.interpreter import check_script as check_script
 from manyhands.own_loop.loop_plan import decide
 from manyhands.own_loop.script_end import reason_of, status_of
 from manyhands.own_loop.standard_error import HeldLines, filter_stderr
-from manyhands.own_loop.torch_hooks import Backward, around_backward
+from manyhands.own_loop.torch_hooks import around_backward
 from manyhands.own_loop.unprepared import PREPARE
 from manyhands.plan import Decided, server_ranks
 from manyhands.training.memory import Allocator
@@ -127,7 +127,9 @@ def work(
     own_process = not transport_named(comm.transport).in_caller()
     with contextlib.ExitStack() as stack:
         stack.enter_context(program)
+        until_joined = stack.enter_context(contextlib.ExitStack())
         if own_process:
+            until_joined.enter_context(around_backward(_reject_backward))
             sys.stdin = standard_input.open_for(comm.rank, input_address)
             stack.enter_context(_as_a_script(quiet=comm.rank > 0 and not all_output))
             if comm.size > 1 and not all_output:
@@ -145,10 +147,14 @@ def work(
             if not isinstance(error, PeerLost):
                 member.report([comm.step, reason_of(error), own_traceback(error)])
 
+        def on_join() -> None:
+            until_joined.close()
+            member.report("joins")
+
         torch.seed()  # forked workers would otherwise begin every run with the numbers of their server
         np.random.seed()
         joining.draw_alike(group)
-        with joining.seated(group, options, on_join=lambda: member.report("joins"), on_failure=on_failure):
+        with joining.seated(group, options, on_join=on_join, on_failure=on_failure):
             if own_process:
                 signals.listen()
             member.report("begins")
@@ -210,14 +216,12 @@ def _as_a_script(*, quiet: bool) -> Iterator[None]:
     handler.setFormatter(EscapingFormatter("manyhands: %(message)s"))
     logger.addHandler(handler)
     logger.propagate = False
-    with interpreter.as_new_process(), around_backward(_refuse_without_join):
+    with interpreter.as_new_process():
         yield
 
 
-def _refuse_without_join(_: object, run: Backward) -> None:
-    if not joining.has_joined():
-        raise BadInput(
-            "The script trains without mh.join(), so every worker would do all of the work. Add two lines before the "
-            f"loop: `worker = mh.join()` and {PREPARE}."
-        )
-    run(1.0)
+def _reject_backward(*_: object) -> NoReturn:
+    raise BadInput(
+        "The script trains without mh.join(), so every worker would do all of the work. Add two lines before the "
+        f"loop: `worker = mh.join()` and {PREPARE}."
+    )

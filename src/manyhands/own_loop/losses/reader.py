@@ -32,8 +32,8 @@ log = logging.getLogger(__name__)
 
 #: The numbers of a loss that fit into a roll call.
 INLINE_NUMBERS = 8
-#: The graph below a loss's reductions is searched in passes 1, 2, 4, …, and then in every so many.
-SEARCH_PERIOD = 64
+#: The whole graph of a loss is searched in passes 1, 2, 4, …, and then in every so many.
+CHECK_PERIOD = 128
 #: So many results of `LoopWorker.sum` are remembered.
 MAX_TOTALS = 8
 
@@ -65,7 +65,7 @@ class Site:
     @property
     def is_due(self) -> bool:
         """Whether the present visit is one of the few that take time for checks."""
-        return not self.visits & (self.visits - 1)
+        return not (self.visits & (self.visits - 1) and self.visits % CHECK_PERIOD)
 
 
 class Loss(NamedTuple):
@@ -92,6 +92,10 @@ class Weighing(NamedTuple):
             yield
 
 
+#: The weighing of the only worker's loss.
+UNWEIGHTED = Weighing(Weights([1.0]))
+
+
 def _multiply(factor: float, gradients: Sequence[Tensor | None]) -> tuple[Tensor | None, ...]:
     # The gradient of a mean of no values is not finite.
     return tuple(g if g is None else g * factor if factor else torch.zeros_like(g) for g in gradients)
@@ -114,6 +118,7 @@ class LossReader:
         self._sites: dict[tuple[int, ...], Site] = {}
         self._histories: dict[tuple[Any, ...], History] = {}
         self._loops: dict[str, str] = {}  # by line, what a loss with a loop over samples is as a whole
+        self._settled: set[tuple[Doubt, str]] = set()
         self._deferred: dict[Doubt, str] = {}  # until the number of the step's passes is known; each with its line
 
     def note_total(self, value: Any) -> None:
@@ -142,7 +147,7 @@ class LossReader:
         return Loss(site, reading, [_checksum(site.line, *structure), *numbers[:INLINE_NUMBERS]], numbers)
 
     def _read_graph(self, site: Site, call: BackwardCall, rows: tuple[int, ...]) -> Reading:
-        if rows != site.rows or site.is_due or not site.visits % SEARCH_PERIOD:
+        if rows != site.rows or site.is_due:
             site.rows = rows
             site.layouts.clear()
         known, asked = site.layouts, 0
@@ -265,7 +270,8 @@ class LossReader:
     def report(self, line: str, doubt: Doubt) -> None:
         """Warn of a doubt, on worker 0."""
         if doubt.if_passes is not None or doubt.unless_passes is not None:
-            self._deferred[doubt] = line
+            if (doubt, line) not in self._settled:
+                self._deferred[doubt] = line
         elif self._comm.rank == 0 and self._replicas > 1:
             risk = "so workers may not learn what one process would (`manyhands check` tells)"
             self._warn(line, f"the loss at {line} {doubt.text}, {risk}. {FIXES.get(doubt.text, SETTLE)}")
@@ -278,6 +284,7 @@ class LossReader:
             doubt, line = self._deferred.popitem()
             if doubt.if_passes in (None, passes) and doubt.unless_passes != passes:
                 self.report(line, Doubt(doubt.text))
+            self._settled.add((doubt, line))  # the last step of an epoch may have fewer passes
 
 
 def is_scaled(call: BackwardCall) -> bool:

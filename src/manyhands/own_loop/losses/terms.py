@@ -89,6 +89,10 @@ def read_terms(
 
     ``rows`` is as for `Layouts`. Divisors may be known: ``totals`` over all workers, and a trainer's ``constants``.
     """
+    node = roots[0].grad_fn if len(roots) == 1 and gradients[0] is None else None
+    if saved_value(node, "reduction") == REDUCE_MEAN and layout_of((node, 0)).kind is Kind.TOTAL:
+        source = inputs_of(node)[0]  # a plain loss function, the commonest case, needs no search
+        return Reading([_read_reduction(node, source, layout_of(source), needs_counts=False)[0]], [[node]])
     search = _Search(layout_of, rows)
     for root, gradient in zip(roots, gradients, strict=True):
         search.start(root, gradient)
@@ -322,9 +326,9 @@ def _mask_of(node: Any) -> Tensor | None:
         condition: Tensor = saved_value(node, "condition")
         return ~condition if node.next_functions[0][0] is None else condition
     if operation.startswith("NllLoss"):
-        target, weights = saved_value(node, "target"), saved_value(node, "weight")
+        target, of_classes = saved_value(node, "target"), saved_value(node, "weight")
         kept: Tensor = target != saved_integer(node, "ignore_index")
-        return kept if weights is None else weights[target * kept] * kept
+        return kept if of_classes is None else of_classes[target * kept] * kept
     return None
 
 
