@@ -98,6 +98,33 @@ def test_workers_that_are_processes_have_theirs():
     assert results[0].summary.steps == 6
 
 
+class RandomPairs(Dataset[Any]):
+    """Each read draws an input and its target, as a random crop of an image and its mask does."""
+
+    def __len__(self) -> int:
+        return N
+
+    def __getitem__(self, i: int) -> tuple[Tensor, Tensor]:
+        x = torch.randn(4, dtype=torch.float64) + random.random() + np.random.rand()
+        return x, x[:2].clone()
+
+
+def train_on_random_pairs(**options: Any) -> Any:
+    torch.manual_seed(0)
+    # This dropout advances the generator of its stage, and drops nothing.
+    model = nn.Sequential(nn.Linear(4, 4), nn.Dropout(1e-30), nn.Linear(4, 2)).double()
+    task = mh.Task(model=model, data=RandomPairs(), loss=nn.MSELoss(), batch_size=8, steps=4)
+    return mh.train(task, mh.Plan(threads=1, engine="eager", device="cpu", **options), progress=False).state
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("mesh", "fetchers"), [("pipeline=2", 0), ("pipeline=2", 1), ("tensor=2", 1)])
+def test_ranks_of_one_replica_augment_their_samples_alike(mesh: str, fetchers: int):
+    expected = train_on_random_pairs(workers=1, fetchers=1)
+    # Micro-batches and shards change the order of sums.
+    torch.testing.assert_close(train_on_random_pairs(mesh=mesh, fetchers=fetchers), expected, rtol=0, atol=1e-12)
+
+
 def test_an_exception_in_a_data_set_is_told_with_its_step():
     class Broken(Items):
         def __getitem__(self, i: int) -> tuple[Tensor, int]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from collections import deque
 from collections.abc import Callable, Generator, Iterator
-from contextlib import closing
+from contextlib import closing, nullcontext
 from typing import Any, NamedTuple
 
 import torch
@@ -13,6 +13,8 @@ from torch import Tensor
 
 from manyhands.data.dataset import Collated
 from manyhands.data.fetching import Request, fetched
+from manyhands.data.random_state import Apart
+from manyhands.training.checkpoints.run_state import own_process
 from manyhands.training.run import Run, device_of
 from manyhands.training.samples import to_gpu
 from manyhands.training.samples.sampler import Share, fetch_seed
@@ -63,9 +65,17 @@ def _source(run: Run) -> Callable[[Iterator[Share]], to_gpu.Batches]:
 def batches(run: Run, shares: Iterator[Share]) -> Generator[tuple[Share, Any, Any]]:
     """Yield each share with its samples; they are read ahead by the run's fetchers, or here if it has none."""
     data = run.splits.train
+
+    def derive_seed(share: Share) -> int:
+        # Ranks that read the same samples have one rank in the sampler, and so augment them alike.
+        return fetch_seed(run.task.seed, run.sampler.rank, share.before.step)
+
     if not run.fetchers or not isinstance(data, Collated):
+        needs_seed = isinstance(data, Collated) and _has_diverging_generators(run)
         for share in shares:
-            yield share, *data.rows(share.indices)
+            with Apart(derive_seed(share)) if needs_seed else nullcontext():
+                inputs, target = data.rows(share.indices)
+            yield share, inputs, target
         return
     requested: deque[Share] = deque()
 
@@ -73,10 +83,19 @@ def batches(run: Run, shares: Iterator[Share]) -> Generator[tuple[Share, Any, An
         for share in shares:
             requested.append(share)
             numbers = share.indices
-            seed = fetch_seed(run.task.seed, run.comm.rank, share.before.step)
-            yield numbers.tolist() if isinstance(numbers, Tensor) else numbers, seed
+            yield numbers.tolist() if isinstance(numbers, Tensor) else numbers, derive_seed(share)
 
     pinned = device_of(run.plan, run.comm) != "cpu"
     with closing(fetched(data, requests(), run.fetchers, pinned=pinned)) as batches_ahead:
         for inputs, target in batches_ahead:
             yield requested.popleft(), inputs, target
+
+
+def _has_diverging_generators(run: Run) -> bool:
+    """Return whether ranks that read the same samples would draw different random numbers for them.
+
+    Each pipeline stage draws for its own dropout, so the first stage's inputs would not match the last stage's targets.
+    Workers that are threads draw from one generator in turn.
+    """
+    shares_samples = run.sampler.workers < run.comm.size
+    return run.plan.mesh["pipeline"] > 1 or (shares_samples and not own_process(run.comm))

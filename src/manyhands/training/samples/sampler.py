@@ -78,7 +78,7 @@ def epoch_seed(seed: int, epoch: int) -> int:
 
 
 def fetch_seed(seed: int, rank: int, step: int) -> int:
-    """Return the seed for a worker's samples of one step, if another process fetches them."""
+    """Return the seed for a worker's samples of one step, where its own generators are not used for them."""
     return (_hashed_seed("fetch", seed, step) + rank) % 2**63
 
 
