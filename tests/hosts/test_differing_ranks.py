@@ -4,6 +4,7 @@ import contextlib
 import functools
 import os
 import sys
+from unittest.mock import patch
 
 import numpy as np
 import pytest
@@ -14,7 +15,9 @@ from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 
 import manyhands as mh
 from manyhands.errors import BadInput
+from manyhands.partition.pipeline import stages
 from manyhands.training.workers.team import team
+from manyhands.verbs import fetchers
 from tests.own_loop.launching import RUN, command, ended, job_with_a_free_port, slurm_variables, started, write
 from tests.own_loop.running import (
     assert_all_equal,
@@ -67,10 +70,17 @@ def make_requests(rank):
         ("int8", {}, {"compress": ["top_k", "int8"][rank]}, {}),
         ("strategy: ", {}, {"strategy": ["synchronous", "asynchronous"][rank]}, {}),
         ("engine: eager on rank 0, auto", {}, {"engine": ["eager", "auto"][rank]}, {}),
+        ("pipeline: none on rank 0, gpipe", {}, {"mesh": "pipeline=2", "pipeline": [None, "gpipe"][rank]}, {}),
+        ("fetchers: 0 on rank 0, 1 or more", {}, {"mesh": "tensor=2", "fetchers": rank}, {}),
         ("evaluate: epoch on rank 0, never", {}, {}, {"evaluate": ["epoch", "never"][rank]}),
         ("out: none on rank 0, given", {}, {}, {"out": [None, "lost"][rank]}),
         ("callbacks: on_step on rank 0, none", {}, {}, {"callbacks": [Observer()][rank:]}),
-        ("", {"data": draw_table}, {"threads": rank, "timeout_s": 50 + rank}, {"out": f"run{rank}", "keep": 1 + rank}),
+        (
+            "",
+            {"data": draw_table},
+            {"threads": rank, "timeout_s": 50 + rank, "fetchers": rank},
+            {"out": f"run{rank}", "keep": 1 + rank},
+        ),
         (
             "",
             {"data": functools.partial(make_table, root=f"/{rank}")},
@@ -80,12 +90,16 @@ def make_requests(rank):
     ]
 
 
-def train_each_request(member, folder):
-    rank = member.comm.rank
+def imitate_launcher(rank, folder):
     os.environ.update(RANK=str(rank), LOCAL_RANK=str(rank), WORLD_SIZE="2", LOCAL_WORLD_SIZE="2")
     os.environ.update(MASTER_ADDR="127.0.0.1", MASTER_PORT="0")  # unused, since the ranks share a file
     dist.init_process_group("gloo", store=dist.FileStore(f"{folder}/store", 2), rank=rank, world_size=2)
     os.chdir(folder)
+
+
+def train_each_request(member, folder):
+    rank = member.comm.rank
+    imitate_launcher(rank, folder)
     np.random.seed(rank)
     messages = []
     for _, task, plan, options in make_requests(rank):
@@ -108,6 +122,39 @@ def test_train_rejects_other_requests_on_every_rank(tmp_path):
     for message, (expected, *_) in zip(first, make_requests(0), strict=True):
         assert expected in message if expected else not message
     assert {path.name for path in tmp_path.iterdir()} - {"store"} == {"run0", "only", "t.json"}
+
+
+def make_chain():
+    return nn.Sequential(nn.Linear(4, 4), nn.Linear(4, 4), nn.Linear(4, 2))
+
+
+def train_with_other_timings(member, folder):
+    """The first layer is slow on rank 0 and the last on rank 1; only rank 0 finds its samples slow to fetch."""
+    rank = member.comm.rank
+    imitate_launcher(rank, folder)
+    task = mh.Task(model=make_chain, data=make_table, steps=2, batch_size=16)
+    outcomes = []
+    with (
+        patch.object(stages, "_time_parts", return_value=[[9, 1, 1], [1, 1, 9]][rank]),
+        patch.object(fetchers, "_fetchers_for", return_value=1 - rank),
+    ):
+        for options in ({}, {"strategy": "pipedream"}, {"compress": "auto"}):
+            plan = mh.Plan(mesh="pipeline=2", device="cpu", **options)
+            with patch("manyhands.verbs.train.log_notes") as log_notes:
+                result = mh.train(task, plan, progress=False, log="none")
+            logged = [note for call in log_notes.call_args_list for note in call.args[0]]
+            assert sorted(logged) == sorted(result.notes)
+            outcomes.append({"plan": result.plan.as_table(), "notes": list(result.notes)})
+    return outcomes
+
+
+def test_ranks_with_other_timings_take_the_choices_of_rank_0(tmp_path):
+    with team("gloo", 2, threads=1, timeout_s=60) as workers:
+        first, second = workers.run(f"{__name__}:train_with_other_timings", str(tmp_path), deadline_s=250)
+    assert first == second
+    for outcome in second:
+        assert outcome["plan"]["pipeline"].endswith("(cut='1')")
+        assert outcome["plan"]["fetchers"] == 1
 
 
 def prepare_each(worker):

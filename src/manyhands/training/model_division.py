@@ -16,7 +16,6 @@ from manyhands.plan import Decided, Resolved
 from manyhands.plan.cuts import cut_of
 from manyhands.plan.engines import AUTO, EAGER
 from manyhands.task import Task
-from manyhands.training.gather import from_first
 
 
 def workload(task: Task, train: Dataset) -> Workload:
@@ -53,8 +52,7 @@ def _check_synchronised(cut: Cut, model: torch.nn.Module) -> None:
 
 def divide(model: torch.nn.Module, plan: Decided, task: Task, train: Dataset, comm: Communicator) -> MakesReplica:
     """Reduce ``model`` to this rank's part, and return what makes a replica of it. Collective."""
-    # Where stages begin may have been measured, under a launcher by each rank for itself; rank 0's are used.
-    cut = cut_of(dataclasses.replace(plan, pipeline=from_first(comm, plan.pipeline)))
+    cut = cut_of(plan)
     if cut.divides:  # otherwise the replica does it
         _copy_from_first(model, comm)
     return cut.divide(model, workload(task, train), comm).replica

@@ -29,7 +29,7 @@ from manyhands.plan.engines import AUTO, EAGER
 from manyhands.plan.shares import check_for_stream
 from manyhands.task import Task
 from manyhands.training import environment
-from manyhands.training.gather import first_decides
+from manyhands.training.gather import first_decides, from_first
 from manyhands.training.model_division import rehearsed
 from manyhands.verbs.building import built, the_users, with_its_batches
 from manyhands.verbs.fetchers import with_fetchers
@@ -60,12 +60,18 @@ class Decision:
     resumed: Path | None = None
     starts: bool = True
     resolved: Resolved = field(init=False)
+    #: ``asked`` with its defaults filled in, before anything is timed: what the ranks of a launcher compare.
+    request: Decided = field(init=False)
+    #: Notes on the partition. Under a launcher, rank 0's replace them.
+    partition_notes: tuple[str, ...] = field(default=(), init=False)
     model: torch.nn.Module = field(init=False)
     splits: Splits = field(init=False)
     _of_data: tuple[str, ...] = field(default=(), init=False)  # notes
+    _fitted_fields: dict[str, Any] = field(default_factory=dict, init=False)
 
     def __post_init__(self) -> None:
         self.resolved = self._resolved(self.asked)
+        self.request = self.plan
 
     @property
     def plan(self) -> Decided:
@@ -95,18 +101,17 @@ class Decision:
     def complete(self, comm: Communicator | None = None, *, launched: bool = False, simulated: bool = False) -> None:
         """Decide what depends on model and data.
 
-        The ranks of a launcher call it twice: with ``launched`` before they are connected, to decide what each can
-        alone, and then with their ``comm`` (collective) for what has to be tried. ``simulated``: workers are whole
-        replicas that take their samples in this process, so there is no cut to check and nothing to fetch.
+        The ranks of a launcher call it twice: with ``launched`` before they are connected, to reject what each can
+        alone, and then with their ``comm`` (collective), where rank 0's timings decide for all. ``simulated``: workers
+        are whole replicas that take their samples in this process, so there is no cut to check and nothing to fetch.
         """
         chooses_compressor = self.asked.compress == AUTO
         if chooses_compressor and not launched:
             self._choose_compressor(comm)
         if (comm is None or chooses_compressor) and not simulated:
-            self.resolved = rehearsed(self.resolved, self.model, self.task, self.splits.train)
-            kept = chosen_before(self.resumed, "fetchers", int)
-            self.resolved = with_fetchers(self.resolved, self.task, self.splits, kept=kept, machine=machine_facts())
+            self._fit()
         if comm is not None:
+            self._adopt_fit(comm)
             equal = with_equal_threads(self.plan, comm)  # collective, also if only some ranks have asked for threads
             self.resolved = dataclasses.replace(self.resolved, plan=self.plan if self.asked.threads else equal)
         chooses_engine = self.plan.engine == AUTO
@@ -114,6 +119,27 @@ class Decision:
             self.resolved = with_engine(
                 self.task, self.resolved, self.model, self.splits, resumed=self.resumed, comm=comm
             )
+
+    def _fit(self) -> None:
+        """Fit the partition to the model and the fetchers to the data. Both may be timed, so results can vary."""
+        before = self.resolved
+        fitted = rehearsed(before, self.model, self.task, self.splits.train)
+        self.partition_notes = fitted.notes[len(before.notes) :]
+        kept = chosen_before(self.resumed, "fetchers", int)
+        self.resolved = with_fetchers(fitted, self.task, self.splits, kept=kept, machine=machine_facts())
+        self._fitted_fields = {
+            name: value for name, value in vars(self.plan).items() if value != getattr(before.plan, name)
+        }
+
+    def _adopt_fit(self, comm: Communicator) -> None:
+        """Replace this rank's results of `_fit` by rank 0's, which are also those that a resume finds. Collective."""
+        fields, notes = from_first(comm, [self._fitted_fields, list(self.partition_notes)])
+        if self.asked.fetchers != AUTO:
+            fields = fields | {"fetchers": self.plan.fetchers}
+        other_notes = [note for note in self.resolved.notes if note not in self.partition_notes]
+        self.partition_notes = tuple(notes)
+        plan = dataclasses.replace(self.plan, **fields)
+        self.resolved = dataclasses.replace(self.resolved, plan=plan, notes=(*other_notes, *notes))
 
     def _resolved(self, plan: Plan) -> Resolved:
         if self.cluster is None:

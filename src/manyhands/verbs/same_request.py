@@ -14,6 +14,7 @@ from manyhands.data.data_loader import Loaded
 from manyhands.data.random_state import Apart
 from manyhands.data.stream import Stream
 from manyhands.models import optimizers, schedules
+from manyhands.plan import Decided
 from manyhands.task import Task, listed
 from manyhands.training import callbacks as callback_objects
 from manyhands.training.comparison.settings import (
@@ -36,8 +37,8 @@ _COMMON_OPTIONS = ("resume", "evaluate", "checkpoint", "keep_best", "patience")
 _OUTPUTS = ("out", "trace")
 
 _SETTINGS_ADVICE = (
-    "All ranks train one task by one plan: start them with the same arguments and code. Paths, threads, fetchers and "
-    "timeouts may differ."
+    "All ranks train one task by one plan: start them with the same arguments and code. Paths, threads and timeouts "
+    "may differ."
 )
 _DATA_ADVICE = (
     "Every rank needs the same data, of which it takes its share. Copy the same files to all hosts, and make a factory "
@@ -55,7 +56,8 @@ def check_same_request(
     decision: Decision, options: Mapping[str, Any], callbacks: Sequence[Any], comm: Communicator
 ) -> None:
     """Raise `BadInput` on all ranks, with the differences, unless they are about to train the same. Collective."""
-    settings = _describe_task(decision.task, decision.model) | describe_plan(decision.plan)
+    settings = _describe_task(decision.task, decision.model) | describe_plan(decision.request)
+    settings |= _describe_fetchers(decision.request)
     settings |= {name: str(options[name]) for name in _COMMON_OPTIONS}
     settings |= {name: "given" for name in _OUTPUTS if options[name] is not None}
     settings["methods of callbacks"] = ", ".join(callback_objects.check(callbacks)) or "none"
@@ -82,6 +84,13 @@ def _describe_task(task: Task, model: nn.Module) -> Settings:
         if (schedule := schedules.build(task.schedule, optimizer, steps=task.steps or 100)) is not None:
             settings |= describe_options("schedule", getattr(schedule, "__dict__", {}))
     return settings
+
+
+def _describe_fetchers(plan: Decided) -> Settings:
+    """Return whether processes fetch, if several ranks read the same samples: random augmentation depends on it."""
+    if plan.mesh["data"] == plan.workers and not plan.strategy.whole_batch:
+        return {}
+    return {"fetchers": str(plan.fetchers) if plan.fetchers in ("auto", 0) else "1 or more"}
 
 
 def _describe_data(task: Task, splits: Splits) -> Settings:

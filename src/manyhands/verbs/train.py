@@ -188,7 +188,8 @@ def train(
             warned=bool(warning),
         )
     )
-    log_notes(decision.notes)
+    logged_notes = [note for note in decision.notes if not (under_launcher and note in decision.partition_notes)]
+    log_notes(logged_notes)
     if not under_launcher:
         with holding(folder, resume, trace):
             outcome = run_with_joins(decision, options, callbacks, lambda: _plan_file(decision, run_options, inherited))
@@ -200,9 +201,8 @@ def train(
 
     def settle(comm: Communicator) -> Decided:
         """Decide what the launcher's ranks have to try together."""
-        known_notes = decision.notes
         decision.complete(comm)
-        log_notes([note for note in decision.notes if note not in known_notes])
+        log_notes([note for note in decision.notes if note not in logged_notes])
         if folder is not None:
             options["described"] = _plan_file(decision, run_options, inherited)
         return decision.plan
