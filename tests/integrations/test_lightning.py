@@ -11,7 +11,7 @@ import pytest
 import torch
 
 from manyhands.errors import BadInput, WorkerFailed
-from tests.own_loop.running import NoWorker, assert_all_equal, fresh, on_workers
+from tests.own_loop.running import NoWorker, assert_all_equal, fresh, on_workers, unexpected, warnings_logged
 
 pytestmark = [
     pytest.mark.slow,
@@ -24,6 +24,13 @@ def script(worker, name, **options):
     with warnings.catch_warnings(), patch.dict(os.environ):
         warnings.simplefilter("ignore")  # Lightning advises on loaders and folders
         return getattr(importlib.import_module("tests.integrations.lightning_scripts"), name)(worker, **options)
+
+
+def fit_without_warnings(worker, **options):
+    with warnings_logged() as messages:
+        result = script(worker, "fit", **options)
+    assert not unexpected(messages), messages
+    return result
 
 
 def alone(name, dtype="float64", **options):
@@ -71,7 +78,8 @@ TRAININGS = {
 @pytest.mark.parametrize("training", TRAININGS)
 @pytest.mark.parametrize("size", [1, 2, 3])
 def test_weights_metrics_and_predictions_are_those_of_one_process(training, size):
-    assert_all_equal(together("fit", size, **TRAININGS[training]), alone("fit", **TRAININGS[training]))
+    results = on_workers(fit_without_warnings, size, **TRAININGS[training])
+    assert_all_equal(results, alone("fit", **TRAININGS[training]))
 
 
 @pytest.mark.parametrize("options", [BY_NORM, BY_VALUE])

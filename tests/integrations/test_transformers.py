@@ -64,7 +64,8 @@ def stock(name, folder, **options):
 )
 def test_synchronous_workers_learn_log_and_predict_as_the_stock_trainer(tmp_path, kind, plan, options):
     expected = stock("train", tmp_path / "stock", kind=kind, **options)
-    assert_all_equal(on_two("train", plan, tmp_path, kind=kind, **options), expected, TOLERANCE[kind])
+    results = on_two("train_without_warnings", plan, tmp_path, kind=kind, **options)
+    assert_all_equal(results, expected, TOLERANCE[kind])
 
 
 @pytest.mark.parametrize(("plan", "options"), [({}, {"bf16": True}), ({"compress": "int8"}, {})], ids=str)

@@ -12,7 +12,7 @@ from torch.utils.data import DataLoader, IterableDataset
 import manyhands as mh
 from manyhands.errors import BadInput
 from manyhands.integrations import transformers as ours
-from tests.own_loop.running import NoWorker, weights
+from tests.own_loop.running import NoWorker, unexpected, warnings_logged, weights
 
 transformers.logging.disable_progress_bar()  # whose lock would stay in /dev/shm as long as the worker
 
@@ -99,6 +99,13 @@ def train(plan, folder, kind="causal", resume=None, times=1, **options):
             "predictions": torch.tensor(trainer.predict(samples(kind, 7)).predictions),
             "log": [{name: float(x) for name, x in row.items() if not name.endswith(varying)} for row in history],
         }
+
+
+def train_without_warnings(plan, folder, **options):
+    with warnings_logged() as messages:
+        result = train(plan, folder, **options)
+    assert not unexpected(messages), messages
+    return result
 
 
 def saved(plan, folder, kind="causal"):
