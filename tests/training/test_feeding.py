@@ -189,3 +189,15 @@ def test_data_in_memory_needs_nobody(monkeypatch: pytest.MonkeyPatch):
         task = mh.Task(model="perceptron" if data == "digits" else nn.Linear(3, 2).double(), data=data, steps=2)
         for fetchers in ("auto", 2):
             mh.train(task, mh.Plan(workers=1, threads=1, fetchers=fetchers), evaluate="never", progress=False)
+
+
+def test_threads_that_share_samples_augment_them_alike():
+    def train_with(**options: Any) -> Any:
+        torch.manual_seed(0)
+        model = nn.Sequential(nn.Linear(4, 4), nn.Linear(4, 2)).double()
+        task = mh.Task(model=model, data=RandomPairs(), loss=nn.MSELoss(), batch_size=8, steps=4)
+        return mh.train(task, mh.Plan(threads=1, engine="eager", device="cpu", **options), progress=False).state
+
+    expected = train_with(workers=1, fetchers=1)
+    actual = train_with(strategy="slice_update", workers=2, transport="threads", fetchers=0)
+    torch.testing.assert_close(actual, expected, rtol=0, atol=0)
