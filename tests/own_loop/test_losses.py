@@ -99,6 +99,12 @@ EXACT = {
     "picked": lambda out, y, **_: -out.log_softmax(1)[torch.arange(len(y)), y].mean(),
     "cosine": lambda out, y, **_: 1 - F.cosine_similarity(out, hot(y)).mean(),
     "triplets": lambda out, y, **_: F.triplet_margin_loss(out, out.tanh(), -out),
+    "squared norm": lambda out, y, **_: (out.norm() ** 2 + out.norm(1)) / len(y),
+    "written by rows": lambda out, y, **_: (
+        torch.zeros(len(y), 4).index_add(0, torch.arange(len(y)), out).square().mean()
+    ),
+    "rows of a table": lambda out, y, model, **_: 0.1 * model[2].weight[torch.cat([y, 3 - y])].sigmoid().sum(),
+    "sum by the data set": lambda out, y, **_: each(out, y).sum() / 54,
     "dice of each sample": lambda out, y, **_: dice(out.sigmoid().T, hot(y).T),
     "gathered dice": lambda out, y, **_: dice(mh.gather(out).sigmoid(), mh.gather(hot(y))),
     "gathered sum": lambda out, y, **_: 0.1 * mh.gather(out).square().sum(),
@@ -125,6 +131,8 @@ INEXACT = {
     "by their position": lambda out, y, **_: F.cross_entropy(out[:2], y[:2]),
     "custom function": lambda out, y, **_: Opaque.apply(out),
     "counts nothing": lambda out, y, x, **_: padded(out, y) * x.abs().mean(),
+    "are normalized over": lambda out, y, x, **_: (each(out, y) * (x[:, 0] - x[:, 0].mean())).mean(),
+    "broadcasts the shapes": lambda out, y, x, **_: (out[:, :1] - x[:, 0]).square().mean(),
     "add up to 1": lambda out, y, x, **_: (each(out, y) * x[:, 0].softmax(0)).sum(),
     "not the batch's": lambda out, y, model, **_: padded(out, y) + model(torch.ones(7, 8)).square().sum(),
 }

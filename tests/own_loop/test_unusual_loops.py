@@ -431,7 +431,33 @@ def sum_over_a_zipped_batch_of_one(worker):
     return weights(model)
 
 
+def divided_after_backward(worker):
+    model, optimizer, loader = usual(worker, n=12)
+    for x, y in loader:
+        F.cross_entropy(model(x), y, reduction="sum").backward()
+        for p in model.parameters():
+            p.grad /= len(x)
+        optimizer.step()
+    return weights(model)
+
+
+def line_search_with_a_sum(worker):
+    optimizer = functools.partial(LBFGS, max_iter=3, line_search_fn="strong_wolfe")
+    model, optimizer, loader = usual(worker, optimizer)
+
+    def closure(x, y):
+        optimizer.zero_grad()
+        (loss := F.cross_entropy(model(x), y) + 0.1 * model(x).square().sum()).backward()
+        return loss
+
+    for x, y in loader:
+        optimizer.step(functools.partial(closure, x, y))
+    return weights(model)
+
+
 INEXACT = {
+    "is divided by 4 after backward()": divided_after_backward,
+    "the line search sees another value": line_search_with_a_sum,
     "at step 5 (0.weight and 1 more), so all take worker 0's. Each worker has changed it": reset_within_an_epoch,
     "a Tensor of shape () in the loss at running.py": parameter_outside,
     "several parts of one batch": clipped_samples,
@@ -538,6 +564,32 @@ def by_hand_with_an_optimizer(worker):
 
 def test_updates_beside_the_prepared_optimizer_are_noticed_under_other_strategies():
     assert "parameters change without a step" in on_workers(by_hand_with_an_optimizer, 2, "local")[0][0]
+
+
+def by_hand_from_grad(worker):
+    model, loader = worker.prepare(network(), DataLoader(samples(), 13))
+    with warnings_logged() as messages:
+        for x, y in loader:
+            gradient = torch.autograd.grad(F.cross_entropy(model(x), y), model[0].weight)[0]
+            model[0].weight.data -= 0.1 * gradient
+    model[0].weight.data.zero_()  # or closing rejects the replicas
+    return messages
+
+
+def test_updates_from_gradients_that_were_never_exchanged_are_noticed():
+    assert "parameters change without a step" in on_workers(by_hand_from_grad)[0][0]
+
+
+def frozen_later(worker):
+    model, optimizer, loader = usual(worker)
+    train(model, optimizer, loader)
+    before = weights(model[0].requires_grad_(False))
+    train(model, optimizer, loader)
+    return torch.equal(weights(model[0]), before)
+
+
+def test_error_feedback_does_not_move_a_frozen_layer():
+    assert on_workers(frozen_later, 2, {"compress": "int8"}) == [True, True]
 
 
 def drawn_numbers(worker, seeds_by_rank):

@@ -16,6 +16,7 @@ random_streams   when workers draw the same random numbers
 learner          one optimizer, and the strategy's step that the loop drives; `replica` is what that strategy sees
 gradients        moves the loop's gradients into flat vectors
 gradient_hooks   warns of hooks that are not linear
+rescaling        warns of gradients that are divided by a share's length
 local_passes     gradients that a worker computes alone
 losses           how the workers' losses combine; `call_sites` finds a loss's line
 loop_batch       `mh.gather` and `SyncBatchNorm`

@@ -81,6 +81,8 @@ class Coordinator(ABC):
         self.passes = 0
         #: Whether the loss of the last pass was a sum over samples.
         self.has_summed = False
+        #: Whether its terms had different weights, so that `whole_loss` is not exact.
+        self.has_mixed_terms = False
         #: Whether there were steps since workers last agreed.
         self.trained = False
         #: The samples of all workers in the first update, if prepared loaders have given them.
@@ -186,14 +188,15 @@ class Coordinator(ABC):
             self._hooks.watch()
         if call.create_graph:
             self.warn_main("create_graph", SECOND_ORDER.format(site.line))
-        if terms and terms[0].partial and terms[0].reduction == "mean" and not terms[0].factors:
-            if self._passes > 1 and share is not None and share is self._partial_share:
+        if terms and terms[0].partial and terms[0].reduction == "mean" and share is not None:
+            is_mean_of_parts = terms[0].factors and not share.total % self.replicas.size
+            if self._passes > 1 and share is self._partial_share and not is_mean_of_parts:
                 self.warn_once("parts", IN_PARTS.format(site.line))
             self._partial_share = share
         if site.is_due and (shares := self.loaders.training_shares())[1:]:
             whole = [share.total for share in shares if share.hi - share.lo == share.total]
             if whole and any(term.reduction == "sum" and not term.factors for term in terms):
-                self.warn_main("zipped", ZIPPED_SUM.format(site.line, whole[0]))
+                self.warn_main(site.line, ZIPPED_SUM.format(site.line, whole[0]))
         if self._passes > 1 and not self.exchanges_at_once:
             self.checks.check_without_step(self._passes)
 

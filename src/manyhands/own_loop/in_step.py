@@ -36,6 +36,7 @@ from manyhands.own_loop.losses.reader import UNWEIGHTED, Loss, Weighing, is_scal
 from manyhands.own_loop.losses.weights import Doubt, Weights
 from manyhands.own_loop.replica import Pause
 from manyhands.own_loop.replica_checks import is_check_step
+from manyhands.own_loop.rescaling import RescalingCheck
 from manyhands.own_loop.roll_call import Event
 from manyhands.own_loop.torch_hooks import Backward, BackwardCall
 from manyhands.plan import Decided
@@ -76,6 +77,7 @@ class _Progress:
     exchanged: bool = False
     overflowed: bool = False  # a scaled gradient is not finite
     uneven: bool = False  # some worker has missed a call, so it may not have clipped as the others have
+    used: list[bool] | None = None  # before an exchange that changes the gradients
     options_differ: bool = False  # in the last update
     options: contextlib.ExitStack | None = None  # another worker's, during an update
 
@@ -92,6 +94,7 @@ class InStep(Coordinator):
         self._progress: dict[Learner, _Progress] = {}
         self._weights = [1.0] * comm.size  # a_p, up to a common factor
         self._share = 1.0  # this worker's c_p in the last pass
+        self._rescaling = RescalingCheck(self.learners, self.warn_once)
         self._all_present = True  # in the last pass
         self._equal_passes: int | None = 0  # so far; None once that is settled
         self._missed = [0] * comm.size  # backward passes of each worker, since the last step
@@ -163,7 +166,10 @@ class InStep(Coordinator):
             self._check_same_work(call, has_loader=None not in samples)
         if weighing.factors:
             run = weighing.scale_terms()(run)
+        self.has_mixed_terms = bool(weighing.factors) and weighing.weights.values[self.comm.rank] != 0
         self._run_pass(run, weighing.weights, present)
+        if loss is not None and weighing.weights.is_sum and self.exchanges_at_once and self.comm.rank == 0:
+            self._rescaling.after_summed_pass(loss.site, self.rows())
         self.checks.after_pass()
 
     def _run_pass(self, run: Backward, weights: Weights, present: Sequence[Pass]) -> None:
@@ -266,8 +272,16 @@ class InStep(Coordinator):
         progress, weight = self._progress[learner], self._weights[self.comm.rank]
         learner.finish(updates=False)
         learner.gradients.collect()
+        if not self.at_once:  # error feedback gives a gradient to parameters that have none
+            progress.used = learner.gradients.used()
         learner.exchange(weight, int(weight > 0), None, backward)
         progress.pending, progress.exchanged, self.trained = False, True, True
+
+    def _used(self, learner: Learner) -> list[bool]:
+        """For each parameter, whether this worker's loop has a gradient for it."""
+        progress = self._progress[learner]
+        is_current = progress.exchanged and not progress.pending and not progress.uneven
+        return progress.used if is_current and progress.used is not None else learner.gradients.used()
 
     def _on_any(self, flags: Sequence[bool]) -> list[bool]:
         with self.comm.counting("control"):
@@ -349,9 +363,10 @@ class InStep(Coordinator):
 
     def _begin_update(self, learner: Learner, local: Sequence[Loss]) -> bool:
         learner.gradients.collect()
+        self._rescaling.before_update()
         all_options = self._progress[learner].options_differ or is_check_step(learner.steps + 1)
         options = same_update.checksum(learner.optimizer, all_options=all_options)
-        own = Step(all(learner.gradients.used()), options, self._clipped_apart, bool(local))
+        own = Step(all(self._used(learner)), options, self._clipped_apart, bool(local))
         return self._open_update(learner, self.meet(Event.STEP, self.learners.index(learner), *own), local)
 
     def count_foreign_update(self, learner: Learner) -> None:
@@ -376,7 +391,7 @@ class InStep(Coordinator):
         if uneven:
             same_update.copy_gradients(learner, self._leader(calls))
         all_used = not uneven and any(step.uses_all for step in present)
-        learner.keep_only([True] * len(learner.gradients.views) if all_used else self._on_any(learner.gradients.used()))
+        learner.keep_only([True] * len(learner.gradients.views) if all_used else self._on_any(self._used(learner)))
         progress.options_differ = any(step.options != present[0].options for step in present)
         if progress.options_differ or uneven:
             leader = self._leader(calls)

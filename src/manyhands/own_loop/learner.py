@@ -41,6 +41,8 @@ class Learner:
         #: The user's ``optimizer.step``, before it was wrapped.
         self.plain_step: Callable[..., object] = optimizer.step
         self.steps = 0
+        #: Whether the optimizer is only a placeholder, because the loop has prepared none.
+        self.is_adopted = False
         self._make_replica = make_replica
         self._batch = Batch(None, None, 0)
         self.lay_out()

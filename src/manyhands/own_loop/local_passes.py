@@ -16,11 +16,16 @@ from manyhands._internal.torch_compat import transform_depth
 from manyhands.own_loop.call_sites import is_called_by_manyhands
 from manyhands.own_loop.learner import Learner
 from manyhands.own_loop.losses.graph import iter_nodes
-from manyhands.own_loop.losses.reader import DIFFERENTIATED, FROM_SEVERAL, Loss, LossReader, Site
+from manyhands.own_loop.losses.reader import FROM_SEVERAL, Loss, LossReader, Site
 from manyhands.own_loop.losses.terms import Term
 from manyhands.own_loop.losses.weights import Doubt
 from manyhands.own_loop.replica_checks import ReplicaChecks
 from manyhands.own_loop.torch_hooks import BackwardCall
+
+DIFFERENTIATED = Doubt(
+    "is differentiated with create_graph=True, which gives the gradient of this worker's samples alone",
+    fix="For gradients by the inputs, differentiate the sum over samples instead of their mean",
+)
 
 
 class LocalPasses:
@@ -34,6 +39,7 @@ class LocalPasses:
         self._reader = reader
         self._checks = checks
         self._losses: list[Loss] = []  # the first and the newest since the last pass together or update
+        self._grads = 0  # calls of `torch.autograd.grad` in that time
         self._last_site: Site | None = None
         self._has_trained = False  # in training mode
 
@@ -69,6 +75,7 @@ class LocalPasses:
             return True
         self._has_trained |= training
         self._losses.clear()
+        self._grads = 0
         return False
 
     def _has_prepared(self, tensors: Sequence[Any]) -> bool:
@@ -77,7 +84,13 @@ class LocalPasses:
 
     def note_grad(self, call: BackwardCall, rows: tuple[int, ...]) -> None:
         """The loop calls `torch.autograd.grad`, or a transform of `torch.func` does."""
-        if not self._learners or torch.compiler.is_compiling() or is_called_by_manyhands():
+        if torch.compiler.is_compiling() or is_called_by_manyhands():
+            return
+        if not self._learners:
+            parameters = {id(p) for model in self._models for p in model.parameters()}
+            if self.are_training() and any(id(tensor) in parameters for tensor in call.inputs or ()):
+                self._grads += 1
+                self._checks.check_without_step(self._grads)
             return
         depth = transform_depth()
         by_parameters = depth > 0 or self._has_prepared(call.inputs or ())
@@ -85,18 +98,21 @@ class LocalPasses:
         checks_graph = call.create_graph and not depth and site.is_due
         if not (by_parameters or checks_graph):
             return
-        loss = self._reader.read(site, call, rows, Term("samples", doubt=FROM_SEVERAL) if depth > 1 else None)
+        loss = self._reader.read(site, call, rows, Term("samples") if depth > 1 else None)
         if by_parameters:
-            self._losses[1:] = [loss]
+            self._losses[1:] = [loss, loss] if depth > 1 else [loss]  # under vmap it stands for several
+            self._grads += 1
+            self._checks.check_without_step(self._grads)
         # By the inputs, the gradient of a sum is each sample's own. A mean's is too large by the number of workers.
         dependent = ("mean", "sum") if by_parameters else ("mean",)
         if checks_graph and any(t.reduction in dependent and t.operation and not t.partial for t in loss.reading.terms):
-            self._reader.report(site.line, Doubt(DIFFERENTIATED))
+            self._reader.report(site.line, DIFFERENTIATED)
 
     def take(self) -> list[Loss]:
         """Return and forget the local losses; an update or clipping follows."""
         if self._last_site is not None:
             self._last_site.feeds_updates, self._last_site.is_aside = True, False
+        self._grads = 0
         losses, self._losses = self._losses, []
         return losses
 
@@ -105,5 +121,7 @@ class LocalPasses:
         if len(losses) == 1:
             return losses[0]
         site = losses[-1].site if losses else self._reader.visit()
-        given = Term("samples", doubt=FROM_SEVERAL if losses else "") if self._reader.reduction == "auto" else None
+        given = Term("samples") if self._reader.reduction == "auto" else None
+        if losses and given is not None:
+            self._reader.report(site.line, FROM_SEVERAL)
         return self._reader.read(site, BackwardCall((), ()), (), given)

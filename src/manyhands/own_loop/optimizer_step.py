@@ -63,7 +63,7 @@ def _step_with_closure(
         loss = closure(*args, **kwargs)
         if coordinator.passes == passes:  # a line search may ask for the loss alone
             return loss
-        loss = whole_loss(coordinator, loss)
+        loss = whole_loss(coordinator, learner.optimizer, loss)
         if has_begun:
             coordinator.complete_gradients(learner)
         else:
@@ -79,8 +79,15 @@ def _step_with_closure(
     return result
 
 
-def whole_loss(coordinator: Coordinator, loss: Any) -> Any:
+def whole_loss(coordinator: Coordinator, optimizer: Optimizer, loss: Any) -> Any:
     """Return the whole batch's value of what a closure has returned, so that all workers search alike."""
+    if coordinator.has_mixed_terms and optimizer.param_groups[0].get("line_search_fn"):
+        coordinator.warn_main(
+            "line search",
+            "the closure's loss has terms that combine differently over workers, such as a mean and a sum. Its "
+            "gradient is exact, but the line search sees another value than in one process. Make all terms means over "
+            "the same values, or compute the loss from mh.gather(…)",
+        )
     is_number = isinstance(loss, float) or (isinstance(loss, Tensor) and loss.numel() == 1)
     return coordinator.whole_loss(loss) if is_number and coordinator.comm.size > 1 else loss
 

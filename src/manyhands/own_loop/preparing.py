@@ -147,6 +147,8 @@ class Prepared:
 
     def _add_loader(self, loader: Any) -> DividedLoader:
         loaders = self._coordinator.loaders
+        with contextlib.suppress(TypeError, AttributeError):
+            self._coordinator.losses.lengths.append(len(loader.dataset))
         passes = Passes(loader, self._divider, loaders, looks_ahead=self._plan.micro_batches > 1)
         self._coordinator.agree_on_order(passes)
         loaders.append(passes)

@@ -31,7 +31,7 @@ MAX_PASSES_PER_STEP = 64
 
 RANDOM = (
     "From worker.prepare() to the end of an epoch each worker draws other random numbers, so reset_parameters(), "
-    "random pruning and noise differ there; so does what is computed from a worker's own samples"
+    "random pruning and noise differ there; so does what is computed from a worker's own samples, such as len(x)"
 )
 ON_SOME = "Only worker {} has changed it. Load or change weights on all workers, not under `if worker.main:`"
 ON_ALL = f"Each worker has changed it in its own way, outside the prepared optimizer. {RANDOM}"
@@ -287,16 +287,20 @@ class ReplicaChecks:
         has_stepped = any(learner.steps for learner in self._learners)
         if not is_check_step(passes) or (has_stepped and passes < MAX_PASSES_PER_STEP):
             return
-        strategy = self._learners[0].strategy
-        if strategy.exchange.partners is Partners.MEMORY or self._learners[0].sharded is not None:
+        learners = self._learners
+        if any(x.strategy.exchange.partners is Partners.MEMORY or x.sharded is not None for x in learners):
             return
-        before, self._without_step = self._without_step, [passes, *map(fingerprint, self._learners)]
+        of_models = (checksum(p) for model in self._models for p in model.parameters())
+        before, self._without_step = (
+            self._without_step,
+            [passes, *(map(fingerprint, learners) if learners else of_models)],
+        )
         if before[:1] == [passes // 2] and before[1:] != self._without_step[1:]:
             self._warn(
                 "by hand",
-                "parameters change without a step of the prepared optimizer: by hand, or by another optimizer. Under "
-                f"{strategy} workers exchange only in that step, so they train apart. Prepare the optimizer that "
-                "steps, or use the default strategy",
+                "parameters change without a step of a prepared optimizer, by gradients that workers have not "
+                "exchanged, so they train apart. Update with a prepared optimizer; updates by hand need backward() "
+                "and the default strategy",
             )
 
 

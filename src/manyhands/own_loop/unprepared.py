@@ -9,11 +9,12 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import weakref
 from collections.abc import Callable, Iterator
 from typing import Any
 
 import torch
-from torch import nn
+from torch import Tensor, nn
 from torch.optim import Optimizer, swa_utils
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
@@ -38,6 +39,7 @@ class UnpreparedOptimizers:
         self._hooks = contextlib.ExitStack()
         self._adopted: Learner | None = None  # exchanges the models' gradients while no optimizer is prepared
         self._stepping: tuple[Optimizer, Learner] | None = None
+        self._checked: weakref.WeakSet[Optimizer] = weakref.WeakSet()
         self._unsaved: str | None = None  # the class of an unprepared optimizer that trains prepared parameters
 
     def __enter__(self) -> UnpreparedOptimizers:
@@ -88,6 +90,7 @@ class UnpreparedOptimizers:
         models = nn.ModuleList(coordinator.models)
         placeholder = torch.optim.SGD(models.parameters(), lr=0.0)  # it never steps
         self._adopted = split_model.learner_for(models, placeholder, None, coordinator)
+        self._adopted.is_adopted = True
         coordinator.add(self._adopted)
 
     def _warn(self, what: str) -> None:
@@ -109,7 +112,8 @@ class UnpreparedOptimizers:
             self._warn(what)
             return None
         learner = next((x for x in coordinator.learners if parameters.issubset(x.gradients.parameters)), None)
-        if learner is None or optimizer is learner.optimizer:  # `ReplicaChecks` compares other parameters
+        if learner is None or optimizer is learner.optimizer:
+            self._check_model_parameters(optimizer, parameters)
             return None
         if optimizer.param_groups[0] is not learner.optimizer.param_groups[0]:  # an inner optimizer shares the groups
             self._unsaved = type(optimizer).__name__
@@ -117,16 +121,30 @@ class UnpreparedOptimizers:
         if not callable(closure):
             coordinator.complete_gradients(learner)
             return None
-        wrapped = functools.partial(self._evaluate, learner, closure)
+        wrapped = functools.partial(self._evaluate, learner, optimizer, closure)
         return ((args[0], wrapped, *args[2:]), kwargs) if len(args) > 1 else (args, kwargs | {"closure": wrapped})
 
-    def _evaluate(self, learner: Learner, closure: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    def _check_model_parameters(self, optimizer: Optimizer, parameters: set[Tensor]) -> None:
+        """Warn at once of new layers in a prepared model; `ReplicaChecks` rejects them when it next compares."""
+        if optimizer in self._checked:
+            return
+        self._checked.add(optimizer)
+        coordinator = self._coordinator
+        others = parameters.difference(*(learner.gradients.parameters for learner in coordinator.learners))
+        names = [name for model in coordinator.models for name, p in model.named_parameters() if p in others]
+        if names:
+            message = f"{type(optimizer).__name__} updates {names[0]}, whose gradient workers do not exchange"
+            coordinator.warn_once("unprepared", f"{message}. Give that optimizer to worker.prepare()")
+
+    def _evaluate(
+        self, learner: Learner, optimizer: Optimizer, closure: Callable[..., Any], /, *args: Any, **kwargs: Any
+    ) -> Any:
         coordinator = self._coordinator
         passes = coordinator.passes
         loss = closure(*args, **kwargs)
         if coordinator.passes == passes:
             return loss
-        loss = optimizer_step.whole_loss(coordinator, loss)
+        loss = optimizer_step.whole_loss(coordinator, optimizer, loss)
         coordinator.complete_gradients(learner)
         return loss
 

@@ -8,13 +8,15 @@ from typing import Any
 
 from torch import Tensor
 
-from manyhands._internal.torch_compat import saved_value
+from manyhands._internal.torch_compat import output_shape, saved_value
 
 #: A node, and the index of one of its forward outputs. It stands for that tensor.
 Edge = tuple[Any, int]
 
 #: Operations that rearrange values without changing them, and keep their order.
-RESHAPES = frozenset({"View", "UnsafeView", "ReshapeAlias", "Squeeze", "Unsqueeze", "Clone", "Alias", "ToCopy"})
+RESHAPES = frozenset(
+    {"View", "UnsafeView", "ReshapeAlias", "Squeeze", "Unsqueeze", "Clone", "Alias", "ToCopy", "NanToNum"}
+)
 #: Operations whose result is a sum of their inputs.
 ADDITIONS = frozenset({"Add", "Sub", "Rsub", "Neg"})
 #: Operations that select or join values.
@@ -38,6 +40,17 @@ def _operation_name(kind: type) -> str:
 def inputs_of(node: Any) -> list[Edge]:
     """Return the inputs that require gradients."""
     return [edge for edge in node.next_functions if edge[0] is not None]
+
+
+def summed_by_norm(node: Any) -> Edge | None:
+    """Return ``x`` if the node computes ``x.norm(1)`` or ``x.norm(p) ** p``, which are sums over its elements."""
+    power: Any = 1
+    if operation_of(node) == "Pow" and len(node.next_functions) == 1:
+        node, power = node.next_functions[0][0], saved_value(node, "exponent", "a tensor")
+    if operation_of(node) not in ("Norm", "LinalgVectorNorm") or output_shape(node):
+        return None
+    order = saved_value(node, "ord", saved_value(node, "p"))
+    return inputs_of(node)[0] if isinstance(power, int | float) and order == power else None
 
 
 def saved_integer(node: Any, name: str) -> int:

@@ -29,6 +29,7 @@ from manyhands.own_loop.losses.graph import (
     operation_of,
     saved_dims,
     saved_integer,
+    summed_by_norm,
 )
 
 
@@ -65,12 +66,18 @@ POSITIONAL = "takes samples by their position in the batch"
 _POSITIONAL = Layout(Kind.COUPLED, reason=POSITIONAL)
 _HIDDEN = Layout(Kind.COUPLED, reason="is computed inside a compiled or custom function")
 
+_WRITTEN = Layout(Kind.COUPLED, reason="is assembled by writing into a tensor, which hides its terms")
+_BROADCAST = Layout(
+    Kind.COUPLED, reason="broadcasts the shapes (n, 1) and (n,), and so compares each sample with all targets"
+)
+
+_WRITES = frozenset({"CopySlices", "IndexPut", "IndexAdd", "IndexCopy", "ScatterAdd", "ScatterReduce"})
 _LAYERS = ("Addmm", "Convolution", "Embedding", "BatchNorm", "LayerNorm", "GroupNorm", "Rnn", "Attention", "CtcLoss")
 _PRODUCTS = frozenset({"Mm", "Bmm", "Mv", "Dot"})
 _DISTANCES = frozenset({"Cdist", "EuclideanDist", "Pdist"})
 _LOOKUPS = frozenset({"Index", "IndexSelect", "Gather", "Take", "MaskedSelect"})
 _SLICES = frozenset({"Slice", "Split", "SplitWithSizes"})
-_SCATTERS = frozenset({"IndexSelect", "IndexAdd", "IndexCopy", "Gather", "Scatter", "ScatterAdd", "ScatterReduce"})
+_GATHERS = frozenset({"IndexSelect", "Gather", "Scatter"})
 _LINEAR = ADDITIONS | RESHAPES | SELECTIONS | SUMS
 
 
@@ -141,10 +148,15 @@ class Layouts:
         varying = [x for x in inputs if not self._known[x].is_replicated]
         if not varying:
             return self._of_replicated(edge, inputs)
+        if (summed := summed_by_norm(node)) is not None and self._known[summed].kind is Kind.ROWS:
+            return _TOTAL
         layouts = [self._known[x] for x in varying]
         kinds = {layout.kind for layout in layouts}
         if Kind.COUPLED in kinds:
             return next(layout for layout in layouts if layout.kind is Kind.COUPLED)
+        operation = operation_of(node)
+        if operation in _WRITES:
+            return self._of_write(edge, varying)
         if kinds == {Kind.SAMPLE}:
             return self._of_samples(edge, layouts)
         if Kind.ROWS not in kinds:
@@ -154,11 +166,20 @@ class Layouts:
             return next(layout for layout in layouts if layout.kind is Kind.ROWS)
         if kinds != {Kind.ROWS}:
             return _NONLINEAR if Kind.TOTAL in kinds else _PAIRWISE
-        operation = operation_of(node)
         if operation in _PRODUCTS or operation in _DISTANCES:
             return self._of_product(edge, varying)
         first, *others = (self._follow(edge, x) for x in varying)
         return _PAIRWISE if any(other.dim != first.dim for other in others) else first
+
+    def _of_write(self, edge: Edge, varying: Sequence[Edge]) -> Layout:
+        """Values are written into a tensor: one row for each sample, or centres and slots that samples share."""
+        shape, layouts = output_shape(*edge), [self._known[x] for x in varying]
+        if any(layout.kind is Kind.TOTAL for layout in layouts):
+            return _WRITTEN
+        if layouts[0].kind is Kind.ROWS and output_shape(*varying[0]) == shape:
+            return layouts[0]
+        layout = self._by_shape(shape)
+        return layout if layout.kind is Kind.ROWS and not layout.partial else _WRITTEN
 
     def _of_replicated(self, edge: Edge, inputs: Sequence[Edge]) -> Layout:
         """Samples enter an operation on parameters through an operand without a gradient."""
@@ -169,9 +190,13 @@ class Layouts:
         has_data = len(inputs) < len(node.next_functions)
         if not shape:
             return _PARAMETERS
-        if operation in _LOOKUPS or operation in ("Expand", "Repeat"):
-            is_per_sample = shape[0] in self._rows or not self._rows
-            return Layout(Kind.ROWS) if is_per_sample and shape != before else _PARAMETERS
+        if operation in ("Expand", "Repeat"):
+            has_grown = len(shape) > len(before) or shape[0] > before[0]
+            return Layout(Kind.ROWS) if has_grown and (shape[0] in self._rows or not self._rows) else _PARAMETERS
+        if operation in _LOOKUPS:
+            indices = [index for index in saved_value(node, "indices", ()) if index is not None]
+            is_mask = operation == "MaskedSelect" or any(index.dtype is torch.bool for index in indices)
+            return Layout(Kind.ROWS) if not is_mask and (self._covers(shape[0]) or not self._rows) else _PARAMETERS
         if has_data and (operation in _PRODUCTS or (shape != before and operation not in ("Cat", "Stack"))):
             return self._by_shape(shape)
         return _PARAMETERS
@@ -209,7 +234,8 @@ class Layouts:
         operation, dim = operation_of(node), layout.dim
         shape, before = output_shape(*edge), output_shape(*source)
         if saved_value(node, "reduction"):
-            return _TOTAL
+            is_expanded = operation_of(source[0]) == "Expand"
+            return _BROADCAST if is_expanded and _is_outer(output_shape(*inputs_of(source[0])[0]), before) else _TOTAL
         if not before:
             return layout
         if operation in RESHAPES:
@@ -217,7 +243,8 @@ class Layouts:
         if operation in ("T", "Transpose", "Permute"):
             return layout._replace(dim=_permutation(node, len(shape)).index(dim))
         if operation == "Cat":
-            return layout
+            adds_rows = shape[dim] > before[dim] and not self._covers(shape[dim])
+            return layout._replace(partial=True) if adds_rows and self._rows else layout
         if operation == "Stack":
             return layout._replace(dim=dim + (saved_integer(node, "dim") % len(shape) <= dim))
         if operation in ("Index", "MaskedSelect"):
@@ -230,6 +257,8 @@ class Layouts:
         if dims is not None:
             return layout._replace(dim=dim - sum(d < dim for d in dims)) if len(shape) < len(before) else layout
         dim += max(len(shape) - len(before), 0)  # broadcasting
+        if operation in ("Sub", "Rsub") and _is_outer(before, shape):
+            return _BROADCAST
         keeps = dim < len(shape) and (shape[dim] == before[layout.dim] or before[layout.dim] == 1)
         return layout._replace(dim=dim) if keeps else self._by_shape(shape)
 
@@ -264,9 +293,14 @@ class Layouts:
             if shape[layout.dim] == 1 and is_batch and size > 1:
                 return Layout(Kind.SAMPLE, sample=saved_value(node, "start", edge[1]))
             return _POSITIONAL if is_batch and shape[layout.dim] < size else layout
-        if operation in _SCATTERS:
+        if operation in _GATHERS:
             return _PAIRWISE if is_batch else self._by_shape(shape)
         return Layout(Kind.COUPLED, reason=f"applies {operation} to the samples of a batch together")
+
+
+def _is_outer(before: Sequence[int], shape: Sequence[int]) -> bool:
+    """Whether one value for each sample is broadcast to a square matrix."""
+    return len(shape) == 2 and shape[0] == shape[1] == math.prod(before) > 1
 
 
 def _is_weight(edge: Edge) -> bool:

@@ -41,13 +41,13 @@ SETTLE = (
     "Declare it with worker.backward(loss, count=n) for a mean of n values, or with reduction='sum' or 'mean'. "
     "Compute a loss that needs the whole batch from mh.gather(…)"
 )
-FROM_SEVERAL = "is one of several from which the loop sets .grad, and the result is taken for a mean over samples"
-DIFFERENTIATED = "is differentiated with create_graph=True, which gives the gradient of this worker's samples alone"
-#: What to do about doubts that `SETTLE` does not help with.
-FIXES = {
-    FROM_SEVERAL: "Say which it is with mh.join(reduction='mean' or 'sum')",
-    DIFFERENTIATED: "For gradients by the inputs, differentiate the sum over samples instead of their mean",
-}
+FROM_SEVERAL = Doubt(
+    "is one of several from which the loop sets .grad, and the result is taken for a mean over samples",
+    fix="Say which it is with mh.join(reduction='mean' or 'sum')",
+)
+ALONE = (
+    "If one worker calls backward() for something else than training, call model.eval() first, or torch.autograd.grad"
+)
 
 
 @dataclass
@@ -107,6 +107,8 @@ class LossReader:
     def __init__(self, comm: Communicator, replicas: int, reduction: str, warn: Callable[[str, str], None]) -> None:
         #: What all losses are: mean, sum, or auto to read each.
         self.reduction = reduction
+        #: The lengths of the prepared data sets, which are constants, too.
+        self.lengths: list[float] = []
         self._totals: list[float] = []  # results of `LoopWorker.sum` since the last update
         #: The constants by which a trainer divides the losses, until the next update.
         self.constants: list[float] = []
@@ -147,7 +149,8 @@ class LossReader:
         return Loss(site, reading, [_checksum(site.line, *structure), *numbers[:INLINE_NUMBERS]], numbers)
 
     def _read_graph(self, site: Site, call: BackwardCall, rows: tuple[int, ...]) -> Reading:
-        if rows != site.rows or site.is_due:
+        # A short last batch keeps the layouts: the smaller a size, the likelier that another dim has it, too.
+        if rows > site.rows or (site.is_due and rows == site.rows):
             site.rows = rows
             site.layouts.clear()
         known, asked = site.layouts, 0
@@ -164,7 +167,12 @@ class LossReader:
 
         try:
             reading = read_terms(
-                call.roots, call.gradients, layout_of, rows=rows, totals=self._totals, constants=self.constants
+                call.roots,
+                call.gradients,
+                layout_of,
+                rows=rows,
+                totals=self._totals,
+                constants=self.constants + self.lengths,
             )
         except (RuntimeError, TypeError, ValueError, LookupError, AttributeError) as error:
             # An operation that saves something unusual must not end the training. Real faults recur in backward.
@@ -222,8 +230,8 @@ class LossReader:
         if None in places or len(set(lines.values())) > 1:
             doubts = [term.doubt for terms in of_ranks for term in terms if term.doubt]
             others = sorted(set(lines.values()) - {lines[fullest]})
-            text = f"is joined with another worker's at {others[0]}" if others else "has other terms on each worker"
-            self.report(lines[fullest], Doubt(doubts[0] if doubts else text))
+            doubt = Doubt(doubts[0] if doubts else "has other terms on each worker")
+            self.report(lines[fullest], Doubt(f"meets another worker's at {others[0]}", fix=ALONE) if others else doubt)
         if None in places or not lines:
             return Weighing(sample_weights(samples))
         table: list[list[Term | None]] = [[None] * len(reports) for _ in of_ranks[fullest]]
@@ -269,12 +277,12 @@ class LossReader:
 
     def report(self, line: str, doubt: Doubt) -> None:
         """Warn of a doubt, on worker 0."""
-        if doubt.if_passes is not None or doubt.unless_passes is not None:
+        if doubt.if_passes is not None or doubt.unless_passes:
             if (doubt, line) not in self._settled:
                 self._deferred[doubt] = line
         elif self._comm.rank == 0 and self._replicas > 1:
             risk = "so workers may not learn what one process would (`manyhands check` tells)"
-            self._warn(line, f"the loss at {line} {doubt.text}, {risk}. {FIXES.get(doubt.text, SETTLE)}")
+            self._warn(line, f"the loss at {line} {doubt.text}, {risk}. {doubt.fix or SETTLE}")
 
     def end_step(self, passes: int) -> None:
         """Warn of the doubts that hold for a step of so many backward passes."""
@@ -282,8 +290,8 @@ class LossReader:
         self.constants.clear()
         while self._deferred:
             doubt, line = self._deferred.popitem()
-            if doubt.if_passes in (None, passes) and doubt.unless_passes != passes:
-                self.report(line, Doubt(doubt.text))
+            if doubt.if_passes in (None, passes) and passes not in doubt.unless_passes:
+                self.report(line, Doubt(doubt.text, fix=doubt.fix))
             self._settled.add((doubt, line))  # the last step of an epoch may have fewer passes
 
 

@@ -27,6 +27,7 @@ from manyhands.own_loop.losses.graph import (
     operation_of,
     saved_dims,
     saved_integer,
+    summed_by_norm,
 )
 from manyhands.own_loop.losses.layouts import POSITIONAL, Kind, Layout
 
@@ -144,7 +145,7 @@ class _Search:
             self._found.append((Term("samples", doubt=layout.reason), path))
         elif layout.kind is Kind.ROWS:  # a single number of a single sample
             self._found.append((Term("sum", 1, operation=operation), path._replace(counts=(1,))))
-        elif (source := self._layout_of(edge := inputs_of(node)[0])).kind is Kind.ROWS:
+        elif (source := self._layout_of(edge := summed_by_norm(node) or inputs_of(node)[0])).kind is Kind.ROWS:
             self._reduce(path, edge, source)
         elif saved_value(node, "reduction"):  # a loss function whose target has the samples
             self._reduce(path, edge, Layout(Kind.ROWS))
@@ -200,18 +201,24 @@ class _Search:
         elif operation in SUMS and counts_matter and (inputs := self._sample_inputs(node)):
             counts = _shape_counts(output_shape(*inputs[0]), self._layout_of(inputs[0]).dim)
             self._follow(path._replace(counts=path.counts + counts), inputs)
+        elif any(map(_has_standardized_weights, _children(node) if operation in ("Minimum", "Maximum") else [node])):
+            self._found.append(
+                (term._replace(doubt="has weights that are normalized over this worker's samples"), path)
+            )
         elif counts_matter and (mask := _mask_of(node)) is not None:
             total = float(mask.sum(dtype=torch.float64 if mask.is_cpu else None))
             repeats = math.prod(output_shape(*path.edge)) // max(mask.numel(), 1)
             if term.reduction == "sum" and _is_normalized(mask, total, self._rows):
                 term = term._replace(doubt="has weights that add up to 1 over this worker's samples")
+            term = term._replace(operation="MaskedSum") if term.reduction == "sum" else term
             path = path._replace(term=term, counts=(total, total * repeats, *path.counts))
             if operation in ("Mul", *SELECTIONS) and len(inputs := self._sample_inputs(node)) == 1:
                 self._follow(path, inputs)
             else:
                 self._found.append((term, path))
         else:
-            self._found.append((term, path))
+            is_masked = term.reduction == "sum" and operation in ("Index", "MaskedSelect")
+            self._found.append((term._replace(operation="MaskedSum") if is_masked else term, path))
 
     def _sample_inputs(self, node: Any) -> list[Edge]:
         return [edge for edge in inputs_of(node) if self._layout_of(edge).kind is Kind.ROWS]
@@ -330,6 +337,19 @@ def _mask_of(node: Any) -> Tensor | None:
         kept: Tensor = target != saved_integer(node, "ignore_index")
         return kept if of_classes is None else of_classes[target * kept] * kept
     return None
+
+
+def _children(node: Any) -> list[Any]:
+    return [child for child, _ in inputs_of(node)]
+
+
+def _has_standardized_weights(node: Any) -> bool:
+    """Whether a product has weights whose mean is 0 or 1, such as normalized advantages, and not by chance."""
+    weights = _mask_of(node) if operation_of(node) == "Mul" else None
+    if weights is None or not (weights.is_cpu and weights.is_floating_point()) or weights.numel() < 2:
+        return False
+    mean = weights.mean().item()
+    return min(abs(mean), abs(mean - 1)) < 1e-6 and bool((weights - weights.round(decimals=2)).abs().max() > 1e-4)
 
 
 def _is_normalized(mask: Tensor, total: float, rows: Collection[int]) -> bool:

@@ -43,7 +43,8 @@ class Doubt(NamedTuple):
 
     text: str
     if_passes: int | None = None  # only if a step has this many backward passes
-    unless_passes: int | None = None
+    unless_passes: tuple[int, ...] = ()
+    fix: str = ""  # if declaring the loss does not help
 
 
 class Role(Enum):
@@ -70,6 +71,7 @@ class History:
 
     factors: dict[tuple[int, int, str], _Seen] = field(default_factory=dict)
     varying: set[int] = field(default_factory=set)  # terms whose size has differed between workers
+    sizes: dict[int, tuple[float, float | None]] = field(default_factory=dict)  # of a sum, with the samples then
 
 
 def sample_weights(samples: Sequence[float | None]) -> Weights:
@@ -111,6 +113,9 @@ class TermWeigher:
         correction = 1.0
         for position in reversed(range(len(first.factors))):  # the innermost divisor of a sum is the count
             factors = {rank: term.factors[position] for rank, term in present.items()}
+            excess = {f.value - present[rank].size for rank, f in factors.items()}
+            if excess == {1} and len({f.value for f in factors.values()}) > 1:  # `mask.sum() + 1`
+                factors = {rank: f._replace(matched=f.value - 1) for rank, f in factors.items()}
             is_sum = sum(1 if divides else -1 for _, divides, _ in counts) <= 0
             role = self._role((index, position, first.operation), factors, present, is_sum=is_sum, siblings=siblings)
             if role is not Role.CONSTANT:
@@ -139,7 +144,10 @@ class TermWeigher:
         first, workers = next(iter(present.values())), len(self._samples) // self._copies
         if len({term.size for term in present.values()}) > 1:
             self._history.varying.add(index)
-        if first.partial and index not in self._history.varying:
+        now = {(term.size, self._samples[rank]) for rank, term in present.items()}
+        seen = {self._history.sizes.setdefault(index, min(now, key=lambda pair: pair[0])), *now}
+        ignores_batch = first.operation == "Sum" and len(seen) > 1 and len({size for size, _ in seen}) == 1
+        if (first.partial or ignores_batch) and index not in self._history.varying:
             text = "has a sum over inputs that are not the batch's, and the workers' sums are added"
             self.doubts.append(Doubt(text, if_passes=1))
         if any(f.kind == "total" for f in first.factors) and (False, workers) in [f[1:3] for f in first.factors]:
@@ -190,7 +198,12 @@ class TermWeigher:
         first, values = next(iter(factors.values())), [f.value for f in factors.values()]
         is_matched = not any(math.isnan(f.matched) for f in factors.values())
         if _are_close(values):
-            may_count = is_matched or (is_sum and _is_average(first, terms))
+            # Masks may keep equally many values of unequal shares by chance; products of dims cannot.
+            is_size = all(
+                terms[rank].operation == "MaskedSum" or _are_close([f.matched, terms[rank].size])
+                for rank, f in factors.items()
+            )
+            may_count = (is_matched and is_size) or (is_sum and _is_average(first, terms))
             return None if may_count or _are_close(list(samples.values())) else Role.CONSTANT
         if first.kind != "vector":
             if is_matched:
@@ -230,16 +243,20 @@ class TermWeigher:
             multiple = (value if factor.divides else 1 / value) / (rows or term.size or 1)
             if not _are_close([multiple, round(multiple)]) or (not factor.divides and _is_round(value)):
                 return Role.CONSTANT
-            is_global = round(multiple) % workers == 0
-            self.doubts.append(as_constant._replace(unless_passes=round(value)) if is_global else as_count)
+            batches, rest = divmod(round(multiple), workers)
+            is_global = not rest
+            passes = (round(value), batches) if batches > 1 else (round(value),)  # it may count accumulated batches
+            self.doubts.append(as_constant._replace(unless_passes=passes) if is_global else as_count)
             return Role.CONSTANT if is_global else _matched_role(factor)
+        if term.reduction == "replicated" and not factor.divides and not _is_round(value) and _is_round(value * rows):
+            self.doubts.append(as_constant)  # as in λ / m · Σ w²
         is_half = factor.divides and rows > 1 and value == 2 * rows  # as in λ / 2m · Σ w²
         if not (is_matched or is_half) or (value == 1 and (factor.divides or factor.kind == "float")):
             return Role.CONSTANT
         if factor.divides or value < 1:
             length = round(value if factor.divides else 1 / value)
             if length != siblings and (factor.divides or not _is_typical(value)):  # not the mean of the terms
-                self.doubts.append(as_constant._replace(unless_passes=length))
+                self.doubts.append(as_constant._replace(unless_passes=(length,)))
             return Role.CONSTANT
         if factor.kind == "float" and value >= MIN_LOSS_SCALE and math.log2(value).is_integer():
             return Role.CONSTANT
