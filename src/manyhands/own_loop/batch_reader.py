@@ -223,7 +223,7 @@ def _checksum(numbers: list[int]) -> int:
 def _row_numbers(indices: Any, rows: int) -> torch.Tensor:
     """A sampler's indices for ``index_select``, which takes no negative ones."""
     numbers = np.array(indices, dtype=np.int64)
-    return torch.from_numpy(np.where(numbers < 0, numbers + rows, numbers))
+    return torch.from_numpy(np.where(numbers < 0, numbers + rows, numbers) if min(indices, default=0) < 0 else numbers)
 
 
 def _tensors_of(loader: DataLoader[Any]) -> Sequence[torch.Tensor]:

@@ -95,12 +95,14 @@ class Gradients:
 
     def used(self) -> list[bool]:
         """For each parameter, whether a plain loop would have a gradient for it now. Call `collect` first."""
+        if all(self._reached):
+            return list(self._reached)
         return [reached or bool(view.any()) for reached, view in zip(self._reached, self.views, strict=True)]
 
     def keep_only(self, used: Sequence[bool]) -> None:
         """Set the gradients of all other parameters to None, so that they are not updated."""
         self._reached = list(used)
-        for parameter, is_used in zip(self.parameters, used, strict=True):
+        for parameter, is_used in () if all(used) else zip(self.parameters, used, strict=True):
             if not is_used:
                 parameter.grad = None
 

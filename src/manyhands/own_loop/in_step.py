@@ -188,9 +188,10 @@ class InStep(Coordinator):
         for learner in reached:
             progress = self._progress[learner]
             progress.pending, progress.overflowed = True, False
-            learner.gradients.collect()
             if exchanges and complete:
                 self._exchange(learner)
+            else:
+                learner.gradients.collect()
             if any(p.scaled for p in present):
                 self._share_overflow(learner)
         return None

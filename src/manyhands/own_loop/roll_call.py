@@ -89,8 +89,11 @@ class RollCall:
         if self._quicker is not None:
             numbers = np.frombuffer(self._quicker(numbers[comm.rank].tobytes())).reshape(comm.size, WIDTH)
         else:
-            with comm.counting("control"):
+            purpose, comm.context.purpose = comm.context.purpose, "control"  # `counting` costs as much as the barrier
+            try:
                 comm.barrier() if self._is_common else comm.all_gather(table, self._bounds).wait()
+            finally:
+                comm.context.purpose = purpose
         rows: list[list[float]] = numbers.tolist()
         return rows
 

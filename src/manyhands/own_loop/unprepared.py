@@ -39,13 +39,16 @@ class UnpreparedOptimizers:
         self._hooks = contextlib.ExitStack()
         self._adopted: Learner | None = None  # exchanges the models' gradients while no optimizer is prepared
         self._stepping: tuple[Optimizer, Learner] | None = None
+        self._counts_steps = False
         self._checked: weakref.WeakSet[Optimizer] = weakref.WeakSet()
         self._unsaved: str | None = None  # the class of an unprepared optimizer that trains prepared parameters
 
     def __enter__(self) -> UnpreparedOptimizers:
         if self._coordinator.comm.size > 1:
-            self._hooks.enter_context(register_optimizer_step_pre_hook(outside_compiler(self._before_step)))
-            self._hooks.enter_context(register_optimizer_step_post_hook(outside_compiler(self._after_step)))
+            coordinator, before_step = self._coordinator, outside_compiler(self._before_step)
+            self._hooks.enter_context(
+                register_optimizer_step_pre_hook(lambda *call: None if coordinator.in_step else before_step(*call))
+            )
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -99,7 +102,7 @@ class UnpreparedOptimizers:
 
     def _before_step(self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Arguments | None:
         coordinator = self._coordinator
-        if coordinator.in_step or coordinator.alone or self._stepping is not None:
+        if coordinator.alone or self._stepping is not None:
             return None
         parameters = {p for group in optimizer.param_groups for p in group["params"] if p.requires_grad}
         closure = args[1] if len(args) > 1 else kwargs.get("closure")  # the first argument is the optimizer
@@ -118,6 +121,9 @@ class UnpreparedOptimizers:
         if optimizer.param_groups[0] is not learner.optimizer.param_groups[0]:  # an inner optimizer shares the groups
             self._unsaved = type(optimizer).__name__
         self._stepping = optimizer, learner
+        if not self._counts_steps:  # loops with only prepared optimizers need no second hook
+            self._counts_steps = True
+            self._hooks.enter_context(register_optimizer_step_post_hook(outside_compiler(self._after_step)))
         if not callable(closure):
             coordinator.complete_gradients(learner)
             return None

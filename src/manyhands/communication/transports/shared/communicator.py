@@ -112,6 +112,7 @@ class SharedCommunicator(Communicator):
         )
         self._find = self._symmetric.find
         self._staging: Region | None = None
+        self._staged_views: dict[int, list[Tensor]] = {}  # the last result of `_stage` in each turn
 
     @staticmethod
     def control_B(size: int) -> int:
@@ -201,6 +202,7 @@ class SharedCommunicator(Communicator):
         super().release(mark)
         if self._staging is not None and self._staging.offset >= mark:
             self._staging = None
+            self._staged_views.clear()
         # Keep only weak references while checking which regions are still used elsewhere.
         held = self._symmetric.let_go(mark)
         end = self._segment.mapped_until(mark)
@@ -223,8 +225,13 @@ class SharedCommunicator(Communicator):
             self._staging = self._reserve(2 * self.size * (STAGING_B + SLOT_SHIFT_B), call)
         step_B = STAGING_B + SLOT_SHIFT_B
         self._staging_turn ^= 1
-        base = self._staging_turn * self.size * step_B
-        return [self._staging.tensor(base + p * step_B, numel, dtype) for p in range(self.size)]
+        last = self._staged_views.get(self._staging_turn)
+        if last is None or last[0].dtype is not dtype or last[0].numel() != numel:
+            base = self._staging_turn * self.size * step_B
+            with torch.inference_mode(False):  # a later call may come from outside it
+                last = [self._staging.tensor(base + p * step_B, numel, dtype) for p in range(self.size)]
+            self._staged_views[self._staging_turn] = last
+        return last
 
     # -- collectives -------------------------------------------------------------------------------------------
 
@@ -268,7 +275,7 @@ class SharedCommunicator(Communicator):
     def _staged_all_reduce(self, x: Tensor, weight: float | None, call: int) -> None:
         chunk = STAGING_B // x.element_size()
         for at in range(0, max(x.numel(), 1), chunk):
-            part = x[at : at + chunk]
+            part = x if x.numel() <= chunk else x[at : at + chunk]
             stage = self._stage(x.dtype, part.numel(), call)
             stage[self.rank].copy_(part)
             self.counters.moved_B += part.nbytes
