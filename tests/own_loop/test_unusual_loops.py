@@ -184,6 +184,17 @@ def assigned_and_clipped(worker, reduction="mean"):
     return weights(model)
 
 
+def assigned_and_clamped(worker, by_hand=False):
+    model, optimizer, loader = usual(worker)
+    parameters = list(model.parameters())
+    for x, y in loader:
+        for p, gradient in zip(parameters, torch.autograd.grad(F.cross_entropy(model(x), y), parameters), strict=True):
+            p.grad = gradient.clamp(-0.02, 0.02) if by_hand else gradient
+        nn.utils.clip_grad_value_(parameters, 0.02)
+        optimizer.step()
+    return weights(model)
+
+
 def functional_gradients(worker):
     model, optimizer, loader = usual(worker)
 
@@ -297,6 +308,7 @@ EXACT = {
     "grad.data assigned": with_edit(assign_data),
     "own gradients added": with_edit(add_own_gradients),
     "sum assigned and clipped": functools.partial(assigned_and_clipped, reduction="sum"),
+    "assigned and clamped": assigned_and_clamped,
     "masking hook": with_hook(lambda gradient: gradient.tril()),
     "scaling hook": with_hook(lambda gradient: 0.3 * gradient),
     "reading hook": with_hook(lambda p: None, post=True),
@@ -456,6 +468,7 @@ def line_search_with_a_sum(worker):
 
 
 INEXACT = {
+    "changes them before workers exchange them": functools.partial(assigned_and_clamped, by_hand=True),
     "is divided by 4 after backward()": divided_after_backward,
     "the line search sees another value": line_search_with_a_sum,
     "at step 5 (0.weight and 1 more), so all take worker 0's. Each worker has changed it": reset_within_an_epoch,
@@ -578,6 +591,20 @@ def by_hand_from_grad(worker):
 
 def test_updates_from_gradients_that_were_never_exchanged_are_noticed():
     assert "parameters change without a step" in on_workers(by_hand_from_grad)[0][0]
+
+
+def wrapper_with_a_skipped_batch(worker):
+    model, optimizer, loader = prepare(worker, network(), optimizer=Wrapper)
+    for i, (x, y) in enumerate(loader):
+        if worker.main or i < 3:
+            one_step(model, optimizer, x, y)
+    return weights(model), worker.step
+
+
+def test_an_idle_worker_steps_with_a_wrapping_optimizer():
+    first, second = on_workers(wrapper_with_a_skipped_batch)
+    assert torch.equal(first[0], second[0])
+    assert first[1] == second[1] == 5
 
 
 def frozen_later(worker):

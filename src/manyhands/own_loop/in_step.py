@@ -281,8 +281,10 @@ class InStep(Coordinator):
     def _used(self, learner: Learner) -> list[bool]:
         """For each parameter, whether this worker's loop has a gradient for it."""
         progress = self._progress[learner]
-        is_current = progress.exchanged and not progress.pending and not progress.uneven
-        return progress.used if is_current and progress.used is not None else learner.gradients.used()
+        used = learner.gradients.used()
+        if progress.used is None or not progress.exchanged or progress.pending or progress.uneven:
+            return used
+        return [before and now for before, now in zip(progress.used, used, strict=True)]
 
     def _on_any(self, flags: Sequence[bool]) -> list[bool]:
         with self.comm.counting("control"):
@@ -382,7 +384,11 @@ class InStep(Coordinator):
         learner = self.learners[index]
         learner.gradients.collect()
         if self._open_update(learner, calls, None):
-            learner.plain_step()
+            was_in_step, self.in_step = self.in_step, True  # an inner optimizer's step belongs to this one
+            try:
+                learner.plain_step()
+            finally:
+                self.in_step = was_in_step
         self._end_update(learner)
 
     def _open_update(self, learner: Learner, calls: Calls, local: Sequence[Loss] | None) -> bool:

@@ -154,9 +154,9 @@ class Learner:
 
 
 def _separate_storages(parameters: Sequence[Tensor]) -> None:
-    """Give each parameter a storage of its own size over the same memory; safetensors rejects parts of a storage."""
+    """Give each CPU parameter a storage of its own over the same memory; safetensors rejects parts of a storage."""
     for parameter in parameters:
-        if parameter.numel():
+        if parameter.is_cpu and parameter.numel():
             start, size = int(parameter.storage_offset()), parameter.element_size()
             storage = parameter.untyped_storage()[start * size : (start + parameter.numel()) * size]
             parameter.data = parameter.new_empty(0).set_(storage, 0, parameter.shape, parameter.stride())

@@ -6,6 +6,7 @@ alone. Such a pass runs as in a plain loop. If an update follows all the same, t
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from typing import Any
 
@@ -20,11 +21,17 @@ from manyhands.own_loop.losses.reader import FROM_SEVERAL, Loss, LossReader, Sit
 from manyhands.own_loop.losses.terms import Term
 from manyhands.own_loop.losses.weights import Doubt
 from manyhands.own_loop.replica_checks import ReplicaChecks
-from manyhands.own_loop.torch_hooks import BackwardCall
+from manyhands.own_loop.torch_hooks import BackwardCall, Grad
 
 DIFFERENTIATED = Doubt(
     "is differentiated with create_graph=True, which gives the gradient of this worker's samples alone",
     fix="For gradients by the inputs, differentiate the sum over samples instead of their mean",
+)
+
+CHANGED = Doubt(
+    "gives this worker's gradients to torch.autograd.grad, and the loop changes them before workers exchange them",
+    fix="Unless that is a constant factor, assign them as they are and clip with torch.nn.utils.clip_grad_norm_, or "
+    "use backward(), after which .grad is the whole batch's",
 )
 
 
@@ -40,7 +47,9 @@ class LocalPasses:
         self._checks = checks
         self._losses: list[Loss] = []  # the first and the newest since the last pass together or update
         self._grads = 0  # calls of `torch.autograd.grad` in that time
+        self._norms: list[tuple[Tensor, float]] = []  # of the parameters' gradients that such a call has returned
         self._last_site: Site | None = None
+        self._are_changed = False  # the loop has changed those before it has used them
         self._has_trained = False  # in training mode
 
     @property
@@ -75,6 +84,7 @@ class LocalPasses:
             return True
         self._has_trained |= training
         self._losses.clear()
+        self._norms.clear()
         self._grads = 0
         return False
 
@@ -82,10 +92,18 @@ class LocalPasses:
         prepared = {id(p) for learner in self._learners for p in learner.gradients.parameters}
         return any(id(tensor) in prepared or not isinstance(tensor, Tensor) for tensor in tensors)
 
-    def note_grad(self, call: BackwardCall, rows: tuple[int, ...]) -> None:
-        """The loop calls `torch.autograd.grad`, or a transform of `torch.func` does."""
+    def run_grad(self, call: BackwardCall, run: Grad, rows: tuple[int, ...]) -> Sequence[Tensor | None]:
+        """Run a call of `torch.autograd.grad` by the loop, or by a transform of `torch.func`."""
         if torch.compiler.is_compiling() or is_called_by_manyhands():
-            return
+            return run()
+        self._note_grad(call, rows)
+        gradients = run()
+        if len(self._losses) == 1 and self._losses[0].site.is_due and not self._norms and not transform_depth():
+            pairs = zip(call.inputs or (), gradients, strict=False)
+            self._norms = [(p, _norm(g)) for p, g in pairs if g is not None and isinstance(p, nn.Parameter)]
+        return gradients
+
+    def _note_grad(self, call: BackwardCall, rows: tuple[int, ...]) -> None:
         if not self._learners:
             parameters = {id(p) for model in self._models for p in model.parameters()}
             if self.are_training() and any(id(tensor) in parameters for tensor in call.inputs or ()):
@@ -113,15 +131,25 @@ class LocalPasses:
         if self._last_site is not None:
             self._last_site.feeds_updates, self._last_site.is_aside = True, False
         self._grads = 0
+        self._are_changed = any(
+            p.grad is not None and not math.isclose(_norm(p.grad), norm, rel_tol=1e-5) for p, norm in self._norms
+        )
+        self._norms.clear()
         losses, self._losses = self._losses, []
         return losses
 
     def summarize(self, losses: Sequence[Loss]) -> Loss:
         """Return the loss that gradients which the loop has set itself belong to."""
         if len(losses) == 1:
+            if self._are_changed:
+                self._reader.report(losses[0].site.line, CHANGED)
             return losses[0]
         site = losses[-1].site if losses else self._reader.visit()
         given = Term("samples") if self._reader.reduction == "auto" else None
         if losses and given is not None:
             self._reader.report(site.line, FROM_SEVERAL)
         return self._reader.read(site, BackwardCall((), ()), (), given)
+
+
+def _norm(gradient: Tensor) -> float:
+    return float((gradient.to_dense() if gradient.is_sparse else gradient).detach().norm())

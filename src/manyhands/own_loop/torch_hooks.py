@@ -33,6 +33,8 @@ from manyhands._internal.torch_compat import (
 
 #: Runs the user's backward pass with the loss multiplied by a factor.
 Backward = Callable[[float], None]
+#: Runs the user's call of `torch.autograd.grad`.
+Grad = Callable[[], Sequence[Tensor | None]]
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -120,14 +122,14 @@ def describe_call(roots: Any, gradients: Any, inputs: Any, create_graph: bool) -
     )
 
 
-def before_grad(handle: Callable[[BackwardCall], None]) -> contextlib.AbstractContextManager[None]:
-    """Inside, ``handle`` sees this thread's calls of `torch.autograd.grad` before they run."""
+def around_grad(handle: Callable[[BackwardCall, Grad], Any]) -> contextlib.AbstractContextManager[None]:
+    """Inside, this thread's calls of `torch.autograd.grad` go through ``handle``."""
     original, thread = getattr(torch.autograd, RUN_ENGINE), threading.get_ident()
 
     def run_engine(*args: Any, **kwargs: Any) -> Any:
         if kwargs.get("accumulate_grad") is False and not is_in_backward() and threading.get_ident() == thread:
             roots, gradients, _, create_graph, inputs, *_ = args
-            handle(BackwardCall(roots, gradients, inputs, create_graph))
+            return handle(BackwardCall(roots, gradients, inputs, create_graph), lambda: original(*args, **kwargs))
         return original(*args, **kwargs)
 
     return replaced(torch.autograd, RUN_ENGINE, run_engine)
@@ -157,6 +159,22 @@ def around_norm(handle: Callable[[Sequence[Tensor], float], Sequence[Tensor]]) -
 
     # Accelerate clips in two calls, and asks for the norm by its public name.
     with replaced(clip_grad, TOTAL_NORM, total_norm), replaced(nn.utils, "get_total_norm", total_norm):
+        yield
+
+
+@contextlib.contextmanager
+def before_value_clipping(handle: Callable[[Sequence[Tensor]], object]) -> Iterator[None]:
+    """Inside, ``handle`` gets the gradients that `torch.nn.utils.clip_grad_value_` is about to clip."""
+    original = nn.utils.clip_grad_value_
+
+    @functools.wraps(original)
+    @outside_compiler
+    def clip(parameters: Any, *args: Any, **kwargs: Any) -> None:
+        parameters = [parameters] if isinstance(parameters, Tensor) else list(parameters)
+        handle([p.grad for p in parameters if p.grad is not None])
+        original(parameters, *args, **kwargs)
+
+    with replaced(nn.utils, "clip_grad_value_", clip):
         yield
 
 

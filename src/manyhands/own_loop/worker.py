@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import builtins
 import contextlib
+import functools
 import math
 import os
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any, TypeVar, TypeVarTuple, cast, overload
 
@@ -27,7 +28,15 @@ from manyhands.own_loop.own_pace import OwnPace
 from manyhands.own_loop.preparing import Prepared
 from manyhands.own_loop.roll_call import Event
 from manyhands.own_loop.step_times import LoopReport
-from manyhands.own_loop.torch_hooks import BackwardCall, around_backward, around_norm, before_grad, describe_call
+from manyhands.own_loop.torch_hooks import (
+    BackwardCall,
+    Grad,
+    around_backward,
+    around_grad,
+    around_norm,
+    before_value_clipping,
+    describe_call,
+)
 from manyhands.own_loop.unprepared import whole_batches_for_update_bn
 from manyhands.plan import Decided, Facts
 from manyhands.training.gather import from_first, gather
@@ -81,12 +90,14 @@ class LoopWorker:
         closing.enter_context(around_backward(self.coordinator.backward))
         closing.enter_context(around_norm(self.coordinator.norm_of))
         if comm.size > 1 and not self.coordinator.split:
-            closing.enter_context(before_grad(self._before_grad))
+            closing.enter_context(around_grad(self._grad))
+        if comm.size > 1 and self.coordinator.exchanges_at_once:
+            closing.enter_context(before_value_clipping(functools.partial(self.coordinator.norm_of, order=2.0)))
         if comm.size > 1:
             closing.enter_context(whole_batches_for_update_bn())
 
-    def _before_grad(self, call: BackwardCall) -> None:
-        self.coordinator.local.note_grad(call, self.coordinator.rows())
+    def _grad(self, call: BackwardCall, run: Grad) -> Sequence[Tensor | None]:
+        return self.coordinator.local.run_grad(call, run, self.coordinator.rows())
 
     @overload
     def prepare(self, only: T, /, *, example: Any = None) -> T: ...
