@@ -1,6 +1,7 @@
 """Backup workers: what a round is made of, whoever decides it, and what a robust rule makes of it."""
 
 import logging
+import threading
 import time
 
 import pytest
@@ -234,6 +235,10 @@ def test_over_gloo_a_loss_that_is_not_finite_stops_all_or_is_left_out(text):
             assert "worker 1 is not finite at step 1" in result["raised"][1]
 
 
+#: Ends the wait of an absent worker that is a thread, and so cannot be killed with its team.
+IS_OVER = threading.Event()
+
+
 def absent(member, servers: int) -> None:
     """The last worker brings nothing to the second round."""
     with serving(member.comm, servers) as comm:
@@ -243,7 +248,7 @@ def absent(member, servers: int) -> None:
         for step, batch in enumerate(shares(comm, problem(), steps=2)):
             comm.step = step
             if (comm.rank, step) == (comm.size - 1, 1):
-                time.sleep(4)
+                IS_OVER.wait(4)
             worker.step(batch)
 
 
@@ -257,8 +262,10 @@ def absent(member, servers: int) -> None:
 )
 def test_waiting_in_vain_for_a_round_says_for_whom_and_in_which_step(on, late):
     """Over gloo two workers and a server, elsewhere three workers, of which the second has come."""
+    IS_OVER.clear()
     with team(on, 3, threads=1, timeout_s=1.0, allocator="plain") as crew, pytest.raises(DeadlineExceeded) as e:
         crew.run(f"{HERE}:absent", int(on == "gloo"))
+    IS_OVER.set()
     assert f"for rank {late};" in str(e.value)
     assert "end of the round" in str(e.value)
     assert e.value.step == 1

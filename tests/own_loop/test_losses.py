@@ -219,6 +219,22 @@ def test_a_constant_that_equalled_the_share_is_reported_by_the_first_other_batch
     assert "has a factor 9 that was taken for a count until now, but is a constant" in message
 
 
+def count_like_the_data_set(worker):
+    def loss(out, y, x, **_):
+        weights = torch.where(x[:, 0] == first, 46, 1)  # worker 0 counts 54 in the first batch
+        return (each(out, y) * weights).sum() / weights.sum()
+
+    seed_all(0)
+    first = samples(54)[0][0][0]
+    return train_each(worker, [loss], 18, 54)[0]
+
+
+def test_a_count_that_equals_the_length_of_the_data_set_stays_a_count():
+    results = on_workers(count_like_the_data_set)
+    assert_all_equal([r[0] for r in results], plain(count_like_the_data_set)[0])
+    assert results[0][1] == []
+
+
 def declared(worker):
     def declare(**arguments):
         return lambda worker, loss, y: worker.backward(loss, **arguments)

@@ -107,8 +107,8 @@ class LossReader:
     def __init__(self, comm: Communicator, replicas: int, reduction: str, warn: Callable[[str, str], None]) -> None:
         #: What all losses are: mean, sum, or auto to read each.
         self.reduction = reduction
-        #: The lengths of the prepared data sets, which are constants, too.
-        self.lengths: list[float] = []
+        #: The lengths of the prepared data sets, by which a sum may be divided.
+        self.lengths: list[int] = []
         self._totals: list[float] = []  # results of `LoopWorker.sum` since the last update
         #: The constants by which a trainer divides the losses, until the next update.
         self.constants: list[float] = []
@@ -172,7 +172,7 @@ class LossReader:
                 layout_of,
                 rows=rows,
                 totals=self._totals,
-                constants=self.constants + self.lengths,
+                constants=self.constants,
             )
         except (RuntimeError, TypeError, ValueError, LookupError, AttributeError) as error:
             # An operation that saves something unusual must not end the training. Real faults recur in backward.
@@ -254,7 +254,7 @@ class LossReader:
         rank, copies = self._comm.rank, self._comm.size // self._replicas
         keys = tuple(_key(next(term for term in row if term is not None)) for row in table)
         history = self._histories.get((line, keys)) or self._histories.setdefault((line, keys), History())
-        weigher = TermWeigher(samples, copies, history)
+        weigher = TermWeigher(samples, copies, history, self.lengths)
         of_terms = [weigher.weigh(index, row, siblings=len(table)) for index, row in enumerate(table)]
         for doubt in weigher.doubts:
             self.report(line, doubt)

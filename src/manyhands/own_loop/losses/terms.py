@@ -373,13 +373,13 @@ def _match(
         value = factor.value
         if factor.kind == "vector":
             result.append(factor)
-        elif factor.divides and value in unused:
+            continue
+        if factor.divides and value in unused:
             unused.remove(value)
-            result.append(factor._replace(kind="total" if value in totals else "constant"))
-        else:
-            if 0 < value < 1 and not factor.divides:
-                value = 1 / value
-            equal = (n for n in counts if -1e-6 * n <= value - n <= MAX_EPSILON + 1e-6 * n)
-            is_clamped = value == 1 and 0 in counts  # `mask.sum().clamp(min=1)`
-            result.append(factor._replace(matched=0 if is_clamped else next(equal, math.nan)))
+            factor = factor._replace(kind="total" if value in totals else "constant")
+        if 0 < value < 1 and not factor.divides:
+            value = 1 / value
+        equal = (n for n in counts if -1e-6 * n <= value - n <= MAX_EPSILON + 1e-6 * n)
+        is_clamped = value == 1 and 0 in counts  # `mask.sum().clamp(min=1)`
+        result.append(factor._replace(matched=0 if is_clamped else next(equal, math.nan)))
     return tuple(result)

@@ -87,13 +87,15 @@ class TermWeigher:
     """Weighs the terms of one backward pass.
 
     ``samples`` has each rank's own samples: 0 for a rank without any or without a pass, None if unknown.
+    ``lengths`` are those of the data sets.
     """
 
-    def __init__(self, samples: Sequence[float | None], copies: int, history: History) -> None:
+    def __init__(self, samples: Sequence[float | None], copies: int, history: History, lengths: Sequence[int]) -> None:
         self.doubts: list[Doubt] = []
         self._samples = samples
         self._copies = copies
         self._history = history
+        self._lengths = lengths
 
     def weigh(self, index: int, of_ranks: Sequence[Term | None], *, siblings: int = 1) -> Weights:
         """Return the weights of term ``index``, given each rank's; ``siblings`` is the number of terms of the loss."""
@@ -165,7 +167,9 @@ class TermWeigher:
         siblings: int,
     ) -> Role:
         rank, factor = next(iter(factors.items()))
-        if factor.kind in ("total", "constant") or (factor.kind == "length" and terms[rank].operation != "loop"):
+        # A count may equal a known number by chance, but hardly on all workers.
+        is_known = all(f.kind in ("total", "constant") and f.value == factor.value for f in factors.values())
+        if is_known or (factor.kind == "length" and terms[rank].operation != "loop"):
             return Role.CONSTANT
         samples = {rank: self._samples[rank] or 0.0 for rank in factors}
         is_matched = not any(math.isnan(f.matched) for f in factors.values())
@@ -229,6 +233,8 @@ class TermWeigher:
         as_count = Doubt(f"{how}, which may be a constant, but is taken for this worker's number of values")
         as_constant = Doubt(f"{how}, which may count this worker's values, but is taken for a constant")
         rows = samples / len(terms)
+        if factor.divides and not is_matched and value in self._lengths:
+            return Role.CONSTANT
         if is_sum and not is_matched and _is_average(factor, terms):
             self.doubts.append(Doubt(f"{how}, which is taken for the mean of the workers' numbers of values"))
             return Role.COUNT
