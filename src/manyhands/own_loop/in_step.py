@@ -278,7 +278,7 @@ class InStep(Coordinator):
         learner.exchange(weight, int(weight > 0), None, backward)
         progress.pending, progress.exchanged, self.trained = False, True, True
 
-    def _used(self, learner: Learner) -> list[bool]:
+    def _find_used(self, learner: Learner) -> list[bool]:
         """For each parameter, whether this worker's loop has a gradient for it."""
         progress = self._progress[learner]
         used = learner.gradients.used()
@@ -369,7 +369,7 @@ class InStep(Coordinator):
         self._rescaling.before_update()
         all_options = self._progress[learner].options_differ or is_check_step(learner.steps + 1)
         options = same_update.checksum(learner.optimizer, all_options=all_options)
-        own = Step(all(self._used(learner)), options, self._clipped_apart, bool(local))
+        own = Step(all(self._find_used(learner)), options, self._clipped_apart, bool(local))
         return self._open_update(learner, self.meet(Event.STEP, self.learners.index(learner), *own), local)
 
     def count_foreign_update(self, learner: Learner) -> None:
@@ -398,7 +398,7 @@ class InStep(Coordinator):
         if uneven:
             same_update.copy_gradients(learner, self._leader(calls))
         all_used = not uneven and any(step.uses_all for step in present)
-        learner.keep_only([True] * len(learner.gradients.views) if all_used else self._on_any(self._used(learner)))
+        learner.keep_only([True] * len(learner.gradients.views) if all_used else self._on_any(self._find_used(learner)))
         progress.options_differ = any(step.options != present[0].options for step in present)
         if progress.options_differ or uneven:
             leader = self._leader(calls)

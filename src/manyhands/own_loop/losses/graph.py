@@ -1,4 +1,4 @@
-"""Small helpers that read the nodes of an autograd graph."""
+"""Reads the nodes of an autograd graph."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def summed_by_norm(node: Any) -> Edge | None:
 
 def saved_integer(node: Any, name: str) -> int:
     """Return a saved integer with its sign; torch exposes it as an unsigned one."""
-    return _signed(saved_value(node, name))
+    return _to_signed(saved_value(node, name))
 
 
 def saved_dims(node: Any, ndim: int) -> list[int] | None:
@@ -65,10 +65,10 @@ def saved_dims(node: Any, ndim: int) -> list[int] | None:
         return None
     if dims is None or dims == ():
         return list(range(ndim))
-    return [_signed(dim) % max(ndim, 1) for dim in (dims if isinstance(dims, tuple) else [dims])]
+    return [_to_signed(dim) % max(ndim, 1) for dim in (dims if isinstance(dims, tuple) else [dims])]
 
 
-def _signed(value: int) -> int:
+def _to_signed(value: int) -> int:
     return value - 2**64 if value >= 2**63 else value
 
 
