@@ -163,7 +163,8 @@ def test_a_script_that_never_joins_gets_a_warning():
     ("body", "warnings"),
     [
         ("train(*parts())", 1),
-        ("worker.prepare(parts()[0])(torch.ones(4)).sum().backward()", 1),
+        ("worker.prepare(parts()[0])(torch.ones(4)).sum().backward()", 0),  # its gradients are exchanged
+        ("worker.close(); mh.join('local').prepare(parts()[0])(torch.ones(4)).sum().backward()", 1),
         ("worker.prepare(parts()[0])(torch.ones(4))", 0),
         ("train(*worker.prepare(*parts()))", 0),
     ],
