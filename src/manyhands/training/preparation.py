@@ -62,6 +62,9 @@ def prepare(member: Member, task: Task, plan: Decided, options: Options) -> Run:
     check_same_data(splits, options.data, comm)
     cut = cut_of(plan)
     model = build_model(task, splits, comm, alike=strategy.whole_batch, cut=cut.divides)
+    if transport_named(comm.transport).races():  # no thread may draw samples while another seeds the common generator
+        with comm.counting("control"):
+            comm.barrier()
     shapes: dict[str, Signature] = {
         name: (tuple(value.shape), value.dtype) for name, value in model.state_dict().items()
     }
