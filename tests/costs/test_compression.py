@@ -1,5 +1,7 @@
 """``compress=auto``: what pays is taken, what does not is left out, and the note says by how much."""
 
+import dataclasses
+
 import pytest
 import torch
 from hypothesis import given
@@ -175,7 +177,15 @@ def test_a_run_says_what_it_took_and_a_resume_goes_on_with_it(tmp_path):
     assert f"compress=auto: {first.plan.compress}, as at the beginning of this run" in again.notes
 
 
-def test_a_cluster_is_asked_for_its_links():
+def test_a_cluster_is_asked_for_its_links(monkeypatch):
+    mean_option = compressor_choice._mean_option
+
+    def with_fixed_coding(*arguments):
+        """A measured time would decide the near case, where a fast processor gains by bfloat16."""
+        option = mean_option(*arguments)
+        return dataclasses.replace(option, coding_s=0.0 if option.compress == "none" else 1e-3)
+
+    monkeypatch.setattr(compressor_choice, "_mean_option", with_fixed_coding)
     task = mh.Task(model="perceptron(hidden=5000)", data="digits", steps=2, batch_size=160)
     near = mh.simulate(task, mh.Plan(workers=2, compress="auto"), "wan", compute_s=0.01, sizes=True)
     far = mh.simulate(task, mh.Plan(workers=16, compress="auto"), "wan", compute_s=0.01, sizes=True)
