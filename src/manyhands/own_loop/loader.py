@@ -144,7 +144,7 @@ class Loaders(list[Passes]):
         return self._running[-1].share if self._running else None
 
     @property
-    def weighting(self) -> Share | None:
+    def share_for_mean(self) -> Share | None:
         """The share that weights a mean over the workers: `current`, or among zipped batches the one of the loss."""
         is_zipped = len(self._sources) > 1 and bool(self._running) and self._running[-1] is self._sources[-1]
         return self._choose_share(self._sources[-1]) if is_zipped else self.current

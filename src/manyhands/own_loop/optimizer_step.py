@@ -29,8 +29,8 @@ def step(coordinator: Coordinator, learner: Learner, method: Callable[..., Any],
             coordinator.end_update(learner)
             return result
 
-        def call_with(wrapped: Closure) -> Any:
-            return method(wrapped, *args[1:], **kwargs) if args else method(**kwargs | {"closure": wrapped})
+        def call_with(replacement: Closure) -> Any:
+            return method(replacement, *args[1:], **kwargs) if args else method(**kwargs | {"closure": replacement})
 
         if _calls_closure_first(learner.optimizer) or not _updates_itself(coordinator, learner):
             return _step_after_closure(coordinator, learner, call_with, closure)
@@ -57,7 +57,7 @@ def _step_with_closure(
     """Let the optimizer call the closure when and as often as it likes."""
     has_begun = False
 
-    def wrapped(*args: Any, **kwargs: Any) -> Any:
+    def evaluate(*args: Any, **kwargs: Any) -> Any:
         nonlocal has_begun
         passes = coordinator.passes
         loss = closure(*args, **kwargs)
@@ -72,7 +72,7 @@ def _step_with_closure(
         return loss
 
     coordinator.complete_gradients(learner)
-    result = call_with(wrapped)
+    result = call_with(evaluate)
     if not has_begun:
         coordinator.begin_update(learner)
     coordinator.end_update(learner)

@@ -167,7 +167,7 @@ class ReplicaChecks:
                 message = self._explain(learner, has_updated=learner is updated)
                 copy_parameters(learner)
                 self._warn("parameters", message)
-            for name in _differing([report[1] for report in reports]):
+            for name in _find_differing([report[1] for report in reports]):
                 self._repair(name, buffers[name])
         self._drifting = (self._drifting - {updated}) | set(differing)
         self._suspect_passes, self._changed, self._after_update = 0, None, self._read_probe()
@@ -230,7 +230,7 @@ class ReplicaChecks:
             return False
         bits = {name: [0, checksum(b.tensor)] for name, b in self._buffers("statistic") if b.tensor is not None}
         with self._comm.counting("consensus"):
-            names = _differing(values_of_all(bits, self._comm))
+            names = _find_differing(values_of_all(bits, self._comm))
         if names and warn:
             self._warn(
                 "statistics",
@@ -270,12 +270,12 @@ class ReplicaChecks:
         trained = {leaf.name: [0, bits] for leaf, x in alive if (bits := checksum(x)) != leaf.bits}
         with self._comm.counting("consensus"):
             reports = values_of_all([of_models, trained], self._comm)
-        for name in _differing([report[0] for report in reports]):
+        for name in _find_differing([report[0] for report in reports]):
             raise BadInput(
                 f"{name} differs between workers: no prepared optimizer has it, so each worker has trained it alone. "
                 "Give every optimizer to worker.prepare(), also one that is made later."
             )
-        for name in _differing([report[1] for report in reports]):
+        for name in _find_differing([report[1] for report in reports]):
             self._warn(
                 "leaves",
                 f"{name} is trained, but no prepared optimizer has it, so each worker trains its own from its own "
@@ -304,7 +304,7 @@ class ReplicaChecks:
             )
 
 
-def _differing(reports: Sequence[dict[str, list[Any]]]) -> list[str]:
+def _find_differing(reports: Sequence[dict[str, list[Any]]]) -> list[str]:
     """Return the names that all workers report with the same form, but with different checksums."""
     shared = [(name, [report[name] for report in reports]) for name in reports[0] if all(name in r for r in reports)]
     return [name for name, rows in shared if all(row[0] == rows[0][0] for row in rows) and rows != rows[:1] * len(rows)]

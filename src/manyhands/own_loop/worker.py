@@ -90,13 +90,13 @@ class LoopWorker:
         closing.enter_context(around_backward(self.coordinator.backward))
         closing.enter_context(around_norm(self.coordinator.norm_of))
         if comm.size > 1 and not self.coordinator.split:
-            closing.enter_context(around_grad(self._grad))
+            closing.enter_context(around_grad(self._run_grad))
         if comm.size > 1 and self.coordinator.exchanges_at_once:
             closing.enter_context(before_value_clipping(functools.partial(self.coordinator.norm_of, order=2.0)))
         if comm.size > 1:
             closing.enter_context(whole_batches_for_update_bn())
 
-    def _grad(self, call: BackwardCall, run: Grad) -> Sequence[Tensor | None]:
+    def _run_grad(self, call: BackwardCall, run: Grad) -> Sequence[Tensor | None]:
         return self.coordinator.local.run_grad(call, run, self.coordinator.rows())
 
     @overload
@@ -200,7 +200,7 @@ class LoopWorker:
 
         Within a pass over a prepared loader, each worker counts by its samples of the current batch.
         """
-        share = self.coordinator.loaders.weighting
+        share = self.coordinator.loaders.share_for_mean
         return self._reduce(Event.MEAN, x, 1.0 if share is None else float(share.own))
 
     def sum(self, x: T) -> T:

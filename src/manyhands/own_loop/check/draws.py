@@ -81,7 +81,7 @@ class Draws:
         wrap(torch, "manual_seed", self._seed)
 
     @contextlib.contextmanager
-    def preparing(self) -> Iterator[None]:
+    def suspend_for_prepare(self) -> Iterator[None]:
         """Leave the draws inside a call of ``worker.prepare`` alone, and control those after it."""
         self._is_active = False
         yield

@@ -65,7 +65,7 @@ def run_job(member: Member, job: Job) -> None:
         for model in objects:
             if isinstance(model, nn.Module):
                 neutralizer.adapt(model)
-        with draws.preparing():
+        with draws.suspend_for_prepare():
             result = original(worker, *objects, **kwargs)
             recorder.add(worker, objects)
         return result
