@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from datetime import timedelta
 from typing import Any
 
@@ -35,6 +35,11 @@ has_storage = torch._C._has_storage
 def tensor_version(tensor: Tensor) -> int:
     """Return the number of in-place changes of ``tensor``."""
     return tensor._version
+
+
+def is_zero_tensor(tensor: Tensor) -> bool:
+    """Whether ``tensor`` is one of autograd's zeros without memory."""
+    return tensor._is_zerotensor()
 
 
 def view_base(tensor: Tensor) -> Tensor | None:
@@ -98,6 +103,20 @@ def operator_name(overload: Any) -> str:
     return name
 
 
+def operator_namespace(overload: Any) -> str:
+    """Return the library of an operator: ``aten`` for torch's own."""
+    return str(overload._schema.name.partition("::")[0])
+
+
+def written_arguments(overload: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> list[Any]:
+    """Return those arguments of a call that the operator's schema declares as changed."""
+    schema = overload._schema
+    if not schema.is_mutable:
+        return []
+    given = dict(zip((argument.name for argument in schema.arguments), args, strict=False)) | dict(kwargs)
+    return [given.get(x.name) for x in schema.arguments if x.alias_info is not None and x.alias_info.is_write]
+
+
 def returns_views(overload: Any) -> bool:
     """Whether every result of an operator shares memory with an operand, and is not written."""
     returns = overload._schema.returns
@@ -114,6 +133,14 @@ is_any_autocast_enabled = torch._C._is_any_autocast_enabled
 is_in_transform = torch._C._are_functorch_transforms_active
 #: `torch.jit.is_tracing`, without its two Python calls.
 is_jit_tracing = torch._C._is_tracing
+
+
+class EagerDispatchMode(TorchDispatchMode):
+    """A dispatch mode for code that is never compiled. Unlike its base, it does not load the compiler."""
+
+    @classmethod
+    def _should_skip_dynamo(cls) -> bool:
+        return False
 
 
 def transform_depth() -> int:

@@ -16,8 +16,10 @@ Before a change of the C++ source:
 
 from __future__ import annotations
 
+import hashlib
 import os
 import platform
+import re
 import shutil
 import subprocess
 import sys
@@ -28,6 +30,8 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 HERE = Path(__file__).parent
+#: The folder in which a clone keeps object files, so that only changed sources are compiled again.
+OBJECTS = "build"
 #: By processor: the builds there are, best first, and what the compiler is told for each.
 BUILDS: dict[str, dict[str, tuple[str, ...]]] = {
     "x86_64": {
@@ -90,19 +94,44 @@ def build(
         raise FileNotFoundError("there is no C++ compiler (g++, clang++ or what CXX names)")
 
     def compile_one(library: Path) -> None:
-        # The new library replaces the old one as a whole, so that a process which has that one open keeps it.
+        line = [*(command or ()), *FLAGS, *libraries[library], *flags]
         began = time.time()
-        with tempfile.TemporaryDirectory(dir=folder) as aside:
+        with tempfile.TemporaryDirectory(dir=folder) as aside, ThreadPoolExecutor(os.cpu_count()) as pool:
+            cache = folder / OBJECTS if keep_current else Path(aside)
+            cache.mkdir(exist_ok=True)
+            objects = list(pool.map(lambda source: _compile_object(line, source, cache, library), sources()))
+            # The new library replaces the old one as a whole, so that a process which has that one open keeps it.
             new = Path(aside) / library.name
-            line = [*(command or ()), *FLAGS, *libraries[library], *flags, *map(str, sources()), "-o", str(new)]
-            if subprocess.run(line, check=False).returncode:
-                raise ChildProcessError(f"{line[0]} could not compile {library.name}")
+            _run([*line, *map(str, objects), "-o", str(new)], library)
             os.utime(new, (began, began))  # a source that was changed meanwhile is newer
             new.replace(library)
 
-    with ThreadPoolExecutor() as pool:
-        list(pool.map(compile_one, todo))
+    for library in todo:
+        compile_one(library)
     return list(libraries)
+
+
+def _compile_object(line: Sequence[str], source: Path, cache: Path, library: Path) -> Path:
+    """Compile one source file, unless ``cache`` has the result of this command for this text and these headers."""
+    files = [source]
+    for path in files:
+        names = re.findall(r'^#include "(.+?)"', path.read_text(encoding="utf-8"), re.MULTILINE)
+        files += [HERE / name for name in names if HERE / name not in files and (HERE / name).exists()]
+    digest = hashlib.sha256(b"\0".join([" ".join(line).encode(), *(path.read_bytes() for path in files)])).hexdigest()
+    prefix = f"{library.stem}-{source.stem}-"
+    result = cache / f"{prefix}{digest[:16]}.o"
+    if not result.exists():
+        for old in cache.glob(f"{prefix}*"):
+            old.unlink()
+        partial = result.with_suffix(".partial")
+        _run([*(word for word in line if word != "-shared"), "-c", str(source), "-o", str(partial)], library)
+        partial.replace(result)
+    return result
+
+
+def _run(line: Sequence[str], library: Path) -> None:
+    if subprocess.run(line, check=False).returncode:
+        raise ChildProcessError(f"{line[0]} could not compile {library.name}")
 
 
 def main(arguments: Sequence[str]) -> int:

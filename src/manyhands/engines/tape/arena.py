@@ -1,0 +1,74 @@
+"""Places the buffers of programs in one block of memory, which programs that never run at the same time share."""
+
+from __future__ import annotations
+
+import bisect
+import contextlib
+import mmap
+from collections.abc import Collection, Sequence
+
+import torch
+
+from manyhands.engines.tape.ir import Buffer, Instruction
+
+HUGE_PAGE_B = 2**21
+CACHE_LINE_B = 64
+#: A block is reserved for programs up to so many times as large as the first. Untouched pages cost no memory.
+HEADROOM = 4
+
+
+class Arena:
+    """Anonymous memory. Nothing in it survives from one run of a program to the next."""
+
+    def __init__(self) -> None:
+        self._blocks: list[mmap.mmap] = []
+        self._storage = torch.UntypedStorage()
+
+    def place(self, code: Sequence[Instruction], kept: Collection[Buffer], inputs: Collection[Buffer] = ()) -> int:
+        """Give each buffer without a storage the lowest place that is free while it lives; return the bytes used.
+
+        ``kept`` buffers live until after the run, and ``inputs`` from before it, too.
+        """
+        uses = [set(inputs), *(instruction.reads | instruction.writes for instruction in code), {*kept, *inputs}]
+        last_use = {buffer: time for time, used in enumerate(uses) for buffer in used}
+        taken: list[tuple[int, int, int]] = []  # start, end and last use, by start
+        placed: set[Buffer] = set()
+        size_B = 0
+        for time, used in enumerate(uses):
+            new = sorted((b for b in used - placed if b.storage is None), key=lambda buffer: -buffer.size_B)
+            if new:
+                taken = [block for block in taken if block[2] >= time]
+            for buffer in new:
+                # The spare line keeps equal buffers of a power of two from sharing the cache's sets.
+                length_B = -(-buffer.size_B // CACHE_LINE_B) * CACHE_LINE_B + CACHE_LINE_B
+                buffer.start_B = 0
+                for start_B, end_B, _ in taken:
+                    if start_B - buffer.start_B >= length_B:
+                        break
+                    buffer.start_B = end_B
+                bisect.insort(taken, (buffer.start_B, buffer.start_B + length_B, last_use[buffer]))
+                size_B = max(size_B, buffer.start_B + length_B)
+                placed.add(buffer)
+        if size_B > self._storage.nbytes():
+            self._grow(size_B)
+        for buffer in placed:
+            buffer.storage = self._storage
+        return size_B
+
+    def _grow(self, size_B: int) -> None:
+        self.release()  # earlier programs keep their block
+        pages = -(-size_B * HEADROOM // HUGE_PAGE_B)
+        try:
+            block = mmap.mmap(-1, pages * HUGE_PAGE_B, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
+        except OSError:  # the kernel limits address space
+            block = mmap.mmap(-1, size_B, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
+        if size_B > HUGE_PAGE_B // 2:
+            with contextlib.suppress(OSError):
+                block.madvise(mmap.MADV_HUGEPAGE)
+        self._blocks.append(block)
+        self._storage = torch.frombuffer(block, dtype=torch.uint8).untyped_storage()
+
+    def release(self) -> None:
+        """Return the pages to the system until a program runs again."""
+        for block in self._blocks:
+            block.madvise(mmap.MADV_DONTNEED)

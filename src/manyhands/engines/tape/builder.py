@@ -1,0 +1,72 @@
+"""Collects the instructions that lowering rules emit."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+import torch
+
+from manyhands.engines.tape import maps
+from manyhands.engines.tape.ir import Instruction, Kernel, Operand, Unsupported, View, buffers_of
+
+#: Threads share a kernel that takes about 4 µs on one: so many elements moved, or so many operations of a product.
+MIN_PARALLEL_ELEMENTS = 16_384
+MIN_PARALLEL_FLOPS = 600_000
+
+
+def require(condition: object) -> None:
+    """Leave the operator that is being lowered to torch, unless ``condition`` holds."""
+    if not condition:
+        raise Unsupported
+
+
+class Builder:
+    """The instructions so far, of a program for ``threads`` threads."""
+
+    def __init__(self, threads: int) -> None:
+        self.threads = threads
+        self.code: list[Instruction] = []
+
+    def assign(self, out: View, formula: Operand) -> View:
+        """Emit ``out[...] = formula``, with torch's broadcasting; return ``out``."""
+        self.code += maps.build_assignment(out, formula)
+        return out
+
+    def assign_sum(self, out: View, formula: Operand, *, over: View) -> View:
+        """Emit ``out[...] = formula.sum_to_size(out.shape)`` for a formula with the shape and layout of ``over``."""
+        self.code += maps.build_sum(out, formula, over)
+        return out
+
+    def kernel(
+        self, name: str, *arguments: Any, writes: Sequence[View | None], flops: int = 0, draws: bool = False
+    ) -> Kernel:
+        """Emit a call of a kernel, which must be able to run on several threads. The rule checks the dtypes.
+
+        A view that is among ``writes`` does not count as read.
+        """
+        views = [x for x in arguments if isinstance(x, View)]
+        require(all(view.size for view in views))
+        is_large = flops >= MIN_PARALLEL_FLOPS or max(view.size for view in views) >= MIN_PARALLEL_ELEMENTS
+        reads = buffers_of(view for view in views if not any(view is written for written in writes))
+        is_parallel = is_large and self.threads > 1
+        self.code.append(kernel := Kernel(reads, buffers_of(writes), name, list(arguments), is_parallel, draws, flops))
+        return kernel
+
+    def dense(self, x: View, order: Sequence[int] | None = None) -> View:
+        """Return ``x``, or a copy of it, dense with its dims in ``order`` (default: contiguous)."""
+        return x if x.is_dense(order) else self.assign(View.new(x.shape, order, x.dtype), x)
+
+    @contextlib.contextmanager
+    def dense_output(self, out: View, order: Sequence[int] | None = None) -> Iterator[View]:
+        """Yield a view that is dense in ``order``; what the block writes there ends in ``out``."""
+        if out.is_dense(order):
+            yield out
+        else:
+            yield (dense := View.new(out.shape, order, out.dtype))
+            self.assign(out, dense)
+
+    def constant(self, values: Sequence[float], dtype: torch.dtype = torch.float32) -> View:
+        """Return a vector with these values, such as a table for a kernel, which lives as long as the program."""
+        return View.of(torch.tensor(values, dtype=dtype, device="cpu"))

@@ -1,0 +1,201 @@
+"""What a program is made of: buffers, strided views of them, and instructions."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, field, replace
+from typing import Any
+
+import torch
+from torch import Tensor
+
+
+class Unrecordable(Exception):
+    """Torch has to compute this step; the message completes "since …"."""
+
+
+class Unsupported(Exception):
+    """Torch has to compute this operator."""
+
+
+@dataclass(eq=False)
+class Buffer:
+    """A block of memory. One without a ``storage`` gets its place in the arena."""
+
+    size_B: int
+    storage: Any = None
+    start_B: int = 0
+
+
+class Expression:
+    """Arithmetic on views and numbers builds a `Formula`."""
+
+    def __add__(self, other: Operand) -> Formula:
+        return Formula("add", self, other)
+
+    def __radd__(self, other: Operand) -> Formula:
+        return Formula("add", self, other)
+
+    def __mul__(self, other: Operand) -> Formula:
+        return Formula("mul", self, other)
+
+    def __rmul__(self, other: Operand) -> Formula:
+        return Formula("mul", self, other)
+
+    def __sub__(self, other: Operand) -> Formula:
+        return Formula("sub", self, other)
+
+    def __rsub__(self, other: Operand) -> Formula:
+        return Formula("sub", other, self)
+
+    def __truediv__(self, other: Operand) -> Formula:
+        return Formula("div", self, other)
+
+    def __rtruediv__(self, other: Operand) -> Formula:
+        return Formula("div", other, self)
+
+    def __neg__(self) -> Formula:
+        return Formula("mul", self, -1)
+
+
+Operand = Expression | float
+
+
+class Formula(Expression):
+    """An elementwise function of up to three operands; ``name`` is one of the map kernel's."""
+
+    def __init__(self, name: str, *operands: Operand) -> None:
+        self.name = name
+        self.operands = operands
+
+
+@dataclass(frozen=True)
+class View(Expression):
+    """Strides over a buffer, as a tensor has over its storage. The offset and the strides count elements."""
+
+    buffer: Buffer
+    offset: int
+    shape: tuple[int, ...]
+    stride: tuple[int, ...]
+    dtype: torch.dtype = torch.float32
+
+    @staticmethod
+    def new(shape: Sequence[int], order: Sequence[int] | None = None, dtype: torch.dtype = torch.float32) -> View:
+        """Return a dense view of a new buffer, whose dims lie in ``order``, the outermost first."""
+        stride = [0] * len(shape)
+        size = 1
+        for dim in reversed(order or range(len(shape))):
+            stride[dim] = size
+            size *= shape[dim]
+        return View(Buffer(size * dtype.itemsize), 0, tuple(shape), tuple(stride), dtype)
+
+    @staticmethod
+    def of(tensor: Tensor, buffer: Buffer | None = None) -> View:
+        """Return the view that ``tensor`` has of ``buffer``, by default of its own storage."""
+        if buffer is None:
+            storage = tensor.untyped_storage()
+            buffer = Buffer(storage.nbytes(), storage)
+        return View(buffer, int(tensor.storage_offset()), tuple(tensor.shape), tensor.stride(), tensor.dtype)
+
+    @property
+    def size(self) -> int:
+        """The number of elements."""
+        return math.prod(self.shape)
+
+    @property
+    def order(self) -> list[int]:
+        """The dims by their strides, the outermost first."""
+        return sorted(range(len(self.shape)), key=lambda dim: -self.stride[dim])
+
+    @property
+    def address(self) -> int:
+        """Where the first element lies, once the buffer has its place."""
+        return int(self.buffer.storage.data_ptr()) + self.buffer.start_B + self.offset * self.dtype.itemsize
+
+    def to_tensor(self) -> Tensor:
+        """Return a tensor over the same memory, once the buffer has its place."""
+        offset = self.buffer.start_B // self.dtype.itemsize + self.offset
+        return torch.empty(0, dtype=self.dtype, device="cpu").set_(self.buffer.storage, offset, self.shape, self.stride)
+
+    def is_dense(self, order: Sequence[int] | None = None) -> bool:
+        """Whether the elements follow each other without gaps, with the dims in ``order`` (default: contiguous)."""
+        expected = 1
+        for dim in reversed(order or range(len(self.shape))):
+            if self.shape[dim] > 1 and self.stride[dim] != expected:
+                return False
+            expected *= self.shape[dim]
+        return True
+
+    def permute(self, *dims: int) -> View:
+        """As `Tensor.permute`."""
+        return replace(self, shape=tuple(self.shape[d] for d in dims), stride=tuple(self.stride[d] for d in dims))
+
+    def unsqueeze(self, *dims: int) -> View:
+        """Insert dims of size 1, at these places of the result."""
+        shape = list(self.shape)
+        stride = list(self.stride)
+        for dim in sorted(dims):
+            shape.insert(dim, 1)
+            stride.insert(dim, 0)
+        return replace(self, shape=tuple(shape), stride=tuple(stride))
+
+    def narrow(self, dim: int, start: int, length: int, step: int = 1) -> View:
+        """As `Tensor.narrow`, taking every ``step``-th index."""
+        shape = (*self.shape[:dim], length, *self.shape[dim + 1 :])
+        stride = (*self.stride[:dim], self.stride[dim] * step, *self.stride[dim + 1 :])
+        return View(self.buffer, self.offset + start * self.stride[dim], shape, stride, self.dtype)
+
+
+@dataclass(eq=False)
+class Instruction:
+    """One step of a program. A buffer that it only partly writes, or adds to, may be among ``writes`` alone."""
+
+    reads: set[Buffer]
+    writes: set[Buffer]
+
+
+@dataclass(eq=False)
+class Kernel(Instruction):
+    """A function of the native library. Among the ``arguments``, a view stands for its address and None for null."""
+
+    name: str
+    arguments: list[Any]
+    is_parallel: bool = False
+    #: Whether it draws from torch's generator.
+    draws: bool = False
+    #: The multiplications and additions of a matrix product or a convolution, by their definition.
+    flops: int = 0
+
+
+@dataclass(eq=False)
+class TorchCall(Instruction):
+    """An operator of ATen, with views in the place of tensors."""
+
+    operator: Any
+    args: list[Any]
+    kwargs: dict[str, Any]
+    #: One for each tensor that it returns, in flat order; None for an absent one, or an argument that it has changed.
+    results: list[Any] = field(default_factory=list)
+
+
+@dataclass(eq=False)
+class Pause(Instruction):
+    """The end of a part of the program, at which Python reads values. No instruction moves across it."""
+
+
+def buffers_of(items: Iterable[object]) -> set[Buffer]:
+    """Return the buffers of those of ``items`` that are views."""
+    return {item.buffer for item in items if isinstance(item, View)}
+
+
+def flatten(tree: Any) -> list[Any]:
+    """Return the leaves of nested lists and tuples."""
+    if isinstance(tree, list | tuple) and type(tree) is not torch.Size:
+        return [leaf for item in tree for leaf in flatten(item)]
+    return [tree]
+
+
+def channels_last(ndim: int) -> list[int]:
+    """Return the order of a feature map's dims in which its channels are innermost."""
+    return [0, *range(2, ndim), 1]

@@ -1,0 +1,100 @@
+"""Records the ATen operators of forward and backward on real tensors. Views vanish: a value is strides over a buffer."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.multiprocessing.reductions import StorageWeakRef
+
+from manyhands._internal.torch_compat import (
+    EagerDispatchMode,
+    is_zero_tensor,
+    operator_name,
+    operator_namespace,
+    written_arguments,
+)
+from manyhands.engines.tape.ir import Buffer, Instruction, Pause, TorchCall, Unrecordable, View, buffers_of, flatten
+from manyhands.engines.tape.layout import LayoutChooser
+
+#: Operators that only allocate.
+ALLOCATIONS = frozenset({"empty", "empty_like", "empty_strided", "new_empty", "new_empty_strided", "empty_permuted"})
+#: Operators that return views, although their schemas do not say so; without leading underscores.
+UNDECLARED_VIEWS = frozenset({"unsafe_view", "unsafe_split", "unsafe_split_with_sizes"})
+#: Operators that change a tensor's memory, not just its strides.
+RESIZES = frozenset({"resize_", "resize_as_", "set_"})
+
+
+class Recorder(EagerDispatchMode):
+    """Notes the operators that run inside it as `code`. ``layouts`` may give their results other strides."""
+
+    def __init__(self, layouts: LayoutChooser | None = None) -> None:
+        super().__init__()
+        self.code: list[Instruction] = []
+        self._layouts = layouts
+        # Weak, so that recording needs no more memory than the step.
+        self._buffers: dict[StorageWeakRef, Buffer] = {}
+
+    def view_of(self, x: Tensor, *, is_new: bool = False) -> View:
+        """Return the view that ``x`` is. Its buffer gets a place in the arena if it ``is_new``, else keeps its own."""
+        if x.layout is not torch.strided or x.is_nested or not x.is_cpu or x.is_quantized:
+            raise Unrecordable("a tensor is sparse, nested, quantized or not on the CPU")
+        if x.is_conj() or x.is_neg() or is_zero_tensor(x):
+            raise Unrecordable("a tensor is conjugated lazily")
+        storage = x.untyped_storage()
+        key = StorageWeakRef(storage)
+        if key not in self._buffers:
+            self._buffers[key] = Buffer(storage.nbytes(), None if is_new else storage)
+        return View.of(x, self._buffers[key])
+
+    def pause(self, views: Iterable[View]) -> None:
+        """End a part of the program; Python then reads ``views``."""
+        self.code.append(Pause(buffers_of(views), set()))
+
+    def _to_views(self, tree: Any, *, is_new: bool = False) -> Any:
+        if isinstance(tree, list | tuple):
+            return [self._to_views(item, is_new=is_new) for item in tree]
+        return self.view_of(tree, is_new=is_new) if isinstance(tree, Tensor) else tree
+
+    def __torch_dispatch__(self, func: Any, types: Any, args: Sequence[Any] = (), kwargs: Any = None) -> Any:
+        kwargs = kwargs or {}
+        name = operator_name(func)
+        views = self._to_views(args)
+        if name in RESIZES:
+            raise Unrecordable(f"the step calls {name}")
+        if func.is_view or name.lstrip("_") in UNDECLARED_VIEWS or torch.Tag.inplace_view in func.tags:
+            return func(*args, **kwargs)
+        _check_operator(func, args)
+        named = {key: self._to_views(value) for key, value in kwargs.items()}
+        changed = flatten(written_arguments(func, views, named))
+        if name == "native_batch_norm" and args[5]:  # its schema does not say so
+            changed += views[3:5]
+        call = TorchCall(buffers_of(flatten([views, *named.values()])), buffers_of(changed), func, views, named)
+        result = func(*args, **kwargs)
+        if self._layouts is not None and name not in ALLOCATIONS:
+            result = self._layouts.arrange(func, args, kwargs, result)
+        results = flatten(self._to_views(result, is_new=True))
+        if any(x is not None and not isinstance(x, View) for x in results):
+            raise Unrecordable(f"{name} returns a Python value")
+        call.results = [None if x in changed else x for x in results]
+        if buffers_of(call.results) & call.reads:
+            raise Unrecordable(f"{name} returns a view or resizes its argument")
+        call.writes |= buffers_of(call.results)
+        if name not in ALLOCATIONS:
+            self.code.append(call)
+        return result
+
+
+def _check_operator(func: Any, args: Sequence[Any]) -> None:
+    """Reject an operator whose shapes may differ when it is called on other values."""
+    name = operator_name(func)
+    if operator_namespace(func) != "aten":
+        raise Unrecordable(f"{func} is not one of torch's own operators")
+    if name == "index":
+        is_dynamic = any(index is not None and index.dtype in (torch.bool, torch.uint8) for index in args[1])
+    else:
+        is_dynamic = torch.Tag.dynamic_output_shape in func.tags or torch.Tag.data_dependent_output in func.tags
+    if is_dynamic:
+        raise Unrecordable(f"the shape or the use of the result of {name} depends on values")

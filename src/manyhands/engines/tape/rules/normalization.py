@@ -1,0 +1,5 @@
+"""Rules."""
+
+from collections.abc import Callable
+
+RULES: dict[str, Callable[..., object]] = {}

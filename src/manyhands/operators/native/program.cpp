@@ -1,0 +1,75 @@
+// Runs the instructions of a recorded step, on one thread or on several of torch's.
+#include "program.h"
+
+#include <sched.h>
+
+#include "team.h"
+
+namespace {
+
+// An instruction's first words; its arguments follow. A null function ends the program.
+struct Head {
+    void (*function)(Thread, const Word *);
+    Int words;  // with these
+    Int is_parallel;
+};
+const Head *following(const Head *head) { return (const Head *)((const Word *)head + head->words); }
+
+// A thread that has waited for so many looks lets others have its core.
+constexpr int MAX_SPINS = 4000;
+
+// Denormal numbers slow some processors down a hundredfold. They are zero inside a program, and only there.
+struct FlushDenormals {
+#if defined(__AVX2__)
+    const unsigned before = _mm_getcsr();
+    FlushDenormals() { _mm_setcsr(before | 0x8040); }
+    ~FlushDenormals() { _mm_setcsr(before); }
+#else
+    FlushDenormals() {}
+#endif
+};
+
+void run_share(const Head *head, Thread thread) {
+    const FlushDenormals flush;
+    bool was_parallel = false;
+    for (; head->function; head = following(head)) {
+        if (was_parallel || head->is_parallel) thread.barrier();
+        was_parallel = head->is_parallel;
+        // Several threads go on after a failure, since they could not agree where to stop. Kernels check each index.
+        if (thread.count == 1 && thread.run->has_failed.load(std::memory_order_relaxed)) return;
+        if (head->is_parallel) head->function(thread, (const Word *)(head + 1));
+        else if (thread.index == 0) head->function({0, 1, thread.run}, (const Word *)(head + 1));
+    }
+}
+
+}  // namespace
+
+void Run::barrier(int count) {
+    const int before = round.load(std::memory_order_acquire);
+    if (arrived.fetch_add(1, std::memory_order_acq_rel) == count - 1) {
+        arrived.store(0, std::memory_order_relaxed);
+        round.store(before + 1, std::memory_order_release);
+        return;
+    }
+    for (int spins = 0; round.load(std::memory_order_acquire) == before;) {
+        if (spins == MAX_SPINS) sched_yield();
+        else spins++;
+#if defined(__AVX2__)
+        _mm_pause();
+#endif
+    }
+}
+
+float *thread_scratch(Int floats) {
+    static thread_local Array<float> scratch;
+    if (scratch.size < (size_t)floats) scratch.resize(floats);
+    return scratch;
+}
+
+// Returns 1 if an index was out of range.
+EXPORT int mh_run_program(const Head *code, int threads, void *generator) {
+    Run run;
+    run.generator = generator;
+    team(threads, [&](Member member) { run_share(code, {member.thread, member.threads, &run}); });
+    return run.has_failed;
+}

@@ -1,0 +1,82 @@
+"""Records a function with its backward pass as a program, and compares that with torch in float64."""
+
+import pytest
+import torch
+
+from manyhands.engines.tape import rules
+from manyhands.engines.tape.arena import Arena
+from manyhands.engines.tape.builder import Builder
+from manyhands.engines.tape.ir import buffers_of, flatten
+from manyhands.engines.tape.layout import LayoutChooser
+from manyhands.engines.tape.program import Program
+from manyhands.engines.tape.recorder import Recorder
+from manyhands.operators import library
+
+needs_library = pytest.mark.skipif(library.load() is None, reason="there is no native library")
+
+
+def copy_of(x, dtype=None):
+    """A leaf with the strides of ``x``."""
+    dtype = dtype if x.is_floating_point() and dtype else x.dtype
+    storage = torch.empty(0, dtype=x.dtype).set_(x.untyped_storage()).to(dtype, copy=True)
+    return storage.as_strided(x.shape, x.stride(), x.storage_offset()).detach().requires_grad_(x.requires_grad)
+
+
+def draw_seeds(function, tensors):
+    """A gradient for each differentiable result."""
+    generator = torch.Generator().manual_seed(1)
+    results = flatten(function(*map(copy_of, tensors)))
+    return [torch.randn(y.shape, generator=generator) for y in results if y.requires_grad]
+
+
+def differentiate(function, tensors, seeds):
+    """The results, the arguments afterwards, and the gradients."""
+    results = flatten(function(*tensors))
+    outputs = [y for y in results if y.requires_grad]
+    leaves = [x for x in tensors if x.requires_grad]
+    gradients = torch.autograd.grad(outputs, leaves, seeds, allow_unused=True) if outputs else ()
+    return [*results, *tensors, *(g for g in gradients if g is not None)]
+
+
+class Recorded:
+    """``function(*tensors)`` and its backward pass as a program. Calling it returns what `differentiate` does."""
+
+    def __init__(self, function, tensors, *, threads=1, channels_last=True):
+        self.seeds = draw_seeds(function, tensors)
+        self.tensors = [copy_of(x) for x in tensors]
+        with Recorder(LayoutChooser() if channels_last else None) as recorder:
+            results = differentiate(function, self.tensors, self.seeds)
+        self.views = [recorder.view_of(y) for y in results]
+        builder = Builder(threads)
+        rules.lower(recorder.code, builder)
+        self.arena = Arena()
+        self.program = Program(builder.code, self.arena, kept=buffers_of(self.views), threads=threads)
+
+    def __call__(self, *tensors):
+        for own, x in zip(self.tensors, tensors, strict=True):
+            own.untyped_storage().copy_(x.untyped_storage())
+        self.arena._storage[: self.program.arena_B].fill_(255)  # NaN, so that nothing relies on what was there
+        for part in range(len(self.program.parts)):
+            self.program.run(part)
+        return [view.to_tensor().clone() for view in self.views]
+
+
+def assert_lowered(function, *tensors, by_torch=(), tolerance=1e-5, threads=(1, 3), channels_last=True):
+    """Assert that only the operators ``by_torch`` stay torch's, and that results and gradients are those of float64.
+
+    ``tolerance`` is relative to a tensor's largest number; the default is a hundred roundings of float32.
+    """
+    for count in threads:
+        recorded = Recorded(function, tensors, threads=count, channels_last=channels_last)
+        assert set(recorded.program.count_torch_calls()) == set(by_torch)
+        torch.manual_seed(0)
+        found = recorded(*tensors)
+        torch.manual_seed(0)
+        doubles = [copy_of(x, torch.float64) for x in tensors]
+        expected = differentiate(function, doubles, [seed.double() for seed in recorded.seeds])
+        for index, (ours, exact) in enumerate(zip(found, expected, strict=True)):
+            exact = exact.detach().double()
+            scale = float(exact.nan_to_num(0, 0, 0).abs().max()) if exact.numel() else 0
+            torch.testing.assert_close(
+                ours.double(), exact, rtol=0, atol=tolerance * scale, equal_nan=True, msg=f"tensor {index}: {{}}".format
+            )
