@@ -11,6 +11,7 @@ from torch.nn import functional as F
 from torch.nn.utils import parametrize
 from torch.overrides import TorchFunctionMode
 
+from manyhands._internal.patching import around_call
 from manyhands.engines.chain_function import Run as ChainRun
 from manyhands.engines.lowering import lower
 from manyhands.engines.native import Native
@@ -19,7 +20,6 @@ from manyhands.operators import library
 from manyhands.operators.chain import Chain
 from manyhands.own_loop.native_forward import NativeForward
 from manyhands.own_loop.native_operators import native_operators
-from manyhands.own_loop.torch_hooks import around_call
 from tests.engines.test_native import CLASSES, Run, batch, both
 from tests.own_loop.running import count_native_nodes
 

@@ -8,9 +8,9 @@ from torch import nn
 from torch.utils.checkpoint import checkpoint
 
 from manyhands import models
+from manyhands._internal.patching import around_call
 from manyhands.operators import library
 from manyhands.own_loop.native_forward import NativeForward
-from manyhands.own_loop.torch_hooks import around_call
 
 pytestmark = pytest.mark.skipif(library.load() is None, reason="needs the native library")
 

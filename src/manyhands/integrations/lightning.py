@@ -29,6 +29,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 from torchmetrics import Metric
 
+from manyhands._internal.patching import around_method, replaced
 from manyhands._internal.torch_compat import tree_leaves, tree_map_only
 from manyhands.contract import Strategy
 from manyhands.errors import BadInput
@@ -38,7 +39,6 @@ from manyhands.own_loop.loader import DividedLoader, Share, is_divided
 from manyhands.own_loop.prepared_loader import passes_of
 from manyhands.own_loop.random_streams import draw_alike
 from manyhands.own_loop.replica_checks import copy_parameters
-from manyhands.own_loop.torch_hooks import around_method, replaced
 from manyhands.plan import Plan
 
 __all__ = ["ManyhandsFabricStrategy", "ManyhandsStrategy"]

@@ -19,9 +19,9 @@ from lightning.fabric.strategies import ParallelStrategy
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from manyhands._internal.patching import replaced
 from manyhands.contract import Strategy
 from manyhands.integrations.lightning_workers import OnWorkers
-from manyhands.own_loop.torch_hooks import replaced
 from manyhands.plan import Plan
 
 

@@ -21,11 +21,11 @@ from torch import Tensor
 from torch.optim import Optimizer
 from torchmetrics import Metric
 
+from manyhands._internal.patching import replaced
 from manyhands.contract import Strategy
 from manyhands.errors import BadInput
 from manyhands.own_loop.joining import join, joined
 from manyhands.own_loop.roll_call import Event
-from manyhands.own_loop.torch_hooks import replaced
 from manyhands.own_loop.worker import LoopWorker
 from manyhands.plan import Plan
 from manyhands.training.gather import from_first, gather

@@ -12,11 +12,11 @@ from typing import Any
 
 from torch import Tensor
 
+from manyhands._internal.patching import replaced
 from manyhands._internal.torch_compat import tree_map_only
 from manyhands.data import random_state
 from manyhands.errors import OutOfStep
 from manyhands.own_loop.batch_order import CommonDraws
-from manyhands.own_loop.torch_hooks import replaced
 from manyhands.own_loop.worker import LoopWorker
 from manyhands.training.gather import from_first, gather
 

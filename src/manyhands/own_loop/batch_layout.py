@@ -18,10 +18,10 @@ from torch.utils.data import (
     WeightedRandomSampler,
 )
 
+from manyhands._internal.patching import around_call
 from manyhands.errors import BadInput
 from manyhands.own_loop.batch_rows import iter_shapes
 from manyhands.own_loop.batch_shares import Share
-from manyhands.own_loop.torch_hooks import around_call
 
 if TYPE_CHECKING:
     from manyhands.own_loop.loader import Meetings

@@ -13,9 +13,9 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
+from manyhands._internal.patching import around_call, replaced
 from manyhands.own_loop.coordinator import Coordinator
 from manyhands.own_loop.roll_call import Event
-from manyhands.own_loop.torch_hooks import around_call, replaced
 from manyhands.partition import whole_batch
 from manyhands.partition.whole_batch import WholeBatch
 

@@ -14,6 +14,7 @@ import torch
 from torch import nn
 from torch.overrides import has_torch_function
 
+from manyhands._internal.patching import around_call
 from manyhands._internal.torch_compat import call_override, has_global_module_hooks
 from manyhands.engines.lowering import has_hooks
 from manyhands.engines.single_operators import check_algorithm
@@ -21,7 +22,6 @@ from manyhands.operators.kernels import is_watched
 from manyhands.operators.layer_calls import by_position
 from manyhands.operators.operator import TORCH, Operator
 from manyhands.operators.swapping import is_patched, replaceable, view_as_operator
-from manyhands.own_loop.torch_hooks import around_call
 
 
 @contextlib.contextmanager

@@ -14,6 +14,7 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from manyhands._internal.patching import around_call, around_method, replaced
 from manyhands._internal.torch_compat import CALL_OVERRIDE, STEP_UNSCALES, BatchNormBase, call_override, plain_call
 from manyhands.contract import Partners, carried, put_down
 from manyhands.engines.compiled import compile_call
@@ -31,7 +32,6 @@ from manyhands.own_loop.native_operators import native_operators
 from manyhands.own_loop.prepared_loader import passes_of
 from manyhands.own_loop.roll_call import Event
 from manyhands.own_loop.same_objects import check_same_objects
-from manyhands.own_loop.torch_hooks import around_call, around_method, replaced
 from manyhands.own_loop.unprepared import UnpreparedOptimizers
 from manyhands.plan import Facts, resolve
 

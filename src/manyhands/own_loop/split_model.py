@@ -13,6 +13,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from manyhands._internal.patching import around_call, around_method
 from manyhands._internal.torch_compat import CALL_OVERRIDE
 from manyhands.communication.reduction import slices
 from manyhands.consistency.agreement import rows_of_all
@@ -22,7 +23,6 @@ from manyhands.own_loop.batch_rows import count_rows, take_rows
 from manyhands.own_loop.coordinator import Coordinator
 from manyhands.own_loop.learner import Learner
 from manyhands.own_loop.roll_call import Event
-from manyhands.own_loop.torch_hooks import around_call, around_method
 from manyhands.partition.cut import Workload
 from manyhands.partition.update import in_memory_order, strides_of
 from manyhands.plan.cuts import cut_of

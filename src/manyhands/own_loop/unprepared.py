@@ -18,13 +18,13 @@ from torch import Tensor, nn
 from torch.optim import Optimizer, swa_utils
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
+from manyhands._internal.patching import outside_compiler, replaced
 from manyhands.errors import BadInput
 from manyhands.own_loop import optimizer_step, split_model
 from manyhands.own_loop.coordinator import Coordinator
 from manyhands.own_loop.learner import Learner
 from manyhands.own_loop.prepared_loader import DividedLoader, passes_of
 from manyhands.own_loop.roll_call import Event
-from manyhands.own_loop.torch_hooks import outside_compiler, replaced
 
 PREPARE = "`model, optimizer, loader = worker.prepare(model, optimizer, loader)`"
 

@@ -20,10 +20,10 @@ from torch import Tensor, nn
 from torch.optim.optimizer import Optimizer, register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 from torch.utils.data import BatchSampler, DataLoader
 
+from manyhands._internal.patching import around_call, around_method
 from manyhands.own_loop.check.neutralizing import BATCH_NORMS
 from manyhands.own_loop.check.patching import Call, find_line, list_callers, wrap
 from manyhands.own_loop.check.trace import BY_HAND, END, Excerpts, Trace, Update, take_excerpt
-from manyhands.own_loop.torch_hooks import around_call, around_method
 from manyhands.own_loop.worker import LoopWorker
 from manyhands.plan.cuts import cut_of
 from manyhands.training.workers.messages import decode, encode

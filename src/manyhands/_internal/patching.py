@@ -1,0 +1,91 @@
+"""Wraps methods and calls of the user's objects, and undoes that.
+
+Calls of a module are wrapped in the slot that `nn.Module.compile` uses. Unlike a forward hook, it is left out when the
+module is copied or saved.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+from collections.abc import Callable, Iterator
+from types import MethodType
+from typing import Any, ParamSpec, TypeVar, cast
+
+import torch
+from torch import nn
+
+from manyhands._internal.torch_compat import CALL_OVERRIDE, call_override, plain_call
+
+P = ParamSpec("P")
+R = TypeVar("R")
+
+_ABSENT = object()
+
+
+@contextlib.contextmanager
+def replaced(owner: Any, name: str, value: Any) -> Iterator[None]:
+    """Inside, ``owner`` has this attribute. It stays if somebody else has wrapped it in the meantime."""
+    attributes = vars(owner)
+    before = attributes.get(name, _ABSENT)
+    attributes[name] = value
+    try:
+        yield
+    finally:
+        if attributes.get(name) is value:
+            del attributes[name]
+            if before is not _ABSENT:
+                attributes[name] = before
+
+
+def outside_compiler(function: Callable[P, R]) -> Callable[P, R]:
+    """Keep `torch.compile` from tracing ``function``, without loading the compiler for scripts that do not use it."""
+
+    @functools.wraps(function)
+    def wrapper(*args: P.args, **kwargs: P.kwargs) -> R:
+        if torch.compiler.is_compiling():
+            return cast(R, torch.compiler.disable(function)(*args, **kwargs))  # type: ignore[no-untyped-call]
+        return function(*args, **kwargs)
+
+    return wrapper
+
+
+def around_call(module: nn.Module, handle: Callable[..., Any]) -> contextlib.AbstractContextManager[None]:
+    """Inside, ``module(…)`` is ``handle(call, …)``, where ``call`` does what the module did before."""
+    call = call_override(module) or plain_call(module)
+    return replaced(module, CALL_OVERRIDE, _CallWrapper(call, handle))
+
+
+class _CallWrapper:
+    """The wrapped call of one module."""
+
+    def __init__(self, call: Callable[..., Any], handle: Callable[..., Any]) -> None:
+        self._call = call
+        self._handle = handle
+
+    def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
+        if torch.compiler.is_compiling():
+            return self._call(*args, **kwargs)
+        return self._handle(self._call, *args, **kwargs)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Copy and pickle as None: recurrent and parametrized modules copy the slot, and would call the original."""
+        return type(None), ()
+
+
+@contextlib.contextmanager
+def around_method(owner: Any, name: str, handle: Callable[..., Any]) -> Iterator[None]:
+    """Inside, ``owner.name(…)`` is ``handle(method, …)``. It stays a bound method, which schedulers rely on."""
+    method, active = getattr(owner, name), True
+
+    @functools.wraps(getattr(type(owner), name))
+    @outside_compiler
+    def wrapper(_: Any, /, *args: Any, **kwargs: Any) -> Any:
+        return handle(method, *args, **kwargs) if active else method(*args, **kwargs)
+
+    vars(wrapper).update({key: value for key, value in vars(method).items() if key != "__wrapped__"})
+    try:
+        with replaced(owner, name, MethodType(wrapper, owner)):
+            yield
+    finally:
+        active = False  # a scheduler that was made later still calls the wrapper
