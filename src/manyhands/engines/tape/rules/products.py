@@ -1,5 +1,148 @@
-"""Rules."""
+"""Matrix products, for operands with any strides."""
 
-from collections.abc import Callable
+from __future__ import annotations
 
-RULES: dict[str, Callable[..., object]] = {}
+import enum
+import time
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+
+import torch
+
+from manyhands.engines.tape.builder import Builder, require
+from manyhands.engines.tape.ir import View
+from manyhands.operators import kernels
+
+#: With so many rows for each thread, it costs little that every thread packs all of the right operand.
+MIN_ROWS_PER_THREAD = 128
+#: A right operand of up to so many elements stays in each core's cache.
+MAX_CACHED_ELEMENTS = 65_536
+
+
+class Split(enum.IntEnum):
+    """What the threads divide, as in ``program_product.cpp``."""
+
+    ROWS = 0
+    COLUMNS = 1
+    DEPTH = 2
+
+
+def emit_product(builder: Builder, out: View, a: View, b: View, bias: View | None = None, *, scale: float = 1) -> None:
+    """Emit ``out[...] = scale * a @ b + bias`` for matrices or batches of them.
+
+    ``bias`` is broadcast, and may be ``out`` itself. So is a matrix among batches.
+    """
+    operands = [x for x in (out, a, b, bias) if x is not None]
+    require(all(x.dtype is torch.float32 and x.size and len(x.shape) <= 3 for x in operands))
+    batch, rows, columns = (1, *out.shape)[-3:]
+    depth = a.shape[-1]
+    out = _expand(out, (batch, rows, columns))
+    a = _expand(a, (batch, rows, depth))
+    b = _expand(b, (batch, depth, columns))
+    bias = bias and _expand(bias, out.shape)
+
+    if out.stride[2] != 1 and out.stride[1] == 1 and rows > 1:
+        out, a, b = (x.permute(0, 2, 1) for x in (out, b, a))
+        bias = bias and bias.permute(0, 2, 1)
+    is_aliased = out.buffer in (a.buffer, b.buffer) or (bias is not None and bias != out and bias.buffer is out.buffer)
+    target = View.new(out.shape) if is_aliased or out.stride[2] != 1 else out
+    if bias is not None and bias.stride[2] != 1:
+        bias = builder.assign(target, bias)
+    _emit_kernel(builder, target, a, b, bias=bias, scale=scale)
+    if target is not out:
+        builder.assign(out, target)
+
+
+def _emit_kernel(builder: Builder, out: View, a: View, b: View, *, bias: View | None, scale: float) -> None:
+    batch, rows, columns = out.shape
+    depth = a.shape[2]
+    flops = 2 * out.size * depth
+    split = _choose_split(a, b, builder.threads)
+    parts = View.new((builder.threads - 1, rows, columns)) if split is Split.DEPTH else None
+    kernel = builder.kernel(
+        "matrix_product",
+        *(batch, rows, columns, depth),
+        *(a, *a.stride),
+        *(b, *b.stride),
+        *(out, *out.stride[:2]),
+        *((None, 0, 0) if bias is None else (bias, *bias.stride[:2])),
+        *(float(scale), split, parts, builder.threads - 1),
+        writes=[out, parts],
+        flops=flops,
+    )
+    if bias is not None:
+        kernel.reads.add(bias.buffer)
+
+
+def _choose_split(a: View, b: View, threads: int) -> Split:
+    """Divide the samples where possible, since each core's cache holds its own; they are a weight gradient's depth."""
+    batch, rows, depth = a.shape
+    columns = b.shape[2]
+    if threads == 1 or batch > 1:
+        return Split.ROWS
+    is_weight_gradient = a.stride[1] == 1 and b.stride[2] == 1
+    if depth >= (threads * min(rows, columns) if is_weight_gradient else 4 * threads * max(rows, columns)):
+        return Split.DEPTH
+    if rows < threads or (rows < min(columns, MIN_ROWS_PER_THREAD * threads) and b.size > MAX_CACHED_ELEMENTS):
+        return Split.COLUMNS
+    return Split.ROWS
+
+
+def _expand(x: View, shape: tuple[int, ...]) -> View:
+    """Broadcast ``x``. Dims of size 1 get the stride 1, which lets the kernel take its fastest paths."""
+    x = x.unsqueeze(*range(len(shape) - len(x.shape)))
+    require(all(own in (1, size) for own, size in zip(x.shape, shape, strict=True)))
+    strides = zip(x.shape, shape, x.stride, strict=True)
+    return replace(x, shape=shape, stride=tuple(1 if n == 1 else step * (own > 1) for own, n, step in strides))
+
+
+def measure_peak_flops() -> float:
+    """Measure how many float32 operations per second one core can do with the loaded library. It takes about 20 ms."""
+    run = kernels.kernel("mh_run_peak_flops", "l", "l")
+    rates = []
+    for _ in range(100):
+        began = time.perf_counter()
+        flops = run(100_000)
+        rates.append(flops / (time.perf_counter() - began))
+    return float(max(rates))
+
+
+def _lower_addmm(
+    builder: Builder, results: Sequence[View], bias: View | None, a: View, b: View, *, beta: float = 1, alpha: float = 1
+) -> None:
+    require(isinstance(alpha, int | float) and isinstance(beta, int | float) and alpha != 0)
+    if bias is None or beta == 0:  # torch then ignores NaN in the bias
+        bias = None
+    elif beta != 1:
+        bias = builder.assign(View.new(bias.shape), bias * beta)
+    emit_product(builder, results[0], a, b, bias, scale=alpha)
+
+
+def _lower_mm(builder: Builder, results: Sequence[View], a: View, b: View) -> None:
+    emit_product(builder, results[0], a, b)
+
+
+def _lower_addmv(
+    builder: Builder, results: Sequence[View], bias: View | None, a: View, x: View, *, beta: float = 1, alpha: float = 1
+) -> None:
+    column = bias and bias.unsqueeze(len(bias.shape))
+    _lower_addmm(builder, [results[0].unsqueeze(1)], column, a, x.unsqueeze(1), beta=beta, alpha=alpha)
+
+
+def _lower_mv(builder: Builder, results: Sequence[View], a: View, x: View) -> None:
+    emit_product(builder, results[0].unsqueeze(1), a, x.unsqueeze(1))
+
+
+def _lower_dot(builder: Builder, results: Sequence[View], x: View, y: View) -> None:
+    emit_product(builder, results[0].unsqueeze(0, 1), x.unsqueeze(0), y.unsqueeze(1))
+
+
+RULES: dict[str, Callable[..., object]] = {
+    "addmm": _lower_addmm,
+    "addmv": _lower_addmv,
+    "baddbmm": _lower_addmm,
+    "bmm": _lower_mm,
+    "dot": _lower_dot,
+    "mm": _lower_mm,
+    "mv": _lower_mv,
+}

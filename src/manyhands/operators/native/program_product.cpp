@@ -1,0 +1,407 @@
+// The matrix product. A panel of B, a few vectors wide, stays in the cache while all rows of a block of A pass over it,
+// one tile of registers at a time. An operand is packed only if its own layout would be slower.
+#include "program_product.h"
+
+#include "program_lanes.h"
+
+#ifndef TUNE
+#define TUNE constexpr
+#endif
+
+namespace {
+
+#if defined(__AVX512F__) && W == 16
+constexpr int MAX_VECTORS = 4, MAX_SUMS = 24;
+constexpr bool HAS_MASKS = true;
+#else
+constexpr int MAX_VECTORS = 2, MAX_SUMS = 12;
+constexpr bool HAS_MASKS = false;
+#endif
+constexpr int MAX_TILE_ROWS = 8;
+constexpr int LINE = 16;  // floats in a cache line
+// A block of A takes at most half of the second cache.
+TUNE Int BLOCK_DEPTH = 256, BLOCK_ROWS = W == 16 ? 528 : 264, BLOCK_COLUMNS = 1 << 20;
+// An operand of so many floats stays in the first cache in any layout.
+TUNE Int SMALL_OPERAND = 6144;
+// One of so many probably comes from beyond the second cache.
+TUNE Int LARGE_OPERAND = 32768;
+TUNE Int PACK_A = 1, PACK_TILES = 6, FETCH_C = 1, FETCH_A = 0;
+
+constexpr int count_tile_rows(int vectors) { return std::min(MAX_TILE_ROWS, MAX_SUMS / vectors); }
+
+// ---- tiles --------------------------------------------------------------------------------------------------------------
+
+// A column of tiles, and how far they have come.
+struct Tiles {
+    Int depth;
+    StridedMatrix a;
+    Int a_tile;  // the step from one tile to the next, if A is packed; else 0
+    const float *b;
+    Int b_row;
+    float *c;
+    Int c_row;
+    const float *addend;
+    Int addend_row;
+    float scale;
+    int lanes;  // of the last vector
+};
+
+// Compute `count` tiles of R rows and V vectors, from row `first` on. Without masks, B must have whole vectors.
+template <int R, int V> KERNEL void multiply_tiles(const Tiles &t, const float *tile, Int first, Int count) {
+    const Tail tail{t.lanes};
+    const Int a_row = t.a.row, a_column = t.a.column, b_row = t.b_row;
+    for (Int done = 0; done < count; done++) {
+        v sums[R][V] = {};
+        // Three rows share a pointer, since an address can scale a register by 1 and 2.
+        const float *a[(R + 2) / 3];
+        UNROLL for (int r = 0; r < R; r += 3) a[r / 3] = tile + done * (t.a_tile ? t.a_tile : R * a_row) + r * a_row;
+        const float *b = t.b;
+        if (t.depth <= 0) __builtin_unreachable();
+        ONCE for (Int left = t.depth; left > 0; left--) {
+            v y[V];
+            UNROLL for (int j = 0; j < V; j++) {
+                y[j] = HAS_MASKS && j == V - 1 ? tail.read(b + j * W) : load(b + j * W);
+                HOLD(y[j]);
+            }
+            UNROLL for (int r = 0; r < R; r++) {
+                const v x = all(a[r / 3][r % 3 * a_row]);
+                UNROLL for (int j = 0; j < V; j++) sums[r][j] += x * y[j];
+            }
+            UNROLL for (int r = 0; r < R; r += 3) {
+                a[r / 3] += a_column;
+                asm("" : "+r"(a[r / 3]));
+            }
+            b += b_row;
+        }
+
+        const Int row = first + done * R, c_row = t.c_row, addend_row = t.addend_row;
+        const v scale = all(t.scale);
+        float *c = t.c + row * c_row;
+        const auto finish = LAMBDA(auto add) {
+            UNROLL for (int r = 0; r < R; r++) {
+                UNROLL for (int j = 0; j < V - 1; j++) store(c + j * W, add(sums[r][j] * scale, r, j));
+                tail.write(c + (V - 1) * W, add(sums[r][V - 1] * scale, r, V - 1));
+                c += c_row;
+                asm("" : "+r"(c));
+            }
+        };
+        if (t.addend) {
+            const float *addend = t.addend + row * addend_row;
+            finish(LAMBDA(v x, int r, int j) {
+                const float *p = addend + r * addend_row + j * W;
+                return x + (j == V - 1 ? tail.read(p) : load(p));
+            });
+        } else finish(LAMBDA(v x, int, int) { return x; });
+    }
+}
+
+using TileKernel = void (*)(const Tiles &, const float *, Int, Int);
+template <int R, int V> constexpr TileKernel select_kernel() {
+    if constexpr (R <= count_tile_rows(V)) return multiply_tiles<R, V>;
+    else return nullptr;
+}
+template <size_t... N> INLINE TileKernel find_kernel(Int rows, Int vectors, std::index_sequence<N...>) {
+    static constexpr TileKernel kernels[] = {select_kernel<N % MAX_TILE_ROWS + 1, N / MAX_TILE_ROWS + 1>()...};
+    return kernels[(vectors - 1) * MAX_TILE_ROWS + rows - 1];
+}
+INLINE TileKernel find_kernel(Int rows, Int vectors) {
+    return find_kernel(rows, vectors, std::make_index_sequence<MAX_TILE_ROWS * MAX_VECTORS>{});
+}
+
+// ---- packing ------------------------------------------------------------------------------------------------------------
+
+// Copy B into rows of whole vectors.
+KERNEL void pack_panel(Int depth, Int columns, StridedMatrix b, float *to) {
+    const Int width = up(columns);
+    if (b.column == 1) {
+        const Tail tail{int(columns - width + W)};
+        for (Int k = 0; k < depth; k++) {
+            const float *from = b.data + k * b.row;
+            UNROLL for (int j = 0; j < (MAX_VECTORS - 1) * W; j += W)
+                if (j < width - W) store(to + k * width + j, load(from + j));
+            store(to + k * width + width - W, tail.read(from + width - W));
+        }
+    } else if (b.row == 1) {
+        for (Int j = 0; j < columns; j += W)
+            transpose_strip(std::min<Int>(W, columns - j), depth, b.data + j * b.column, b.column, to + j, width);
+    } else {
+        for (Int k = 0; k < depth; k++)
+            for (Int j = 0; j < width; j++) to[k * width + j] = j < columns ? *b.from(k, j).data : 0;
+    }
+}
+
+// The spare line keeps the tiles from sharing the cache's sets.
+INLINE Int packed_tile_size(Int depth) { return depth * MAX_TILE_ROWS + LINE; }
+
+// Copy A, whose columns are contiguous, tile by tile; each column of a tile takes MAX_TILE_ROWS floats.
+KERNEL void pack_tiles(Int rows, Int depth, int tile_rows, StridedMatrix a, float *to) {
+    constexpr int GROUP = 8;
+    for (Int first = 0; first < depth; first += GROUP) {
+        const Int count = std::min<Int>(GROUP, depth - first);
+        float *target = to + first * MAX_TILE_ROWS;
+        for (Int i = 0; i < rows; i += tile_rows, target += packed_tile_size(depth)) {
+            const float *from = a.data + i + first * a.column;
+            if (count == GROUP && i + MAX_TILE_ROWS <= rows) {
+                UNROLL for (int k = 0; k < GROUP; k++) store8(target + k * MAX_TILE_ROWS, load8(from + k * a.column));
+                continue;
+            }
+            const Tail tail{int(std::min<Int>(tile_rows, rows - i))};
+            for (Int k = 0; k < count; k++) Tail{MAX_TILE_ROWS}.write(target + k * MAX_TILE_ROWS, tail.read(from + k * a.column));
+        }
+    }
+}
+
+float *reserve_packing(Int floats) {
+    static thread_local Array<float> memory;
+    if (memory.size < (size_t)floats) memory.resize(floats);
+    return memory;
+}
+
+// Requests a block of a matrix from memory, a few rows at a time, so that it arrives during other work.
+struct Prefetcher {
+    const float *data = nullptr;
+    Int runs = 0, length = 0, stride = 0;
+
+    Prefetcher() = default;
+    Prefetcher(Int rows, Int columns, StridedMatrix m) : data(m.data) {
+        if (m.column == 1) runs = rows, length = columns, stride = m.row;
+        else if (m.row == 1) runs = columns, length = rows, stride = m.column;
+    }
+    void request(Int first, Int count) const {
+        for (Int run = first; run < std::min(runs, first + count); run++) {
+            for (Int j = 0; j < length; j += LINE) __builtin_prefetch(data + run * stride + j, 0, 2);
+            __builtin_prefetch(data + run * stride + length - 1, 0, 2);
+        }
+    }
+};
+
+// ---- one thread ---------------------------------------------------------------------------------------------------------
+
+// The size of the fewest equal parts of n that are at most `limit`, as a multiple of `unit`.
+INLINE Int choose_block(Int n, Int limit, Int unit) {
+    return n <= limit ? n : divide_up(divide_up(n, divide_up(n, limit)), unit) * unit;
+}
+
+INLINE MatrixProduct take_block(MatrixProduct p, Int row, Int rows, Int column, Int columns) {
+    p.rows = rows;
+    p.columns = columns;
+    p.a = p.a.from(row, 0);
+    p.b = p.b.from(0, column);
+    p.c += row * p.c_row + column;
+    if (p.addend) p.addend += row * p.addend_row + column;
+    return p;
+}
+
+// Compute a product whose A fits into the second cache. `following` is the depth of the block of B after this one.
+INLINE void multiply_block(const MatrixProduct &p, bool is_large, Int following) {
+    // Three vectors keep the units as busy as four, but one does not: no panel is left with a single one.
+    const auto choose_vectors = [](Int left) { return left <= MAX_VECTORS ? left : MAX_VECTORS == 4 && (left < 7 || left == 9) ? 3 : MAX_VECTORS; };
+    const int tile_rows = count_tile_rows(choose_vectors(divide_up(p.columns, W)));
+    const Int whole_tiles = uint32_t(p.rows) / tile_rows, last_rows = p.rows - whole_tiles * tile_rows;
+    const bool packs_a = PACK_A && p.a.row == 1 && p.depth * p.a.column > SMALL_OPERAND && p.a.column > 4 * LINE && p.columns > MAX_VECTORS * W;
+    const bool is_b_scattered = p.depth * p.b.row > SMALL_OPERAND && p.b.row > MAX_VECTORS * W;
+    const bool packs_b = (p.b.column != 1 && p.columns > 1) || (is_b_scattered && whole_tiles >= PACK_TILES);
+    const bool packs_edge = !HAS_MASKS && p.columns % W;
+
+    const Int panel_size = p.depth * MAX_VECTORS * W;
+    const Int packed_size = panel_size + (packs_a ? (whole_tiles + 1) * packed_tile_size(p.depth) : 0);
+    float *panel = packs_a || packs_b || packs_edge ? reserve_packing(packed_size) : nullptr;
+    Tiles t{p.depth, p.a, 0, nullptr, 0, nullptr, p.c_row, nullptr, p.addend_row, p.scale, W};
+    if (packs_a) {
+        pack_tiles(p.rows, p.depth, tile_rows, p.a, panel + panel_size);
+        t.a = {panel + panel_size, 1, MAX_TILE_ROWS};
+        t.a_tile = packed_tile_size(p.depth);
+    }
+    const Int a_tile = packs_a ? t.a_tile : tile_rows * p.a.row;
+
+    for (Int j = 0; j < p.columns;) {
+        const Int vectors = choose_vectors(divide_up(p.columns - j, W)), columns = std::min(vectors * W, p.columns - j);
+        t.lanes = columns - (vectors - 1) * W;
+        t.b = p.b.from(0, j).data;
+        t.b_row = p.b.row;
+        t.c = p.c + j;
+        t.addend = p.addend ? p.addend + j : nullptr;
+        if (packs_b || (packs_edge && t.lanes < W)) {
+            pack_panel(p.depth, columns, p.b.from(0, j), panel);
+            t.b = panel;
+            t.b_row = vectors * W;
+        }
+        j += columns;
+
+        const TileKernel kernel = find_kernel(tile_rows, vectors);
+        if (is_large && whole_tiles) {
+            Prefetcher next;
+            if (j < p.columns) next = {p.depth, std::min<Int>(MAX_VECTORS * W, p.columns - j), p.b.from(0, j)};
+            else if (following) next = {following, std::min<Int>(MAX_VECTORS * W, p.columns), p.b.from(p.depth, 0)};
+            const Prefetcher result(p.rows, columns, {t.c, p.c_row, 1});
+            const Int share = divide_up(next.runs, whole_tiles);
+            for (Int tile = 0; tile < whole_tiles; tile++) {
+                if (FETCH_C) result.request(tile * tile_rows, tile_rows);
+                next.request(tile * share, share);
+                kernel(t, t.a.data + tile * a_tile, tile * tile_rows, 1);
+            }
+        } else kernel(t, t.a.data, 0, whole_tiles);
+        if (last_rows) find_kernel(last_rows, vectors)(t, t.a.data + whole_tiles * a_tile, p.rows - last_rows, 1);
+    }
+}
+
+// Compute a product with few columns as scalar products, W rows at a time. A's rows and B's columns are contiguous.
+KERNEL void multiply_narrow(const MatrixProduct &p, Int c_column, Int addend_column) {
+    constexpr int GROUP = 8;
+    for (Int i = 0; i < p.rows; i += W) {
+        const int rows = std::min<Int>(W, p.rows - i);
+        for (Int j = 0; j < p.columns; j++) {
+            const float *b = p.b.from(0, j).data;
+            v totals[W] = {};
+            for (int group = 0; group < rows; group += GROUP) {
+                const float *a[GROUP];
+                UNROLL for (int r = 0; r < GROUP; r++) a[r] = p.a.from(i + std::min(group + r, rows - 1), 0).data;
+                for (Int k = 0; k < p.depth; k += BLOCK_DEPTH * W) {
+                    v sums[GROUP] = {};
+                    for_vectors(std::min(BLOCK_DEPTH * W, p.depth - k), LAMBDA(Int at, int lanes) {
+                        const v y = load(b + k + at, lanes);
+                        UNROLL for (int r = 0; r < GROUP; r++) sums[r] += load(a[r] + k + at, lanes) * y;
+                    });
+                    UNROLL for (int r = 0; r < GROUP; r++) totals[group + r] += sums[r];
+                }
+            }
+            float results[W];
+            store(results, sum_each(totals) * p.scale);
+            for (int r = 0; r < rows; r++) {
+                const float addend = p.addend ? p.addend[(i + r) * p.addend_row + j * addend_column] : 0;
+                p.c[(i + r) * p.c_row + j * c_column] = results[r] + addend;
+            }
+        }
+    }
+}
+
+// Whether scalar products are faster than tiles, of whose lanes only `count` would be in use.
+INLINE bool is_narrow(Int count, Int depth) { return count <= W / 4 && depth >= count * W; }
+
+INLINE MatrixProduct transpose_product(const MatrixProduct &p) {
+    return {p.columns, p.rows, p.depth, p.b.transposed(), p.a.transposed(), p.c, 1, p.addend, 1, p.scale};
+}
+
+INLINE MatrixProduct take_depth(MatrixProduct p, Int first, Int last) {
+    p.depth = last - first;
+    p.a = p.a.from(0, first);
+    p.b = p.b.from(first, 0);
+    return p;
+}
+
+// Let a part of the depth write to dense memory of its own.
+INLINE MatrixProduct redirect(MatrixProduct p, float *part) {
+    p.c = part;
+    p.c_row = p.columns;
+    p.addend = nullptr;
+    return p;
+}
+
+void add_part(const MatrixProduct &p, const float *part, Int first_row, Int last_row) {
+    for (Int i = first_row; i < last_row; i++) {
+        float *c = p.c + i * p.c_row;
+        const float *from = part + i * p.columns;
+        for_vectors(p.columns, LAMBDA(Int j, int lanes) { store(c + j, load(c + j, lanes) + load(from + j, lanes), lanes); });
+    }
+}
+
+// Beyond this depth, small results are summed pairwise: rounding errors of so many blocks would add up.
+constexpr Int MAX_SERIAL_DEPTH = 16384, MAX_PAIRWISE_SIZE = 4096;
+
+KERNEL void multiply_pairwise(const MatrixProduct &p) {
+    float part[MAX_PAIRWISE_SIZE];
+    const Int middle = p.depth / 2 / LINE * LINE;
+    multiply(take_depth(p, 0, middle));
+    multiply(redirect(take_depth(p, middle, p.depth), part));
+    add_part(p, part, 0, p.rows);
+}
+
+}  // namespace
+
+void multiply(const MatrixProduct &p) {
+    if (p.rows <= 0 || p.columns <= 0) return;
+    if (p.depth > MAX_SERIAL_DEPTH && p.rows * p.columns <= MAX_PAIRWISE_SIZE) return multiply_pairwise(p);
+    if (p.a.column == 1 && p.b.row == 1) {
+        if (is_narrow(p.columns, p.depth)) return multiply_narrow(p, 1, 1);
+        if (is_narrow(p.rows, p.depth)) return multiply_narrow(transpose_product(p), p.c_row, p.addend_row);
+    }
+    if (p.columns == 1 && p.rows > 1 && p.a.row == 1 && p.c_row == 1 && (!p.addend || p.addend_row == 1))
+        return multiply(transpose_product(p));
+
+    const bool is_large = p.depth >= 64 && (p.depth + p.rows) * p.columns >= LARGE_OPERAND;
+    const Int depth = choose_block(p.depth, BLOCK_DEPTH, W);
+    const Int rows = choose_block(p.rows, BLOCK_ROWS, 24);
+    const Int columns = choose_block(p.columns, BLOCK_COLUMNS, 64);
+    for (Int j = 0; j < p.columns; j += columns)
+    for (Int i = 0; i < p.rows; i += rows) {
+        MatrixProduct block = take_block(p, i, std::min(rows, p.rows - i), j, std::min(columns, p.columns - j));
+        for (Int left = p.depth; left;) {
+            block.depth = std::min(depth, left);
+            left -= block.depth;
+            multiply_block(block, is_large, std::min(depth, left));
+            if (!left) break;
+            block.a = block.a.from(0, depth);
+            block.b = block.b.from(depth, 0);
+            block.addend = block.c;
+            block.addend_row = block.c_row;
+        }
+    }
+}
+
+// ---- instructions -------------------------------------------------------------------------------------------------------
+
+namespace {
+
+// What the threads divide. `rules/products.py` has the same numbers.
+enum class Split { ROWS, COLUMNS, DEPTH };
+
+// Each thread multiplies a part of the depth; then each adds up some rows of all parts, in a fixed order.
+void multiply_by_depth(Thread thread, const MatrixProduct &p, float *parts, Int max_parts) {
+    const Int count = std::min({Int(thread.count), max_parts + 1, p.depth}), size = p.rows * p.columns;
+    if (thread.index < count) {
+        const MatrixProduct part = take_depth(p, p.depth * thread.index / count, p.depth * (thread.index + 1) / count);
+        multiply(thread.index ? redirect(part, parts + (thread.index - 1) * size) : part);
+    }
+    thread.barrier();
+    for (Int part = 0; part < count - 1; part++) add_part(p, parts + part * size, thread.first(p.rows), thread.last(p.rows));
+}
+
+void matrix_product(Thread thread, Int batch, Int rows, Int columns, Int depth,  //
+                    const float *a, Int a_batch, Int a_row, Int a_column,        //
+                    const float *b, Int b_batch, Int b_row, Int b_column,        //
+                    float *c, Int c_batch, Int c_row,                            //
+                    const float *addend, Int addend_batch, Int addend_row,       //
+                    float scale, Split split, float *parts, Int max_parts) {
+    const auto select = [&](Int i) {
+        return MatrixProduct{rows, columns, depth, {a + i * a_batch, a_row, a_column}, {b + i * b_batch, b_row, b_column},
+                             c + i * c_batch, c_row, addend ? addend + i * addend_batch : nullptr, addend_row, scale};
+    };
+    if (split == Split::DEPTH) return multiply_by_depth(thread, select(0), parts, max_parts);
+    if (split == Split::COLUMNS) {
+        const Int lines = divide_up(columns, LINE);
+        const Int first = thread.first(lines) * LINE, last = std::min(columns, thread.last(lines) * LINE);
+        for (Int i = 0; i < batch && first < last; i++) multiply(take_block(select(i), 0, rows, first, last - first));
+        return;
+    }
+    const Int first = thread.first(batch * rows), last = thread.last(batch * rows);
+    for (Int i = first / rows; i * rows < last; i++) {
+        const Int row = std::max<Int>(0, first - i * rows);
+        multiply(take_block(select(i), row, std::min(rows, last - i * rows) - row, 0, columns));
+    }
+}
+
+}  // namespace
+
+INSTRUCTION(matrix_product)
+
+// Multiply and add in registers only, `rounds` times; return the number of operations. Timed, it gives the core's peak.
+EXPORT int64_t mh_run_peak_flops(int64_t rounds) {
+    constexpr int SUMS = 12;
+    volatile float opaque = 0;
+    const v x = all(opaque);
+    v sums[SUMS];
+    UNROLL for (int i = 0; i < SUMS; i++) sums[i] = all(opaque);
+    ONCE for (Int round = 0; round < rounds; round++) UNROLL for (int i = 0; i < SUMS; i++) sums[i] = sums[i] * x + x;
+    UNROLL for (int i = 0; i < SUMS; i++) opaque = sum_lanes(sums[i]);
+    return rounds * SUMS * W * 2;
+}

@@ -1,0 +1,92 @@
+"""Matrix products and their gradients equal those of float64."""
+
+import math
+
+import pytest
+import torch
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from manyhands.engines.tape import builder
+from manyhands.engines.tape.rules.products import measure_peak_flops
+from tests.engines.tape.programs import Recorded, assert_lowered, needs_library
+
+pytestmark = needs_library
+
+LAYOUTS = ("rows", "columns", "padded", "strided", "expanded")
+
+
+def draw(*shape, layout="rows", grad=True):
+    generator = torch.Generator().manual_seed(sum(shape) + len(layout))
+    *batch, rows, columns = shape
+    x = torch.randn(*batch, 2 * rows + 1, 2 * columns + 3, generator=generator) + 0.25
+    part = x[..., 1 : rows + 1, 2 : columns + 2]
+    return {
+        "rows": part.contiguous(),
+        "columns": part.mT.contiguous().mT,
+        "padded": part,
+        "strided": x[..., : 2 * rows : 2, : 2 * columns : 2],
+        "expanded": part[..., :1, :].expand(shape),
+    }[layout].requires_grad_(grad)
+
+
+@pytest.fixture
+def always_parallel(monkeypatch):
+    monkeypatch.setattr(builder, "MIN_PARALLEL_FLOPS", 0)
+
+
+@pytest.mark.parametrize(
+    ("rows", "depth", "columns"),
+    [(96, 128, 200), (1400, 20, 20), (700, 2, 20), (333, 70, 1), (3, 600, 530), (50, 4500, 3), (70, 290, 601)],
+)
+def test_linear_layer_equals_float64(rows, depth, columns):
+    assert_lowered(lambda x, w: x @ w.T, draw(rows, depth), draw(columns, depth))
+    assert_lowered(torch.addmm, draw(1, columns, grad=False)[0], draw(rows, depth), draw(depth, columns))
+
+
+@pytest.mark.usefixtures("always_parallel")
+def test_products_of_any_shape_and_strides_equal_float64():
+    sizes = st.integers(1, 9) | st.integers(1, 150)
+    layouts = st.sampled_from(LAYOUTS)
+
+    @settings(max_examples=60, derandomize=True, deadline=None, database=None)
+    @given(st.sampled_from([(), (), (1,), (5,)]), sizes, sizes, sizes, layouts, layouts)
+    def check(batch, rows, depth, columns, left, right):
+        a = draw(*batch, rows, depth, layout=left)
+        assert_lowered(torch.bmm if batch else torch.mm, a, draw(*batch, depth, columns, layout=right))
+
+    check()
+
+
+def test_integer_and_double_products_stay_in_torch():
+    for dtype in (torch.int64, torch.float64):
+        x = torch.arange(6).reshape(2, 3).to(dtype)
+        assert_lowered(lambda x: x @ x.T, x, by_torch=["mm"])
+
+
+def test_empty_depth_stays_in_torch():
+    assert_lowered(torch.mm, torch.ones(3, 0), torch.ones(0, 4), by_torch=["mm"])
+
+
+def test_nan_and_infinity_reach_only_their_rows_and_columns():
+    a = draw(20, 33, grad=False)
+    b = draw(33, 21, grad=False)
+    a[3, 32] = math.nan
+    b[0, 20] = math.inf
+    assert_lowered(torch.mm, a, b)
+
+
+def test_long_sum_stays_accurate():
+    a = torch.full((8, 300_000), 0.1)
+    assert_lowered(lambda a: (a @ a.T, a[:1] @ a.T), a)
+
+
+def test_threads_repeat_their_results_bit_for_bit():
+    tensors = [draw(900, 40), draw(40, 24)]
+    recorded = Recorded(torch.mm, tensors, threads=3)
+    assert all(map(torch.equal, recorded(*tensors), recorded(*tensors)))
+    assert sum(kernel.flops for kernel in recorded.program.code) == 3 * 2 * 900 * 40 * 24
+
+
+def test_peak_is_a_positive_rate():
+    assert 0 < measure_peak_flops() < math.inf
