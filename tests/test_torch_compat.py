@@ -64,6 +64,26 @@ def record_operators(work) -> list[str]:
 # -- trees and tensors -------------------------------------------------------------------------------------------------
 
 
+def test_layout_check_accepts_only_distinct_tensors_of_the_same_layout():
+    x = torch.zeros(2, 3)
+    check = compat.make_layout_check([x, torch.zeros(2, 3)])
+    assert check(x, torch.ones(2, 3))
+    others = [x, None, x.double(), x[:1], torch.zeros(3, 2).t(), x.to_sparse(), x.to("meta"), nn.Parameter(x)]
+    assert not any(check(x, other) for other in others)
+
+
+def test_clipping_scales_through_the_named_attribute():
+    with mock.patch.object(nn.utils.clip_grad, compat.CLIP_WITH_NORM) as scale:
+        nn.utils.clip_grad_norm_([leaf(1.0)], 2.0)
+    assert scale.call_args.args[1] == 2.0
+
+
+def test_active_function_modes_are_counted():
+    with torch.device("cpu"):
+        assert compat.function_mode_count() == 1
+    assert compat.function_mode_count() == 0
+
+
 def test_trees_keep_their_containers():
     pair = collections.namedtuple("pair", "x y")
     tree = {"a": [1, pair(2, "s")], "b": None}

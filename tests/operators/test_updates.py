@@ -106,7 +106,7 @@ def test_what_the_library_cannot_do_stays_with_torch(monkeypatch):
     assert updates.quickest(adam_, [torch.zeros(4, device="meta")] * 4) is adam_
     assert updates.quickest(nadam_, [torch.zeros(4)] * 4) is nadam_
     monkeypatch.setattr(library, "load", lambda: None)
-    assert not updates._agrees.__wrapped__(adam_)
+    assert not updates.is_exact.__wrapped__(adam_)
 
 
 def test_where_a_single_bit_differs_torch_does_the_update(monkeypatch):
@@ -117,4 +117,4 @@ def test_where_a_single_bit_differs_torch_does_the_update(monkeypatch):
         theta.view(torch.int32)[-1] += 1
 
     monkeypatch.setattr(updates, "NATIVE", {adam_: (rounds_otherwise, *updates.NATIVE[adam_][1:])})
-    assert not updates._agrees.__wrapped__(adam_)
+    assert not updates.is_exact.__wrapped__(adam_)

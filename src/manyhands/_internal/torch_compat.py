@@ -42,6 +42,16 @@ def is_zero_tensor(tensor: Tensor) -> bool:
     return tensor._is_zerotensor()
 
 
+def make_layout_check(tensors: Sequence[Tensor]) -> Callable[..., bool]:
+    """Return a fast test of whether as many distinct tensors have the type, dtype, device, shape and strides of these.
+
+    It also compares ``requires_grad`` and the dispatch keys, and keeps no tensor alive.
+    """
+    guards: Any = torch._C._dynamo.guards
+    check: Callable[..., bool] = guards.TensorGuards(*tensors, dynamic_dims_sizes=None, dynamic_dims_strides=None).check
+    return check
+
+
 def view_base(tensor: Tensor) -> Tensor | None:
     """Return the tensor of which ``tensor`` is a view, if any."""
     return tensor._base
@@ -127,6 +137,8 @@ def returns_views(overload: Any) -> bool:
 
 #: The number of active `TorchDispatchMode` objects.
 dispatch_mode_count = torch._C._len_torch_dispatch_stack
+#: The number of active `TorchFunctionMode` objects.
+function_mode_count = torch._C._len_torch_function_stack
 #: Whether `torch.autocast` is active for any type of device.
 is_any_autocast_enabled = torch._C._is_any_autocast_enabled
 #: Whether a `torch.func` transform encloses the caller.
@@ -166,6 +178,8 @@ RUN_ENGINE = "_engine_run_backward"
 run_engine: Callable[..., Any] | None = getattr(torch.autograd.graph, RUN_ENGINE, None)
 #: The attribute of `torch.nn.utils.clip_grad` through which `clip_grad_norm_` computes the norm.
 TOTAL_NORM = "_get_total_norm"
+#: The attribute of the same module through which it scales the gradients.
+CLIP_WITH_NORM = "_clip_grads_with_norm_"
 
 
 def saved_value(node: Any, name: str, default: Any = None) -> Any:

@@ -37,7 +37,7 @@ def quickest(apply: Apply, vectors: Sequence[Tensor]) -> Apply:
     plain = all(
         type(x) is Tensor and x.dtype == torch.float32 and x.device.type == "cpu" and x.is_contiguous() for x in vectors
     )
-    return NATIVE[apply][0] if plain and _agrees(apply) else apply
+    return NATIVE[apply][0] if plain and is_exact(apply) else apply
 
 
 def _sgd(theta: Tensor, g: Tensor, state: Sequence[Tensor], t: int, group: Mapping[str, Any]) -> None:
@@ -54,7 +54,7 @@ def _adagrad(theta: Tensor, g: Tensor, state: Sequence[Tensor], t: int, group: M
         squares.fill_(group["initial_accumulator_value"])
     rate = group["lr"] / (1 + (float(t) - 1) * group["lr_decay"])
     _call("mh_adagrad")(
-        _roots(),
+        find_square_root(),
         theta.data_ptr(),
         g.data_ptr(),
         squares.data_ptr(),
@@ -71,7 +71,7 @@ def _adam(theta: Tensor, g: Tensor, state: Sequence[Tensor], t: int, group: Mapp
     if group["decoupled_weight_decay"]:
         shrink, decay = 1 - lr * decay, 0.0
     _call("mh_adam")(
-        _roots(), theta.data_ptr(), g.data_ptr(), state[0].data_ptr(), state[1].data_ptr(),
+        find_square_root(), theta.data_ptr(), g.data_ptr(), state[0].data_ptr(), state[1].data_ptr(),
         state[2].data_ptr() if len(state) > 2 else None, theta.numel(),
         shrink, decay, 1 - beta1, beta2, 1 - beta2, (1 - beta2 ** float(t)) ** 0.5, group["eps"],
         lr / (1 - beta1 ** float(t)),
@@ -81,7 +81,8 @@ def _adam(theta: Tensor, g: Tensor, state: Sequence[Tensor], t: int, group: Mapp
 def _rmsprop(theta: Tensor, g: Tensor, state: Sequence[Tensor], t: int, group: Mapping[str, Any]) -> None:
     momentum, alpha = group["momentum"], group["alpha"]
     _call("mh_rmsprop")(
-        _roots(), theta.data_ptr(), g.data_ptr(), state[0].data_ptr(), state[1].data_ptr() if momentum > 0 else None,
+        find_square_root(), theta.data_ptr(), g.data_ptr(), state[0].data_ptr(),
+        state[1].data_ptr() if momentum > 0 else None,
         state[-1].data_ptr() if group["centered"] else None, theta.numel(),
         group["lr"], group["weight_decay"], alpha, 1 - alpha, group["eps"], momentum,
     )  # fmt: skip
@@ -97,7 +98,7 @@ _SIGNATURES = {
 
 
 @functools.cache
-def _roots() -> int | None:
+def find_square_root() -> int | None:
     """The address of MKL's square root in torch's own library; None if torch uses the processor's."""
     path = Path(torch.__file__).parent / "lib" / "libtorch_cpu.so"
     function = getattr(ctypes.CDLL(str(path)), "vmsSqrt", None) if path.exists() else None
@@ -107,7 +108,7 @@ def _roots() -> int | None:
 @functools.cache
 def _call(name: str) -> Callable[..., None]:
     native = library.load()
-    assert native is not None, "asked for by `_agrees` only"
+    assert native is not None, "asked for by `is_exact` only"
     function: Any = getattr(native, name)
     function.argtypes, function.restype = _SIGNATURES[name], None
     return function  # type: ignore[no-any-return]
@@ -125,17 +126,17 @@ NATIVE: Mapping[Apply, tuple[Apply, int, Mapping[str, Any]]] = {
 
 
 @functools.cache
-def _agrees(apply: Apply) -> bool:
+def is_exact(apply: Apply) -> bool:
     """Whether there is a library, and its results equal those of ``apply`` in three updates."""
     native_library = library.load()
-    if native_library is None or not hasattr(native_library, "mh_adam"):
+    if native_library is None or not hasattr(native_library, "mh_update"):
         return False
     native, slots, options = NATIVE[apply]
     generator = torch.Generator().manual_seed(0)
-    start, *gradients = torch.randn(4, COMPARED, generator=generator)
+    start, *gradients = torch.randn(4, COMPARED, generator=generator, dtype=torch.float32, device="cpu")
     results = []
     for form in (apply, native):
-        vectors = [start.clone(), *(torch.zeros(COMPARED) for _ in range(slots))]
+        vectors = [start.clone(), *(torch.zeros_like(start) for _ in range(slots))]
         for t, g in enumerate(gradients, start=1):
             form(vectors[0], g, vectors[1:], t, {**_OPTIONS, **options})
         results.append(torch.stack(vectors))
