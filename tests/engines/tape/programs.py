@@ -7,7 +7,7 @@ from manyhands.engines.tape import rules
 from manyhands.engines.tape.arena import Arena
 from manyhands.engines.tape.builder import Builder
 from manyhands.engines.tape.ir import buffers_of, flatten
-from manyhands.engines.tape.layout import LayoutChooser
+from manyhands.engines.tape.layout import arrange_feature_maps
 from manyhands.engines.tape.program import Program
 from manyhands.engines.tape.recorder import Recorder
 from manyhands.operators import library
@@ -44,11 +44,12 @@ class Recorded:
     def __init__(self, function, tensors, *, threads=1, channels_last=True):
         self.seeds = draw_seeds(function, tensors)
         self.tensors = [copy_of(x) for x in tensors]
-        with Recorder(LayoutChooser() if channels_last else None) as recorder:
+        with Recorder() as recorder:
             results = differentiate(function, self.tensors, self.seeds)
         self.views = [recorder.view_of(y) for y in results]
         builder = Builder(threads)
-        rules.lower(recorder.code, builder)
+        code = arrange_feature_maps(recorder.code, buffers_of(self.views)) if channels_last else recorder.code
+        rules.lower(code, builder)
         self.arena = Arena()
         self.program = Program(builder.code, self.arena, kept=buffers_of(self.views), threads=threads)
 

@@ -1,36 +1,126 @@
-"""Chooses the strides of results while a step is recorded: feature maps get their channels last."""
+"""Moves the channels of feature maps last, in a step that was recorded with torch's own strides.
+
+A buffer is reordered as a whole, and every view of it follows. So values and aliasing cannot change. A buffer with a
+view that strides cannot express afterwards, as ``x.view(len(x), -1)``, stays as it is.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from typing import Any
+import collections
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import replace
+from typing import Any, NamedTuple
 
 import torch
-from torch import Tensor
 
 from manyhands._internal.torch_compat import operator_name
-from manyhands.engines.tape.ir import View, channels_last
+from manyhands.engines.tape.ir import Buffer, Instruction, TorchCall, View, flatten
+
+#: The layout does not spread through operators that gain nothing by it.
+BARRIERS = frozenset({"bmm", "baddbmm", "softmax", "safe_softmax", "log_softmax"})
+#: Internal operators that rely on their callers for the strides of their arguments. Their buffers stay as they are.
+STRIDE_DEPENDENT = ("as_strided", "mkldnn", "cdist", "scaled_dot_product", "ctc_loss", "fft", "rrelu", "fractional")
 
 
-class LayoutChooser:
-    """Lays out the results of one recording. Torch's own rules carry a layout on to the following operators."""
+class Planes(NamedTuple):
+    """A buffer as ``[images][channels][pixels]``, which is to become ``[images][pixels][channels]``."""
 
-    def __init__(self) -> None:
-        self._feature_shapes: set[torch.Size] = set()
+    channels: int
+    pixels: int
 
-    def arrange(self, func: Any, args: Sequence[Any], kwargs: Mapping[str, Any], result: Any) -> Any:
-        """Return ``result``, or a copy with other strides."""
-        name = operator_name(func)
-        if name.endswith("_") or "out" in kwargs or "memory_format" in kwargs:
-            return result
-        if name == "convolution":
-            self._feature_shapes.add(result.shape)
-        if name == "convolution_backward" and result[1] is not None:  # a gradient lies as its weight does
-            return self._arrange(result[0]), torch.empty_like(args[2]).copy_(result[1]), result[2]
-        return tuple(map(self._arrange, result)) if type(result) is tuple else self._arrange(result)
+    @classmethod
+    def of(cls, view: View, channel_dim: int) -> Planes:
+        """Return the division of a buffer that makes this dim of ``view`` innermost."""
+        pixels = max(view.stride[channel_dim], 1)
+        outer = [stride for size, stride in zip(view.shape, view.stride, strict=True) if size > 1 and stride > pixels]
+        return cls(min(outer, default=view.buffer.size_B // view.dtype.itemsize) // pixels, pixels)
 
-    def _arrange(self, x: Any) -> Any:
-        if not isinstance(x, Tensor) or x.shape not in self._feature_shapes:
-            return x
-        stride = View.new(x.shape, channels_last(x.dim())).stride
-        return x if x.stride() == stride else x.new_empty_strided(x.shape, stride).copy_(x)
+    def transpose(self, view: View) -> View | None:
+        """Return the view of the same elements after the change, or None if there is none."""
+        if self.channels <= 1 or self.pixels == 1:
+            return view
+        if view.buffer.size_B % (self.channels * self.pixels * view.dtype.itemsize):
+            return None
+        _, last_channel, last_pixel = self._split(view.offset)
+        for size, stride in zip(view.shape, view.stride, strict=True):
+            _, channels, pixels = self._split(stride)
+            last_channel += (size - 1) * channels
+            last_pixel += (size - 1) * pixels
+        if last_channel >= self.channels or last_pixel >= self.pixels:
+            return None
+        return replace(view, offset=self._move(view.offset), stride=tuple(map(self._move, view.stride)))
+
+    def _split(self, place: int) -> tuple[int, int, int]:
+        plane, pixel = divmod(place, self.pixels)
+        return *divmod(plane, self.channels), pixel
+
+    def _move(self, place: int) -> int:
+        image, channel, pixel = self._split(place)
+        return (image * self.pixels + pixel) * self.channels + channel
+
+
+def arrange_feature_maps(code: Sequence[Instruction], kept: Collection[Buffer]) -> list[Instruction]:
+    """Return recorded ``code`` with channels last in convolutions, and in all that is computed from or for them.
+
+    ``kept`` are the buffers that the caller has views of: results and inputs. They keep their layout.
+    """
+    calls = [x for x in code if isinstance(x, TorchCall)]
+    pending = collections.deque((view, 1) for call in calls for view in _find_feature_maps(call))
+    if not pending:
+        return list(code)
+    fixed = set(kept).union(*(x.reads | x.writes for x in code if _depends_on_strides(x)))
+    uses: dict[Buffer, list[tuple[TorchCall, View]]] = collections.defaultdict(list)
+    for call in calls:
+        for view in _list_views(call):
+            uses[view.buffer].append((call, view))
+
+    chosen: dict[Buffer, Planes] = {}
+    while pending:
+        view, channel_dim = pending.popleft()
+        buffer = view.buffer
+        if buffer in fixed or buffer in chosen or buffer.storage is not None or view.shape[channel_dim] == 1:
+            continue
+        planes = Planes.of(view, channel_dim)
+        moved = [(call, planes.transpose(use) if use.dtype is view.dtype else None) for call, use in uses[buffer]]
+        if all(use is not None for _, use in moved):
+            chosen[buffer] = planes
+            pending += [found for call, use in moved if use is not None for found in _find_neighbours(call, use)]
+    return [_transpose_call(x, chosen) if isinstance(x, TorchCall) else x for x in code]
+
+
+def _depends_on_strides(instruction: Instruction) -> bool:
+    if not isinstance(instruction, TorchCall):
+        return True
+    return any(word in operator_name(instruction.operator) for word in STRIDE_DEPENDENT)
+
+
+def _list_views(call: TorchCall) -> list[View]:
+    return [x for x in flatten([call.args, *call.kwargs.values(), call.results]) if isinstance(x, View)]
+
+
+def _find_feature_maps(call: TorchCall) -> list[View]:
+    """Return the inputs and outputs of a convolution and their gradients, but no weights."""
+    name = operator_name(call.operator)
+    if name not in ("convolution", "convolution_backward") or len(call.args[0].shape) > 4:
+        return []
+    views = [call.results[0], *call.args[: 1 if name == "convolution" else 2]]
+    return [view for view in views if view is not None and view.dtype is torch.float32]
+
+
+def _find_neighbours(call: TorchCall, view: View) -> list[tuple[View, int]]:
+    """Return the operands of ``call`` that should lie as ``view`` does, each with its innermost dim."""
+    name = operator_name(call.operator).strip("_")
+    innermost = [dim for dim, size in enumerate(view.shape) if size > 1 and view.stride[dim] == 1]
+    if len(view.shape) < 3 or not innermost or name.startswith("convolution") or name in BARRIERS:
+        return []
+    return [(other, innermost[0]) for other in _list_views(call) if len(other.shape) == len(view.shape)]
+
+
+def _transpose_call(call: TorchCall, chosen: Mapping[Buffer, Planes]) -> TorchCall:
+    def transpose(tree: Any) -> Any:
+        if isinstance(tree, list):
+            return [transpose(item) for item in tree]
+        return chosen[tree.buffer].transpose(tree) if isinstance(tree, View) and tree.buffer in chosen else tree
+
+    kwargs = {name: transpose(value) for name, value in call.kwargs.items()}
+    return replace(call, args=transpose(call.args), kwargs=kwargs, results=transpose(call.results))

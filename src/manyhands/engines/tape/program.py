@@ -112,11 +112,14 @@ def _find_kernel(name: str) -> tuple[int, str | None]:
 
 def _bind_torch_call(call: TorchCall) -> Runnable:
     kwargs = {name: _to_tensors(value) for name, value in call.kwargs.items()}
-    operator = functools.partial(call.operator, *_to_tensors(call.args), **kwargs)
+    args = _to_tensors(call.args)
     targets = _to_tensors(call.results)
+    # These two rely on their callers for strides, which `layout` may have changed.
+    needs_contiguous = operator_name(call.operator).startswith(("native_group_norm", "native_layer_norm"))
 
     def run() -> None:
-        for target, result in zip(targets, flatten(operator()), strict=True):
+        given = [x.contiguous() if isinstance(x, torch.Tensor) else x for x in args] if needs_contiguous else args
+        for target, result in zip(targets, flatten(call.operator(*given, **kwargs)), strict=True):
             if isinstance(target, torch.Tensor):
                 target.copy_(result)
 

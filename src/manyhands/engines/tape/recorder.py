@@ -17,7 +17,6 @@ from manyhands._internal.torch_compat import (
     written_arguments,
 )
 from manyhands.engines.tape.ir import Buffer, Instruction, Pause, TorchCall, Unrecordable, View, buffers_of, flatten
-from manyhands.engines.tape.layout import LayoutChooser
 
 #: Operators that only allocate.
 ALLOCATIONS = frozenset({"empty", "empty_like", "empty_strided", "new_empty", "new_empty_strided", "empty_permuted"})
@@ -28,12 +27,11 @@ RESIZES = frozenset({"resize_", "resize_as_", "set_"})
 
 
 class Recorder(EagerDispatchMode):
-    """Notes the operators that run inside it as `code`. ``layouts`` may give their results other strides."""
+    """Notes the operators that run inside it as `code`. `layout.arrange_feature_maps` may then change strides."""
 
-    def __init__(self, layouts: LayoutChooser | None = None) -> None:
+    def __init__(self) -> None:
         super().__init__()
         self.code: list[Instruction] = []
-        self._layouts = layouts
         # Weak, so that recording needs no more memory than the step.
         self._buffers: dict[StorageWeakRef, Buffer] = {}
 
@@ -73,8 +71,6 @@ class Recorder(EagerDispatchMode):
             changed += views[3:5]
         call = TorchCall(buffers_of(flatten([views, *named.values()])), buffers_of(changed), func, views, named)
         result = func(*args, **kwargs)
-        if self._layouts is not None and name not in ALLOCATIONS:
-            result = self._layouts.arrange(func, args, kwargs, result)
         results = flatten(self._to_views(result, is_new=True))
         if any(x is not None and not isinstance(x, View) for x in results):
             raise Unrecordable(f"{name} returns a Python value")
