@@ -10,6 +10,7 @@ import torch
 
 from manyhands.engines.tape import maps
 from manyhands.engines.tape.ir import Instruction, Kernel, Operand, Unsupported, View, buffers_of
+from manyhands.engines.tape.origins import Origins
 
 #: Threads share a kernel that takes about 4 µs on one: so many elements moved, or so many operations of a product.
 MIN_PARALLEL_ELEMENTS = 16_384
@@ -28,6 +29,7 @@ class Builder:
     def __init__(self, threads: int) -> None:
         self.threads = threads
         self.code: list[Instruction] = []
+        self.origins = Origins()
 
     def assign(self, out: View, formula: Operand) -> View:
         """Emit ``out[...] = formula``, with torch's broadcasting; return ``out``."""

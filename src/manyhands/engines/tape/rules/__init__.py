@@ -12,10 +12,10 @@ from __future__ import annotations
 
 import functools
 import inspect
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 
 from manyhands._internal.torch_compat import operator_name, operator_namespace
-from manyhands.engines.tape.builder import Builder, require
+from manyhands.engines.tape.builder import Builder
 from manyhands.engines.tape.ir import Instruction, TorchCall, Unsupported, View
 from manyhands.engines.tape.rules import (
     attention,
@@ -31,19 +31,20 @@ from manyhands.engines.tape.rules import (
     rows,
 )
 
-RULES: dict[str, Callable[..., object]] = {
-    **attention.RULES,
-    **convolution.RULES,
-    **elementwise.RULES,
-    **indexing.RULES,
-    **losses.RULES,
-    **normalization.RULES,
-    **pooling.RULES,
-    **products.RULES,
-    **random.RULES,
-    **reductions.RULES,
-    **rows.RULES,
-}
+#: Where several tables have a rule for an operator, the first that takes a call has it. Fusions come first.
+TABLES: tuple[Mapping[str, Callable[..., object]], ...] = (
+    pooling.RULES,
+    attention.RULES,
+    convolution.RULES,
+    elementwise.RULES,
+    indexing.RULES,
+    losses.RULES,
+    normalization.RULES,
+    products.RULES,
+    random.RULES,
+    reductions.RULES,
+    rows.RULES,
+)
 
 _signature_of = functools.cache(inspect.signature)
 
@@ -51,24 +52,30 @@ _signature_of = functools.cache(inspect.signature)
 def lower(code: Iterable[Instruction], builder: Builder) -> None:
     """Add ``code`` to ``builder``, with native instructions in the place of those operators that a rule takes."""
     for instruction in code:
-        done = len(builder.code)
-        try:
-            if not isinstance(instruction, TorchCall):
-                raise Unsupported
-            _lower_call(instruction, builder)
-        except Unsupported:
-            builder.code[done:] = [instruction]
+        if not (isinstance(instruction, TorchCall) and _lower_call(instruction, builder)):
+            builder.code.append(instruction)
+        builder.origins.code.append(instruction)
 
 
-def _lower_call(call: TorchCall, builder: Builder) -> None:
+def _lower_call(call: TorchCall, builder: Builder) -> bool:
     name = operator_name(call.operator)
-    rule = RULES.get(name.strip("_"))
-    if rule is None or "out" in call.kwargs or operator_namespace(call.operator) != "aten":
-        raise Unsupported
+    if "out" in call.kwargs or operator_namespace(call.operator) != "aten":
+        return False
     results = call.args[:1] if name.endswith("_") else call.results
-    require(all(x is None or (isinstance(x, View) and x.size) for x in results))
-    try:
-        _signature_of(rule).bind(builder, results, *call.args, **call.kwargs)
-    except TypeError:
-        raise Unsupported from None
-    rule(builder, results, *call.args, **call.kwargs)
+    # Further results that are empty, such as the statistics of a BatchNorm in evaluation, count as absent.
+    results = [None if index and x is not None and not x.size else x for index, x in enumerate(results)]
+    if not all(x is None or (isinstance(x, View) and x.size) for x in results):
+        return False
+    done = len(builder.code)
+    for rule in filter(None, (table.get(name.strip("_")) for table in TABLES)):
+        try:
+            _signature_of(rule).bind(builder, results, *call.args, **call.kwargs)
+        except TypeError:
+            continue
+        try:
+            rule(builder, results, *call.args, **call.kwargs)
+        except Unsupported:
+            del builder.code[done:]
+        else:
+            return True
+    return False
