@@ -1,11 +1,12 @@
 """One model of each family that people train on CPUs, with its loss, optimizer, clipping and batch size.
 
 Each is written as its community writes it, and none is adapted to our engine. The data is random. Every loss is a mean
-over samples. BatchNorm and PPO's normalization of advantages use the statistics of a worker's own shard.
+over samples. So two workers learn what one process does, except that BatchNorm sees only a worker's shard.
 """
 
 from __future__ import annotations
 
+import itertools
 import math
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -33,7 +34,7 @@ def draw_labeled(size: int, *, shape: tuple[int, ...], classes: int) -> Batch:
 def build_tanh_mlp(*widths: int) -> nn.Sequential:
     """Build linear layers with tanh between them."""
     layers: list[nn.Module] = [nn.Linear(widths[0], widths[1])]
-    for inputs, outputs in zip(widths[1:], widths[2:], strict=False):
+    for inputs, outputs in itertools.pairwise(widths[1:]):
         layers += [nn.Tanh(), nn.Linear(inputs, outputs)]
     return nn.Sequential(*layers)
 
@@ -71,11 +72,10 @@ def draw_rollout(size: int) -> Batch:
 
 
 def ppo_loss(agent: Any, *rollout: Tensor) -> Tensor:
-    """Return PPO's loss with normalized advantages, a clipped value loss and an entropy bonus."""
+    """Return PPO's loss with a clipped value loss and an entropy bonus; advantages are normalized per rollout."""
     observations, actions, old_log_probs, advantages, returns, old_values = rollout
     log_probs, entropy, values = agent.evaluate_actions(observations, actions)
     ratio = (log_probs - old_log_probs).exp()
-    advantages = (advantages - advantages.mean()) / (advantages.std() + 1e-8)
     policy_loss = torch.max(-advantages * ratio, -advantages * torch.clamp(ratio, 1 - CLIP_RANGE, 1 + CLIP_RANGE))
     values = values.view(-1)
     clipped_values = old_values + torch.clamp(values - old_values, -CLIP_RANGE, CLIP_RANGE)
@@ -411,6 +411,7 @@ class Family:
     max_grad_norm: float | None = None
     #: Whether the family counts in the geometric mean.
     in_mean: bool = True
+    has_fixed_shapes: bool = True
 
     def build_model(self) -> nn.Module:
         """Build the model, with the same weights at every call."""
@@ -519,6 +520,7 @@ FAMILIES = {
         title="transformer encoder, variable lengths",
         model=TextEncoder,
         draw=draw_variable_sentences,
+        has_fixed_shapes=False,
         batch_size=32,
         optimizer=ADAMW,
         max_grad_norm=1.0,

@@ -444,7 +444,8 @@ class Report:
     def finish(self, path: Path | None) -> None:
         """Count the targets and write the JSON: to a file, or to ``<name>.json`` in a folder."""
         reached = sum(t.reached for t in self.targets)
-        print(f"\n{self.name}: {reached} of {len(self.targets)} targets reached")
+        if self.targets:
+            print(f"\n{self.name}: {reached} of {len(self.targets)} targets reached")
         if path is None:
             return
         if path.is_dir():

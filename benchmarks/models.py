@@ -1,0 +1,286 @@
+"""Whole training steps of many model families on two cores: manyhands against PyTorch at its best.
+
+A step is zero_grad, forward, loss, backward, clipping and update, on the same model and batches (see _families.py).
+
+    loop        the plain loop with `mh.join` and `prepare`, on two workers
+    train       `mh.train` on two workers; its steps include a callback that times them
+    accelerate  the plain loop after `mh.accelerate`, in one process with two threads
+    eager       PyTorch with two threads, and for short steps also with one
+    ddp         DistributedDataParallel on two processes, and for short steps also with a static graph
+    compile     `torch.compile` of the model and its loss; torch caches the result in TORCHINDUCTOR_CACHE_DIR
+    jax         one jitted function, for the two smallest families; it does not count as the best rival
+
+PyTorch gets the fused optimizer, clipping by foreach, our malloc settings, flushed denormals, and the memory layout
+that is faster in eager mode. Every candidate has its own processes, which sleep while another is timed.
+
+A speed-up is the best rival's median step over ours, with the p10 – p90 of that ratio within a round. The engine checks
+a recorded step against PyTorch at its uses 1, 2, 4, 8, …; medians ignore these slower steps. The first step and the
+peak memory (resident, of the largest process) cover the first five steps, checks included. The share of matrix products
+and convolutions is that of ``accelerate``; their rate counts operations by definition, so Winograd can exceed the peak.
+
+    python benchmarks/models.py [--families ppo,gpt] [--candidates loop,eager] [--seconds 12] [--json FILE]
+"""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import logging
+import math
+import multiprocessing.forkserver
+import os
+import statistics
+import tempfile
+from collections.abc import Collection, Sequence
+from dataclasses import asdict, dataclass
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import _family_jax
+import _family_steps as steps
+import _measure as measure
+import _rivals as rivals
+from _families import FAMILIES, pretrained_loss
+from _measure import Group, Rounds, Spread
+from _other_frameworks import missing
+
+from manyhands.training.workers import fork_server
+
+#: Our candidates, and their columns in the table.
+OURS = {"loop": "own loop, 2 workers", "train": "`mh.train`, 2 workers", "accelerate": "`mh.accelerate`"}
+CANDIDATES = (*OURS, "eager", "ddp", "compile", "jax")
+BURST_S = 0.06
+MIN_ROUNDS = 5
+#: One thread or a static graph can win only where overhead dominates.
+MAX_SHORT_STEP_S = 0.02
+
+
+@dataclass(frozen=True)
+class Row:
+    """The results of one family."""
+
+    name: str
+    rounds: Rounds
+    #: The fastest of PyTorch's candidates; None if none was selected.
+    rival: str | None
+    speedups: dict[str, Spread]
+    details: dict[str, float]
+
+
+def estimate_step_s(candidate: measure.Candidate) -> float:
+    """Time a few steps, or a single one if it fills a burst."""
+    step_s = measure.slowest_median(candidate(1, 0))
+    return step_s if step_s > BURST_S else measure.slowest_median(candidate(9, 2))
+
+
+def time_burst(candidate: measure.Candidate, count: int) -> float:
+    """Return the median of ``count`` steps. Short steps are preceded by some that warm the caches."""
+    return measure.slowest_median(candidate(count, math.ceil((count - 1) / 10)))
+
+
+def compare(
+    name: str, candidates: dict[str, Any], probe: measure.PingPong, *, seconds: float, rounds: int | None
+) -> Rounds:
+    """Alternate the candidates for about ``seconds``, or for that many ``rounds``."""
+    bursts = {}
+    round_s = 0.0
+    for label, candidate in candidates.items():
+        if FAMILIES[name].has_fixed_shapes:
+            step_s = estimate_step_s(candidate)
+            count = int(BURST_S / step_s) | 1  # the median of an odd number ignores a single slow step
+        else:
+            count = steps.DISTINCT_BATCHES  # every burst has every shape
+            step_s = time_burst(candidate, count)
+        bursts[label] = partial(time_burst, candidate, count)
+        round_s += 1.1 * count * step_s + measure.PAUSE_S
+    return measure.take_turns(bursts, probe, rounds=rounds or max(MIN_ROUNDS, round(seconds / round_s)))
+
+
+def start_candidates(
+    name: str, selected: Collection[str], stack: contextlib.ExitStack, report: measure.Report
+) -> dict[str, Any]:
+    """Start the selected candidates one after the other; ``stack`` ends them."""
+    cores = sorted(os.sched_getaffinity(0))
+    has_images = FAMILIES[name].draw(1)[0].dim() == 4
+    candidates: dict[str, Any] = {}
+
+    def add(label: str, candidate: Any) -> None:
+        candidates[label] = stack.enter_context(contextlib.closing(candidate))
+
+    channels_last = is_short = False
+    if {"eager", "ddp", "jax"} & set(selected):
+        layouts = {last: Group(1, steps.start_eager, name, cores, last) for last in {False, has_images}}
+        trials = [{last: estimate_step_s(group) for last, group in layouts.items()} for _ in range(3 * has_images or 1)]
+        steps_s = {last: min(trial[last] for trial in trials) for last in layouts}
+        channels_last = min(layouts, key=steps_s.__getitem__)
+        is_short = steps_s[channels_last] < MAX_SHORT_STEP_S
+        add("eager", layouts.pop(channels_last))
+        for slower in layouts.values():
+            slower.close()
+    if "eager" in selected and is_short:
+        add("eager, 1 thread", Group(1, steps.start_eager, name, cores[:1], channels_last))
+    if "ddp" in selected:
+        folder = stack.enter_context(tempfile.TemporaryDirectory())
+        for static_graph in {False, is_short}:
+            group = Group(
+                2, steps.start_distributed, name, cores, channels_last, static_graph, f"{folder}/{static_graph}"
+            )
+            add("DDP, static graph" if static_graph else "DDP", group)
+    if "compile" in selected:
+        try:
+            add("torch.compile", Group(1, steps.start_compiled, name, cores, has_images))
+        except RuntimeError as error:
+            report.note(f"torch.compile fails on {name}: {str(error).splitlines()[0]}")
+    if "jax" in selected and name in _family_jax.LOSSES:
+        for label, used in (("JAX", cores), ("JAX, 1 thread", cores[:1])):
+            add(label, Group(1, _family_jax.start_jax, name, used))
+            rivals.check_alike({key: candidates[key].facts[0].losses for key in ("eager", label)})
+    if "accelerate" in selected:
+        add("accelerate", Group(1, steps.start_accelerated, name, cores))
+    if "loop" in selected:
+        add("loop", steps.OwnLoop(name))
+    if "train" in selected:
+        add("train", steps.Trainer(name))
+    return candidates
+
+
+def compute_speedup(rounds: Rounds, rival: str, ours: str) -> Spread:
+    """Return the ratio of the medians, with the spread of the ratio within a round."""
+    return rounds.ratio(rival, ours)._replace(median=rounds.seconds(rival).median / rounds.seconds(ours).median)
+
+
+def compute_details(rounds: Rounds, startups: dict[str, list[steps.Startup]], peak_flops: float) -> dict[str, float]:
+    """Return the first steps, the peak memory over eager's, and the share and rate of matrix products."""
+    details = {}
+    for label in ("loop", "accelerate"):
+        if label in startups:
+            details[f"first step of {label}, s"] = max(rank.first_step_s for rank in startups[label])
+        if label in startups and "eager" in startups:
+            peak_B = max(rank.peak_B for rank in startups[label])
+            details[f"peak memory, {label} / eager"] = peak_B / startups["eager"][0].peak_B
+    if "accelerate" in startups and (engine := startups["accelerate"][0].engine)["product_s"]:
+        details["products / step"] = engine["product_s"] / rounds.seconds("accelerate").median
+        details["their rate / peak"] = engine["product_flops"] / engine["product_s"] / peak_flops
+    return details
+
+
+def measure_family(name: str, options: argparse.Namespace, report: measure.Report, probe: measure.PingPong) -> Row:
+    """Measure and print one family."""
+    with contextlib.ExitStack() as stack:
+        candidates = start_candidates(name, options.candidates, stack, report)
+        rounds = compare(name, candidates, probe, seconds=options.seconds, rounds=options.rounds)
+    startups = {label: candidate.facts for label, candidate in candidates.items()}
+    jax = [label for label in candidates if label.startswith("JAX")]
+    pytorch = [label for label in candidates if label not in (*OURS, *jax)]
+    ours = [label for label in OURS if label in candidates]
+    rival = rounds.fastest(pytorch) if pytorch else None
+    speedups = {label: compute_speedup(rounds, rival, label) for label in ours if rival}
+    ratios = {f"{rival} / {label}": speedup for label, speedup in speedups.items()}
+    ratios |= {f"JAX / {label}": compute_speedup(rounds, rounds.fastest(jax), label) for label in ours if jax}
+    details = compute_details(rounds, startups, report.machine["peak_flops"])
+    report.row(
+        f"{FAMILIES[name].title}, batch {FAMILIES[name].batch_size}",
+        rounds,
+        figures=ratios,
+        family=name,
+        details=details,
+        startups={label: list(map(asdict, ranks)) for label, ranks in startups.items()},
+    )
+    for label, value in details.items():
+        print(f"  {label:<52}{value:>9.2f}")
+    if options.verbose and "accelerate" in startups:
+        print(startups["accelerate"][0].engine["report"])
+    return Row(name, rounds, rival, speedups, details)
+
+
+def print_table(lines: Sequence[Sequence[str]]) -> None:
+    """Print a Markdown table whose first line is the header."""
+    header, *body = lines
+    print()
+    for cells in (header, ["---"] * len(header), *body):
+        print(f"| {' | '.join(cells)} |")
+
+
+def print_speedups(rows: Sequence[Row]) -> dict[str, float]:
+    """Print the table of speed-ups; return their geometric means."""
+    ours = list(rows[0].speedups)
+    lines = [["model", "batch", "PyTorch at its best", *(OURS[label] for label in ours)]]
+    for row in rows:
+        family = FAMILIES[row.name]
+        best = f"{1e3 * row.rounds.seconds(str(row.rival)).median:.4g} ms ({row.rival})"
+        cells = [f"{x.median:.2f}× ({x.p10:.2f} – {x.p90:.2f})" for x in row.speedups.values()]
+        lines.append([family.title + ("" if family.in_mean else " †"), str(family.batch_size), best, *cells])
+    means = {}
+    if counted := [row for row in rows if FAMILIES[row.name].in_mean]:
+        means = {label: statistics.geometric_mean(row.speedups[label].median for row in counted) for label in ours}
+        lines.append([f"geometric mean of {len(counted)}, without †", "", "", *(f"{x:.2f}×" for x in means.values())])
+    print_table(lines)
+    return means
+
+
+def print_details(rows: Sequence[Row]) -> None:
+    """Print the table of first steps, memory and matrix products."""
+    columns = list(dict.fromkeys(label for row in rows for label in row.details))
+    lines = [["model", *columns]]
+    for row in rows:
+        cells = [f"{row.details[label]:.2f}" if label in row.details else "" for label in columns]
+        lines.append([FAMILIES[row.name].title, *cells])
+    print_table(lines)
+
+
+def parse_names(known: Collection[str], text: str) -> list[str]:
+    """Split a list at its commas, and reject unknown names."""
+    names = text.split(",")
+    if unknown := [name for name in names if name not in known]:
+        raise argparse.ArgumentTypeError(f"unknown: {', '.join(unknown)}; choose from {', '.join(known)}")
+    return names
+
+
+def parse_options() -> argparse.Namespace:
+    """Parse the command line."""
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    for flag, known in (("--families", FAMILIES), ("--candidates", CANDIDATES)):
+        parser.add_argument(flag, type=partial(parse_names, known), default=list(known), help=",".join(known))
+    parser.add_argument("--seconds", type=float, default=12, help="of timing for each family (default: 12)")
+    parser.add_argument("--rounds", type=int, help="time this many rounds instead")
+    parser.add_argument("--quick", dest="rounds", action="store_const", const=1, help="one round, as a smoke test")
+    parser.add_argument("--verbose", action="store_true", help="print the report of mh.accelerate")
+    parser.add_argument("--json", type=Path, metavar="FILE", help="write all measurements there")
+    return parser.parse_args()
+
+
+def is_available(name: str, report: measure.Report) -> bool:
+    """Download a pretrained model; note it if that fails."""
+    try:
+        if FAMILIES[name].loss is pretrained_loss:
+            FAMILIES[name].build_model()
+    except (ImportError, OSError) as error:
+        report.note(f"{name} is left out: {str(error).splitlines()[0]}")
+        return False
+    return True
+
+
+def main() -> None:
+    """Measure and print."""
+    options = parse_options()
+    logging.getLogger("manyhands").setLevel(logging.WARNING)
+    os.sched_setaffinity(0, sorted(os.sched_getaffinity(0))[: steps.WORKERS])
+    measure.forkserver().set_forkserver_preload([fork_server.PRELOADED, "torch._dynamo"])  # optimizers import it
+    multiprocessing.forkserver.ensure_running()
+    report = measure.Report("models", machine=measure.machine("transformers", "jax"))
+    report.machine["peak_flops"] = 1.0
+    if "jax" in options.candidates and (reason := missing("jax")):
+        report.note(reason)
+        options.candidates.remove("jax")
+    with contextlib.closing(measure.PingPong()) as probe:
+        rows = [measure_family(name, options, report, probe) for name in options.families if is_available(name, report)]
+    if compared := [row for row in rows if row.speedups]:
+        report.rows.append({"row": "geometric mean", "speedups": print_speedups(compared)})
+    if any(row.details for row in rows):
+        print_details(rows)
+    report.finish(options.json)
+
+
+if __name__ == "__main__":
+    main()
