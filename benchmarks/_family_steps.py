@@ -49,7 +49,8 @@ class Startup:
     """What a process measures in its first steps."""
 
     #: The slowest of these steps. The first includes the call of `prepare` or `accelerate`.
-    first_step_s: float
+    #: None for `mh.train`, whose callbacks do not see when the first step begins.
+    first_step_s: float | None
     peak_B: int
     losses: list[float]
     #: The engine's report, and its matrix products and convolutions in one step.
@@ -232,16 +233,24 @@ class BurstCallback:
 
     def __init__(self, connection: Connection) -> None:
         self._connection = connection
+        self._losses: list[float] = []
         self._stamps: list[float] = []
         self._steps = 0
         self._warm = 0
 
     def on_step(self, moment: Any) -> bool:
-        """Note the time. After a burst, send its result and wait for the next request; None ends the run."""
+        """Collect the first losses, and later the times of a burst; return whether the run ends."""
+        if moment.step <= FIRST_STEPS:
+            self._losses.append(moment.loss)
+            return moment.step == FIRST_STEPS and self._reply(Startup(None, peak_B(), self._losses))
         self._stamps.append(time.perf_counter())
         if len(self._stamps) <= self._warm + self._steps:
             return False
-        self._connection.send([b - a for a, b in itertools.pairwise(self._stamps[self._warm :])])
+        return self._reply([b - a for a, b in itertools.pairwise(self._stamps[self._warm :])])
+
+    def _reply(self, result: object) -> bool:
+        """Send a result and wait for the next request; return whether it is to end the run."""
+        self._connection.send(result)
         request = self._connection.recv()
         if request is None:
             return True
@@ -261,13 +270,11 @@ class Trainer:
     """`mh.train` on two workers, with the interface of `measure.Group`. A thread of this process launches it."""
 
     def __init__(self, name: str) -> None:
-        self.facts: list[Startup] = []
         self._error: Exception | None = None
         self._connection, worker_end = multiprocessing.Pipe()
         self._launcher = threading.Thread(target=self._train, args=(FAMILIES[name], worker_end), daemon=True)
         self._launcher.start()
-        self._receive()
-        self(FIRST_STEPS - 1, 0)
+        self.facts: list[Startup] = [self._receive()]
 
     def __call__(self, steps: int, warm: int) -> list[Burst]:
         """Time one burst."""

@@ -25,7 +25,6 @@ from __future__ import annotations
 
 import argparse
 import contextlib
-import logging
 import math
 import multiprocessing.forkserver
 import os
@@ -45,6 +44,7 @@ from _families import FAMILIES, pretrained_loss
 from _measure import Group, Rounds, Spread
 from _other_frameworks import missing
 
+from manyhands.engines.tape.rules.products import measure_peak_flops
 from manyhands.training.workers import fork_server
 
 #: Our candidates, and their columns in the table.
@@ -155,7 +155,7 @@ def compute_details(rounds: Rounds, startups: dict[str, list[steps.Startup]], pe
     details = {}
     for label in ("loop", "accelerate"):
         if label in startups:
-            details[f"first step of {label}, s"] = max(rank.first_step_s for rank in startups[label])
+            details[f"first step of {label}, s"] = max(rank.first_step_s or 0 for rank in startups[label])
         if label in startups and "eager" in startups:
             peak_B = max(rank.peak_B for rank in startups[label])
             details[f"peak memory, {label} / eager"] = peak_B / startups["eager"][0].peak_B
@@ -264,12 +264,12 @@ def is_available(name: str, report: measure.Report) -> bool:
 def main() -> None:
     """Measure and print."""
     options = parse_options()
-    logging.getLogger("manyhands").setLevel(logging.WARNING)
     os.sched_setaffinity(0, sorted(os.sched_getaffinity(0))[: steps.WORKERS])
     measure.forkserver().set_forkserver_preload([fork_server.PRELOADED, "torch._dynamo"])  # optimizers import it
     multiprocessing.forkserver.ensure_running()
     report = measure.Report("models", machine=measure.machine("transformers", "jax"))
-    report.machine["peak_flops"] = 1.0
+    report.machine["peak_flops"] = report.machine["cores"] * measure_peak_flops()
+    print(f"peak of these cores: {report.machine['peak_flops'] / 1e9:.0f} GFLOP/s")
     if "jax" in options.candidates and (reason := missing("jax")):
         report.note(reason)
         options.candidates.remove("jax")
