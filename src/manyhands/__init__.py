@@ -21,6 +21,8 @@ if TYPE_CHECKING:
     from manyhands.consistency.slice_update import SliceUpdate as SliceUpdate
     from manyhands.consistency.synchronous import Synchronous as Synchronous
     from manyhands.contract import Measurement as Measurement
+    from manyhands.engines.acceleration import Acceleration as Acceleration
+    from manyhands.engines.acceleration import accelerate as accelerate
     from manyhands.errors import ManyhandsError as ManyhandsError
     from manyhands.own_loop.joining import join as join
     from manyhands.own_loop.worker import LoopWorker as LoopWorker
@@ -47,6 +49,8 @@ _WHERE = {
     "scale": "manyhands.verbs",
     "search": "manyhands.verbs",
     "Result": "manyhands.verbs",
+    "accelerate": "manyhands.engines.acceleration",
+    "Acceleration": "manyhands.engines.acceleration",
     "join": "manyhands.own_loop.joining",
     "LoopWorker": "manyhands.own_loop.worker",
     "gather": "manyhands.partition.whole_batch",
@@ -60,6 +64,7 @@ _WHERE = {
 }
 
 __all__ = [
+    "Acceleration",
     "LoopWorker",
     "ManyhandsError",
     "Measurement",
@@ -72,6 +77,7 @@ __all__ = [
     "Synchronous",
     "Task",
     "__version__",
+    "accelerate",
     "gather",
     "join",
     "operators",

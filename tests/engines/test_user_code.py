@@ -19,7 +19,7 @@ from manyhands.models.cnn import ChannelsLast
 from manyhands.operators import library
 from manyhands.operators.chain import Chain
 from manyhands.own_loop.native_forward import NativeForward
-from manyhands.own_loop.native_operators import native_operators
+from manyhands.engines.native_operators import native_operators
 from tests.engines.test_native import CLASSES, Run, batch, both
 from tests.own_loop.running import count_native_nodes
 

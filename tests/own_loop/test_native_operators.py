@@ -13,7 +13,7 @@ from torch.utils.data import DataLoader, TensorDataset
 
 from manyhands.operators import library
 from manyhands.operators.layer_calls import LayerCall
-from manyhands.own_loop.native_operators import native_operators
+from manyhands.engines.native_operators import native_operators
 from tests.own_loop.running import (
     assert_all_equal,
     count_native_nodes,

@@ -56,6 +56,11 @@ def around_call(module: nn.Module, handle: Callable[..., Any]) -> contextlib.Abs
     return replaced(module, CALL_OVERRIDE, _CallWrapper(call, handle))
 
 
+def before_call(module: nn.Module, notify: Callable[[], None]) -> contextlib.AbstractContextManager[None]:
+    """Inside, ``module(…)`` calls ``notify()`` first."""
+    return replaced(module, CALL_OVERRIDE, _CallNotifier(call_override(module) or plain_call(module), notify))
+
+
 class _CallWrapper:
     """The wrapped call of one module."""
 
@@ -71,6 +76,13 @@ class _CallWrapper:
     def __reduce__(self) -> tuple[Any, ...]:
         """Copy and pickle as None: recurrent and parametrized modules copy the slot, and would call the original."""
         return type(None), ()
+
+
+class _CallNotifier(_CallWrapper):
+    def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
+        if not torch.compiler.is_compiling():
+            self._handle()
+        return self._call(*args, **kwargs)
 
 
 @contextlib.contextmanager

@@ -6,6 +6,8 @@ Importing this module loads nothing that ``import torch`` does not, in particula
 from __future__ import annotations
 
 import contextlib
+import functools
+import operator
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from datetime import timedelta
@@ -19,6 +21,7 @@ from torch.autograd import forward_ad
 from torch.nn.modules.batchnorm import _BatchNorm, _NormBase
 from torch.optim.optimizer import Optimizer, _global_optimizer_post_hooks, _global_optimizer_pre_hooks
 from torch.utils._python_dispatch import TorchDispatchMode as TorchDispatchMode
+from torch.utils._python_dispatch import _pop_mode, _push_mode
 from torch.utils._pytree import tree_flatten as tree_flatten
 from torch.utils._pytree import tree_leaves as tree_leaves
 from torch.utils._pytree import tree_map as tree_map
@@ -35,6 +38,12 @@ has_storage = torch._C._has_storage
 def tensor_version(tensor: Tensor) -> int:
     """Return the number of in-place changes of ``tensor``."""
     return tensor._version
+
+
+#: Exchanges what two tensor objects refer to. Unlike `torch.utils.swap_tensors`, it allows weak references and views.
+swap_tensors = torch._C._swap_tensor_impl
+#: Returns the number of users of the storage with this `storage_id`.
+count_storage_users = torch._C._storage_Use_Count
 
 
 def is_zero_tensor(tensor: Tensor) -> bool:
@@ -147,6 +156,34 @@ is_in_transform = torch._C._are_functorch_transforms_active
 is_jit_tracing = torch._C._is_tracing
 
 
+#: A context in which no function mode sees calls.
+without_function_modes = torch._C.DisableTorchFunction
+push_function_mode = torch._C._push_on_torch_function_stack
+push_dispatch_mode = _push_mode
+
+
+def remove_function_mode(mode: object) -> None:
+    """Take ``mode`` off the stack, also from below others."""
+    above = []
+    while function_mode_count() and (top := torch._C._pop_torch_function_stack()) is not mode:
+        above.append(top)
+    for other in reversed(above):
+        push_function_mode(other)
+
+
+def remove_dispatch_mode(mode: object) -> None:
+    """Take ``mode`` off the stack if it is there, also from below others."""
+    stack = [torch._C._get_dispatch_stack_at(index) for index in range(dispatch_mode_count())]
+    if mode in stack:
+        for other in reversed([_pop_mode() for _ in stack[stack.index(mode) :]][:-1]):
+            push_dispatch_mode(other)
+
+
+def is_in_ddp_forward() -> bool:
+    """Whether a `DistributedDataParallel` is calling its module."""
+    return nn.parallel.DistributedDataParallel._active_ddp_module is not None
+
+
 class EagerDispatchMode(TorchDispatchMode):
     """A dispatch mode for code that is never compiled. Unlike its base, it does not load the compiler."""
 
@@ -180,6 +217,25 @@ run_engine: Callable[..., Any] | None = getattr(torch.autograd.graph, RUN_ENGINE
 TOTAL_NORM = "_get_total_norm"
 #: The attribute of the same module through which it scales the gradients.
 CLIP_WITH_NORM = "_clip_grads_with_norm_"
+
+
+#: The C++ part of `torch.autograd.Function.apply`, and the class in which a replacement of it is found.
+FUNCTION_APPLY = vars(torch._C._FunctionBase)["apply"]
+FUNCTION_APPLY_OWNER: type = (
+    torch.autograd.Function
+    if vars(torch.autograd.Function)["apply"] is FUNCTION_APPLY
+    else torch.autograd.function._SingleLevelFunction
+)
+#: ``DelayedError(message, n)(*tensors)`` returns the n tensors with a history that raises in backward.
+DelayedError: Any = torch._C._functions.DelayedError  # type: ignore[attr-defined]
+#: Returns the tables of both kinds of hooks of a tensor; each may be None.
+get_hook_tables = operator.attrgetter("_backward_hooks", "_post_accumulate_grad_hooks")
+
+
+@functools.cache
+def saves_tensors(node_type: type) -> bool:
+    """Whether autograd nodes of this type hold tensors, which a backward pass frees."""
+    return any(name.startswith("_raw_saved_") for name in dir(node_type))
 
 
 def saved_value(node: Any, name: str, default: Any = None) -> Any:

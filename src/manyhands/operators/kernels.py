@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import ctypes
 import functools
+import threading
 from collections.abc import Callable
 from typing import Any
 
@@ -24,6 +25,14 @@ from manyhands.operators import library
 _TYPES: dict[str, Any] = {"p": ctypes.c_void_p, "i": ctypes.c_int, "l": ctypes.c_int64, "f": ctypes.c_float, "": None}
 #: The fields of ``OpenMP`` in ``native/team.h``. The runtimes of LLVM and Intel export GNU's names, too.
 _OPENMP = ("GOMP_parallel", "omp_get_thread_num", "omp_get_num_threads", "GOMP_barrier")
+
+
+class _Deferral(threading.local):
+    #: Whether a recorded step takes over this thread's torch calls, so that tensors may have no values yet.
+    is_active = False
+
+
+deferral = _Deferral()
 
 
 @functools.cache
@@ -65,6 +74,7 @@ def is_watched() -> bool:
     """Whether torch traces, compiles, counts or transforms its operators now; it would not see a kernel of ours."""
     return (
         torch.compiler.is_compiling()
+        or deferral.is_active
         or is_jit_tracing()
         or dispatch_mode_count() > 0
         or is_in_transform()

@@ -18,6 +18,7 @@ from manyhands._internal.patching import around_call, around_method, replaced
 from manyhands._internal.torch_compat import CALL_OVERRIDE, STEP_UNSCALES, BatchNormBase, call_override, plain_call
 from manyhands.contract import Partners, carried, put_down
 from manyhands.engines.compiled import compile_call
+from manyhands.engines.native_operators import native_operators
 from manyhands.errors import BadInput
 from manyhands.models import optimizers
 from manyhands.models.update_rules import served
@@ -28,7 +29,6 @@ from manyhands.own_loop.coordinator import Coordinator
 from manyhands.own_loop.learner import Learner
 from manyhands.own_loop.loader import DividedLoader, Divider, Passes, divided_loader
 from manyhands.own_loop.native_forward import NativeForward
-from manyhands.own_loop.native_operators import native_operators
 from manyhands.own_loop.prepared_loader import passes_of
 from manyhands.own_loop.roll_call import Event
 from manyhands.own_loop.same_objects import check_same_objects

@@ -19,6 +19,8 @@ from typing import Literal
 
 import torch
 
+from manyhands._internal import heap
+
 Allocator = Literal["tuned", "plain"]
 
 _M_TRIM_THRESHOLD, _M_TOP_PAD, _M_MMAP_THRESHOLD, _M_MMAP_MAX = -1, -2, -3, -4
@@ -45,8 +47,7 @@ def tune() -> bool:
 
 def give_back() -> None:
     """Return free memory to the kernel once: training does not need what it took to build the model."""
-    if sys.platform == "linux" and hasattr(libc := ctypes.CDLL(None), "malloc_trim"):
-        libc.malloc_trim(0)
+    heap.trim()
 
 
 def forget_peak() -> None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 import torch
@@ -66,9 +66,7 @@ class Recorder(EagerDispatchMode):
             return func(*args, **kwargs)
         _check_operator(func, args)
         named = {key: self._to_views(value) for key, value in kwargs.items()}
-        changed = flatten(written_arguments(func, views, named))
-        if name == "native_batch_norm" and args[5]:  # its schema does not say so
-            changed += views[3:5]
+        changed = find_changed_arguments(func, views, named)
         call = TorchCall(buffers_of(flatten([views, *named.values()])), buffers_of(changed), func, views, named)
         result = func(*args, **kwargs)
         results = flatten(self._to_views(result, is_new=True))
@@ -81,6 +79,13 @@ class Recorder(EagerDispatchMode):
         if name not in ALLOCATIONS:
             self.code.append(call)
         return result
+
+
+def find_changed_arguments(func: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> list[Any]:
+    """Return the arguments that an operator writes to."""
+    if func is torch.ops.aten.native_batch_norm.default and args[5]:  # its schema does not say so
+        return list(args[3:5])
+    return flatten(written_arguments(func, args, kwargs))
 
 
 def _check_operator(func: Any, args: Sequence[Any]) -> None:

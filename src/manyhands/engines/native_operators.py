@@ -43,7 +43,7 @@ class _OperatorCall:
         self._agrees: dict[tuple[str, bool], bool] = {}  # by algorithm and gradient mode
 
     def __call__(self, call: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        if self._is_plain():
+        if not is_watched() and self._is_plain():
             inputs = by_position(self._layer, args, kwargs)
             if inputs and self._takes(inputs):
                 return self._operator.forward(*inputs)
@@ -54,7 +54,7 @@ class _OperatorCall:
         layer = self._layer
         if type(layer) is not self._operator.replaces or "forward" in vars(layer) or has_hooks(layer):
             return False
-        return not (is_watched() or has_global_module_hooks())
+        return not has_global_module_hooks()
 
     def _takes(self, inputs: tuple[Any, ...]) -> bool:
         algorithm = self._operator.algorithm_for(*inputs)

@@ -1,0 +1,148 @@
+"""`accelerate`: the native engine for one process, without a launcher."""
+
+from __future__ import annotations
+
+import collections
+import contextlib
+import logging
+from dataclasses import dataclass
+from typing import Self
+
+import torch
+from torch import nn
+from torch.optim import Optimizer
+
+from manyhands.engines.native_clipping import native_clipping
+from manyhands.engines.native_operators import native_operators
+from manyhands.engines.native_update import NativeUpdate, native_update
+from manyhands.engines.tape import self_test
+from manyhands.engines.tape.attachment import follow_model, follow_optimizer
+from manyhands.engines.tape.follower import Follower
+from manyhands.engines.tape.ir import Instruction
+from manyhands.errors import BadInput
+
+log = logging.getLogger(__name__)
+
+
+def accelerate(*objects: nn.Module | Optimizer) -> Acceleration:
+    """Speed up the training of these models and optimizers on the CPU, on all of torch's threads.
+
+        mh.accelerate(model, optimizer)
+
+    The loop stays as it is, and may belong to a library. The first step is recorded; in later ones your Python still
+    runs, but forward, loss and backward are one native program. What cannot be recorded is computed by torch.
+
+    The objects are changed in place. The result has a `report`, and undoes this with `close` or at the end of ``with``.
+    """
+    for x in objects:
+        if not isinstance(x, nn.Module | Optimizer):
+            raise BadInput(
+                f"mh.accelerate() of a {type(x).__name__}: it takes models and optimizers, each as an argument of its "
+                "own, e.g. mh.accelerate(model, optimizer)."
+            )
+    if not objects:
+        raise BadInput("mh.accelerate() needs a model, and should get its optimizer: mh.accelerate(model, optimizer).")
+    return Acceleration(*dict.fromkeys(objects))
+
+
+@dataclass(frozen=True)
+class Report:
+    """What ran natively, what did not, and why. ``print`` gives it as text."""
+
+    #: Backward passes, with their forward passes, that a program has computed.
+    native_steps: int
+    #: Those that torch has computed, by the reason.
+    torch_steps: dict[str, int]
+    #: The number of programs, one for each form of step.
+    programs: int
+    #: The operators of those programs, and how often each of those without a native kernel occurs.
+    operators: int
+    torch_operators: dict[str, int]
+    native_updates: int
+    torch_updates: dict[str, int]
+
+    def __str__(self) -> str:
+        steps = self.native_steps + sum(self.torch_steps.values())
+        lines = [
+            f"steps: {self.native_steps:,} of {steps:,} native, by {self.programs} program{'s' * (self.programs != 1)}"
+        ]
+        lines += [f"  {count:,} in torch, since {reason}" for reason, count in self.torch_steps.items()]
+        if self.operators:
+            lines.append(
+                f"operators: {self.operators - sum(self.torch_operators.values()):,} of {self.operators:,} native"
+            )
+        if self.torch_operators:
+            names = ", ".join(f"{name} ({count})" for name, count in self.torch_operators.items())
+            lines.append(f"  in torch, since no kernel takes them: {names}")
+        lines.append(
+            f"updates: {self.native_updates:,} of {self.native_updates + sum(self.torch_updates.values()):,} native"
+        )
+        lines += [f"  {count:,} in torch, since {reason}" for reason, count in self.torch_updates.items()]
+        return "\n".join(lines)
+
+
+class Acceleration:
+    """The effect of `accelerate`. It lasts until `close`, whether or not this object is kept."""
+
+    def __init__(self, *objects: nn.Module | Optimizer) -> None:
+        self._stack = contextlib.ExitStack()
+        self._updates: list[NativeUpdate] = []
+        self._follower: Follower | None = None
+        self._obstacle = _find_obstacle(objects)
+        if self._obstacle:
+            log.warning("mh.accelerate() has no effect, since %s", self._obstacle)
+            return
+        enter = self._stack.enter_context
+        self._follower = follower = Follower()
+        self._stack.callback(follower.close)
+        enter(native_clipping())
+        for x in objects:
+            if isinstance(x, nn.Module):
+                enter(native_operators(x))
+                enter(follow_model(follower, x))
+            else:
+                self._updates.append(enter(native_update(x)))
+                enter(follow_optimizer(follower, x))
+        follower.owner = self
+
+    def report(self) -> Report:
+        """Return what has run natively so far, what has not, and why."""
+        if self._follower is None:
+            return Report(0, {self._obstacle: 0}, 0, 0, {}, 0, {})
+        statistics = self._follower.statistics
+        torch_updates: collections.Counter[str] = collections.Counter()
+        for update in self._updates:
+            torch_updates[update.reason] += update.torch_steps
+        return Report(
+            native_steps=statistics.native_steps,
+            torch_steps=dict(statistics.torch_steps.most_common()),
+            programs=statistics.programs,
+            operators=statistics.operators,
+            torch_operators=dict(statistics.torch_operators.most_common()),
+            native_updates=sum(update.native_steps for update in self._updates),
+            torch_updates=dict(+torch_updates),
+        )
+
+    def profile(self) -> list[tuple[Instruction, float]]:
+        """Return the instructions of the last native step's program with their times in seconds; overwrites ``.grad``."""
+        if self._follower is None or self._follower.newest is None:
+            return []
+        with torch.random.fork_rng(devices=[]):
+            return self._follower.newest.recording.program.profile()
+
+    def close(self) -> None:
+        """Leave the models and optimizers to torch again, and free the programs."""
+        self._stack.close()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+
+def _find_obstacle(objects: tuple[nn.Module | Optimizer, ...]) -> str:
+    parameters = [p for x in objects if isinstance(x, nn.Module) for p in x.parameters()]
+    if parameters and not any(p.is_cpu for p in parameters):
+        return "the model is not on the CPU"
+    return self_test.find_obstacle()

@@ -1,0 +1,61 @@
+"""Connects a follower to the user's modules and optimizers, whose calls are where steps begin and end."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+from collections.abc import Callable, Iterator
+from typing import Any
+
+from torch import nn
+from torch.optim import Optimizer
+
+from manyhands._internal.patching import around_call, around_method, before_call
+from manyhands._internal.torch_compat import call_override, is_compiled_wrapper
+from manyhands.engines.tape.follower import Follower
+
+
+@contextlib.contextmanager
+def follow_model(follower: Follower, model: nn.Module) -> Iterator[None]:
+    """Inside, a call of any module of ``model`` with parameters begins a step: a library may call only its parts."""
+    with contextlib.ExitStack() as stack:
+        for module in model.modules():
+            if is_compiled_wrapper(module) or is_compiled_in_place(module):
+                stack.enter_context(around_call(module, functools.partial(_call_compiled, follower)))
+            elif next(module.parameters(), None) is not None:
+                stack.enter_context(before_call(module, follower.begin))
+        yield
+
+
+def is_compiled_in_place(module: nn.Module) -> bool:
+    """Whether `nn.Module.compile` was called on ``module``."""
+    override = call_override(module)
+    return override is not None and not type(override).__module__.startswith("manyhands.")
+
+
+def _call_compiled(follower: Follower, call: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    follower.begin()
+    follower.leave_to_torch("a module is compiled")
+    return call(*args, **kwargs)
+
+
+@contextlib.contextmanager
+def follow_optimizer(follower: Follower, optimizer: Optimizer) -> Iterator[None]:
+    """Inside, an update ends the step. Where a loss begins before the model's call, steps are followed from here."""
+
+    def step(method: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        follower.settle()
+        result = method(*args, **kwargs)
+        follower.settle()  # a closure may have computed a loss alone
+        if follower.starts_early:
+            follower.begin()
+        return result
+
+    def zero_grad(method: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        result = method(*args, **kwargs)
+        if follower.starts_early:
+            follower.begin()
+        return result
+
+    with around_method(optimizer, "step", step), around_method(optimizer, "zero_grad", zero_grad):
+        yield

@@ -1,0 +1,182 @@
+"""The torch calls of a step, with numbered slots in the place of their arguments and results."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, field
+from enum import Enum, auto
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor
+
+
+#: The function of a transcript's last call, which is ``loss.backward()``.
+END_OF_STEP: Any = "backward"
+
+
+class Role(Enum):
+    """What a slot holds."""
+
+    PARAMETER = auto()  # the same object in every step, read where it lies
+    INPUT = auto()  # any tensor of the slot's form, copied when a call first gets it
+    NUMBER = auto()  # any Python number, so that an annealed weight needs no new tape
+    CONSTANT = auto()  # an equal value in every step
+    RESULT = auto()  # a tensor that a call returns
+
+
+class Effect(Enum):
+    """What a call does."""
+
+    COMPUTES = auto()
+    DRAWS = auto()  # it computes, with random numbers
+    DESCRIBES = auto()  # it returns a shape or the like, which is the same in every step
+    READS = auto()  # it hands values to Python
+    BACKWARD = auto()
+
+
+class Form(NamedTuple):
+    """All of a tensor but its values."""
+
+    shape: tuple[int, ...]
+    stride: tuple[int, ...]
+    dtype: torch.dtype
+    requires_grad: bool
+    is_leaf: bool
+
+    @staticmethod
+    def of(x: Tensor) -> Form:
+        """Return the form of ``x``."""
+        return Form(x.shape, x.stride(), x.dtype, x.requires_grad, x.is_leaf)
+
+    def allocate(self, device: str = "cpu") -> Tensor:
+        """Return an uninitialized tensor without gradients."""
+        return torch.empty_strided(self.shape, self.stride, dtype=self.dtype, device=device)
+
+
+class Slot(NamedTuple):
+    """An argument or a result."""
+
+    role: Role
+    #: The parameter or the constant; of other tensors, their `Form`.
+    value: Any = None
+    #: The first slot with the same storage, and the offset from that tensor's.
+    base: int = -1
+    offset: int = 0
+
+
+class Nested(NamedTuple):
+    """A list or tuple with tensors in it."""
+
+    kind: type
+    items: tuple[int | Nested, ...]
+
+
+class Call(NamedTuple):
+    """One call of a torch function. The values of the ``keywords`` are the last of the ``arguments``."""
+
+    func: Callable[..., Any]
+    arguments: tuple[int | Nested, ...]
+    keywords: tuple[str, ...]
+    has_grad: bool
+    #: The number of slots before it.
+    first_slot: int
+    effect: Effect = Effect.COMPUTES
+    result: int | Nested | None = None
+
+    def bind(self, values: Any) -> tuple[list[Any], dict[str, Any]]:
+        """Return the positional and the keyword arguments, given the ``values`` of the slots."""
+        arguments = [fill(argument, values) for argument in self.arguments]
+        split = len(arguments) - len(self.keywords)
+        return arguments[:split], dict(zip(self.keywords, arguments[split:], strict=True))
+
+    def play(self, values: Any) -> Any:
+        """Let torch compute the call."""
+        args, kwargs = self.bind(values)
+        with torch.set_grad_enabled(self.has_grad):
+            return self.func(*args, **kwargs)
+
+
+@dataclass
+class Transcript:
+    """The calls of a step; a finished one ends with backward."""
+
+    calls: list[Call] = field(default_factory=list)
+    slots: list[Slot] = field(default_factory=list)
+    #: For each call, a value that is equal in two transcripts if the calls up to there are.
+    keys: list[tuple[Any, ...]] = field(default_factory=list)
+    #: The inputs that calls change in place, such as running statistics.
+    written: set[int] = field(default_factory=set)
+    #: The results that Python still holds at backward, with the forms that they have then.
+    kept: dict[int, Form] = field(default_factory=dict)
+
+    def find_slots(self, role: Role) -> list[int]:
+        """Return the numbers of the slots with this role."""
+        return [number for number, slot in enumerate(self.slots) if slot.role is role]
+
+    @property
+    def loss(self) -> int:
+        """The slot on which backward is called."""
+        return next(iter_slots(self.calls[-1].arguments))
+
+    def iter_calls(self, values: dict[int, Any]) -> Iterator[Call]:
+        """Yield the calls that compute or read, and remove each result from ``values`` after its last use."""
+        last_use = {n: i for i, call in enumerate(self.calls) for n in iter_slots((*call.arguments, call.result))}
+        for index, call in enumerate(self.calls[:-1]):
+            if call.effect is not Effect.DESCRIBES:
+                yield call
+            for number in iter_slots((*call.arguments, call.result)):
+                if last_use[number] == index and self.slots[number].role is Role.RESULT and number not in self.kept:
+                    values.pop(number, None)
+
+
+def fill(pattern: int | Nested | None, values: Any) -> Any:
+    """Return ``pattern`` with ``values`` in the place of its slots."""
+    if isinstance(pattern, Nested):
+        return pattern.kind([fill(item, values) for item in pattern.items])
+    return None if pattern is None else values[pattern]
+
+
+def iter_slots(patterns: Sequence[int | Nested | None]) -> Iterator[int]:
+    """Yield the slots of ``patterns``."""
+    for pattern in patterns:
+        if isinstance(pattern, Nested):
+            yield from iter_slots(pattern.items)
+        elif pattern is not None:
+            yield pattern
+
+
+def iter_results(pattern: int | Nested | None, result: Any) -> Iterator[tuple[int, Tensor]]:
+    """Yield each tensor of a call's ``result`` with its slot."""
+    if isinstance(pattern, Nested):
+        for item, part in zip(pattern.items, result, strict=True):
+            yield from iter_results(item, part)
+    elif pattern is not None and isinstance(result, Tensor):
+        yield pattern, result
+
+
+def is_same_constant(x: Any, constant: Any) -> bool:
+    """Whether two arguments are equal and of the same types; ``1``, ``1.0`` and ``True`` differ."""
+    kind = type(constant)
+    if type(x) is not kind:
+        return False
+    if kind is tuple or kind is list:
+        return len(x) == len(constant) and all(map(is_same_constant, x, constant))
+    if kind is slice:
+        return all(map(is_same_constant, (x.start, x.stop, x.step), (constant.start, constant.stop, constant.step)))
+    return x is constant or bool(x == constant)
+
+
+def copy_values_(target: Tensor, source: Tensor) -> Tensor:
+    """Copy into a tensor that may be expanded, which `Tensor.copy_` rejects; return ``target``."""
+    if 0 in target.stride():
+        index = tuple(slice(None) if stride else slice(1) for stride in target.stride())
+        target[index].copy_(source[index])
+        return target
+    return target.copy_(source)
+
+
+def name_of(func: Any) -> str:
+    """Return the name of a torch function, or of the attribute that it gets."""
+    name = getattr(func, "__name__", str(func))
+    return str(getattr(func.__self__, "__name__", name)) if name == "__get__" else name

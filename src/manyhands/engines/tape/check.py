@@ -1,0 +1,127 @@
+"""Compares a program's results with torch's.
+
+Two correct programs round differently. Where that puts a number on the other side of a ReLU, a maximum or a comparison,
+all that follows changes by up to a few per cent, so only such tensors get a wide tolerance.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor
+
+from manyhands._internal.torch_compat import gradient_hooks, operator_name
+from manyhands.engines.tape.calls import Effect, Role, Transcript, copy_values_, iter_results
+from manyhands.engines.tape.ir import Buffer, Instruction, TorchCall
+
+#: Differences relative to a tensor's norm. Smooth models agree to about 1e-6, and with Winograd's convolutions to 1e-4.
+TIGHT, WIDE = 1e-3, 5e-2
+#: A gradient below this part of the norm of all is rounding, as that of a bias before BatchNorm is.
+NEGLIGIBLE_GRADIENT = 1e-5
+#: A value below this may be the difference of two ordinary ones, such as a mean of normalized values.
+NEGLIGIBLE_VALUE = 1e-5
+#: Operators whose results jump where their arguments change a little; without underscores at either end.
+DISCONTINUOUS = frozenset({
+    "threshold_backward", "hardtanh_backward", "leaky_relu_backward", "hardswish_backward", "hardsigmoid_backward",
+    "prelu_kernel_backward", "elu_backward", "max_pool2d_with_indices_backward", "max_pool3d_with_indices_backward",
+    "adaptive_max_pool2d_backward", "lt", "le", "gt", "ge", "eq", "ne", "sign", "sgn", "floor", "ceil", "round", "trunc",
+    "argmax", "argmin", "max", "min", "topk", "sort", "median", "multinomial", "bucketize", "searchsorted", "remainder",
+})  # fmt: skip
+
+
+class Outcome(NamedTuple):
+    """What a step has computed, by slot: kept results and changed inputs, and gradients."""
+
+    values: Mapping[int, Tensor]
+    gradients: Mapping[int, Tensor]
+
+
+def find_discontinuous(code: Sequence[Instruction]) -> set[Buffer]:
+    """Return the buffers that depend on a `DISCONTINUOUS` operator."""
+    rough: set[Buffer] = set()
+    for call in code:
+        if isinstance(call, TorchCall) and (
+            call.reads & rough or operator_name(call.operator).strip("_") in DISCONTINUOUS
+        ):
+            rough |= call.writes
+    return rough
+
+
+def compute_by_torch(transcript: Transcript, given: Mapping[int, Any], factor: float) -> Outcome:
+    """Play a step in plain torch, on the ``given`` inputs and numbers. Nothing but the generator is changed."""
+    values = {n: slot.value for n, slot in enumerate(transcript.slots) if slot.role is Role.CONSTANT}
+    values |= {n: transcript.slots[n].value.detach() for n in transcript.find_slots(Role.PARAMETER)}
+    for number, x in given.items():
+        is_input = isinstance(x, Tensor)
+        values[number] = copy_values_(transcript.slots[number].value.allocate(), x.detach()) if is_input else x
+    trained = {
+        n: x.requires_grad_()
+        for n, x in values.items()
+        if isinstance(x, Tensor) and transcript.slots[n].value.requires_grad
+    }
+    for call in transcript.iter_calls(values):
+        if call.effect is not Effect.READS:
+            values.update(iter_results(call.result, call.play(values)))
+    loss = values[transcript.loss]
+    gradients = differentiate(loss, trained, torch.full_like(loss, factor), retain=False)
+    return Outcome({n: values[n].detach() for n in (*transcript.kept, *transcript.written)}, gradients)
+
+
+def differentiate(loss: Tensor, leaves: Mapping[int, Tensor], factor: Tensor, *, retain: bool) -> dict[int, Tensor]:
+    """Return the gradients of those ``leaves`` on which the loss depends."""
+    found = torch.autograd.grad(loss, list(leaves.values()), factor, retain_graph=retain, allow_unused=True)
+    return {number: g for number, g in zip(leaves, found, strict=True) if g is not None}
+
+
+@contextlib.contextmanager
+def hide_gradient_hooks(tensors: Iterable[Tensor]) -> Iterator[None]:
+    """Inside, the hooks from `Tensor.register_hook` are not called."""
+    tables = [(table, dict(table)) for table in map(gradient_hooks, tensors) if table]
+    for table, _ in tables:
+        table.clear()
+    try:
+        yield
+    finally:
+        for table, hooks in tables:
+            table.update(hooks)
+
+
+def describe_difference(
+    found: Outcome, expected: Outcome, *, rough_values: Collection[int], rough_gradients: Collection[int]
+) -> str:
+    """Return how ``found`` differs from ``expected`` by more than rounding, or an empty string."""
+    if found.gradients.keys() != expected.gradients.keys():
+        return "it has gradients for other tensors than torch"
+    for number, x in found.values.items():
+        tolerance = WIDE if number in rough_values else TIGHT
+        if error := _measure_excess(x, expected.values[number], tolerance, NEGLIGIBLE_VALUE * math.sqrt(x.numel())):
+            return f"a result differs from torch's by {error:.2g} of its norm"
+    total = math.hypot(*(_norm(g) for g in expected.gradients.values()))
+    for number, g in found.gradients.items():
+        tolerance = WIDE if number in rough_gradients else TIGHT
+        if error := _measure_excess(g, expected.gradients[number], tolerance, NEGLIGIBLE_GRADIENT * total):
+            return f"a gradient differs from torch's by {error:.2g} of its norm"
+    return ""
+
+
+def _measure_excess(x: Tensor, expected: Tensor, tolerance: float, floor: float) -> float:
+    """Return the relative difference if it is too large, otherwise 0."""
+    if not (x.is_floating_point() or x.is_complex()):
+        x, expected = x.double(), expected.double()
+    difference = float(torch.dist(x, expected))
+    if not math.isfinite(difference):
+        if not torch.equal(x.isfinite(), expected.isfinite()):
+            return math.inf
+        difference = _norm(x - expected)
+    norm = _norm(expected)
+    return 0.0 if difference <= tolerance * norm + floor else difference / (norm or 1.0)
+
+
+def _norm(x: Tensor) -> float:
+    """Return the norm of the finite elements."""
+    norm = float(torch.linalg.vector_norm(x))
+    return norm if math.isfinite(norm) else float(torch.linalg.vector_norm(x[x.isfinite()].abs().double()))

@@ -1,0 +1,487 @@
+"""Decides, from a model's call to the next ``backward()``, whether a step is followed, logged or left to torch.
+
+The user's Python runs in every step, so branches, hooks, counters and annealed weights need no analysis. Calls that
+involve neither a parameter nor a result of the step, such as slicing a batch, are torch's; their results are inputs.
+
+Which steps are recorded depends on counts alone, not on times, so a run repeats bit for bit.
+"""
+
+from __future__ import annotations
+
+import collections
+import operator
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.overrides import TorchFunctionMode
+
+from manyhands._internal.torch_compat import (
+    dispatch_mode_count,
+    function_mode_count,
+    is_in_backward,
+    is_in_ddp_forward,
+    push_function_mode,
+    remove_function_mode,
+    storage_id,
+)
+from manyhands.engines.tape import interception
+from manyhands.engines.tape.arena import Arena
+from manyhands.engines.tape.calls import END_OF_STEP, name_of
+from manyhands.engines.tape.gradients import GradientHomes
+from manyhands.engines.tape.ir import Unrecordable, flatten
+from manyhands.engines.tape.log import DESCRIPTIONS, Log, is_plain_input
+from manyhands.engines.tape.replay import LateStart, Replay
+from manyhands.engines.tape.tape import MISS, Tape
+from manyhands.operators import kernels
+
+#: So many kinds of step are recorded at first sight; further ones when they have come `MIN_SIGHTINGS` times.
+FREE_RECORDINGS = 4
+MIN_SIGHTINGS = 3
+#: Limits of all programs together. They share their arena, but each has a copy of its inputs.
+MAX_PROGRAMS = 256
+MAX_INPUTS_B = 2**28
+#: After more steps than this in torch, each further one doubles the number of steps that are not even logged.
+MAX_DEBT = 3
+MAX_SKIPPED_STEPS = 4096
+#: A step that is only logged to count its form costs less, and may pay later.
+RARE, RARE_DEBT = "a step of this form is rare", 1 / 8
+#: The memory of first calls and of sightings is cleared at this size.
+MAX_REMEMBERED = 4096
+
+_GRAD_ACCESS = (Tensor.grad.__get__, Tensor.grad.__set__)  # type: ignore[attr-defined]
+_is_grad_enabled = torch.is_grad_enabled
+_is_autocast_enabled = torch.is_autocast_enabled
+_is = operator.is_
+
+
+@dataclass
+class Start:
+    """What is known of the steps that begin with the same call."""
+
+    replays: list[Replay] = field(default_factory=list)  # the last used one first
+    sightings: int = 0
+    debt: float = 0.0
+    skips: int = 0
+    reason: str = ""  # of the last step that torch has finished
+
+
+@dataclass
+class Statistics:
+    """How the backward passes so far were computed."""
+
+    native_steps: int = 0
+    recordings: int = 0
+    #: The recordings that have become programs, their operators, and those of them that stay torch's.
+    programs: int = 0
+    operators: int = 0
+    torch_operators: collections.Counter[str] = field(default_factory=collections.Counter)
+    #: The steps that torch has computed, by their reason.
+    torch_steps: collections.Counter[str] = field(default_factory=collections.Counter)
+
+
+class Follower(TorchFunctionMode):
+    """Runs the steps of one loop natively where it can. Call `begin` where a step may start, and `close` at the end.
+
+    - ``run_pass``: called in the place of ``backward()`` with a `NativePass`, which it has to run
+    - ``keeps_graph``: whether ``run_pass`` reads the graph of the loss
+    - ``on_reason``: called once with each reason for which torch computes a step
+    """
+
+    def __init__(
+        self,
+        homes: GradientHomes | None = None,
+        *,
+        run_pass: Callable[[NativePass], None] = lambda native: native.run(1.0),
+        keeps_graph: bool = False,
+        on_reason: Callable[[str], object] = lambda _: None,
+    ) -> None:
+        super().__init__()
+        self.homes = homes or GradientHomes()
+        self.statistics = Statistics()
+        #: Whether steps have to be followed from before the model's call.
+        self.starts_early = False
+        #: The program of the last native step.
+        self.newest: Replay | None = None
+        #: Whatever has to live as long as the modules that call `begin`.
+        self.owner: object = None
+        self._run_pass = run_pass
+        self._keeps_graph = keeps_graph
+        self._on_reason = on_reason
+        self._arena = Arena()
+        self._starts: dict[tuple[Any, ...], Start] = {}
+        self._sightings: collections.Counter[int] = collections.Counter()
+        self._is_in_step = self._is_pushed = False
+        self._start: Start | None = None
+        self._replay: Replay | None = None
+        self._tape: Tape | None = None  # of the replay
+        self._log: Log | None = None
+        self._reason = ""  # why torch computes the rest of this step
+        self._interception = interception.install()
+
+    def close(self) -> None:
+        """End the present step in torch, and free the programs."""
+        self.settle()
+        self._interception.close()
+        self._discard_programs()
+
+    def iter_replays(self) -> list[Replay]:
+        """Return all programs."""
+        return [replay for start in self._starts.values() for replay in start.replays]
+
+    # -- steps -----------------------------------------------------------------------------------------------------
+
+    def begin(self) -> None:
+        """Follow this thread's calls from here on, unless a step has begun already."""
+        if self._is_in_step:
+            if self._reason and self._is_pushed:
+                self._pop()
+        elif _is_grad_enabled() and interception.state.follower is None and not is_in_backward():
+            self._is_in_step = True
+            interception.state.follower = self
+            if function_mode_count() or kernels.is_watched() or is_in_ddp_forward():
+                self._reason = "a mode, a compiler or DistributedDataParallel watches the step"
+            else:
+                self._is_pushed = kernels.deferral.is_active = True
+                push_function_mode(self)
+
+    def leave_to_torch(self, reason: str) -> None:
+        """Let torch compute the step, the calls so far included. Must not be called from inside a torch function."""
+        if self._is_pushed:
+            self._pop()
+            self._give_up(reason)
+
+    def settle(self, reason: str = "no backward pass follows the forward pass") -> None:
+        """End the present step without a native backward pass."""
+        if self._is_in_step and interception.state.follower is self:
+            try:
+                self.leave_to_torch(reason)
+            finally:
+                self._end_step()
+
+    def backward(self, loss: Tensor) -> bool:
+        """End the step with ``loss.backward()``; return False if torch has to do that."""
+        try:
+            if self._is_pushed:
+                self._pop()
+            native = None if self._reason else self._prepare_pass(loss)
+            if native is None:
+                return False
+            try:
+                self._run_pass(native)
+            finally:
+                self._give_up("the step has raised an error")
+            return True
+        finally:
+            self._end_step()
+
+    def _prepare_pass(self, loss: Tensor) -> NativePass | None:
+        if function_mode_count() or dispatch_mode_count() > (self._log is not None):
+            self._give_up("a mode watches the backward pass")
+        elif self._log is not None and (loss.numel() != 1 or not loss.requires_grad):
+            self._give_up("backward is called on something else than a loss")
+        if self._replay is not None:
+            self._follow_backward(loss)
+        if self._log is not None:
+            self._record(loss)
+        if self._replay is None:
+            self._reason = self._reason or "the loss is computed before the model is called"
+            return None
+        try:
+            self._replay.run_forward()
+        except Exception as error:  # torch raises the real one in its own words
+            self._give_up(str(error))
+            return None
+        return NativePass(self._replay, loss, self._give_up, self._finish)
+
+    def _follow_backward(self, loss: Tensor) -> None:
+        assert self._tape is not None
+        with torch.set_grad_enabled(self._tape.transcript.calls[-1].has_grad):
+            is_expected = self._follow_any(END_OF_STEP, (loss,), None) is not MISS
+        assert self._replay is not None
+        if obstacle := self._replay.find_obstacle() if is_expected else "the step differs from the recorded ones":
+            self._give_up(obstacle, logs=True)
+        elif self._replay.delivery.is_borrowed():
+            self.homes.copies = True
+            self._give_up("the loop keeps gradients", logs=True)
+            self._discard_programs()
+
+    def _record(self, loss: Tensor) -> None:
+        log, start = self._log, self._start
+        assert log is not None
+        assert start is not None
+        log.finish(loss)
+        if reason := log.reason or self._check_budget(log) or self._check_log(log):
+            return self._give_up(reason)
+        self._log = None
+        self._tape = tape = Tape(log)
+        for old in [replay for replay in start.replays if replay.tape.transcript.keys == tape.transcript.keys]:
+            tape.transcript.kept |= old.tape.transcript.kept
+            start.replays.remove(old)
+            start.debt += 1
+        del log
+        self.statistics.recordings += 1
+        try:
+            self._replay = Replay(tape, self.homes, self._arena, keeps_graph=self._keeps_graph)
+        except Unrecordable as error:
+            self.starts_early |= isinstance(error, LateStart)
+            return self._give_up(str(error))
+        start.replays.insert(0, self._replay)
+        self.statistics.programs += 1
+        self.statistics.operators += self._replay.recording.operator_count
+        self.statistics.torch_operators += self._replay.recording.program.count_torch_calls()
+        return None
+
+    def _check_budget(self, log: Log) -> str:
+        if len(self._sightings) > MAX_REMEMBERED:
+            self._sightings.clear()
+        self._sightings[key := hash(tuple(log.transcript.keys))] += 1
+        assert self._start is not None
+        is_known_start = not self._start.replays and self._start.sightings == MIN_SIGHTINGS and not self._start.debt
+        if (
+            self.statistics.recordings >= FREE_RECORDINGS
+            and self._sightings[key] < MIN_SIGHTINGS
+            and not is_known_start
+        ):
+            return RARE
+        replays = self.iter_replays()
+        inputs_B = sum(x.nbytes for replay in replays for x in replay.tape.inputs.values())
+        return "the steps have too many forms" if len(replays) >= MAX_PROGRAMS or inputs_B > MAX_INPUTS_B else ""
+
+    def _check_log(self, log: Log) -> str:
+        """Reject what only the real graph shows."""
+        if any(isinstance(x.grad_fn, torch.autograd.function.BackwardCFunction) for x in log.find_results().values()):
+            return interception.CUSTOM_FUNCTION
+        if self._keeps_graph and log.differentiates_by_parameters():
+            return "the step calls torch.autograd.grad on parameters"
+        return ""
+
+    def _finish(self) -> None:
+        replay, start = self._replay, self._start
+        assert replay is not None
+        assert start is not None
+        self._replay = self._tape = None
+        self.newest = replay
+        self.statistics.native_steps += 1
+        start.debt = max(start.debt - 1, 0.0) if replay.uses > 1 else start.debt
+        if replay.flaw:
+            self._drop(replay, start)
+
+    def _drop(self, replay: Replay, start: Start) -> None:
+        start.replays.remove(replay)
+        start.reason = replay.flaw
+        start.debt += MAX_DEBT
+        start.skips = MAX_SKIPPED_STEPS
+
+    def _give_up(self, reason: str, *, logs: bool = False) -> None:
+        """Leave the tape or the log. With ``logs``, torch's calls are logged, so that this kind of step gets a tape."""
+        tape, log, replay, start = self._tape, self._log, self._replay, self._start
+        if tape is None and log is None and (start is not None or self._reason):
+            return
+        self._tape = self._log = self._replay = None
+        self._reason = reason
+        if log is not None:
+            log.close()
+        if replay is not None and replay.flaw and start is not None:
+            self._drop(replay, start)
+        if tape is not None:
+            self._log = tape.recover(logs=logs and start is not None and not start.skips)
+            self._reason = reason if self._log is None else ""
+
+    def _pop(self) -> None:
+        self._is_pushed = kernels.deferral.is_active = False
+        remove_function_mode(self)
+
+    def _end_step(self) -> None:
+        start, reason = self._start, self._reason
+        self._is_in_step = False
+        interception.state.follower = self._start = None
+        self._reason = ""
+        if not reason or (start is None and reason.startswith("no backward")):
+            return
+        if reason not in self.statistics.torch_steps:
+            self._on_reason(reason)
+        self.statistics.torch_steps[reason] += 1
+        if start is not None and start.skips:
+            start.skips -= 1
+        elif start is not None and (start.replays or start.sightings >= MIN_SIGHTINGS):
+            start.reason = reason
+            start.debt += RARE_DEBT if reason == RARE else 1
+            if start.debt > MAX_DEBT:
+                start.skips = int(min(2 ** (start.debt - MAX_DEBT), MAX_SKIPPED_STEPS))
+
+    def _discard_programs(self) -> None:
+        for start in self._starts.values():
+            start.replays.clear()
+        self.newest = None
+        self.homes.clear()
+        self._arena = Arena()
+
+    # -- calls -----------------------------------------------------------------------------------------------------
+
+    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        tape = self._tape
+        if tape is not None:  # the usual case: the expected function, on the very objects that it got before
+            expected, keywords, has_grad, count, get_arguments, result = tape.expected[tape.position]
+            if result is not None and func == expected and has_grad is _is_grad_enabled():
+                given = (*args, *kwargs.values()) if kwargs else args
+                if (
+                    len(given) == count
+                    and all(map(_is, given, get_arguments(tape.values)))
+                    and (tuple(kwargs) if kwargs else ()) == keywords
+                    and not _is_autocast_enabled("cpu")
+                ):
+                    tape.position += 1
+                    return tape.values[result]
+        return self._handle(func, args, kwargs or {})
+
+    def _handle(self, func: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
+        if self._reason or (func in _GRAD_ACCESS and type(args[0]) is nn.Parameter):
+            return func(*args, **kwargs)
+        if self._start is None:
+            if not _can_start(func, args, kwargs):
+                return func(*args, **kwargs)
+            self._choose_start(func, args, kwargs)
+        if self._tape is not None:
+            try:
+                if (result := self._tape.follow(func, args, kwargs)) is not MISS:
+                    return result
+                if not self._is_part_of_step(args, kwargs) and not self._has_other_draws(func):
+                    return func(*args, **kwargs)
+                if (result := self._follow_any(func, args, kwargs)) is not MISS:
+                    return result
+            except Exception as error:
+                if self._tape is None or not self._is_part_of_step(args, kwargs):
+                    raise
+                self._give_up(str(error))  # a read has run the program; torch raises the error in its own words
+            else:
+                self._give_up("the step differs from the recorded ones", logs=True)
+        log = self._log
+        if log is None:
+            return func(*args, **kwargs)
+        try:
+            return (log.run if self._is_part_of_step(args, kwargs) else log.run_other)(func, args, kwargs)
+        finally:
+            if log.reason:
+                self._give_up(log.reason)
+
+    def _has_other_draws(self, func: Any) -> bool:
+        """Whether another tape of this start defers this function, which has no tensor of the step, since it draws."""
+        assert self._start is not None
+        assert self._tape is not None
+        position = self._tape.position
+        return (
+            any(
+                position < len(calls := replay.tape.transcript.calls) and calls[position].func == func
+                for replay in self._start.replays[1:]
+            )
+            and self._tape.has_drawn
+        )
+
+    def _is_part_of_step(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bool:
+        tape, log = self._tape, self._log
+        for x in flatten([args, *kwargs.values()]):
+            if isinstance(x, Tensor):
+                if x.requires_grad or x.is_meta or isinstance(x, nn.Parameter):
+                    return True
+                if (
+                    tape is not None
+                    and tape.stale_storages
+                    and is_plain_input(x)
+                    and storage_id(x) in tape.stale_storages
+                ):
+                    return True
+                if log is not None and log.depends_on_step(x):
+                    return True
+            elif type(x) is slice and self._is_part_of_step((x.start, x.stop, x.step), {}):
+                return True
+        return False
+
+    def _choose_start(self, func: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
+        tensors = [x for x in flatten([args, *kwargs.values()]) if isinstance(x, Tensor) and not x.is_nested]
+        key = func, *[id(x) if type(x) is nn.Parameter else x.shape for x in tensors]
+        if key not in self._starts and len(self._starts) > MAX_REMEMBERED:
+            self._starts = {key: start for key, start in self._starts.items() if start.replays}
+        self._start = start = self._starts.get(key) or self._starts.setdefault(key, Start())
+        start.sightings += 1
+        if start.replays and not start.replays[0].is_current():
+            start.debt += 1
+            self._discard_programs()
+        if start.skips:
+            self._reason = start.reason
+        elif start.replays:
+            self._replay = start.replays[0]
+            self._tape = self._replay.tape
+        elif self.statistics.recordings < FREE_RECORDINGS > len(self._starts) - 1 or start.sightings >= MIN_SIGHTINGS:
+            self._log = Log()
+        else:
+            self._reason = RARE
+
+    def _follow_any(self, func: Any, args: Sequence[Any], kwargs: Mapping[str, Any] | None) -> Any:
+        """Follow a call on the present tape, or on another one that has the same calls so far."""
+        tape, start = self._tape, self._start
+        assert tape is not None
+        assert start is not None
+        if (result := tape.follow(func, args, kwargs)) is not MISS:
+            return result
+        for replay in start.replays[1:]:
+            if replay.tape.can_take_over(tape, func, args, kwargs) and replay.is_current():
+                replay.tape.take_over(tape)
+                start.replays.remove(replay)
+                start.replays.insert(0, replay)
+                self._replay, self._tape = replay, replay.tape
+                return replay.tape.follow(func, args, kwargs)
+        return MISS
+
+
+class NativePass:
+    """A step that has come to ``backward()``; its forward pass is computed."""
+
+    def __init__(
+        self, replay: Replay, loss: Tensor, give_up: Callable[[str], None], finish: Callable[[], None]
+    ) -> None:
+        self._replay: Replay | None = replay
+        self._loss = loss
+        self._give_up = give_up
+        self._finish = finish
+        #: A tensor with the graph of the loss, if the follower keeps graphs; otherwise the loss's placeholder.
+        self.root = loss if replay.recording.root is None else replay.recording.root
+        #: The parameters that get a gradient.
+        self.parameters = replay.delivery.parameters
+
+    def list_leaves(self) -> list[Tensor]:
+        """Return the user's tensors that get a gradient."""
+        assert self._replay is not None
+        return [self._replay.tape.values[number] for number in self._replay.recording.gradients]
+
+    def leave_to_torch(self, reason: str) -> Tensor:
+        """Let torch compute the forward pass again, and later the backward pass; return the real loss."""
+        if self._replay is not None:
+            self._replay = None
+            self._give_up(reason)
+        return self._loss
+
+    def run(self, factor: float) -> None:
+        """Accumulate the gradients of ``factor`` times the loss."""
+        if self._replay is not None:
+            try:
+                inputs = self._replay.run_backward(factor)
+            except Unrecordable as error:
+                self.leave_to_torch(str(error))
+            else:
+                self._finish()
+                return self._replay.delivery.deliver(inputs)
+        return torch.autograd.backward(self._loss, None if factor == 1 else torch.full_like(self._loss, factor))
+
+
+def _can_start(func: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bool:
+    """Whether a call is the first that autograd would record."""
+    if not _is_grad_enabled() or not any(getattr(x, "requires_grad", False) for x in flatten([args, *kwargs.values()])):
+        return False
+    return (
+        func.__name__ not in ("__get__", "__set__", "detach", "requires_grad_")
+        and name_of(func) not in DESCRIPTIONS
+        or name_of(func) in ("T", "mT")
+    )

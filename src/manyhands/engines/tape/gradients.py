@@ -1,0 +1,181 @@
+"""Where programs write gradients, and how these reach ``.grad`` as they would from autograd, hooks included."""
+
+from __future__ import annotations
+
+import collections
+import itertools
+import operator
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from manyhands._internal.torch_compat import (
+    count_storage_users,
+    foreach_add_,
+    get_hook_tables,
+    gradient_hooks,
+    post_accumulate_hooks,
+    storage_id,
+)
+
+_get_grad = Tensor.grad.__get__  # type: ignore[attr-defined]
+_set_grad = Tensor.grad.__set__  # type: ignore[attr-defined]
+
+
+class GradientHomes:
+    """One tensor for each parameter's gradient, which all programs write, and which becomes its ``.grad``.
+
+    ``find_view`` may return that tensor, if it is part of a flat buffer. Others are allocated here. Autograd makes a new
+    tensor in each step, so these are lent only as long as the loop keeps none beyond ``zero_grad``.
+    """
+
+    def __init__(self, find_view: Callable[[nn.Parameter], Tensor | None] = lambda _: None) -> None:
+        self._find_view = find_view
+        self._own: dict[Tensor, Tensor] = {}
+        #: For each tensor that is allocated here, the alias that the loop gets. Its storage counts only the loop's views.
+        self.loans: dict[Tensor, Tensor] = {}
+        #: Whether the loop gets copies instead.
+        self.copies = False
+        #: Whether every gradient is zero, so that the next pass need not add to it.
+        self.are_zero = False
+
+    def find(self, leaf: Tensor) -> Tensor:
+        """Return the tensor for the gradient of a parameter, or a new one for that of an input."""
+        if not isinstance(leaf, nn.Parameter):
+            return torch.empty_like(leaf, requires_grad=False)
+        view = self._find_view(leaf)
+        if view is not None and view.shape == leaf.shape and view.dtype is leaf.dtype:
+            return view
+        if leaf not in self._own:
+            home = self._own[leaf] = torch.empty_like(leaf, requires_grad=False)
+            self.loans[home] = home.new_empty(0).set_(home.untyped_storage()[:], 0, home.shape, home.stride())
+        return self._own[leaf]
+
+    def clear(self) -> None:
+        """Forget the tensors, together with the programs that write them."""
+        self._own.clear()
+        self.loans.clear()
+
+
+class Delivery:
+    """Hands the gradients of one program to their tensors; ``gradients`` has their homes by slot."""
+
+    def __init__(self, homes: GradientHomes, gradients: Mapping[int, Tensor], values: Sequence[Any]) -> None:
+        # The last layer's first, as from autograd: buckets are sent in that order.
+        numbers = sorted((n for n in gradients if isinstance(values[n], nn.Parameter)), reverse=True)
+        self.parameters: list[nn.Parameter] = [values[number] for number in numbers]
+        self._homes = homes
+        self._targets = [gradients[number] for number in numbers]
+        self._addresses = list(map(Tensor.data_ptr, self._targets))
+        self._inputs = {n: g for n, g in gradients.items() if not isinstance(values[n], nn.Parameter)}
+        self._borrowers = [p for p, home in zip(self.parameters, self._targets, strict=True) if home in homes.loans]
+        self._loans = [homes.loans[home] for home in self._targets if home in homes.loans]
+        self._storages = [loan.untyped_storage() for loan in self._loans]
+        self._storage_ids = list(map(storage_id, self._loans))
+        self._earlier: list[tuple[Tensor, Tensor]] = []
+        self._grads: list[Any] = []
+        self._is_fresh = True  # no parameter has a gradient
+
+    def has_hooks(self) -> bool:
+        """Whether a parameter has a hook of either kind."""
+        return any(itertools.chain.from_iterable(map(get_hook_tables, self.parameters)))
+
+    def is_current(self) -> bool:
+        """Whether the homes still lie where the program writes."""
+        return list(map(Tensor.data_ptr, self._targets)) == self._addresses
+
+    def is_borrowed(self) -> bool:
+        """Whether the loop holds an earlier gradient, which the program would overwrite."""
+        if not self._loans or self._homes.copies:
+            return False
+        # Each storage is used by its Python object and by the loan; what the loop gets is one more view.
+        views = sum(map(count_storage_users, self._storage_ids)) - 2 * len(self._loans)
+        return bool(views) and views != sum(map(_lies_in, map(_get_grad, self._borrowers), self._loans))
+
+    def save_earlier(self) -> None:
+        """Put aside the accumulated gradients that the program is about to overwrite."""
+        self._grads = list(map(_get_grad, self.parameters))
+        self._is_fresh = all(map(operator.is_, self._grads, itertools.repeat(None)))
+        if not (self._is_fresh or self._homes.are_zero):
+            pairs = zip(self._grads, self._targets, strict=True)
+            self._earlier = [(home, home.clone()) for grad, home in pairs if _lies_in(grad, home)]
+
+    def restore_earlier(self) -> None:
+        """Undo the program's writes."""
+        for grad, home in zip(self._grads, self._targets, strict=True):
+            if _lies_in(grad, home):
+                home.zero_()
+        for home, earlier in self._earlier:
+            home.copy_(earlier)
+        self._earlier = []
+        self._grads = []
+
+    def deliver(self, inputs: Mapping[int, Tensor]) -> None:
+        """Accumulate the new gradients, and continue backward from those of the ``inputs`` that have a history."""
+        has_hooks = self.has_hooks()
+        earlier, self._earlier = self._earlier, []
+        grads, self._grads = self._grads, []
+        self._homes.are_zero = False
+        for parameter, home in zip(self.parameters, self._targets, strict=True) if has_hooks else ():
+            _call_gradient_hooks(parameter, home)
+        if earlier:
+            foreach_add_([home for home, _ in earlier], [before for _, before in earlier])
+        loans, lend = self._homes.loans, Tensor.clone if self._homes.copies else Tensor.detach
+        if self._is_fresh and len(self._loans) in (0, len(self._targets)):
+            collections.deque(
+                map(_set_grad, self.parameters, map(lend, self._loans) if self._loans else self._targets), 0
+            )
+        else:
+            for parameter, home, grad in zip(self.parameters, self._targets, grads, strict=True):
+                if grad is None:
+                    parameter.grad = lend(loans[home]) if home in loans else home
+                elif not _lies_in(grad, home):
+                    _accumulate(parameter, home)
+        for parameter in self.parameters if has_hooks else ():
+            _call_post_hooks(parameter)
+        if inputs:
+            self._deliver_to_inputs(inputs)
+
+    def _deliver_to_inputs(self, inputs: Mapping[int, Tensor]) -> None:
+        later = []
+        for number, x in inputs.items():
+            if x.is_leaf:
+                _accumulate(x, self._inputs[number])
+                _call_post_hooks(x)
+            else:
+                later.append(number)
+        if later:
+            torch.autograd.backward([inputs[n] for n in later], [self._inputs[n].clone() for n in later])
+
+    def find_inputs(self, values: Sequence[Any]) -> dict[int, Tensor]:
+        """Return the inputs that get a gradient, by slot."""
+        return {number: values[number] for number in self._inputs}
+
+
+def _call_gradient_hooks(parameter: Tensor, gradient: Tensor) -> None:
+    for hook in list(gradient_hooks(parameter).values()):
+        with torch.no_grad():
+            given = gradient.clone()  # the hook may keep it
+            changed = hook(given)
+            gradient.copy_(given if changed is None else changed)
+
+
+def _lies_in(grad: Tensor | None, home: Tensor) -> bool:
+    return grad is home or (grad is not None and not grad.is_sparse and grad.data_ptr() == home.data_ptr())
+
+
+def _accumulate(leaf: Tensor, gradient: Tensor) -> None:
+    if leaf.grad is None:
+        leaf.grad = gradient.clone()
+    elif leaf.grad.is_sparse:
+        leaf.grad = gradient + leaf.grad
+    else:
+        leaf.grad.detach().add_(gradient)
+
+
+def _call_post_hooks(leaf: Tensor) -> None:
+    for hook in list(post_accumulate_hooks(leaf).values()):
+        with torch.no_grad():
+            hook(leaf)

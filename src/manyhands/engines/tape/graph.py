@@ -1,0 +1,100 @@
+"""The autograd graph of a recorded step: what it must not contain, and how it stays readable in later steps."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from manyhands._internal.torch_compat import saves_tensors
+from manyhands.engines.tape.ir import Unrecordable, View
+from manyhands.engines.tape.recorder import Recorder
+
+
+def iter_nodes(roots: Iterable[Tensor]) -> Iterator[Any]:
+    """Yield every node of the graph below ``roots`` once."""
+    waiting = [root.grad_fn for root in roots]
+    seen: set[Any] = {None}
+    while waiting:
+        node: Any = waiting.pop()
+        if node not in seen:
+            seen.add(node)
+            yield node
+            waiting += [child for child, _ in node.next_functions]
+
+
+def check_graph(loss: Tensor, kept: Sequence[Tensor]) -> None:
+    """Reject a step after which torch could differentiate a kept tensor again, since a replay leaves it no history."""
+    freed = {node for node in iter_nodes([loss]) if saves_tensors(type(node))}
+    for x in kept:
+        if x.requires_grad and x is not loss and freed.isdisjoint(iter_nodes([x])):
+            raise Unrecordable("the loop keeps a tensor for another backward pass, or to read its gradient")
+
+
+@dataclass
+class _Saved:
+    tensor: Tensor | None
+    view: View
+    number: int | None  # the slot, if it stands for a Python number
+    is_readable: bool
+
+    @functools.cached_property
+    def in_program(self) -> Tensor:
+        return self.view.to_tensor()
+
+
+class SavedValues:
+    """Holds what autograd saves while a step is recorded. Afterwards the graph's nodes return the program's values.
+
+    Only those without gradients stay readable, such as masks, targets and factors; dropout's masks do not.
+    ``numbers`` has the tensors that stand for Python numbers, by slot, and ``values`` the live values of slots.
+    """
+
+    def __init__(self, recorder: Recorder, numbers: Mapping[int, Tensor], values: list[Any]) -> None:
+        self.is_drawing = False
+        self._recorder: Recorder | None = recorder
+        self._numbers = {recorder.view_of(x).buffer: number for number, x in numbers.items()}
+        self._values = values
+        self._saved: list[_Saved] = []
+        self._is_in_backward = False
+
+    def hooks(self) -> torch.autograd.graph.saved_tensors_hooks:
+        """Return the context inside which autograd saves here."""
+        return torch.autograd.graph.saved_tensors_hooks(self._pack, self._unpack)
+
+    def begin_backward(self, *, keeps_graph: bool) -> list[View]:
+        """Free each tensor once it is used, as autograd does; return the views that have to be readable."""
+        self._is_in_backward = True
+        for saved in self._saved:
+            saved.is_readable &= keeps_graph
+        return [saved.view for saved in self._saved if saved.is_readable]
+
+    def end(self) -> None:
+        """Free the recorded tensors."""
+        for saved in self._saved:
+            saved.tensor = None
+        self._saved = []
+        self._recorder = None
+
+    def _pack(self, x: Tensor) -> _Saved:
+        assert self._recorder is not None
+        view = self._recorder.view_of(x)
+        is_readable = not (x.requires_grad or self.is_drawing or self._is_in_backward)
+        self._saved.append(saved := _Saved(x.detach(), view, self._numbers.get(view.buffer), is_readable))
+        return saved
+
+    def _unpack(self, saved: _Saved) -> Tensor:
+        if (tensor := saved.tensor) is not None:
+            if self._is_in_backward:
+                saved.tensor = None
+            return tensor
+        if self._recorder is None and saved.number is not None:  # with the dtype that torch gives a Python number
+            value = self._values[saved.number]
+            return torch.tensor(value, dtype=torch.int64 if isinstance(value, int) else torch.float64)
+        if self._recorder is None and saved.is_readable:
+            return saved.in_program
+        raise Unrecordable("the weight of the loss depends on a value that the program does not keep")

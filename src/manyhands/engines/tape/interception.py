@@ -1,0 +1,99 @@
+"""Wraps the two calls of torch that a function mode cannot handle, as long as any follower is open.
+
+``Tensor.backward`` ends a step, and a mode cannot remove itself from inside a call. No mode sees ``Function.apply``, which
+would take placeholders for leaves.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import threading
+from collections.abc import Iterator
+from typing import Any, Protocol
+
+import torch
+from torch import Tensor
+
+from manyhands._internal.torch_compat import FUNCTION_APPLY, FUNCTION_APPLY_OWNER
+
+CUSTOM_FUNCTION = "the step uses a custom autograd.Function"
+
+
+class StepFollower(Protocol):
+    """What the wrappers need of a `Follower`."""
+
+    def backward(self, loss: Tensor) -> bool: ...
+
+    def leave_to_torch(self, reason: str) -> None: ...
+
+    def settle(self, reason: str) -> None: ...
+
+
+class _State(threading.local):
+    #: The follower that is in a step on this thread.
+    follower: StepFollower | None = None
+
+
+state = _State()
+_lock = threading.Lock()
+_users: list[object] = []
+_wrappers = contextlib.ExitStack()
+
+
+def install() -> contextlib.ExitStack:
+    """Wrap the calls until the result is closed, and all other results are."""
+    token = object()
+
+    def uninstall() -> None:
+        with _lock:
+            _users.remove(token)
+            if not _users:
+                _wrappers.close()
+
+    with _lock:
+        if not _users:
+            _wrappers.enter_context(_replace_attribute(Tensor, "backward", _wrap_backward(Tensor.backward)))
+            _wrappers.enter_context(_replace_attribute(FUNCTION_APPLY_OWNER, "apply", classmethod(_apply)))
+        _users.append(token)
+    stack = contextlib.ExitStack()
+    stack.callback(uninstall)
+    return stack
+
+
+def settle(reason: str) -> None:
+    """End this thread's step, if there is one, without a native backward pass."""
+    if state.follower is not None:
+        state.follower.settle(reason)
+
+
+def _wrap_backward(original: Any) -> Any:
+    @functools.wraps(original)
+    def backward(
+        self: Tensor, gradient: Any = None, retain_graph: Any = None, create_graph: bool = False, inputs: Any = None
+    ) -> Any:
+        if not torch.compiler.is_compiling() and (follower := state.follower) is not None:
+            if gradient is not None or retain_graph or create_graph or inputs is not None:
+                follower.settle("backward() has arguments")
+            elif follower.backward(self):
+                return None
+        return original(self, gradient, retain_graph, create_graph, inputs)
+
+    return backward
+
+
+def _apply(cls: type, /, *args: Any, **kwargs: Any) -> Any:
+    if state.follower is not None:
+        state.follower.leave_to_torch(CUSTOM_FUNCTION)
+    return FUNCTION_APPLY.__get__(None, cls)(*args, **kwargs)
+
+
+@contextlib.contextmanager
+def _replace_attribute(owner: type, name: str, value: Any) -> Iterator[None]:
+    before = vars(owner).get(name)
+    setattr(owner, name, value)
+    try:
+        yield
+    finally:
+        if vars(owner).get(name) is value:  # otherwise somebody has wrapped it since
+            delattr(owner, name) if before is None else setattr(owner, name, before)

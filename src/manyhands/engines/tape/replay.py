@@ -1,0 +1,166 @@
+"""The backward pass of a followed step: runs the rest of the program, checks it now and then, and hands out results."""
+
+from __future__ import annotations
+
+import math
+import time
+
+import torch
+from torch import Tensor
+
+from manyhands._internal import heap
+from manyhands._internal.torch_compat import gradient_hooks
+from manyhands.engines.tape import check
+from manyhands.engines.tape.arena import Arena
+from manyhands.engines.tape.calls import Role
+from manyhands.engines.tape.gradients import Delivery, GradientHomes
+from manyhands.engines.tape.ir import Unrecordable
+from manyhands.engines.tape.outputs import Outputs
+from manyhands.engines.tape.recording import Recording
+from manyhands.engines.tape.tape import Tape
+
+#: A program that disagrees with torch in so many steps in a row is dropped. One step may have an unlucky maximum.
+MAX_DISAGREEMENTS = 3
+#: From this use on, a program is dropped if it has never been as fast as torch.
+MIN_TIMED_USES = 16
+#: A larger arena is given back to the system while torch computes, so that both do not add up.
+MAX_IDLE_ARENA_B = 16 * 2**20
+
+
+class Replay:
+    """A tape with its program. Raises `Unrecordable`; the tape can then still recover."""
+
+    def __init__(self, tape: Tape, homes: GradientHomes, arena: Arena, *, keeps_graph: bool) -> None:
+        self.tape = tape
+        self.uses = 0
+        #: Why it should not be used again.
+        self.flaw = ""
+        transcript = tape.transcript
+        self._arena = arena
+        self._has_history = any(not transcript.slots[n].value.is_leaf for n in transcript.find_slots(Role.INPUT))
+        self._differentiates = any(call.func is torch.autograd.grad for call in transcript.calls)
+        if self._has_history and (keeps_graph or self._differentiates):
+            raise LateStart("a tensor with gradients is computed before the model is called")
+        arena.release()
+        self.recording = self._record(homes, keeps_graph)
+        tape.attach(self.recording)
+        tape.rewind_program()
+        self.delivery = Delivery(homes, self.recording.gradients, tape.values)
+        self._outputs = Outputs(transcript, self.recording.outputs)
+        self._next_check = 1
+        self._disagreements = 0
+        self._forward_s = 0.0
+        self._native_s = self._torch_s = math.inf  # the shortest times so far
+
+    def _record(self, homes: GradientHomes, keeps_graph: bool) -> Recording:
+        tape = self.tape
+        tape.rewind_program()
+        try:
+            recording = Recording(
+                tape.transcript, tape.inputs, tape.values, homes=homes, arena=self._arena, keeps_graph=keeps_graph
+            )
+        except (RuntimeError, TypeError, ValueError) as error:
+            raise Unrecordable(f"recording it fails ({str(error).partition(chr(10))[0]})") from error
+        assert recording.outcome is not None
+        logged, recorded = check.Outcome(tape.logged_values, {}), check.Outcome(recording.outcome.values, {})
+        tape.logged_values = {}
+        if check.describe_difference(logged, recorded, rough_values=recording.rough_values, rough_gradients=()):
+            raise Unrecordable("its calls compute something else when they are played again")
+        return recording
+
+    def is_current(self) -> bool:
+        """Whether parameters and gradients still lie where the program expects them."""
+        is_in_place = self.tape.is_current() and self.delivery.is_current()
+        return is_in_place and self.recording.program.threads == torch.get_num_threads()
+
+    def find_obstacle(self) -> str:
+        """Return why torch has to finish this step, or an empty string."""
+        parameters = self.delivery.parameters
+        if (self._has_history and self.delivery.has_hooks()) or (
+            self._differentiates and any(map(gradient_hooks, parameters))
+        ):
+            return "a parameter has a hook that more than one pass would call"
+        return self.tape.find_obstacle()
+
+    def run_forward(self) -> None:
+        """Run all that precedes backward."""
+        if self.recording.program.arena_B > MAX_IDLE_ARENA_B and not self.uses:
+            heap.trim()
+        began = time.perf_counter()
+        self.tape.run_parts(len(self.recording.program.parts) - 1)
+        self._forward_s = time.perf_counter() - began
+
+    def run_backward(self, factor: float) -> dict[int, Tensor]:
+        """Compute the gradients of ``factor`` times the loss; return the inputs for `Delivery.deliver`.
+
+        If this raises `Unrecordable`, the tape can still recover.
+        """
+        recording, tape = self.recording, self.tape
+        is_checked = self.uses + 1 >= self._next_check and factor != 0
+        expected = self._compute_by_torch(factor) if is_checked else None
+        self.delivery.save_earlier()
+        recording.factor[...] = factor
+        began = time.perf_counter()
+        try:
+            tape.run_parts(len(recording.program.parts))
+            if expected is not None:
+                self._compare(expected)
+        except Exception as error:
+            self.delivery.restore_earlier()
+            raise Unrecordable(str(error)) from error
+        if expected is None:
+            self._native_s = min(self._native_s, self._forward_s + time.perf_counter() - began)
+        self.uses += 1
+        tape.commit_inputs()
+        self._outputs.materialize(tape.values)
+        inputs = self.delivery.find_inputs(tape.values)
+        tape.reset()
+        return inputs
+
+    def _compute_by_torch(self, factor: float) -> check.Outcome:
+        tape, recorded = self.tape, self.recording.outcome
+        self.recording.outcome = None
+        if recorded is not None and not self.uses:
+            gradients = recorded.gradients if factor == 1 else {n: g * factor for n, g in recorded.gradients.items()}
+            return check.Outcome(recorded.values, gradients)
+        is_large = self.recording.program.arena_B > MAX_IDLE_ARENA_B
+        if is_large:
+            self._arena.release()
+        tape.rewind_program()
+        given = {
+            n: x if tape.transcript.slots[n].role is Role.INPUT else tape.values[n] for n, x in tape.inputs.items()
+        }
+        began = time.perf_counter()
+        try:
+            outcome = check.compute_by_torch(tape.transcript, given, factor)
+        except Exception as error:
+            raise Unrecordable(str(error)) from error
+        finally:
+            self._torch_s = min(self._torch_s, time.perf_counter() - began)
+            tape.rewind_program()
+        if is_large:
+            heap.trim()
+        return outcome
+
+    def _compare(self, expected: check.Outcome) -> None:
+        recording = self.recording
+        values = recording.outputs | {number: self.tape.inputs[number] for number in self.tape.transcript.written}
+        difference = check.describe_difference(
+            check.Outcome(values, recording.gradients),
+            expected,
+            rough_values=recording.rough_values,
+            rough_gradients=recording.rough_gradients,
+        )
+        if difference:
+            self._disagreements += 1
+            if self._disagreements >= MAX_DISAGREEMENTS:
+                self.flaw = difference
+            raise Unrecordable(difference)
+        self._disagreements = 0
+        self._next_check = 2 * (self.uses + 1)
+        if self.uses + 1 >= MIN_TIMED_USES and self._torch_s < self._native_s < math.inf:
+            self.flaw = "its program is not faster"
+
+
+class LateStart(Unrecordable):
+    """The step could be recorded if it were followed from an earlier point."""

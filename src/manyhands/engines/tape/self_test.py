@@ -1,0 +1,73 @@
+"""Whether recorded steps work here. They rely on private parts of torch, so an untested version has to pass a trial."""
+
+from __future__ import annotations
+
+import functools
+
+import torch
+from torch import Tensor, nn
+from torch.nn import functional as F
+
+from manyhands.engines.tape.follower import Follower
+from manyhands.operators import library
+
+#: The releases of torch with which the engine's tests have passed.
+TESTED_VERSIONS = frozenset({"2.13"})
+STEPS = 6
+
+
+@functools.cache
+def find_obstacle() -> str:
+    """Return why no step can be recorded in this process, or an empty string."""
+    if library.load() is None:
+        return f"there is no native library: {library.missing()}"
+    if ".".join(torch.__version__.split(".")[:2]) in TESTED_VERSIONS:
+        return ""
+    try:
+        problem = run_trial()
+    except Exception as error:
+        problem = f"{type(error).__name__}: {error}"
+    return problem and f"the engine's self-test fails on torch {torch.__version__} ({problem})"
+
+
+def run_trial() -> str:
+    """Train a small network with and without a follower; return what went wrong, or an empty string."""
+    with torch.random.fork_rng(devices=[]), torch.inference_mode(False), torch.enable_grad():
+        expected = _train(None)
+        follower = Follower()
+        try:
+            found = _train(follower)
+        finally:
+            follower.close()
+    if follower.statistics.native_steps != STEPS - 1:
+        return ", ".join(follower.statistics.torch_steps) or "a custom function went unseen"
+    is_same = all(torch.allclose(x, y, rtol=1e-3, atol=1e-5) for x, y in zip(found, expected, strict=True))
+    return "" if is_same else "it learns something else than torch"
+
+
+class _Reverse(torch.autograd.Function):
+    @staticmethod
+    def forward(ctx: object, x: Tensor) -> Tensor:
+        return x.clone()
+
+    @staticmethod
+    def backward(ctx: object, gradient: Tensor) -> Tensor:
+        return -gradient
+
+
+def _train(follower: Follower | None) -> list[Tensor]:
+    """Take steps with dropout, running statistics, a read, a kept result, a branch and a late custom function."""
+    torch.default_generator.manual_seed(0)
+    layers = nn.Linear(6, 9, bias=False), nn.BatchNorm1d(9), nn.Tanh(), nn.Dropout(0.25), nn.Linear(9, 3)
+    model = nn.Sequential(*layers).float()
+    kept = []
+    for step in range(STEPS):
+        x, target = torch.randn(8, 6, dtype=torch.float32), torch.randint(3, (8,))
+        if follower is not None:
+            follower.begin()
+        y = model(x)
+        y = y.sin() if step == 2 else _Reverse.apply(y) if step == 4 else y  # type: ignore[no-untyped-call]
+        loss = F.cross_entropy(y, target) * (step + 1)
+        kept += [y.detach(), torch.tensor(loss.item())]
+        loss.backward()  # type: ignore[no-untyped-call]
+    return [*kept, *model.buffers(), *(p.grad for p in model.parameters() if p.grad is not None), torch.rand(1)]

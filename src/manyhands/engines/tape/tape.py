@@ -1,0 +1,354 @@
+"""Follows a step's torch calls along a transcript. They compute nothing and return placeholders.
+
+A placeholder is a meta tensor, so whatever reaches it behind the function mode's back fails instead of reading stale
+values. `Tape.recover` lets torch compute the calls so far, and each placeholder turns into its result.
+"""
+
+from __future__ import annotations
+
+import functools
+import operator
+import sys
+import weakref
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from manyhands._internal.torch_compat import gradient_hooks, storage_id, swap_tensors, tensor_version
+from manyhands.engines.tape.calls import (
+    Call,
+    Effect,
+    Form,
+    Nested,
+    Role,
+    copy_values_,
+    fill,
+    is_same_constant,
+    iter_results,
+    iter_slots,
+)
+from manyhands.engines.tape.ir import Unrecordable, flatten
+from manyhands.engines.tape.log import NUMBERS, Log, is_plain_input
+from manyhands.engines.tape.recording import Recording
+
+#: The result of a call that is not the tape's next.
+MISS = object()
+#: The value of an input that no call of this step has got yet.
+_UNBOUND = object()
+
+
+class Tape:
+    """A finished ``log``. The logged step becomes a followed one that has come to its backward pass."""
+
+    recording: Recording
+
+    def __init__(self, log: Log) -> None:
+        self.transcript = transcript = log.transcript
+        slots = transcript.slots
+        #: The present value of each slot, and a last one that equals no argument.
+        self.values: list[Any] = [slot.value if slot.role is Role.CONSTANT else None for slot in slots] + [_UNBOUND]
+        #: For each call: the function, its keywords, gradient mode, the arguments' getter, and the slot of a plain result.
+        self.expected = [self._plan(call) for call in transcript.calls]
+        self.position = len(transcript.calls)
+        #: The tensors from which the program reads inputs and numbers.
+        self.inputs = dict(log.copies)
+        self._numbers: dict[int, Any] = {}
+        for number in transcript.find_slots(Role.NUMBER):
+            self.inputs[number] = torch.tensor(log.given[number], dtype=torch.float32, device="cpu")
+            self._numbers[number] = self.inputs[number].numpy()
+        for number, x in log.given.items():
+            self.values[number] = x
+        for number in transcript.written:
+            x = self.values[number]
+            if x.requires_grad:
+                swap_tensors(x, x.detach())
+            copy_values_(x.data, self.inputs[number])
+        self._versions = {number: tensor_version(self.values[number]) for number in log.copies}
+        #: The storages of the inputs that the program changes, whose values are stale until then.
+        self.stale_storages = {storage_id(self.values[number]) for number in transcript.written}
+        #: What torch has computed for the kept slots; the first check takes it.
+        self.logged_values = self._replace_results(log)
+        self._parameters = [slots[number].value for number in transcript.find_slots(Role.PARAMETER)]
+        self._aliases = [parameter.detach() for parameter in self._parameters]
+        self._requires_grad = [parameter.requires_grad for parameter in self._parameters]
+        self._first_state = log.generator_state  # before the step's first draw
+        self._last_state = None if self._first_state is None else torch.get_rng_state()
+        self._parts_run = 0
+        self._reads = sum(call.effect is Effect.READS for call in transcript.calls)
+        self._get_hidden: Callable[[Sequence[Any]], Sequence[Any]] = tuple
+        self._references = 0
+
+    def _plan(self, call: Call) -> tuple[Any, ...]:
+        indices = [-1 if isinstance(argument, Nested) else argument for argument in call.arguments]
+        is_plain = call.effect in (Effect.COMPUTES, Effect.DESCRIBES) and not isinstance(call.result, Nested)
+        return (
+            call.func,
+            call.keywords,
+            call.has_grad,
+            len(indices),
+            _get_items(indices),
+            call.result if is_plain else None,
+        )
+
+    def _replace_results(self, log: Log) -> dict[int, Tensor]:
+        """Turn the logged results into placeholders, which frees their graph; find those that Python still holds."""
+        alive, forms, logged = {}, {}, {}
+        for number, x in log.find_results().items():
+            forms[number] = Form.of(x)
+            logged[number] = x.detach()
+            swap_tensors(x, _make_placeholder(forms[number]))
+            alive[number] = weakref.ref(x)
+            del x
+        for number in self.transcript.find_slots(Role.RESULT):
+            x = alive[number]() if number in alive else None
+            if x is not None:
+                self.transcript.kept[number] = forms[number]
+            self.values[number] = _make_placeholder(self.transcript.slots[number].value) if x is None else x
+        return {number: logged[number] for number in self.transcript.kept}
+
+    def attach(self, recording: Recording) -> None:
+        """Use this program from now on."""
+        self.recording = recording
+        hidden = [number for number in self.transcript.find_slots(Role.RESULT) if number not in self.transcript.kept]
+        self._get_hidden = _get_items(hidden)
+        self._references = self._count_references()
+
+    def _count_references(self) -> int:
+        return sum(map(sys.getrefcount, self._get_hidden(self.values)))
+
+    def is_current(self) -> bool:
+        """Whether the parameters are as they were recorded, but for their values."""
+        if [parameter.requires_grad for parameter in self._parameters] != self._requires_grad:
+            return False
+        return all(map(Tensor.is_set_to, self._parameters, self._aliases))
+
+    def find_obstacle(self) -> str:
+        """Return why the program cannot finish this step, or an empty string."""
+        if self._count_references() != self._references:
+            return "the loop keeps another result than before"
+        values = self.values
+        if any(tensor_version(values[number]) != version for number, version in self._versions.items()):
+            return "an input is changed in place before backward"
+        return ""
+
+    # -- following -------------------------------------------------------------------------------------------------
+
+    def follow(self, func: Any, args: Sequence[Any], kwargs: Mapping[str, Any] | None) -> Any:
+        """Return the result of a call that is the tape's next, or `MISS`. Raises what the program raises at a read."""
+        new = self.match(self.position, self.values, func, args, kwargs)
+        if new is None:
+            return MISS
+        for number, x in new.items():
+            self._bind(number, x)
+        call = self.transcript.calls[self.position]
+        if call.effect is Effect.READS:
+            return self._read(call)
+        if call.effect is Effect.DRAWS and self._first_state is None:
+            self._first_state = self._last_state = torch.get_rng_state()
+        self.position += 1
+        return fill(call.result, self.values)
+
+    def match(
+        self, position: int, values: Sequence[Any], func: Any, args: Sequence[Any], kwargs: Mapping[str, Any] | None
+    ) -> dict[int, Any] | None:
+        """Return the new inputs and numbers of a call that equals the one at ``position``, otherwise None."""
+        call = self.transcript.calls[position]
+        if call.func != func or call.has_grad != torch.is_grad_enabled() or torch.is_autocast_enabled("cpu"):
+            return None
+        if call.keywords != tuple(kwargs or ()):
+            return None
+        new: dict[int, Any] = {}
+        return (
+            new if self._match_all((*args, *kwargs.values()) if kwargs else args, call.arguments, values, new) else None
+        )
+
+    def _match_all(
+        self, given: Sequence[Any], patterns: Sequence[int | Nested], values: Sequence[Any], new: dict[int, Any]
+    ) -> bool:
+        if len(given) != len(patterns):
+            return False
+        for x, pattern in zip(given, patterns, strict=True):
+            if isinstance(pattern, Nested):
+                if type(x) is not pattern.kind or not self._match_all(x, pattern.items, values, new):
+                    return False
+            elif x is not values[pattern] and not self._match_slot(x, pattern, values[pattern], new):
+                return False
+        return True
+
+    def _match_slot(self, x: Any, number: int, value: Any, new: dict[int, Any]) -> bool:
+        role, form, _, _ = self.transcript.slots[number]
+        if role is Role.CONSTANT:
+            return is_same_constant(x, value)
+        if role is Role.NUMBER:
+            new[number] = x
+            return type(x) in NUMBERS
+        if value is not _UNBOUND or type(x) is not Tensor or not is_plain_input(x) or Form.of(x) != form:
+            return False
+        if form.requires_grad and (gradient_hooks(x) or x.retains_grad or self._is_bound(x, number, new)):
+            return False
+        if self.transcript.written:
+            storage = storage_id(x)
+            if storage in self.stale_storages or (number in self.transcript.written and self._is_read(storage, new)):
+                return False
+        return new.setdefault(number, x) is x
+
+    def _is_bound(self, x: Tensor, number: int, new: Mapping[int, Any]) -> bool:
+        return any(self.values[n] is x for n in self._versions) or any(y is x and n != number for n, y in new.items())
+
+    def _is_read(self, storage: int, new: Mapping[int, Any]) -> bool:
+        others = [*(self.values[n] for n in self._versions if n not in self.transcript.written), *new.values()]
+        return any(isinstance(x, Tensor) and storage_id(x) == storage for x in others)
+
+    def _bind(self, number: int, x: Any) -> None:
+        self.values[number] = x
+        if number in self._numbers:
+            self._numbers[number][()] = x
+            return
+        copy_values_(self.inputs[number], x.detach() if x.requires_grad else x)
+        self._versions[number] = tensor_version(x)
+        if number in self.transcript.written:
+            self.stale_storages.add(storage_id(x))
+
+    def _read(self, call: Call) -> Any:
+        self.run_parts(self._reads + 1)
+        tensors = self.recording.reads[self._reads]
+        self._reads += 1
+        self.position += 1
+        if len(call.arguments) == 1 and call.func in (Tensor.__bool__, Tensor.item):
+            return call.func(*tensors.values())
+        values = {n: tensors[n].clone() if n in tensors else self.values[n] for n in iter_slots(call.arguments)}
+        return call.play(values)
+
+    @property
+    def has_drawn(self) -> bool:
+        """Whether the calls so far draw random numbers."""
+        return self._first_state is not None
+
+    def can_take_over(self, other: Tape, func: Any, args: Sequence[Any], kwargs: Mapping[str, Any] | None) -> bool:
+        """Whether this tape has the calls that ``other`` has followed, and then this one."""
+        position, keys = other.position, self.transcript.keys
+        if position >= len(keys) or self.transcript.calls[position].func != func:
+            return False
+        count = other.transcript.calls[position].first_slot
+        if keys[:position] != other.transcript.keys[:position]:
+            return False
+        if any(n < count for n in self.transcript.written ^ other.transcript.written):
+            return False
+        return self.match(position, other.values[:count] + self.values[count:], func, args, kwargs) is not None
+
+    def take_over(self, other: Tape) -> None:
+        """Continue the step that ``other`` has followed, whose calls so far are also this tape's."""
+        other.rewind_program()
+        count = self.transcript.calls[other.position].first_slot
+        for number, slot in enumerate(self.transcript.slots[:count]):
+            if slot.role is Role.RESULT:
+                self.values[number], other.values[number] = other.values[number], self.values[number]
+            elif slot.role is Role.NUMBER:
+                self._bind(number, other.values[number])
+            elif slot.role is Role.INPUT:
+                self._bind(number, other.values[number])
+                copy_values_(self.inputs[number], other.inputs[number])
+                self._versions[number] = other._versions[number]
+        self.position = other.position
+        self._reads = other._reads
+        self._first_state = other._first_state
+        self._last_state = other._last_state
+        other.reset()
+
+    # -- computing -------------------------------------------------------------------------------------------------
+
+    def run_parts(self, stop: int) -> None:
+        """Run the program up to part ``stop``."""
+        if self._last_state is not None and not torch.equal(self._last_state, torch.get_rng_state()):
+            raise Unrecordable("the generator is seeded or drawn from between the step's own random numbers")
+        try:
+            while self._parts_run < stop:
+                self._parts_run += 1
+                self.recording.program.run(self._parts_run - 1)
+        finally:
+            if self._last_state is not None:
+                self._last_state = torch.get_rng_state()
+
+    def rewind_program(self) -> None:
+        """Bring the changed inputs and the generator back to where the step has begun."""
+        self._parts_run = 0
+        for number in self.transcript.written & self._versions.keys():
+            copy_values_(self.inputs[number], self.values[number])
+        if self._first_state is not None:
+            torch.set_rng_state(self._first_state)
+            self._last_state = self._first_state
+
+    def commit_inputs(self) -> None:
+        """Give the inputs that the program has changed their new values."""
+        for number in self.transcript.written:
+            # Not a new version: BatchNorm makes none, and an earlier graph may have saved its statistics.
+            copy_values_(self.values[number].data, self.inputs[number])
+
+    def recover(self, *, logs: bool) -> Log | None:
+        """Let torch compute the calls so far, and end the step on this tape. Return their log if asked."""
+        state = torch.get_rng_state()
+        is_foreign_state = self._last_state is not None and not torch.equal(state, self._last_state)
+        self.rewind_program()
+        values = list(self.values)
+        for number in self._versions.keys() - self.transcript.written:
+            if not values[number].requires_grad and not torch.equal(values[number], self.inputs[number]):
+                values[number] = self.inputs[number].clone()  # the loop has changed it meanwhile
+        log = Log() if logs else None
+        try:
+            for call in self.transcript.calls[: self.position]:
+                replace = functools.partial(self._adopt_results, call, values)
+                if log is not None and call.effect is not Effect.BACKWARD:
+                    with torch.set_grad_enabled(call.has_grad):
+                        log.run(call.func, *call.bind(values), replace)
+                elif call.effect in (Effect.COMPUTES, Effect.DRAWS):
+                    replace(call.play(values))
+        except BaseException:
+            if log is not None:
+                log.close()
+            raise
+        finally:
+            self._renew_placeholders(values)
+            self.reset()
+            if is_foreign_state:
+                torch.set_rng_state(state)
+        return log
+
+    def _adopt_results(self, call: Call, values: list[Any], result: Any) -> Any:
+        if call.effect is Effect.READS:
+            return result
+        for number, x in iter_results(call.result, result):
+            if values[number].is_meta:
+                is_given = any(x is argument for argument in flatten(call.bind(values)[0]))
+                self.values[number] = x.view_as(x) if is_given else x
+                swap_tensors(values[number], self.values[number])
+        return fill(call.result, values)
+
+    def _renew_placeholders(self, values: Sequence[Any]) -> None:
+        """After an error, give up the placeholders that have got no value; the loop may still hold them."""
+        stop = self.transcript.calls[min(self.position, len(self.transcript.calls) - 1)].first_slot
+        for number, slot in enumerate(self.transcript.slots[:stop]):
+            if slot.role is Role.RESULT and self.values[number] is values[number]:
+                self.values[number] = _make_placeholder(slot.value)
+
+    def reset(self) -> None:
+        """Get ready for the next step."""
+        for number in self._versions:
+            self.values[number] = _UNBOUND
+        self._versions.clear()
+        self.stale_storages.clear()
+        self.position = self._parts_run = self._reads = 0
+        self._first_state = self._last_state = None
+
+
+def _make_placeholder(form: Form) -> Tensor:
+    return form.allocate("meta").requires_grad_(form.requires_grad)
+
+
+def _get_items(indices: Sequence[int]) -> Callable[[Sequence[Any]], Sequence[Any]]:
+    """Return `operator.itemgetter`, but one that returns a sequence for any number of indices."""
+    if len(indices) > 1:
+        return operator.itemgetter(*indices)
+    index = indices[0] if indices else 0
+    return operator.itemgetter(slice(index, (index + 1 or None) if indices else 0))
