@@ -1,15 +1,294 @@
-"""Elementwise formulas and sums."""
+"""Turns an assignment or a reduction of a `Formula` into a `Map`, which passes can fuse, or into a strided copy.
+
+Formulas are computed in float32; their functions are the table ``FORMULAS`` in ``program_map.cpp``. Operands may
+also be bool, uint8, int64 or float64, which are converted, and results may be bool. A plain copy or fill takes any
+dtype, and converts float32 and bool to int64. One sum, difference, product or comparison of int64 is exact.
+"""
 
 from __future__ import annotations
 
-from manyhands.engines.tape.ir import Instruction, Operand, Unsupported, View
+import itertools
+from collections.abc import Collection, Iterable, Sequence
+from dataclasses import dataclass
+from typing import Any, NamedTuple
+
+import torch
+
+from manyhands.engines.tape.ir import Buffer, Formula, Instruction, Kernel, Operand, Unsupported, View, buffers_of
+
+#: Limits of the kernels: the dims that remain after merging, and a map's distinct operands and results.
+MAX_DIMS = 6
+MAX_SLOTS = 64
+#: In the order of ``Type`` in ``program_map.cpp``.
+OPERAND_DTYPES = (torch.float32, torch.bool, torch.uint8, torch.int64, torch.float64)
+COMPARISONS = ("lt", "le", "eq", "ne")
+#: In the order of ``Operation`` in ``program_copy.cpp``.
+INTEGER_OPERATIONS = ("add", "sub", "mul", *COMPARISONS)
+#: From this size on, an operand in another layout is transposed as a whole, which beats reading it number by number.
+MIN_TRANSPOSED_ELEMENTS = 512
+MIN_PARALLEL_COPY_ELEMENTS = 16_384
+
+#: Where element ``i`` of an iteration lies: ``(start, stride)`` for each dim, the innermost first. A dim counts
+#: multiples of its start, up to the next one's. Dims that continue each other in memory are merged.
+Pattern = tuple[tuple[int, int], ...]
+DENSE: Pattern = ((1, 1),)
+BROADCAST: Pattern = ((1, 0),)
+
+
+class Access(NamedTuple):
+    """The elements of a buffer in the order of a map's iteration."""
+
+    buffer: Buffer
+    offset: int = 0
+    pattern: Pattern = DENSE
+    dtype: torch.dtype = torch.float32
+    #: The value of true in a mask, or what a reduction's result is multiplied by.
+    factor: float = 1.0
+
+
+class Step(NamedTuple):
+    """``target = name(*operands)``. The `REDUCTIONS` reduce over the dims in which the target's stride is zero."""
+
+    name: str
+    target: Access
+    operands: tuple[Access | float, ...]
+
+
+REDUCTIONS = ("sum", "amax")
+
+
+@dataclass(eq=False)
+class Map(Instruction):
+    """Steps for each of ``size`` elements. All accesses of a buffer that it writes are equal or do not overlap."""
+
+    size: int
+    steps: list[Step]
+    accesses: set[Access]
+    #: The starts of all dims of its accesses.
+    starts: set[int]
+
+    @staticmethod
+    def of(size: int, steps: list[Step]) -> Map:
+        """Return the map with these steps."""
+        targets: set[Access] = set()
+        sources = set()
+        for step in steps:
+            sources.update([x for x in step.operands if isinstance(x, Access) and x not in targets])
+            targets.add(step.target)
+        accesses = sources | targets
+        starts = {start for access in accesses for start, _ in access.pattern}
+        return Map({x.buffer for x in sources}, {x.buffer for x in targets}, size, steps, accesses, starts)
 
 
 def build_assignment(out: View, formula: Operand) -> list[Instruction]:
     """Return the instructions for `Builder.assign`."""
-    raise Unsupported
+    if not out.size or _may_overlap_itself(out):
+        raise Unsupported
+    views = _find_views(formula)
+    if any(x.buffer is out.buffer and x != out and _may_overlap(x, out) for x in views):
+        result = View.new(out.shape, out.order, out.dtype)
+        return build_assignment(result, formula) + build_assignment(out, result)
+    is_mapped = out.dtype in (torch.float32, torch.bool)
+    if isinstance(formula, View) and formula.dtype == out.dtype and (not is_mapped or _is_transposed(formula, out)):
+        return [_build_copy(out, formula)]
+    if isinstance(formula, Formula) and _is_integer_operation(formula, out):
+        operands = [x if isinstance(x, View) else _make_scalar(x, torch.int64) for x in formula.operands]
+        return [_build_walk("integer_map", INTEGER_OPERATIONS.index(formula.name), [out, *operands], out.order)]
+    if out.dtype == torch.int64 and isinstance(formula, View) and formula.dtype in (torch.float32, torch.bool):
+        formula = Formula("trunc", formula)
+    elif not is_mapped:
+        if views:
+            raise Unsupported
+        return [_build_copy(out, _make_scalar(formula, out.dtype))]
+    if out.dtype == torch.bool and not _is_truth(formula):
+        formula = Formula("ne", formula, 0)
+    builder = _MapBuilder(out)
+    builder.add(formula, builder.access(out))
+    return builder.finish()
 
 
-def build_sum(out: View, formula: Operand, over: View) -> list[Instruction]:
-    """Return the instructions for `Builder.assign_sum`."""
-    raise Unsupported
+def build_sum(out: View, formula: Operand, over: View, *, factor: float = 1.0, name: str = "sum") -> list[Instruction]:
+    """Return the instructions for `Builder.assign_sum`, times ``factor``. With the name "amax" it is a maximum."""
+    if out.dtype != torch.float32 or not over.size or len(out.shape) > len(over.shape):
+        raise Unsupported
+    out = out.unsqueeze(*range(len(over.shape) - len(out.shape)))
+    builder = _MapBuilder(over)
+    if not out.is_dense(builder.order) or out.buffer in buffers_of(_find_views(formula)):
+        result = View.new(out.shape, builder.order)
+        return build_sum(result, formula, over, factor=factor, name=name) + build_assignment(out, result)
+    terms = builder.add(formula)
+    if not isinstance(terms, Access) or terms.pattern[0][1] == 0:  # the kernel reduces whole tiles, not scalars
+        terms = builder.add(Formula("copy", formula))
+    builder.steps.append(Step(name, builder.access(out)._replace(factor=factor), (terms,)))
+    return builder.finish()
+
+
+def is_nested(starts: Collection[int]) -> bool:
+    """Whether dims with these starts form one iteration space that the kernel can walk."""
+    return len(starts) <= MAX_DIMS and not any(outer % inner for inner, outer in itertools.pairwise(sorted(starts)))
+
+
+class _MapBuilder:
+    """Collects the steps of a map that iterates over ``space`` in the order of its memory."""
+
+    def __init__(self, space: View) -> None:
+        self.space = space
+        self.size = space.size
+        # An expanded dim has no place in memory; outermost, it leaves the other operands their contiguous rows.
+        self.order = sorted(space.order, key=lambda dim: space.stride[dim] != 0)
+        self.steps: list[Step] = []
+        self._copies: list[Instruction] = []
+        self._results: dict[int, Access] = {}
+
+    def access(self, x: View) -> Access:
+        if x.dtype not in OPERAND_DTYPES:
+            raise Unsupported
+        strides = _broadcast_strides(x, self.space.shape)
+        pattern: list[tuple[int, int]] = []
+        start = 1
+        for dim in reversed(self.order):
+            if (size := self.space.shape[dim]) > 1:
+                if not pattern or strides[dim] * pattern[-1][0] != pattern[-1][1] * start:
+                    pattern.append((start, strides[dim]))
+                start *= size
+        return Access(x.buffer, x.offset, tuple(pattern) or DENSE, x.dtype)
+
+    def add(self, x: Any, target: Access | None = None) -> Access | float:
+        """Add the steps that compute ``x``, into ``target`` if there is one; return where its value is."""
+        if not isinstance(x, Formula):
+            if target is not None:
+                return self.add(Formula("copy", x), target)
+            if not isinstance(x, View):
+                return _to_float(x)
+        if id(x) not in self._results:
+            self._results[id(x)] = self._add_view(x) if isinstance(x, View) else self._add_step(x, target)
+        # A formula that this method has made itself may be freed, and its id used again.
+        return self._results.pop(id(x)) if isinstance(x, Formula) and x.name == "copy" else self._results[id(x)]
+
+    def _add_view(self, x: View) -> Access:
+        if x.dtype == torch.float32 and _is_transposed(x, self.space):
+            self._copies.append(_build_copy(copy := View.new(x.shape, self.order), x))
+            return self.access(copy)
+        return self.access(x)
+
+    def _add_step(self, formula: Formula, target: Access | None) -> Access:
+        name = formula.name
+        operands = formula.operands
+        for product, other in (operands, operands[::-1]) if name == "add" else ():
+            if isinstance(product, Formula) and product.name == "mul" and id(product) not in self._results:
+                name = "fma"
+                operands = (*product.operands, other)
+                break
+        values = tuple([self.add(operand) for operand in operands])
+        target = target or Access(Buffer(4 * self.size))
+        self.steps.append(Step(name, target, values))
+        return target
+
+    def finish(self) -> list[Instruction]:
+        instruction = Map.of(self.size, self.steps)
+        if len(instruction.starts) > MAX_DIMS or count_slots(instruction.accesses, self.steps) > MAX_SLOTS:
+            raise Unsupported
+        return [*self._copies, instruction]
+
+
+def count_slots(accesses: Collection[Access], steps: Iterable[Step]) -> int:
+    """Count the kernel's slots for a map: its accesses and its constants."""
+    return len(accesses) + sum([not isinstance(x, Access) for step in steps for x in step.operands])
+
+
+def _to_float(number: object) -> float:
+    if not isinstance(number, int | float):
+        raise Unsupported
+    return float(number)
+
+
+def _find_views(formula: Any) -> list[View]:
+    if isinstance(formula, Formula):
+        return [view for operand in formula.operands for view in _find_views(operand)]
+    return [formula] if isinstance(formula, View) else []
+
+
+def _is_truth(x: Operand) -> bool:
+    return x.name in COMPARISONS if isinstance(x, Formula) else isinstance(x, View) and x.dtype == torch.bool
+
+
+def _is_integer_operation(formula: Formula, out: View) -> bool:
+    return (
+        out.dtype == (torch.bool if formula.name in COMPARISONS else torch.int64)
+        and formula.name in INTEGER_OPERATIONS
+        and all(x.dtype == torch.int64 if isinstance(x, View) else isinstance(x, int) for x in formula.operands)
+    )
+
+
+def _make_scalar(value: Any, dtype: torch.dtype) -> View:
+    if not isinstance(value, int | float):
+        raise Unsupported
+    try:
+        return View.of(torch.full((), value, dtype=dtype, device="cpu"))
+    except (RuntimeError, OverflowError):
+        raise Unsupported from None
+
+
+def _broadcast_strides(x: View, shape: tuple[int, ...]) -> Sequence[int]:
+    if x.shape == shape:
+        return x.stride
+    missing = len(shape) - len(x.shape)
+    if missing < 0 or any(size not in (1, full) for size, full in zip(x.shape, shape[missing:], strict=True)):
+        raise Unsupported
+    return [0] * missing + [stride * (size > 1) for size, stride in zip(x.shape, x.stride, strict=True)]
+
+
+def _may_overlap_itself(x: View) -> bool:
+    extent = 1
+    for stride, size in sorted(zip(x.stride, x.shape, strict=True)):
+        if size > 1 and stride < extent:
+            return True
+        extent += stride * (size - 1)
+    return False
+
+
+def _may_overlap(a: View, b: View) -> bool:
+    def find_end_B(x: View) -> int:
+        return (x.offset + 1 + sum(s * (n - 1) for n, s in zip(x.shape, x.stride, strict=True))) * x.dtype.itemsize
+
+    return a.offset * a.dtype.itemsize < find_end_B(b) and b.offset * b.dtype.itemsize < find_end_B(a)
+
+
+def _find_innermost(x: View) -> int | None:
+    """Return the dim along which the elements are adjacent."""
+    return next((dim for dim, stride in enumerate(x.stride) if stride == 1 and x.shape[dim] > 1), None)
+
+
+def _is_transposed(x: View, space: View) -> bool:
+    if x.shape != space.shape or x.stride == space.stride or x.size < MIN_TRANSPOSED_ELEMENTS:
+        return False
+    ours = _find_innermost(x)
+    theirs = _find_innermost(space)
+    return ours is not None and theirs is not None and x.stride[theirs] > 1
+
+
+def _build_copy(out: View, x: View) -> Kernel:
+    if out.dtype.itemsize > 8:
+        raise Unsupported
+    return _build_walk("strided_copy", out.dtype.itemsize, [out, x], out.order)
+
+
+def _build_walk(name: str, option: int, views: Sequence[View], order: Sequence[int]) -> Kernel:
+    """Return a kernel of ``program_copy.cpp``; the first view is its result."""
+    out = views[0]
+    all_strides = [_broadcast_strides(x, out.shape) for x in views]
+    dims: list[tuple[int, list[int]]] = []  # size and strides, the innermost first
+    for dim in reversed(order):
+        strides = [own[dim] for own in all_strides]
+        if dims and strides == [stride * dims[-1][0] for stride in dims[-1][1]]:
+            dims[-1] = (dims[-1][0] * out.shape[dim], dims[-1][1])
+        elif out.shape[dim] > 1:
+            dims.append((out.shape[dim], strides))
+    if len(dims) > MAX_DIMS:
+        raise Unsupported
+    dims[1:] = sorted(dims[1:], key=lambda dim: dim[1][1] != 1)  # the source's innermost dim becomes the rows
+    dims += [(1, [0] * len(views))] * (MAX_DIMS - len(dims))
+    words: list[Any] = [option, *(size for size, _ in reversed(dims))]
+    for index, view in enumerate(views):
+        words += [view, *(strides[index] for _, strides in reversed(dims))]
+    return Kernel(buffers_of(views[1:]), {out.buffer}, name, words, out.size >= MIN_PARALLEL_COPY_ELEMENTS)

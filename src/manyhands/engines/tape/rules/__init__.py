@@ -20,6 +20,7 @@ from manyhands.engines.tape.ir import Instruction, TorchCall, Unsupported, View
 from manyhands.engines.tape.rules import (
     attention,
     convolution,
+    copies,
     elementwise,
     indexing,
     losses,
@@ -36,6 +37,7 @@ TABLES: tuple[Mapping[str, Callable[..., object]], ...] = (
     pooling.RULES,
     attention.RULES,
     convolution.RULES,
+    copies.RULES,
     elementwise.RULES,
     indexing.RULES,
     losses.RULES,

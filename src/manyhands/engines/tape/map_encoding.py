@@ -1,0 +1,192 @@
+"""Writes a `Map` as the words of the kernel in ``program_map.cpp``: chooses its tiles and allocates its registers."""
+
+from __future__ import annotations
+
+import ctypes
+import enum
+import functools
+import itertools
+from collections.abc import Container, Sequence
+from typing import Any
+
+import torch
+
+from manyhands.engines.tape.ir import Buffer, Kernel, View
+from manyhands.engines.tape.maps import MAX_DIMS, OPERAND_DTYPES, REDUCTIONS, Access, Map, Pattern
+from manyhands.operators import library
+
+MAX_TILE = 1024
+#: A register has a spare vector, and a scalar is as long as the most that a step takes at a time.
+VECTOR_FLOATS = 16
+SCALAR_FLOATS = 4 * VECTOR_FLOATS
+#: The size of ``Partial``.
+PARTIAL_B = 48
+#: Threads share a map from so many elements times steps on; a step of `SLOW_STEPS` counts several times.
+MIN_PARALLEL_WORK = 24_576
+SLOW_STEP_WORK = 6
+SLOW_STEPS = ("exp", "log", "pow", "sin", "cos", "erf", "sigmoid", "silu", "gelu", "tanh")
+
+NO_STRIDES = (0,) * MAX_DIMS
+
+
+class Kind(enum.IntEnum):
+    """Where a slot's values are; see ``program_map.cpp``."""
+
+    REGISTER = 0
+    DIRECT = 1
+    REPEATED = 2
+    SCALAR = 3
+    CONSTANT = 4
+    SUM = 5
+    MAXIMUM = 6
+
+
+def encode(instruction: Map, live: Container[Buffer], threads: int) -> Kernel:
+    """Return the kernel for a map. Of the buffers that it writes, only the ``live`` ones get their values."""
+    return _Encoder(instruction, live).build_kernel(threads)
+
+
+class _Encoder:
+    def __init__(self, instruction: Map, live: Container[Buffer]) -> None:
+        self._map = instruction
+        self._live = live
+        self._starts = tuple(sorted(instruction.starts))
+        sizes = [outer // inner for inner, outer in itertools.pairwise([*self._starts, instruction.size])]
+        self._shape = [1] * (MAX_DIMS - len(sizes)) + sizes[::-1]
+        rows, columns = self._shape[-2:]
+        self._tile_columns = _divide_evenly(columns, MAX_TILE, VECTOR_FLOATS)
+        self._tile_rows = _divide_evenly(rows, max(1, MAX_TILE // columns), 1)
+        self._tile_floats = _round_up(self._tile_rows * self._tile_columns, VECTOR_FLOATS) + VECTOR_FLOATS
+        self._last_use = {x: time for time, step in enumerate(instruction.steps) for x in (*step.operands, step.target)}
+        self._targets = {step.target for step in instruction.steps}
+        self._slots: list[list[Any]] = []
+        self._numbers: dict[Access | float, int] = {}
+        self._steps: list[int] = []
+        self._register_floats = 0
+        self._free_registers: list[int] = []
+        self._registers: dict[Access | float, int] = {}
+        self._reads: set[Buffer] = set()
+        self._writes: set[Buffer] = set()
+
+    def build_kernel(self, threads: int) -> Kernel:
+        reductions = self._add_steps()
+        work = sum([SLOW_STEP_WORK if step.name.startswith(SLOW_STEPS) else 1 for step in self._map.steps])
+        size = self._map.size
+        is_parallel = threads > 1 and size >= 2 * MAX_TILE and size * (work + 1) >= MIN_PARALLEL_WORK
+        partials = None
+        if is_parallel and reductions:
+            partials = View.new((threads * reductions * PARTIAL_B,), dtype=torch.uint8)
+            self._writes.add(partials.buffer)
+        words: list[Any] = [*self._shape, self._tile_rows, self._tile_columns, len(self._slots), reductions]
+        words += [len(self._steps) // 5, self._register_floats, partials, *itertools.chain(*self._slots), *self._steps]
+        return Kernel(self._reads, self._writes, "map", words, is_parallel)
+
+    def _add_steps(self) -> int:
+        """Add all slots and steps; return the number of reductions."""
+        codes = _load_step_codes()
+        last_write = {step.target: time for time, step in enumerate(self._map.steps)}
+        reductions = []
+        for time, (name, target, operands) in enumerate(self._map.steps):
+            numbers = [self._find_operand(x) for x in operands]
+            for x in operands:  # a step may overwrite its own operand
+                if x != target:
+                    self._release(x, time)
+            if name in REDUCTIONS:
+                reductions.append((len(self._steps) + 1, name, target))
+                self._steps += [codes["reduce"], 0, *numbers * 3]
+                continue
+            number = self._find_target(target)
+            self._steps += [codes[name], number, *(numbers * 3)[:3]]
+            if last_write[target] == time and target in self._registers and target.buffer in self._live:
+                self._steps += [codes["store"], *[number] * 4]
+            self._release(target, time)
+        for position, name, target in reductions:
+            strides = _compute_strides(target.pattern, self._starts)
+            size = 1 + sum([stride * (n - 1) for stride, n in zip(strides, self._shape, strict=True)])
+            self._steps[position] = self._add_slot(target, Kind.SUM if name == "sum" else Kind.MAXIMUM, size)
+            self._writes.add(target.buffer)
+        return len(reductions)
+
+    def _find_operand(self, x: Access | float) -> int:
+        if not isinstance(x, Access):  # not shared, since 0.0 equals -0.0
+            self._slots.append([Kind.CONSTANT, 0, None, self._reserve(SCALAR_FLOATS), x, *NO_STRIDES])
+            return len(self._slots) - 1
+        if x in self._numbers:
+            return self._numbers[x]
+        self._reads.add(x.buffer)
+        row_stride, column_stride = _compute_strides(x.pattern, self._starts)[-2:]
+        if self._is_direct(x):
+            return self._add_slot(x, Kind.DIRECT, 0)
+        if x not in self._targets and column_stride == 0 and (row_stride == 0 or self._tile_rows == 1):
+            return self._add_slot(x, Kind.SCALAR, self._reserve(SCALAR_FLOATS + VECTOR_FLOATS))
+        if x not in self._targets and row_stride == 0 and self._tile_rows > 1:
+            return self._add_slot(x, Kind.REPEATED, self._reserve(self._tile_floats))
+        number = self._add_slot(x, Kind.REGISTER, self._allocate(x))
+        self._steps += [_load_step_codes()["load"], *[number] * 4]
+        return number
+
+    def _find_target(self, x: Access) -> int:
+        is_live = x.buffer in self._live
+        if is_live or (x in self._numbers and x not in self._registers):
+            self._writes.add(x.buffer)
+        if x in self._numbers:
+            return self._numbers[x]
+        if is_live and self._is_direct(x):
+            return self._add_slot(x, Kind.DIRECT, 0)
+        if is_live:
+            return self._add_slot(x, Kind.REGISTER, self._allocate(x))
+        self._numbers[x] = len(self._slots)
+        self._slots.append([Kind.REGISTER, 0, None, self._allocate(x), 1.0, *NO_STRIDES])
+        return self._numbers[x]
+
+    def _is_direct(self, x: Access) -> bool:
+        row_stride, column_stride = _compute_strides(x.pattern, self._starts)[-2:]
+        is_contiguous = column_stride == 1 and (self._tile_rows == 1 or row_stride == self._tile_columns)
+        return is_contiguous and x.dtype == torch.float32
+
+    def _add_slot(self, x: Access, kind: Kind, place: int) -> int:
+        memory = View(x.buffer, x.offset, (), (), x.dtype)
+        strides = _compute_strides(x.pattern, self._starts)
+        self._numbers[x] = len(self._slots)
+        self._slots.append([kind, OPERAND_DTYPES.index(x.dtype), memory, place, float(x.factor), *strides])
+        return self._numbers[x]
+
+    def _reserve(self, floats: int) -> int:
+        self._register_floats += floats
+        return self._register_floats - floats
+
+    def _allocate(self, x: Access) -> int:
+        self._registers[x] = self._free_registers.pop() if self._free_registers else self._reserve(self._tile_floats)
+        return self._registers[x]
+
+    def _release(self, x: Access | float, time: int) -> None:
+        if self._last_use[x] == time and x in self._registers:
+            self._free_registers.append(self._registers.pop(x))
+
+
+@functools.lru_cache(maxsize=1024)
+def _compute_strides(pattern: Pattern, starts: Sequence[int]) -> tuple[int, ...]:
+    """Return a pattern's stride for each dim of an iteration space, the outermost first."""
+    strides = []
+    for start in reversed(starts):
+        own_start, stride = max(dim for dim in pattern if dim[0] <= start)
+        strides.append(stride * (start // own_start))
+    return (0,) * (MAX_DIMS - len(starts)) + tuple(strides)
+
+
+def _round_up(size: int, unit: int) -> int:
+    return -(-size // unit) * unit
+
+
+def _divide_evenly(size: int, limit: int, unit: int) -> int:
+    """Return the length of the fewest equal parts of ``size`` that are within ``limit``, as a multiple of ``unit``."""
+    parts = -(-size // limit)
+    return min(size, _round_up(-(-size // parts), unit))
+
+
+@functools.cache
+def _load_step_codes() -> dict[str, int]:
+    native = library.load()
+    assert native is not None
+    native.mh_map_step_names.restype = ctypes.c_char_p
+    return {name: code for code, name in enumerate(native.mh_map_step_names().decode().split())}

@@ -1,0 +1,113 @@
+"""Rules for operators that fill, copy, convert, join or pad tensors."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from typing import Any
+
+import torch
+
+from manyhands.engines.tape.builder import Builder, require
+from manyhands.engines.tape.ir import View
+
+
+def _convert(builder: Builder, out: View, x: View | float) -> None:
+    # Through float32, a tiny float64 would become false.
+    require(not isinstance(x, View) or x.dtype != torch.float64 or out.dtype != torch.bool)
+    builder.assign(out, x)
+
+
+def _lower_clone(builder: Builder, results: Sequence[View], x: View, **_options: Any) -> None:
+    _convert(builder, results[0], x)
+
+
+def _lower_copy(
+    builder: Builder, results: Sequence[View], _like: Any, value: View | float, _blocking: bool = False, **_options: Any
+) -> None:
+    _convert(builder, results[0], value)
+
+
+def _lower_new_full(
+    builder: Builder, results: Sequence[View], _like: View, _shape: Any, value: float, **_options: Any
+) -> None:
+    builder.assign(results[0], value)
+
+
+def _make_fill_rule(value: int) -> Callable[..., object]:
+    return lambda builder, results, *_args, **_options: builder.assign(results[0], value)
+
+
+def _lower_cat(builder: Builder, results: Sequence[View], parts: Sequence[View], dim: int = 0) -> None:
+    out = results[0]
+    dim %= len(out.shape)
+    start = 0
+    for part in parts:
+        if part.size:
+            _convert(builder, out.narrow(dim, start, part.shape[dim]), part)
+            start += part.shape[dim]
+
+
+def _lower_stack(builder: Builder, results: Sequence[View], parts: Sequence[View], dim: int = 0) -> None:
+    dim %= len(results[0].shape)
+    _lower_cat(builder, results, [part.unsqueeze(dim) for part in parts], dim)
+
+
+def _fill_around(builder: Builder, out: View, value: float, *, dim: int, start: int, length: int) -> View:
+    """Fill what lies before and after a range along ``dim``; return the range."""
+    for margin in (out.narrow(dim, 0, start), out.narrow(dim, start + length, out.shape[dim] - start - length)):
+        if margin.size:
+            builder.assign(margin, value)
+    return out.narrow(dim, start, length)
+
+
+def _lower_slice_backward(
+    builder: Builder, results: Sequence[View], g: View, shape: Sequence[int], dim: int, *bounds: int | None
+) -> None:
+    dim %= len(shape)
+    indices = range(shape[dim])[slice(*bounds)]
+    if len(indices) < shape[dim]:
+        builder.assign(results[0], 0)
+    if indices:
+        builder.assign(results[0].narrow(dim, indices.start, len(indices), indices.step), g)
+
+
+def _lower_select_backward(
+    builder: Builder, results: Sequence[View], g: View, shape: Sequence[int], dim: int, index: int
+) -> None:
+    index %= shape[dim]
+    _lower_slice_backward(builder, results, g.unsqueeze(dim % len(shape)), shape, dim, index, index + 1)
+
+
+def _lower_pad(builder: Builder, results: Sequence[View], x: View, pad: Sequence[int], value: float = 0) -> None:
+    out = results[0]
+    for index, (before, after) in enumerate(zip(pad[::2], pad[1::2], strict=True)):
+        dim = len(x.shape) - 1 - index
+        length = x.shape[dim] + min(before, 0) + min(after, 0)
+        require(length > 0)
+        x = x.narrow(dim, max(-before, 0), length)
+        out = _fill_around(builder, out, value, dim=dim, start=max(before, 0), length=length)
+    builder.assign(out, x)
+
+
+def _lower_repeat(builder: Builder, results: Sequence[View], x: View, repeats: Sequence[int]) -> None:
+    out = results[0]
+    x = x.unsqueeze(*range(len(repeats) - len(x.shape)))
+    shape = tuple(n for pair in zip(repeats, x.shape, strict=True) for n in pair)
+    stride = tuple(n for size, step in zip(x.shape, out.stride, strict=True) for n in (size * step, step))
+    builder.assign(replace(out, shape=shape, stride=stride), x.unsqueeze(*range(0, len(shape), 2)))
+
+
+RULES: dict[str, Callable[..., object]] = {
+    **dict.fromkeys(["clone", "to_copy", "lift_fresh_copy", "scalar_tensor"], _lower_clone),
+    **dict.fromkeys(["copy", "fill", "full", "full_like"], _lower_copy),
+    **dict.fromkeys(["zero", "zeros", "zeros_like", "new_zeros"], _make_fill_rule(0)),
+    **dict.fromkeys(["ones", "ones_like", "new_ones"], _make_fill_rule(1)),
+    "new_full": _lower_new_full,
+    "cat": _lower_cat,
+    "stack": _lower_stack,
+    "slice_backward": _lower_slice_backward,
+    "select_backward": _lower_select_backward,
+    "constant_pad_nd": _lower_pad,
+    "repeat": _lower_repeat,
+}
