@@ -58,6 +58,37 @@ def test_products_of_any_shape_and_strides_equal_float64():
     check()
 
 
+@pytest.mark.parametrize("shape", [(), (1,), (19,), (7, 1), (1, 19), (7, 19)])
+@pytest.mark.parametrize("factors", [{}, {"beta": 0.5, "alpha": -2}, {"beta": 0}])
+def test_bias_is_broadcast_and_scaled(shape, factors):
+    bias = torch.linspace(-1, 2, math.prod(shape)).reshape(shape)
+    if factors.get("beta") == 0:
+        bias.fill_(math.nan)
+    assert_lowered(lambda *x: torch.addmm(*x, **factors), bias, draw(7, 5, grad=False), draw(5, 19, grad=False))
+    assert_lowered(lambda *x: torch.baddbmm(*x, **factors), bias, draw(3, 7, 5), draw(3, 5, 19))
+
+
+@pytest.mark.usefixtures("always_parallel")
+@pytest.mark.parametrize("layout", LAYOUTS[:4])
+def test_product_is_added_in_place(layout):
+    tensors = [draw(9, 21, layout=layout, grad=False), draw(9, 300, grad=False), draw(300, 21, grad=False)]
+    assert_lowered(torch.Tensor.addmm_, *tensors)
+    assert_lowered(lambda c, a, b: c.unsqueeze(0).baddbmm_(a.unsqueeze(0), b.unsqueeze(0), beta=2), *tensors)
+
+
+def test_result_may_share_a_buffer_with_the_operands():
+    assert_lowered(lambda x: x[:8].addmm_(x[8:16], x[16:]), draw(24, 8, grad=False))
+
+
+@pytest.mark.usefixtures("always_parallel")
+@pytest.mark.parametrize("layout", LAYOUTS)
+def test_products_with_vectors_equal_float64(layout):
+    def multiply(a, rows, columns):
+        return a @ rows[0], torch.addmv(columns[:, 0], a, rows[1], beta=2, alpha=3), rows[0].dot(rows[1])
+
+    assert_lowered(multiply, *(draw(*shape, layout=layout, grad=False) for shape in [(37, 70), (2, 70), (37, 2)]))
+
+
 def test_integer_and_double_products_stay_in_torch():
     for dtype in (torch.int64, torch.float64):
         x = torch.arange(6).reshape(2, 3).to(dtype)

@@ -1,0 +1,75 @@
+"""Attention and its gradients equal those of float64."""
+
+import math
+
+import pytest
+import torch
+from hypothesis import given, settings
+from hypothesis import strategies as st
+from torch.nn import functional as F
+
+from manyhands.engines.tape import builder
+from tests.engines.tape.programs import Recorded, assert_lowered, needs_library
+
+pytestmark = needs_library
+
+
+def draw(*shapes):
+    generator = torch.Generator().manual_seed(0)
+    return [torch.randn(shape, generator=generator).requires_grad_() for shape in shapes]
+
+
+@pytest.fixture(autouse=True)
+def always_parallel(monkeypatch):
+    monkeypatch.setattr(builder, "MIN_PARALLEL_FLOPS", 0)
+
+
+@pytest.mark.parametrize("is_causal", [False, True])
+@pytest.mark.parametrize(("length", "features"), [(16, 16), (40, 24), (64, 32), (300, 64)])
+def test_self_attention_equals_float64(is_causal, length, features):
+    def attend(*tensors):
+        return F.scaled_dot_product_attention(*(x.transpose(1, 2) for x in tensors), is_causal=is_causal)
+
+    assert_lowered(attend, *draw(*[(2, length, 2, features)] * 3))
+
+
+def test_attention_of_any_shape_and_mask_equals_float64():
+    few = st.integers(1, 3)
+    masks = st.none() | st.tuples(*[st.booleans()] * 4)
+
+    @settings(max_examples=50, derandomize=True, deadline=None, database=None)
+    @given(few, few, few, st.integers(2, 90), st.integers(2, 90), st.integers(1, 40), st.booleans(), masks)
+    def check(batch, key_heads, group, queries, keys, features, is_causal, mask_dims):
+        heads = key_heads * group
+        tensors = draw((batch, heads, queries, features), *[(batch, key_heads, keys, features)] * 2)
+        if mask_dims:
+            shape = [n if is_whole else 1 for n, is_whole in zip((batch, heads, queries, keys), mask_dims, strict=True)]
+            tensors.append(draw(shape)[0].detach())
+        options = {"is_causal": is_causal and not mask_dims, "scale": 0.3, "enable_gqa": group > 1}
+        assert_lowered(lambda *tensors: F.scaled_dot_product_attention(*tensors, **options), *tensors)
+
+    check()
+
+
+@pytest.mark.parametrize("is_transposed", [False, True])
+def test_fully_masked_query_gets_zeros(is_transposed):
+    mask = torch.zeros(20, 20)
+    mask[3] = mask[:, 7] = mask[10:, :5] = -math.inf
+    assert_lowered(F.scaled_dot_product_attention, *draw(*[(2, 2, 20, 8)] * 3), mask.T if is_transposed else mask)
+
+
+def test_nan_in_a_key_reaches_only_the_queries_that_see_it():
+    q, k, value = (x.detach() for x in draw(*[(1, 2, 40, 8)] * 3))
+    k[0, 1, 21, 3] = math.nan
+    assert_lowered(lambda *tensors: F.scaled_dot_product_attention(*tensors, is_causal=True), q, k, value)
+
+
+def test_double_attention_stays_in_torch():
+    q = draw((1, 1, 4, 4))[0].detach().double()
+    by_torch = ["_scaled_dot_product_flash_attention_for_cpu"]
+    assert_lowered(lambda q: F.scaled_dot_product_attention(q, q, q), q, by_torch=by_torch)
+
+
+def test_attention_with_dropout_needs_no_operator_of_torch():
+    recorded = Recorded(lambda *x: F.scaled_dot_product_attention(*x, dropout_p=0.1), draw(*[(2, 2, 20, 8)] * 3))
+    assert not recorded.program.count_torch_calls()
