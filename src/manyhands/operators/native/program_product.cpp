@@ -4,10 +4,6 @@
 
 #include "program_lanes.h"
 
-#ifndef TUNE
-#define TUNE constexpr
-#endif
-
 namespace {
 
 #if defined(__AVX512F__) && W == 16
@@ -19,19 +15,43 @@ constexpr bool HAS_MASKS = false;
 #endif
 constexpr int MAX_TILE_ROWS = 8;
 constexpr int LINE = 16;  // floats in a cache line
-// A block of A takes at most half of the second cache.
-TUNE Int BLOCK_DEPTH = 256, BLOCK_ROWS = W == 16 ? 528 : 264, BLOCK_COLUMNS = 1 << 20;
-// An operand of so many floats stays in the first cache in any layout.
-TUNE Int SMALL_OPERAND = 6144;
-// One of so many probably comes from beyond the second cache.
-TUNE Int LARGE_OPERAND = 32768;
-TUNE Int PACK_A = 1, PACK_TILES = 6, FETCH_C = 1, FETCH_A = 0;
+
+// The following sizes were measured on Zen 5; half or twice as much changes the speed by a few per cent.
+// A panel of B and a block of A fit into the second cache, which is smaller in most processors without AVX-512.
+constexpr Int BLOCK_DEPTH = W == 16 ? 768 : 256, BLOCK_ROWS = 264;
+// An operand that spans up to so many floats stays in the first cache, or in the second, whatever its strides.
+constexpr Int FIRST_CACHE_FLOATS = 6144, SECOND_CACHE_FLOATS = 65536;
+// Packing pays if so many rows of A pass over a panel of B, or so many columns of B over A.
+constexpr Int MIN_ROWS_TO_PACK = 96, MIN_COLUMNS_TO_PACK = W == 16 ? 512 : 256;
+// The steps along the depth between two requests for memory.
+constexpr int STRETCH = 16;
 
 constexpr int count_tile_rows(int vectors) { return std::min(MAX_TILE_ROWS, MAX_SUMS / vectors); }
 
 // ---- tiles --------------------------------------------------------------------------------------------------------------
 
-// A column of tiles, and how far they have come.
+// Requests a block of a matrix from memory, a few lines at a time, so that it arrives during other work.
+struct Prefetcher {
+    const float *data = nullptr;
+    Int runs = 0, length = 0, stride = 0;
+    Int start = 0, done = 0;  // of the current run
+
+    Prefetcher() = default;
+    Prefetcher(Int rows, Int columns, StridedMatrix m) : data(m.data) {
+        if (m.column == 1) runs = rows, length = columns, stride = m.row;
+        else if (m.row == 1) runs = columns, length = rows, stride = m.column;
+    }
+    Int count_lines() const { return runs * (divide_up(length - 1, LINE) + 1); }
+    void request(Int lines) {
+        for (; lines && runs; lines--) {
+            __builtin_prefetch(data + start + std::min(done, length - 1), 0, 2);
+            if (done < length - 1) done += LINE;
+            else done = 0, start += stride, runs--;
+        }
+    }
+};
+
+// A column of tiles.
 struct Tiles {
     Int depth;
     StridedMatrix a;
@@ -44,10 +64,13 @@ struct Tiles {
     Int addend_row;
     float scale;
     int lanes;  // of the last vector
+    Prefetcher next = {};
+    Int next_lines = 0;  // to request for each STRETCH of the depth
 };
 
 // Compute `count` tiles of R rows and V vectors, from row `first` on. Without masks, B must have whole vectors.
-template <int R, int V> KERNEL void multiply_tiles(const Tiles &t, const float *tile, Int first, Int count) {
+// With PREFETCHES, it requests its part of C and a share of the next panel meanwhile.
+template <int R, int V, bool PREFETCHES> KERNEL void multiply_tiles(Tiles &t, const float *tile, Int first, Int count) {
     const Tail tail{t.lanes};
     const Int a_row = t.a.row, a_column = t.a.column, b_row = t.b_row;
     for (Int done = 0; done < count; done++) {
@@ -56,8 +79,7 @@ template <int R, int V> KERNEL void multiply_tiles(const Tiles &t, const float *
         const float *a[(R + 2) / 3];
         UNROLL for (int r = 0; r < R; r += 3) a[r / 3] = tile + done * (t.a_tile ? t.a_tile : R * a_row) + r * a_row;
         const float *b = t.b;
-        if (t.depth <= 0) __builtin_unreachable();
-        ONCE for (Int left = t.depth; left > 0; left--) {
+        const auto step = LAMBDA() {
             v y[V];
             UNROLL for (int j = 0; j < V; j++) {
                 y[j] = HAS_MASKS && j == V - 1 ? tail.read(b + j * W) : load(b + j * W);
@@ -72,7 +94,18 @@ template <int R, int V> KERNEL void multiply_tiles(const Tiles &t, const float *
                 asm("" : "+r"(a[r / 3]));
             }
             b += b_row;
+        };
+        Int left = t.depth;
+        if (left <= 0) __builtin_unreachable();
+        if constexpr (PREFETCHES) {
+            Prefetcher result(R, (V - 1) * W + t.lanes, {t.c + (first + done * R) * t.c_row, t.c_row, 1});
+            ONCE for (; left > STRETCH; left -= STRETCH) {
+                t.next.request(t.next_lines);
+                result.request(V + 1);
+                ONCE for (int k = 0; k < STRETCH; k++) step();
+            }
         }
+        ONCE for (; left > 0; left--) step();
 
         const Int row = first + done * R, c_row = t.c_row, addend_row = t.addend_row;
         const v scale = all(t.scale);
@@ -95,9 +128,9 @@ template <int R, int V> KERNEL void multiply_tiles(const Tiles &t, const float *
     }
 }
 
-using TileKernel = void (*)(const Tiles &, const float *, Int, Int);
+using TileKernel = void (*)(Tiles &, const float *, Int, Int);
 template <int R, int V> constexpr TileKernel select_kernel() {
-    if constexpr (R <= count_tile_rows(V)) return multiply_tiles<R, V>;
+    if constexpr (R <= count_tile_rows(V)) return multiply_tiles<R, V, false>;
     else return nullptr;
 }
 template <size_t... N> INLINE TileKernel find_kernel(Int rows, Int vectors, std::index_sequence<N...>) {
@@ -157,24 +190,6 @@ float *reserve_packing(Int floats) {
     return memory;
 }
 
-// Requests a block of a matrix from memory, a few rows at a time, so that it arrives during other work.
-struct Prefetcher {
-    const float *data = nullptr;
-    Int runs = 0, length = 0, stride = 0;
-
-    Prefetcher() = default;
-    Prefetcher(Int rows, Int columns, StridedMatrix m) : data(m.data) {
-        if (m.column == 1) runs = rows, length = columns, stride = m.row;
-        else if (m.row == 1) runs = columns, length = rows, stride = m.column;
-    }
-    void request(Int first, Int count) const {
-        for (Int run = first; run < std::min(runs, first + count); run++) {
-            for (Int j = 0; j < length; j += LINE) __builtin_prefetch(data + run * stride + j, 0, 2);
-            __builtin_prefetch(data + run * stride + length - 1, 0, 2);
-        }
-    }
-};
-
 // ---- one thread ---------------------------------------------------------------------------------------------------------
 
 // The size of the fewest equal parts of n that are at most `limit`, as a multiple of `unit`.
@@ -192,15 +207,19 @@ INLINE MatrixProduct take_block(MatrixProduct p, Int row, Int rows, Int column, 
     return p;
 }
 
+// The width of the next panel, if so many vectors are left. Three keep the core as busy as four, but one does not.
+INLINE Int choose_vectors(Int left) {
+    if (left <= MAX_VECTORS) return left;
+    return MAX_VECTORS == 4 && left < 7 ? 3 : MAX_VECTORS;
+}
+
 // Compute a product whose A fits into the second cache. `following` is the depth of the block of B after this one.
 INLINE void multiply_block(const MatrixProduct &p, bool is_large, Int following) {
-    // Three vectors keep the units as busy as four, but one does not: no panel is left with a single one.
-    const auto choose_vectors = [](Int left) { return left <= MAX_VECTORS ? left : MAX_VECTORS == 4 && (left < 7 || left == 9) ? 3 : MAX_VECTORS; };
     const int tile_rows = count_tile_rows(choose_vectors(divide_up(p.columns, W)));
     const Int whole_tiles = uint32_t(p.rows) / tile_rows, last_rows = p.rows - whole_tiles * tile_rows;
-    const bool packs_a = PACK_A && p.a.row == 1 && p.depth * p.a.column > SMALL_OPERAND && p.a.column > 4 * LINE && p.columns > MAX_VECTORS * W;
-    const bool is_b_scattered = p.depth * p.b.row > SMALL_OPERAND && p.b.row > MAX_VECTORS * W;
-    const bool packs_b = (p.b.column != 1 && p.columns > 1) || (is_b_scattered && whole_tiles >= PACK_TILES);
+    const bool packs_a = p.a.row == 1 && p.depth * p.a.column > SECOND_CACHE_FLOATS && p.columns >= MIN_COLUMNS_TO_PACK;
+    const bool is_b_scattered = p.b.row > MAX_VECTORS * W && p.depth * p.b.row > (p.b.row % W ? FIRST_CACHE_FLOATS : SECOND_CACHE_FLOATS);
+    const bool packs_b = (p.b.column != 1 && p.columns > 1) || (is_b_scattered && p.rows >= MIN_ROWS_TO_PACK);
     const bool packs_edge = !HAS_MASKS && p.columns % W;
 
     const Int panel_size = p.depth * MAX_VECTORS * W;
@@ -228,19 +247,15 @@ INLINE void multiply_block(const MatrixProduct &p, bool is_large, Int following)
         }
         j += columns;
 
-        const TileKernel kernel = find_kernel(tile_rows, vectors);
-        if (is_large && whole_tiles) {
-            Prefetcher next;
-            if (j < p.columns) next = {p.depth, std::min<Int>(MAX_VECTORS * W, p.columns - j), p.b.from(0, j)};
-            else if (following) next = {following, std::min<Int>(MAX_VECTORS * W, p.columns), p.b.from(p.depth, 0)};
-            const Prefetcher result(p.rows, columns, {t.c, p.c_row, 1});
-            const Int share = divide_up(next.runs, whole_tiles);
-            for (Int tile = 0; tile < whole_tiles; tile++) {
-                if (FETCH_C) result.request(tile * tile_rows, tile_rows);
-                next.request(tile * share, share);
-                kernel(t, t.a.data + tile * a_tile, tile * tile_rows, 1);
-            }
-        } else kernel(t, t.a.data, 0, whole_tiles);
+        TileKernel kernel = find_kernel(tile_rows, vectors);
+        if (is_large && whole_tiles && vectors == MAX_VECTORS) {
+            kernel = multiply_tiles<count_tile_rows(MAX_VECTORS), MAX_VECTORS, true>;
+            t.next = {};
+            if (j < p.columns) t.next = {p.depth, std::min<Int>(MAX_VECTORS * W, p.columns - j), p.b.from(0, j)};
+            else if (following) t.next = {following, MAX_VECTORS * W, p.b.from(p.depth, 0)};
+            t.next_lines = divide_up(t.next.count_lines(), whole_tiles * divide_up(p.depth, STRETCH));
+        }
+        kernel(t, t.a.data, 0, whole_tiles);
         if (last_rows) find_kernel(last_rows, vectors)(t, t.a.data + whole_tiles * a_tile, p.rows - last_rows, 1);
     }
 }
@@ -328,13 +343,11 @@ void multiply(const MatrixProduct &p) {
     if (p.columns == 1 && p.rows > 1 && p.a.row == 1 && p.c_row == 1 && (!p.addend || p.addend_row == 1))
         return multiply(transpose_product(p));
 
-    const bool is_large = p.depth >= 64 && (p.depth + p.rows) * p.columns >= LARGE_OPERAND;
+    const bool is_large = p.depth >= 4 * STRETCH && (p.depth + p.rows) * p.columns >= SECOND_CACHE_FLOATS / 2;
     const Int depth = choose_block(p.depth, BLOCK_DEPTH, W);
-    const Int rows = choose_block(p.rows, BLOCK_ROWS, 24);
-    const Int columns = choose_block(p.columns, BLOCK_COLUMNS, 64);
-    for (Int j = 0; j < p.columns; j += columns)
+    const Int rows = choose_block(p.rows, depth > BLOCK_DEPTH / 2 ? BLOCK_ROWS : 2 * BLOCK_ROWS, MAX_SUMS);
     for (Int i = 0; i < p.rows; i += rows) {
-        MatrixProduct block = take_block(p, i, std::min(rows, p.rows - i), j, std::min(columns, p.columns - j));
+        MatrixProduct block = take_block(p, i, std::min(rows, p.rows - i), 0, p.columns);
         for (Int left = p.depth; left;) {
             block.depth = std::min(depth, left);
             left -= block.depth;
@@ -401,7 +414,7 @@ EXPORT int64_t mh_run_peak_flops(int64_t rounds) {
     const v x = all(opaque);
     v sums[SUMS];
     UNROLL for (int i = 0; i < SUMS; i++) sums[i] = all(opaque);
-    ONCE for (Int round = 0; round < rounds; round++) UNROLL for (int i = 0; i < SUMS; i++) sums[i] = sums[i] * x + x;
+    _Pragma("GCC unroll 4") for (Int round = 0; round < rounds; round++) UNROLL for (int i = 0; i < SUMS; i++) sums[i] = sums[i] * x + x;
     UNROLL for (int i = 0; i < SUMS; i++) opaque = sum_lanes(sums[i]);
     return rounds * SUMS * W * 2;
 }

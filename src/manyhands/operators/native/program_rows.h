@@ -48,8 +48,9 @@ template <int V> struct Row {
     const Tail tail{int(length - last)};
 
     template <class F> __attribute__((always_inline)) void for_each(F f) const {
-        _Pragma("GCC unroll 3") for (Int j = 0; j < count_whole(); j += W) f(j, Whole{});
-        f(count_whole(), tail);
+        const Int end = count_whole();
+        _Pragma("GCC unroll 3") for (Int j = 0; j < end; j += W) f(j, Whole{});
+        f(end, tail);
     }
 
     // Combine the values of f lane by lane. Long rows go in blocks, which keeps sums accurate.
