@@ -134,7 +134,15 @@ template <class F> INLINE float reduce_lanes(v x, F f) {
 }
 INLINE float sum_lanes(v x) { return reduce_lanes(x, LAMBDA(v a, v b) { return a + b; }); }
 // Neither propagates NaN.
-INLINE v larger(v a, v b) { return a > b ? a : b; }
+INLINE v larger(v a, v b) {
+#if defined(__AVX512F__) && W == 16
+    return (v)_mm512_maskz_max_ps(0xFFFF, (__m512)a, (__m512)b);
+#elif defined(__AVX2__) && W == 8
+    return (v)_mm256_max_ps((__m256)a, (__m256)b);
+#else
+    return a > b ? a : b;
+#endif
+}
 INLINE float max_lanes(v x) { return reduce_lanes(x, LAMBDA(v a, v b) { return larger(a, b); }); }
 
 INLINE v square_root(v x) {

@@ -76,14 +76,14 @@ KERNEL void attend(const Block &block, float *scores, float *packed) {
         const Int keys = block.count_keys(j);
         const v shift = choose_shift(reduce_keys(keys, Maximum{}, LAMBDA(Int key) { return load(column + key * width); }), true);
         const v sum = reduce_keys(keys, Sum{}, LAMBDA(Int key) {
-            const v e = exp_of_shifted(load(column + key * width) - shift);
+            const v e = math::exp_bounded(load(column + key * width) - shift);
             store(column + key * width, e);
             return e;
         });
         const v factor = invert_sum(sum);
         for (Int key = 0; key < keys; key++) store(column + key * width, load(column + key * width) * factor);
         block.clear_unseen(scores, j);
-        const PerRow log_sum = shift + log_of_sums(sum == v{} ? all(1) : sum);
+        const PerRow log_sum = shift + math::log(sum == v{} ? all(1) : sum);
         for (int i = 0; i < block.count_lanes(j); i++) *a.log_sum.at(block.b, block.h, block.first + j + i) = log_sum[i];
     }
     multiply({block.queries, a.features, block.keys, {scores, 1, width}, a.value.matrix(block.b, block.key_head),
@@ -106,7 +106,7 @@ KERNEL void attend_backward(const Block &block, bool adds, float *weights, float
         for (int i = 0; i < block.count_lanes(j); i++) log_sums[i] = *a.log_sum.at(b, h, first + j + i);
         const v shift = load(log_sums);
         for (Int i = j, end = block.count_keys(j) * width; i < end; i += width) {
-            const v weight = exp_of_shifted(load(weights + i) - shift);
+            const v weight = math::exp_bounded(load(weights + i) - shift);
             store(weights + i, weight);
             store(slopes + i, weight * (load(slopes + i) - mean_slope));
         }

@@ -37,7 +37,6 @@ template <int N = W, class F> INLINE v reduce_each(const v *x, F f) {
     }
 }
 INLINE v sum_each(const v *x) { return reduce_each(x, LAMBDA(v a, v b) { return a + b; }); }
-INLINE v max_each(const v *x) { return reduce_each(x, LAMBDA(v a, v b) { return larger(a, b); }); }
 
 INLINE void transpose_vectors(v (&x)[W]) {
 #if W == 8

@@ -18,7 +18,7 @@ constexpr int LINE = 16;  // floats in a cache line
 
 // The following sizes were measured on Zen 5; half or twice as much changes the speed by a few per cent.
 // A panel of B and a block of A fit into the second cache, which is smaller in most processors without AVX-512.
-constexpr Int BLOCK_DEPTH = W == 16 ? 768 : 256, BLOCK_ROWS = 264;
+constexpr Int SHORT_DEPTH = 256, BLOCK_DEPTH = W == 16 ? 768 : SHORT_DEPTH, BLOCK_ROWS = 264;
 // An operand that spans up to so many floats stays in the first cache, or in the second, whatever its strides.
 constexpr Int FIRST_CACHE_FLOATS = 6144, SECOND_CACHE_FLOATS = 65536;
 // Packing pays if so many rows of A pass over a panel of B, or so many columns of B over A.
@@ -271,9 +271,9 @@ KERNEL void multiply_narrow(const MatrixProduct &p, Int c_column, Int addend_col
             for (int group = 0; group < rows; group += GROUP) {
                 const float *a[GROUP];
                 UNROLL for (int r = 0; r < GROUP; r++) a[r] = p.a.from(i + std::min(group + r, rows - 1), 0).data;
-                for (Int k = 0; k < p.depth; k += BLOCK_DEPTH * W) {
+                for (Int k = 0; k < p.depth; k += SHORT_DEPTH * W) {
                     v sums[GROUP] = {};
-                    for_vectors(std::min(BLOCK_DEPTH * W, p.depth - k), LAMBDA(Int at, int lanes) {
+                    for_vectors(std::min(SHORT_DEPTH * W, p.depth - k), LAMBDA(Int at, int lanes) {
                         const v y = load(b + k + at, lanes);
                         UNROLL for (int r = 0; r < GROUP; r++) sums[r] += load(a[r] + k + at, lanes) * y;
                     });
@@ -344,7 +344,8 @@ void multiply(const MatrixProduct &p) {
         return multiply(transpose_product(p));
 
     const bool is_large = p.depth >= 4 * STRETCH && (p.depth + p.rows) * p.columns >= SECOND_CACHE_FLOATS / 2;
-    const Int depth = choose_block(p.depth, BLOCK_DEPTH, W);
+    // Short blocks are more accurate, and cost nothing while C stays in the cache.
+    const Int depth = choose_block(p.depth, p.rows * p.columns <= SECOND_CACHE_FLOATS / 2 ? SHORT_DEPTH : BLOCK_DEPTH, W);
     const Int rows = choose_block(p.rows, depth > BLOCK_DEPTH / 2 ? BLOCK_ROWS : 2 * BLOCK_ROWS, MAX_SUMS);
     for (Int i = 0; i < p.rows; i += rows) {
         MatrixProduct block = take_block(p, i, std::min(rows, p.rows - i), 0, p.columns);

@@ -24,8 +24,8 @@ template <int V> KERNEL void softmax_rows(const Row<V> row, int rows, Softmax ki
     const v maximum = row.reduce_rows(rows, Maximum{}, LAMBDA(int r, Int j, auto at) { return at.read(x + r * n + j, -INFINITY); });
     const PerRow shift = choose_shift(maximum, kind == Softmax::SAFE);
     if (kind == Softmax::LOG) {
-        const PerRow log_sum = log_of_sums(row.reduce_rows(rows, Sum{}, LAMBDA(int r, Int j, auto at) {
-            return at.keep(exp_of_shifted(at.read(x + r * n + j) - shift[r]));
+        const PerRow log_sum = math::log(row.reduce_rows(rows, Sum{}, LAMBDA(int r, Int j, auto at) {
+            return at.keep(math::exp_bounded(at.read(x + r * n + j) - shift[r]));
         }));
         for (int r = 0; r < rows; r++)
             row.for_each(LAMBDA(Int j, auto at) { at.write(y + r * n + j, at.read(x + r * n + j) - shift[r] - log_sum[r]); });
@@ -34,7 +34,7 @@ template <int V> KERNEL void softmax_rows(const Row<V> row, int rows, Softmax ki
     // A load waits long for an earlier masked store that it overlaps, so short rows are kept apart until the last pass.
     v apart[V ? V * W : 1];
     const PerRow factor = invert_sum(row.reduce_rows(rows, Sum{}, LAMBDA(int r, Int j, auto at) {
-        const v e = at.keep(exp_of_shifted(at.read(x + r * n + j) - shift[r]));
+        const v e = at.keep(math::exp_bounded(at.read(x + r * n + j) - shift[r]));
         if constexpr (V > 0) apart[r * V + j / W] = e;
         else at.write(y + r * n + j, e);
         return e;
@@ -49,7 +49,7 @@ template <int V> KERNEL void softmax_backward_rows(const Row<V> row, int rows, S
         const PerRow sum = row.reduce_rows(rows, Sum{}, LAMBDA(int r, Int j, auto at) { return at.read(dy + r * n + j); });
         for (int r = 0; r < rows; r++)
             row.for_each(LAMBDA(Int j, auto at) {
-                at.write(dx + r * n + j, at.read(dy + r * n + j) - exp_of_shifted(at.read(y + r * n + j)) * sum[r]);
+                at.write(dx + r * n + j, at.read(dy + r * n + j) - math::exp_bounded(at.read(y + r * n + j)) * sum[r]);
             });
         return;
     }
@@ -96,13 +96,13 @@ void softmax(Thread thread, Int outer, Int length, Int inner, Softmax kind, cons
     for_columns(thread, outer, length, inner, LAMBDA(const Columns columns) {
         const Tail at = columns.tail;
         const v shift = choose_shift(columns.reduce(Maximum{}, LAMBDA(Int i) { return at.read(x + i); }), kind == Softmax::SAFE);
-        const v sum = columns.reduce(Sum{}, LAMBDA(Int i) { return exp_of_shifted(at.read(x + i) - shift); });
+        const v sum = columns.reduce(Sum{}, LAMBDA(Int i) { return math::exp_bounded(at.read(x + i) - shift); });
         if (kind == Softmax::LOG) {
-            const v log_sum = log_of_sums(sum);
+            const v log_sum = math::log(sum);
             columns.for_each(LAMBDA(Int i) { at.write(y + i, at.read(x + i) - shift - log_sum); });
         } else {
             const v factor = invert_sum(sum);
-            columns.for_each(LAMBDA(Int i) { at.write(y + i, exp_of_shifted(at.read(x + i) - shift) * factor); });
+            columns.for_each(LAMBDA(Int i) { at.write(y + i, math::exp_bounded(at.read(x + i) - shift) * factor); });
         }
     });
 }
@@ -117,7 +117,7 @@ void softmax_backward(Thread thread, Int outer, Int length, Int inner, Softmax k
         const Tail at = columns.tail;
         if (kind == Softmax::LOG) {
             const v sum = columns.reduce(Sum{}, LAMBDA(Int i) { return at.read(dy + i); });
-            columns.for_each(LAMBDA(Int i) { at.write(dx + i, at.read(dy + i) - exp_of_shifted(at.read(y + i)) * sum); });
+            columns.for_each(LAMBDA(Int i) { at.write(dx + i, at.read(dy + i) - math::exp_bounded(at.read(y + i)) * sum); });
         } else {
             const v sum = columns.reduce(Sum{}, LAMBDA(Int i) { return at.read(dy + i) * at.read(y + i); });
             columns.for_each(LAMBDA(Int i) { at.write(dx + i, at.read(y + i) * (at.read(dy + i) - sum)); });

@@ -1,26 +1,7 @@
 // What softmax, layer normalization and attention share.
 #pragma once
 #include "program_lanes.h"
-
-// e^x for x up to 80, to about 2 units in the last place. It is exactly 0 for −∞, and NaN for NaN.
-INLINE v exp_of_shifted(v x) {
-    constexpr float ROUNDER = 12582912.f + 127;  // 1.5 · 2^23 and the exponent's bias: the sum's last bits are an integer
-    x = larger(all(-88.f), x);                   // there the power of two becomes 0
-    const v biased = x * 1.44269504f + ROUNDER, n = biased - ROUNDER;
-    const v r = x - n * 0.693359375f + n * 2.12194440e-4f;
-    // A minimax polynomial on ±ln 2 / 2, that of XNNPACK.
-    v p = all(0x1.0F9F9Cp-7f);
-    p = p * r + 0x1.573A1Ap-5f;
-    p = p * r + 0x1.555A80p-3f;
-    p = p * r + 0x1.FFFDC6p-2f;
-    p = p * r + 0x1.FFFFF6p-1f;
-    return (p * r + 1) * (v)((VECTOR(uint32_t, W))biased << 23);
-}
-
-INLINE v log_of_sums(v x) {
-    for (int i = 0; i < W; i++) x[i] = std::log(x[i]);
-    return x;
-}
+#include "program_math.h"
 
 // What a softmax subtracts, given the maximum. If a row of −∞ `is_safe`, it gets zeros; otherwise NaN.
 INLINE v choose_shift(v maximum, bool is_safe) { return is_safe ? (maximum == all(-INFINITY) ? v{} : maximum) : maximum; }
