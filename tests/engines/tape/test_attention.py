@@ -7,9 +7,10 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from torch.nn import functional as F
+from torch.nn.attention import SDPBackend, sdpa_kernel
 
 from manyhands.engines.tape import builder
-from tests.engines.tape.programs import Recorded, assert_lowered, needs_library
+from tests.engines.tape.programs import assert_lowered, needs_library
 
 pytestmark = needs_library
 
@@ -70,6 +71,8 @@ def test_double_attention_stays_in_torch():
     assert_lowered(lambda q: F.scaled_dot_product_attention(q, q, q), q, by_torch=by_torch)
 
 
-def test_attention_with_dropout_needs_no_operator_of_torch():
-    recorded = Recorded(lambda *x: F.scaled_dot_product_attention(*x, dropout_p=0.1), draw(*[(2, 2, 20, 8)] * 3))
-    assert not recorded.program.count_torch_calls()
+def test_attention_composed_as_with_dropout_equals_float64():
+    mask = torch.zeros(2, 1, 1, 20)
+    mask[1, ..., 13:] = -math.inf
+    with sdpa_kernel(SDPBackend.MATH):
+        assert_lowered(F.scaled_dot_product_attention, *draw(*[(2, 2, 20, 8)] * 3), mask)
