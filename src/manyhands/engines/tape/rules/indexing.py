@@ -1,5 +1,232 @@
-"""Rules."""
+"""Rules for operators that read or write a table at places given by tensors of integers, or that find such places."""
 
-from collections.abc import Callable
+from __future__ import annotations
 
-RULES: dict[str, Callable[..., object]] = {}
+import functools
+import math
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, replace
+
+import torch
+
+from manyhands.engines.tape.builder import MIN_PARALLEL_ELEMENTS, Builder, require
+from manyhands.engines.tape.ir import View, buffers_of
+
+#: As in ``program_indexing.cpp``.
+MAX_DIMS = 5
+MAX_INDICES = 3
+#: Every thread of a scatter reads all indices, which pays only for rows of at least so many numbers.
+MIN_PARALLEL_ROW = 16
+
+
+@dataclass(frozen=True)
+class Lookup:
+    """Selected elements of ``table``, as a tensor of ``shape``.
+
+    Such an element lies at ``stride`` times its position, and moves along the table's ``dims`` by the ``indices`` at
+    that position.
+    """
+
+    table: View
+    shape: tuple[int, ...]
+    stride: tuple[int, ...]
+    dims: Sequence[int]
+    indices: Sequence[View]
+    #: Whether negative indices count from the end.
+    wraps: bool = False
+    #: An index that is left out, unless this is negative.
+    skipped: int = -1
+
+
+def _broadcast(x: View, shape: Sequence[int]) -> View:
+    require(len(x.shape) <= len(shape))
+    x = x.unsqueeze(*range(len(shape) - len(x.shape)))
+    require(all(own in (1, size) for own, size in zip(x.shape, shape, strict=True)))
+    return replace(x, shape=tuple(shape), stride=tuple(s * (n > 1) for n, s in zip(x.shape, x.stride, strict=True)))
+
+
+def _look_up_slices(table: View, indices: Sequence[View | None], *, wraps: bool = False) -> Lookup:
+    """Return the lookup of ``table[indices]``, where None is a whole dim."""
+    dims = [dim for dim, index in enumerate(indices) if index is not None]
+    given = [index for index in indices if index is not None]
+    require(given and len(indices) <= len(table.shape))
+    ndim = max(len(index.shape) for index in given)
+    common = [max(sizes) for sizes in zip(*((1,) * (ndim - len(i.shape)) + i.shape for i in given), strict=True)]
+    others = [dim for dim in range(len(table.shape)) if dim not in dims]
+    start = dims[0] if dims[-1] - dims[0] == len(dims) - 1 else 0  # NumPy's rule for the place of the indexed dims
+    rest = table.permute(*others).unsqueeze(*range(start, start + ndim))
+    shape = (*rest.shape[:start], *common, *rest.shape[start + ndim :])
+    spread = [i.unsqueeze(*range(len(i.shape), len(i.shape) + len(others) - start)) for i in given]
+    return Lookup(table, shape, rest.stride, dims, spread, wraps)
+
+
+def _look_up_along(table: View, dim: int, index: View) -> Lookup:
+    """Return the lookup of ``table.index_select(dim, index)``."""
+    require(table.shape)
+    return _look_up_slices(table, [*[None] * (dim % len(table.shape)), index if index.shape else index.unsqueeze(0)])
+
+
+def _look_up_elements(table: View, dim: int, index: View) -> Lookup:
+    """Return the lookup of ``table.gather(dim, index)``."""
+    require(table.shape and len(table.shape) == len(index.shape))
+    dim %= len(table.shape)
+    return Lookup(table, index.shape, table.narrow(dim, 0, 1, step=0).stride, [dim], [index])
+
+
+def _describe(builder: Builder, lookup: Lookup, values: View, order: Sequence[int]) -> tuple[list[View | None], int]:
+    """Return the first arguments of the kernels, which visit the dims in ``order``, and the length of a row."""
+    table = lookup.table
+    indices = [_broadcast(index, lookup.shape) for index in lookup.indices]
+    absent = MAX_INDICES - len(indices)
+    require(absent >= 0 and all(index.dtype in (torch.int64, torch.int32) for index in indices))
+    dims: list[list[int]] = []  # the fields of ``Lookup::Dim``
+    for dim in order:
+        size = lookup.shape[dim]
+        strides = [values.stride[dim], lookup.stride[dim], *(index.stride[dim] for index in indices), *[0] * absent]
+        if dims and dims[-1][1:] == [stride * size for stride in strides]:
+            dims[-1] = [dims[-1][0] * size, *strides]
+        elif size != 1:
+            dims.append([size, *strides])
+    single = [1, 0, 0, *[0] * MAX_INDICES]
+    row = dims.pop() if dims and not any(dims[-1][-MAX_INDICES:]) else single
+    dims = dims or [single]
+    require(len(dims) <= MAX_DIMS)
+    fields = [len(dims), len(indices), int(lookup.wraps), lookup.skipped]
+    for dim, index in zip(lookup.dims, indices, strict=True):
+        fields += [table.shape[dim], table.stride[dim], int(index.dtype == torch.int32)]
+    fields += [0, 0, 0] * absent
+    for entry in [row, *dims, *[single] * (MAX_DIMS - len(dims))]:
+        fields += entry
+    return [builder.constant(fields, torch.int64), *lookup.indices, *[None] * absent], row[0]
+
+
+def _emit_take(builder: Builder, out: View, lookup: Lookup) -> None:
+    require(out.shape == lookup.shape and out.dtype == lookup.table.dtype and out.dtype.itemsize in (1, 4, 8))
+    require(not out.dtype.is_complex)
+    arguments, _ = _describe(builder, lookup, out, out.order)
+    kernel = builder.kernel("take", *arguments, lookup.table, out, out.dtype.itemsize, writes=[out])
+    kernel.is_parallel &= out.size >= MIN_PARALLEL_ELEMENTS
+
+
+def _emit_put(builder: Builder, lookup: Lookup, values: View, *, start: View | float, accumulates: bool) -> None:
+    """Fill the table from ``start``, and then write or add ``values``; the last of equal indices wins."""
+    out = lookup.table
+    require(out.dtype == values.dtype == torch.float32 and out.is_dense(out.order))
+    require(out.buffer not in buffers_of([values, *lookup.indices]))
+    values = _broadcast(values, lookup.shape)
+    arguments, row = _describe(builder, lookup, values, range(len(lookup.shape)))
+    if start != out:
+        builder.assign(out, start)
+    kernel = builder.kernel("put", *arguments, out, values, out.size, int(accumulates), writes=[out])
+    kernel.reads.add(out.buffer)
+    kernel.is_parallel &= row >= MIN_PARALLEL_ROW
+
+
+def _embedding(
+    builder: Builder,
+    results: Sequence[View],
+    weight: View,
+    indices: View,
+    padding_idx: int = -1,
+    scale_grad_by_freq: bool = False,
+    sparse: bool = False,
+) -> None:
+    _emit_take(builder, results[0], _look_up_slices(weight, [indices]))
+
+
+def _embedding_backward(
+    builder: Builder,
+    results: Sequence[View],
+    gradient: View,
+    indices: View,
+    num_weights: int,
+    padding_idx: int,
+    scale_grad_by_freq: bool,
+) -> None:
+    require(not scale_grad_by_freq)
+    lookup = replace(_look_up_slices(results[0], [indices]), skipped=padding_idx)
+    _emit_put(builder, lookup, gradient, start=0.0, accumulates=True)
+
+
+def _index(builder: Builder, results: Sequence[View], x: View, indices: Sequence[View | None]) -> None:
+    _emit_take(builder, results[0], _look_up_slices(x, indices, wraps=True))
+
+
+def _index_put(
+    builder: Builder,
+    results: Sequence[View],
+    x: View,
+    indices: Sequence[View | None],
+    values: View,
+    accumulate: bool = False,
+    unsafe: bool = False,
+) -> None:
+    _emit_put(builder, _look_up_slices(results[0], indices, wraps=True), values, start=x, accumulates=accumulate)
+
+
+def _index_select(builder: Builder, results: Sequence[View], x: View, dim: int, index: View) -> None:
+    _emit_take(builder, results[0], _look_up_along(x, dim, index))
+
+
+def _index_add(
+    builder: Builder, results: Sequence[View], x: View, dim: int, index: View, source: View, *, alpha: float = 1
+) -> None:
+    require(source.dtype == torch.float32)
+    if alpha != 1:
+        source = builder.assign(View.new(source.shape), source * alpha)
+    _emit_put(builder, _look_up_along(results[0], dim, index), source, start=x, accumulates=True)
+
+
+def _gather(
+    builder: Builder, results: Sequence[View], x: View, dim: int, index: View, *, sparse_grad: bool = False
+) -> None:
+    _emit_take(builder, results[0], _look_up_elements(x, dim, index))
+
+
+def _scatter(
+    accumulates: bool, builder: Builder, results: Sequence[View], x: View, dim: int, index: View, source: View | float
+) -> None:
+    if isinstance(source, View):
+        require(len(source.shape) == len(index.shape))
+        values = replace(source, shape=index.shape)  # the source may be larger
+    else:
+        require(x.dtype == torch.float32)
+        values = builder.constant([source])
+    _emit_put(builder, _look_up_elements(results[0], dim, index), values, start=x, accumulates=accumulates)
+
+
+def _find_extreme(
+    sign: float, builder: Builder, results: Sequence[View], x: View, dim: int, keepdim: bool = False
+) -> None:
+    """Lower ``max`` or ``min`` along a dim, or ``argmax`` or ``argmin``, which have only the second result."""
+    require(isinstance(dim, int) and x.shape and x.dtype == torch.float32)
+    dim %= len(x.shape)
+    require(x.shape[dim] < 2**31)
+    *wanted, places = (out if keepdim else out.unsqueeze(dim) for out in results)
+    # The kernel's results are contiguous if the other dims lie in their order.
+    others = [d for d in range(len(x.shape)) if d != dim]
+    orders = [[*others[:i], dim, *others[i:]] for i in range(len(x.shape))]
+    order = next((order for order in orders if x.is_dense(order)), orders[dim])
+    require(places.is_dense())
+    inner = math.prod(x.shape[d] for d in order[order.index(dim) + 1 :])
+    sizes = (places.size // inner, x.shape[dim], inner)
+    with builder.dense_output(wanted[0] if wanted else View.new(places.shape)) as values:
+        builder.kernel("find_extreme", builder.dense(x, order), *sizes, sign, values, places, writes=[values, places])
+
+
+RULES: dict[str, Callable[..., object]] = {
+    "argmax": functools.partial(_find_extreme, 1.0),
+    "argmin": functools.partial(_find_extreme, -1.0),
+    "embedding": _embedding,
+    "embedding_dense_backward": _embedding_backward,
+    "gather": _gather,
+    "index": _index,
+    "index_add": _index_add,
+    "index_put": _index_put,
+    "index_put_impl": _index_put,
+    "index_select": _index_select,
+    "max": functools.partial(_find_extreme, 1.0),
+    "min": functools.partial(_find_extreme, -1.0),
+    "scatter": functools.partial(_scatter, False),
+    "scatter_add": functools.partial(_scatter, True),
+}

@@ -1,5 +1,69 @@
-"""Rules."""
+"""Rules for the negative log-likelihood, which is the second half of a cross-entropy."""
 
-from collections.abc import Callable
+from __future__ import annotations
 
-RULES: dict[str, Callable[..., object]] = {}
+from collections.abc import Callable, Sequence
+
+import torch
+
+from manyhands.engines.tape.builder import MIN_PARALLEL_ELEMENTS, Builder, require
+from manyhands.engines.tape.ir import View
+
+#: Torch's numbers for two reductions.
+NONE = 0
+SUM = 2
+
+
+def _describe_samples(
+    builder: Builder, scores: View, target: View, loss: View, *, reduction: int, ignored: int
+) -> View:
+    """Return ``Samples`` of ``program_losses.cpp``."""
+    require(scores.dtype == loss.dtype == torch.float32 and target.dtype == torch.int64)
+    if len(scores.shape) == 1:  # a single sample has a total weight even without a reduction
+        scores = scores.unsqueeze(0)
+        reduction = SUM if reduction == NONE else reduction
+    batch, classes, *plane = scores.shape
+    require(target.size * classes == scores.size)
+    strides = [(scores.stride[0], *scores.stride[2:]), target.stride, loss.stride]
+    fields = [batch, *(plane or (1, 1)), classes, scores.stride[1], ignored, reduction]
+    return builder.constant([*fields, *(n for stride in strides for n in (*stride, 0, 0, 0)[:3])], torch.int64)
+
+
+def _nll_loss(
+    builder: Builder, results: Sequence[View], x: View, target: View, weight: View | None, reduction: int, ignored: int
+) -> None:
+    loss, total_weight = results
+    samples = _describe_samples(builder, x, target, loss, reduction=reduction, ignored=ignored)
+    weight = weight and builder.dense(weight)
+    partial = View.new([builder.threads, 2], dtype=torch.float64)
+    kernel = builder.kernel(
+        "nll_loss", samples, x, target, weight, loss, total_weight, partial, writes=[*results, partial]
+    )
+    kernel.is_parallel &= target.size >= MIN_PARALLEL_ELEMENTS // 8  # a sample costs as much as several elements
+
+
+def _nll_loss_backward(
+    builder: Builder,
+    results: Sequence[View],
+    gradient: View,
+    x: View,
+    target: View,
+    weight: View | None,
+    reduction: int,
+    ignored: int,
+    total_weight: View,
+) -> None:
+    (out,) = results
+    samples = _describe_samples(builder, out, target, gradient, reduction=reduction, ignored=ignored)
+    require(gradient.shape == (target.shape if reduction == NONE else ()))
+    weight = weight and builder.dense(weight)
+    builder.assign(out, 0.0)
+    builder.kernel("nll_loss_backward", samples, out, target, weight, gradient, total_weight, writes=results)
+
+
+RULES: dict[str, Callable[..., object]] = {
+    "nll_loss_forward": _nll_loss,
+    "nll_loss_backward": _nll_loss_backward,
+    "nll_loss2d_forward": _nll_loss,
+    "nll_loss2d_backward": _nll_loss_backward,
+}
