@@ -6,6 +6,7 @@
 // divide the chunks. The order of every sum is fixed by the `Call`, whichever threads turn up.
 #include <new>
 
+#include "program.h"
 #include "recurrent_stack.h"
 
 namespace recurrent {
@@ -251,24 +252,69 @@ struct Chunk {
 
 enum Pass { FORWARD, BACKWARD };
 
-void run(const Stack &s, Pass pass) {
-    const Index chunks = (s.last - s.first + s.chunk - 1) / s.chunk;
+void reset_progress(const Stack &s) {
     for (Index i = 0; i < s.parts * s.layers; i++) new (s.progress() + i) Counter;
-    team(s.threads, [&](Member member) {
-        Sharer sharer = s.shares_units ? Sharer{member, s.progress()} : Sharer{};
-        const Buffers buffers = s.buffers(s.shares_units ? 0 : member.thread);
-        const auto work = [&](Index part, Index stage, Index chunk) {
-            if (pass == FORWARD) Chunk{s, sharer, buffers, stage, part, chunk}.forward();
-            else Chunk{s, sharer, buffers, s.layers - 1 - stage, part, chunks - 1 - chunk}.backward();
-        };
-        if (s.is_wavefront) return wavefront(member, s.progress(), s.parts, s.layers, chunks, work);
-        for (Index part = s.shares_units ? 0 : member.thread; part < s.parts; part += member.threads)
-            for (Index stage = 0; stage < s.layers; stage++)
-                for (Index chunk = 0; chunk < chunks; chunk++) work(part, stage, chunk);
-    });
+}
+
+void run_share(const Stack &s, Pass pass, Member member) {
+    const Index chunks = (s.last - s.first + s.chunk - 1) / s.chunk;
+    Sharer sharer = s.shares_units ? Sharer{member, s.progress()} : Sharer{};
+    const Buffers buffers = s.buffers(s.shares_units ? 0 : member.thread);
+    const auto work = [&](Index part, Index stage, Index chunk) {
+        if (pass == FORWARD) Chunk{s, sharer, buffers, stage, part, chunk}.forward();
+        else Chunk{s, sharer, buffers, s.layers - 1 - stage, part, chunks - 1 - chunk}.backward();
+    };
+    if (s.is_wavefront) return wavefront(member, s.progress(), s.parts, s.layers, chunks, work);
+    for (Index part = s.shares_units ? 0 : member.thread; part < s.parts; part += member.threads)
+        for (Index stage = 0; stage < s.layers; stage++)
+            for (Index chunk = 0; chunk < chunks; chunk++) work(part, stage, chunk);
+}
+
+void run(const Stack &s, Pass pass) {
+    reset_progress(s);
+    team(s.threads, [&](Member member) { run_share(s, pass, member); });
+}
+
+// ---- one layer of an LSTM as an instruction of a program --------------------------------------------------------------
+
+// As rules/recurrent.py writes it. `y` is the output in forward, and its gradient in backward.
+struct LayerCall {
+    Index is_backward, inputs, hidden, batch, steps, reverse, threads, parts, chunk;
+    float *scratch, *tape, *state;
+    Parameters parameters, gradients;
+    Sequence x, y, dx;
+};
+
+void run_layer(Thread thread, const LayerCall &l) {
+    Call call{};
+    call.mode = LSTM, call.layers = 1, call.inputs = l.inputs, call.hidden = l.hidden, call.batch = l.batch;
+    call.threads = l.threads, call.parts = l.parts, call.chunk = l.chunk;
+    call.runs_forward = !l.is_backward, call.runs_backward = l.is_backward;
+    call.reverse = l.reverse, call.last = l.steps;
+    call.keeps = l.tape != nullptr, call.tape_rows = l.steps * l.batch;
+    call.parameters = &l.parameters, call.gradients = &l.gradients;
+    call.scratch = l.scratch, call.tape = l.tape, call.state = l.state;
+    call.x = l.x, call.y = l.y, call.dx = l.dx;
+    const Stack s(call);
+    const Member member{thread.index, (int)std::min<Index>(thread.count, s.threads)};
+    const bool has_work = member.thread < member.threads;
+    if (has_work) pack(s, 0, member);
+    if (thread.index == 0) reset_progress(s);
+    if (thread.index == 0 && s.runs_forward && s.keeps) copy(s.batch * s.P, s.state, s.tape);
+    thread.barrier();
+    if (has_work) run_share(s, l.is_backward ? BACKWARD : FORWARD, member);
+    if (!l.is_backward) return;
+    thread.barrier();
+    if (has_work) unpack(s, 0, member);
 }
 
 }  // namespace
+
+RAW_INSTRUCTION(lstm_layer) {
+    LayerCall call;
+    memcpy(&call, words, sizeof call);
+    run_layer(thread, call);
+}
 
 EXPORT int mh_recurrent_lanes() { return W; }
 EXPORT Index mh_recurrent_scratch(const Call *call) { return Stack(*call).scratch_floats; }

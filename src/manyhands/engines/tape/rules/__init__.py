@@ -28,6 +28,7 @@ from manyhands.engines.tape.rules import (
     pooling,
     products,
     random,
+    recurrent,
     reductions,
     rows,
 )
@@ -44,6 +45,7 @@ TABLES: tuple[Mapping[str, Callable[..., object]], ...] = (
     normalization.RULES,
     products.RULES,
     random.RULES,
+    recurrent.RULES,
     reductions.RULES,
     rows.RULES,
 )
