@@ -86,12 +86,12 @@ INLINE vi lane_numbers() {
 #endif
 }
 INLINE vi first_lanes(int lanes) { return lane_numbers() < alli(lanes); }
-// The first `lanes` numbers, and zeros.
+// The first `lanes` numbers, and zeros. AddressSanitizer does not see masked accesses, so it gets plain ones.
 INLINE v load(const float *p, int lanes) {
     if (lanes == W) return load(p);
-#if defined(__AVX512F__) && W == 16
+#if defined(__AVX512F__) && W == 16 && !defined(__SANITIZE_ADDRESS__)
     return (v)_mm512_maskz_loadu_ps((__mmask16)((1u << lanes) - 1), p);
-#elif defined(__AVX2__) && W == 8
+#elif defined(__AVX2__) && W == 8 && !defined(__SANITIZE_ADDRESS__)
     return (v)_mm256_maskload_ps(p, (__m256i)first_lanes(lanes));
 #else
     v x = {};
@@ -101,9 +101,9 @@ INLINE v load(const float *p, int lanes) {
 }
 INLINE void store(float *p, v x, int lanes) {
     if (lanes == W) return store(p, x);
-#if defined(__AVX512F__) && W == 16
+#if defined(__AVX512F__) && W == 16 && !defined(__SANITIZE_ADDRESS__)
     _mm512_mask_storeu_ps(p, (__mmask16)((1u << lanes) - 1), (__m512)x);
-#elif defined(__AVX2__) && W == 8
+#elif defined(__AVX2__) && W == 8 && !defined(__SANITIZE_ADDRESS__)
     _mm256_maskstore_ps(p, (__m256i)first_lanes(lanes), (__m256)x);
 #else
     for (int i = 0; i < lanes; i++) p[i] = x[i];

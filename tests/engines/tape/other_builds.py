@@ -1,0 +1,84 @@
+"""A plugin for pytest that runs the kernels of all programs in another process, by ``driver.cpp``.
+
+    pytest -p tests.engines.tape.other_builds --driver="qemu-aarch64 -L ROOT DRIVER" --host-build=avx2 FILES
+
+The tests and their assertions stay as they are. Rules still ask the host's library for sizes that depend on the width
+of a vector, so ``--host-build`` names one with the driver's width.
+"""
+
+import ctypes
+import functools
+import itertools
+import shlex
+import struct
+import subprocess
+
+import pytest
+import torch
+
+from manyhands.engines.tape import program
+from manyhands.engines.tape.ir import View
+from manyhands.operators import library
+
+RUN_TIMEOUT_S = 200
+
+
+def pytest_addoption(parser):
+    parser.addoption("--driver", required=True, help="the command that runs the driver")
+    parser.addoption("--host-build", required=True, help="the build of the library that rules ask")
+
+
+def pytest_configure(config):
+    patch = pytest.MonkeyPatch()
+    config.add_cleanup(patch.undo)
+    patch.setattr(library, "_able", lambda: [config.option.host_build])
+    library._search.cache_clear()
+    if library.load() is None:
+        raise pytest.UsageError(library.missing())
+    command = shlex.split(config.option.driver)
+    patch.setattr(program, "assemble", lambda code, threads: functools.partial(run_in_driver, command, code, threads))
+
+
+def pack(*integers):
+    return struct.pack(f"{len(integers)}q", *integers)
+
+
+def locate(buffer):
+    """The address and the size of a buffer."""
+    return buffer.storage.data_ptr() + buffer.start_B, buffer.size_B
+
+
+def run_in_driver(command, code, threads):
+    state = torch.default_generator.get_state()
+    generator = (state.data_ptr(), state.nbytes)
+    numbers = {generator: 0}
+    # Buffers of the arena overlap, and the later one has to win.
+    written = {generator: None}
+    words, pointers, functions = [], [], []
+    for kernel in code:
+        start = len(words)
+        words += memoryview(program._encode(kernel)).cast("q")
+        name = f"mh_op_{kernel.name}".encode()
+        functions.append(pack(start, len(name)) + name)
+        for word, view in enumerate(kernel.arguments, start + program.HEAD_WORDS):
+            if isinstance(view, View):
+                block = locate(view.buffer)
+                words[word] -= block[0]
+                pointers.append(pack(word, numbers.setdefault(block, len(numbers))))
+                if view.buffer in kernel.writes:
+                    written[block] = written.pop(block, None)
+    words += [0] * program.HEAD_WORDS
+    buffers = [pack(size_B) + ctypes.string_at(address, size_B) for address, size_B in numbers]
+    lists = [buffers, list(map(pack, words)), pointers, functions, [pack(numbers[block]) for block in written]]
+    request = pack(threads if any(kernel.is_parallel for kernel in code) else 1)
+    request += b"".join(itertools.chain.from_iterable([pack(len(items)), *items] for items in lists))
+    process = subprocess.run(command, input=request, capture_output=True, timeout=RUN_TIMEOUT_S, check=False)
+    if process.returncode or process.stderr:
+        pytest.fail(f"the driver ended with {process.returncode}:\n{process.stderr.decode()}", pytrace=False)
+    start = 1
+    for address, size_B in written:
+        ctypes.memmove(address, process.stdout[start : start + size_B], size_B)
+        start += size_B
+    if process.stdout[0]:
+        raise IndexError("an index or a target is out of range")
+    torch.default_generator.set_state(state)

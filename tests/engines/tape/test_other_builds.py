@@ -1,0 +1,87 @@
+"""The quick tests of the programs' kernels pass on aarch64, and under AddressSanitizer and UBSan.
+
+The first needs a cross-compiler and an emulator on the PATH, and skips without them. On Debian and Ubuntu:
+
+    apt install g++-aarch64-linux-gnu qemu-user
+
+The sanitizers come with g++. Objects are kept in pytest's cache, so only the first run compiles for minutes.
+"""
+
+import os
+import shlex
+import shutil
+import subprocess
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+
+from manyhands.operators import library
+from manyhands.operators.native import build
+from tests.engines.tape.programs import needs_library
+
+HERE = Path(__file__).parent
+TIMEOUT_S = 1500
+CROSS_COMPILER = "aarch64-linux-gnu-g++"
+EMULATOR = "qemu-aarch64"
+SANITIZERS = ("-O1", "-g1", "-fsanitize=address,undefined", "-fno-sanitize-recover=all")
+
+pytestmark = [needs_library, pytest.mark.slow, pytest.mark.timeout(2 * TIMEOUT_S)]
+
+
+def compile_driver(compiler, flags, folder):
+    """Link ``driver.cpp`` with the sources that programs use."""
+    line = [*compiler, *(flag for flag in build.FLAGS if flag != "-shared"), *flags, f"-I{build.HERE}", "-pthread"]
+    sources = [path for path in build.sources() if path.name.startswith(("program", "conv2d", "recurrent", "updates"))]
+    driver = folder / "driver"
+    with ThreadPoolExecutor(os.cpu_count()) as pool:
+        objects = list(pool.map(lambda source: build._compile_object(line, source, folder, driver), sources))
+    subprocess.run([*line, HERE / "driver.cpp", *objects, "-rdynamic", "-ldl", "-o", driver], check=True)
+    return driver
+
+
+def find_file(compiler, name):
+    """The compiler's file of this name, or None."""
+    answer = subprocess.run([*compiler, f"-print-file-name={name}"], capture_output=True, text=True, check=True)
+    path = Path(answer.stdout.strip())
+    return path.resolve() if path.is_absolute() else None
+
+
+def assert_kernel_tests_pass(command, host_build):
+    files = [
+        path
+        for path in sorted(HERE.glob("test_*.py"))
+        if "Recorded" in (text := path.read_text()) or "assert_lowered" in text
+    ]
+    files.remove(Path(__file__))
+    options = [f"--driver={shlex.join(map(str, command))}", f"--host-build={host_build}", "--timeout=250"]
+    line = [sys.executable, "-m", "pytest", "-q", "-p", "tests.engines.tape.other_builds", "-m", "not slow"]
+    # The leak checker needs ptrace, which containers often deny.
+    environment = {**os.environ, "ASAN_OPTIONS": "detect_leaks=0"}
+    result = subprocess.run(
+        [*line, *options, *files],
+        cwd=HERE.parents[2],
+        env=environment,
+        capture_output=True,
+        text=True,
+        timeout=TIMEOUT_S,
+        check=False,
+    )
+    assert result.returncode == 0, result.stdout[-8000:] + result.stderr
+
+
+def test_kernels_are_right_on_aarch64(cache):
+    if not (shutil.which(CROSS_COMPILER) and shutil.which(EMULATOR)):
+        pytest.skip(f"{CROSS_COMPILER} or {EMULATOR} is missing; see the head of this file")
+    driver = compile_driver([CROSS_COMPILER], ["-Werror"], cache.mkdir("aarch64"))
+    root = find_file([CROSS_COMPILER], "libc.so.6").parents[1]
+    assert_kernel_tests_pass([EMULATOR, "-L", root, driver], "neon" if library.name() == "neon" else "avx2")
+
+
+def test_kernels_stay_within_their_buffers_and_have_no_undefined_behaviour(cache):
+    compiler = build.compiler()
+    if compiler is None or not (find_file(compiler, "libasan.so") and find_file(compiler, "libubsan.so")):
+        pytest.skip("there is no C++ compiler with AddressSanitizer and UBSan")
+    driver = compile_driver(compiler, [*build.targets()[library.name()], *SANITIZERS], cache.mkdir("sanitizers"))
+    assert_kernel_tests_pass([driver], library.name())
