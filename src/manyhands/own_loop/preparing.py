@@ -19,6 +19,7 @@ from manyhands._internal.torch_compat import CALL_OVERRIDE, STEP_UNSCALES, Batch
 from manyhands.contract import Partners, carried, put_down
 from manyhands.engines.compiled import compile_call
 from manyhands.engines.native_operators import native_operators
+from manyhands.engines.native_update import native_update
 from manyhands.errors import BadInput
 from manyhands.models import optimizers
 from manyhands.models.update_rules import served
@@ -182,6 +183,8 @@ class Prepared:
         names = list(model.state_dict())
         if coordinator.split and example is None:
             example = self._example()
+        if self._plan.engine in ("auto", "native"):
+            enter(native_update(optimizer))
         learner = split_model.learner_for(model, optimizer, example, coordinator)
         coordinator.add(learner)
         enter(around_method(optimizer, "step", functools.partial(optimizer_step.step, coordinator, learner)))

@@ -18,6 +18,7 @@ from torch import Tensor
 
 from manyhands._internal.torch_compat import tree_leaves, tree_map_only
 from manyhands.communication.communicator import Communicator
+from manyhands.engines.native_clipping import native_clipping
 from manyhands.errors import BadInput
 from manyhands.own_loop import saving
 from manyhands.own_loop.batch_rows import join_rows
@@ -88,6 +89,8 @@ class LoopWorker:
         self._resumed_step: int | None = None
         self._sent_before_B = self._sent_B()
         closing.enter_context(around_backward(self.coordinator.backward))
+        if plan.engine in ("auto", "native"):
+            closing.enter_context(native_clipping())
         closing.enter_context(around_norm(self.coordinator.norm_of))
         if comm.size > 1 and not self.coordinator.split:
             closing.enter_context(around_grad(self._run_grad))
