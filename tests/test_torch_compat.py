@@ -78,6 +78,16 @@ def test_clipping_scales_through_the_named_attribute():
     assert scale.call_args.args[1] == 2.0
 
 
+def test_step_hooks_are_listed_in_the_order_of_their_calls():
+    optimizer, calls = torch.optim.SGD([leaf(1.0)]), []
+    hooks = [lambda *_, i=i: calls.append(hooks[i]) for i in range(4)]
+    optimizer.register_step_pre_hook(hooks[1])
+    optimizer.register_step_post_hook(hooks[2])
+    with register_optimizer_step_pre_hook(hooks[0]), register_optimizer_step_post_hook(hooks[3]):
+        optimizer.step()
+        assert compat.list_step_hooks(optimizer) == (calls[:2], calls[2:]) == (hooks[:2], hooks[2:])
+
+
 def test_active_function_modes_are_counted():
     with torch.device("cpu"):
         assert compat.function_mode_count() == 1

@@ -403,6 +403,14 @@ def has_global_step_hooks() -> bool:
     return bool(_global_optimizer_pre_hooks or _global_optimizer_post_hooks)
 
 
+def list_step_hooks(optimizer: Optimizer) -> tuple[list[Any], list[Any]]:
+    """Return the hooks that run before a step of ``optimizer`` and those after it, each in the order of their calls."""
+    return (
+        [*_global_optimizer_pre_hooks.values(), *optimizer._optimizer_step_pre_hooks.values()],
+        [*optimizer._optimizer_step_post_hooks.values(), *_global_optimizer_post_hooks.values()],
+    )
+
+
 def mark_stepped(optimizer: Optimizer) -> None:
     """Keep schedulers from warning that they advance before the first step of ``optimizer``."""
     vars(optimizer)["_opt_called"] = True

@@ -24,7 +24,7 @@ from torch.autograd.graph import increment_version
 from torch.optim import SGD, Adagrad, Adam, AdamW, Optimizer, RMSprop, lr_scheduler
 
 from manyhands._internal.patching import around_method
-from manyhands._internal.torch_compat import has_global_step_hooks, has_step_hooks, is_profiling, mark_stepped
+from manyhands._internal.torch_compat import is_profiling, list_step_hooks, mark_stepped
 from manyhands.models.update_rules import Apply, adagrad_, adam_, rmsprop_, sgd_
 from manyhands.operators import library, updates
 from manyhands.operators.kernels import kernel
@@ -121,7 +121,6 @@ class NativeUpdate:
         self._optimizer = optimizer
         self._rule = None if self.reason else RULES[type(optimizer)]
         self._class_step = type(optimizer).step
-        self._step_with_hooks = Optimizer.profile_hook_step(self._step)
         self._call: _Call | None = None
 
     def zero_grad(self, method: Callable[..., None], /, set_to_none: bool = True) -> None:
@@ -148,9 +147,18 @@ class NativeUpdate:
             self.torch_steps += 1
             return method(*args, **kwargs)
         mark_stepped(optimizer)
-        if has_step_hooks(optimizer) or has_global_step_hooks() or is_profiling():
-            return self._step_with_hooks(optimizer, *args, **kwargs)
-        return self._step(optimizer, *args, **kwargs)
+        args = (optimizer, *args)
+        if is_profiling():
+            return Optimizer.profile_hook_step(self._step)(*args, **kwargs)
+        for hook in list_step_hooks(optimizer)[0]:
+            if (changed := hook(optimizer, args, kwargs)) is not None:
+                if not isinstance(changed, tuple) or len(changed) != 2:
+                    raise RuntimeError(f"{hook} must return None or a tuple of (new_args, new_kwargs), not {changed}.")
+                args, kwargs = changed
+        loss = self._step(*args, **kwargs)
+        for hook in list_step_hooks(optimizer)[1]:
+            hook(optimizer, args, kwargs)
+        return loss
 
     def _step(self, optimizer: Optimizer, closure: Callable[[], Any] | None = None) -> Any:
         loss = None

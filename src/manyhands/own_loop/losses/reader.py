@@ -10,6 +10,7 @@ import contextlib
 import functools
 import logging
 import math
+import struct
 import zlib
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
@@ -61,6 +62,7 @@ class Site:
     layouts: list[tuple[str, Layout]] = field(default_factory=list)  # in the order in which they are asked for
     is_aside: bool = False  # its last pass has reached no prepared parameter
     feeds_updates: bool = False  # an update has followed one of its passes
+    recorded: _RecordedLoss | None = None  # its last loss, if that was of a recorded step
 
     @property
     def is_due(self) -> bool:
@@ -92,6 +94,20 @@ class Weighing(NamedTuple):
             yield
 
 
+class _RecordedLoss(NamedTuple):
+    """The reading of a recorded step's loss, whose graph is the same in every step."""
+
+    root: Tensor
+    context: tuple[Any, ...]  # all that it depends on outside the graph
+    loss: Loss
+
+    def is_valid(self, root: Tensor, context: tuple[Any, ...]) -> bool:
+        """Whether reading ``root`` now would give the same terms, apart from their doubts."""
+        dependencies = self.loss.reading.dependencies
+        is_same = root is self.root and context == self.context
+        return is_same and dependencies is not None and dependencies.are_unchanged()
+
+
 #: The weighing of the only worker's loss.
 UNWEIGHTED = Weighing(Weights([1.0]))
 
@@ -120,6 +136,7 @@ class LossReader:
         self._sites: dict[tuple[int, ...], Site] = {}
         self._histories: dict[tuple[Any, ...], History] = {}
         self._loops: dict[str, str] = {}  # by line, what a loss with a loop over samples is as a whole
+        self._weighings: dict[str, tuple[Any, Weighing]] = {}  # by line: its last pass, if that has changed no history
         self._settled: set[tuple[Doubt, str]] = set()
         self._deferred: dict[Doubt, str] = {}  # until the number of the step's passes is known; each with its line
 
@@ -139,14 +156,17 @@ class LossReader:
         """Read a loss before its backward pass, unless the user has ``given`` what it is. Local."""
         if given is None and (self.reduction != "auto" or not all(isinstance(x, Tensor) for x in call.roots)):
             given = Term("sum" if self.reduction == "sum" else "samples")
-        reading = self._read_graph(site, call, rows) if given is None else Reading([given], [[]])
-        numbers, structure = [], []
-        for term in reading.terms:
-            numbers.append(term.size)
-            for factor in term.factors:
-                numbers += factor[2:]
-            structure.append((term.reduction, *term[3:], *(factor[:2] for factor in term.factors)))
-        return Loss(site, reading, [_checksum(site.line, *structure), *numbers[:INLINE_NUMBERS]], numbers)
+        earlier, site.recorded = site.recorded, None
+        if given is not None:
+            return _encode(site, Reading([given], [[]]))
+        if not call.is_recorded or len(call.roots) != 1 or call.gradients[0] is not None:
+            return _encode(site, self._read_graph(site, call, rows))
+        root = call.roots[0]
+        context = (rows, self.gathers, tuple(self._totals), tuple(self.constants))
+        if earlier is None or site.is_due or not earlier.is_valid(root, context):
+            earlier = _RecordedLoss(root, context, _encode(site, self._read_graph(site, call, rows)))
+        site.recorded = earlier
+        return earlier.loss
 
     def _read_graph(self, site: Site, call: BackwardCall, rows: tuple[int, ...]) -> Reading:
         # A short last batch keeps the layouts: the smaller a size, the likelier that another dim has it, too.
@@ -198,14 +218,34 @@ class LossReader:
         if len(loss.numbers) > INLINE_NUMBERS:
             with self._comm.counting("control"):
                 numbers = rows_of_all(torch.tensor(loss.numbers, dtype=torch.float64), self._comm).tolist()
-        table = list(zip(*(_unpack(terms, own) for own in numbers), strict=True))
-        return self._weigh_table(loss.site.line, table, samples, loss.reading.nodes)
+        return self._weigh_numbers(loss, numbers, samples)
 
     def weigh_alone(self, loss: Loss, samples: float | None) -> Weighing:
         """Weigh a pass as if all workers had this worker's loss. Local."""
-        table = [[term] * self._comm.size for term in loss.reading.terms]
-        line, of_all = loss.site.line, [samples] * self._comm.size
-        return self._recall_loop(line, of_all) or self._weigh_table(line, table, of_all, loss.reading.nodes)
+        size = self._comm.size
+        of_all = [samples] * size
+        return self._recall_loop(loss.site.line, of_all) or self._weigh_numbers(loss, [loss.numbers] * size, of_all)
+
+    def _weigh_numbers(
+        self, loss: Loss, numbers: Sequence[Sequence[float]], samples: Sequence[float | None]
+    ) -> Weighing:
+        """Weigh losses of the same structure, given each rank's `Loss.numbers`."""
+        line, reading, count = loss.site.line, loss.reading, len(loss.numbers)
+        bits = [struct.pack(f"{count}d", *own[:count]) for own in numbers]  # as bits, NaN equals NaN
+        key = (loss.message[0], bits, list(samples), len(self.lengths), all(reading.nodes))
+        earlier_key, weighing = self._weighings.get(line, (None, UNWEIGHTED))
+        if key == earlier_key:
+            return weighing
+        table = list(zip(*(_unpack(reading.terms, own) for own in numbers), strict=True))
+        history = self._find_history(line, tuple(map(_key, reading.terms)))
+        before = history.copy()
+        weighing = self._weigh_table(line, table, samples, reading.nodes)
+        if history == before and not weighing.factors:  # factors belong to the nodes of one graph
+            self._weighings[line] = key, weighing
+        return weighing
+
+    def _find_history(self, line: str, keys: tuple[Any, ...]) -> History:
+        return self._histories.get((line, keys)) or self._histories.setdefault((line, keys), History())
 
     def _recall_loop(self, line: str, samples: Sequence[float | None]) -> Weighing | None:
         """Weigh a loop over samples as before if a worker has a single sample, whose graph shows no loop."""
@@ -219,6 +259,8 @@ class LossReader:
 
     def _weigh_different(self, loss: Loss | None, samples: Sequence[float | None]) -> Weighing:
         """Weigh losses whose terms differ. A term that a worker lacks counts nothing there."""
+        if loss is not None:
+            loss.site.recorded = None  # the difference may be a doubt that held for one batch only
         with self._comm.counting("control"):
             reports = values_of_all(loss and [loss.site.line, loss.reading.terms], self._comm)
         lines = {rank: report[0] for rank, report in enumerate(reports) if report and samples[rank] != 0}
@@ -253,8 +295,8 @@ class LossReader:
         """Weigh each term, given as the row of all ranks' readings; ``nodes`` has this worker's nodes of each."""
         rank, copies = self._comm.rank, self._comm.size // self._replicas
         keys = tuple(_key(next(term for term in row if term is not None)) for row in table)
-        history = self._histories.get((line, keys)) or self._histories.setdefault((line, keys), History())
-        weigher = TermWeigher(samples, copies, history, self.lengths)
+        self._weighings.pop(line, None)
+        weigher = TermWeigher(samples, copies, self._find_history(line, keys), self.lengths)
         of_terms = [weigher.weigh(index, row, siblings=len(table)) for index, row in enumerate(table)]
         for doubt in weigher.doubts:
             self.report(line, doubt)
@@ -300,6 +342,17 @@ def is_scaled(call: BackwardCall) -> bool:
     node = getattr(call.roots[0], "grad_fn", None)
     factor = saved_value(node, "other") if operation_of(node) == "Mul" else None
     return isinstance(factor, Tensor) and factor.dtype is torch.float32 and not factor.requires_grad
+
+
+def _encode(site: Site, reading: Reading) -> Loss:
+    """Add the numbers by which other workers learn of a reading."""
+    numbers, structure = [], []
+    for term in reading.terms:
+        numbers.append(term.size)
+        for factor in term.factors:
+            numbers += factor[2:]
+        structure.append((term.reduction, *term[3:], *(factor[:2] for factor in term.factors)))
+    return Loss(site, reading, [_checksum(site.line, *structure), *numbers[:INLINE_NUMBERS]], numbers)
 
 
 @functools.lru_cache(maxsize=256)

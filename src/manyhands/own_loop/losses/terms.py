@@ -59,12 +59,41 @@ class Term(NamedTuple):
     doubt: str = ""  # why the term is not certain; completes "the loss …"
 
 
+class Dependencies:
+    """The saved values of a graph that a reading depends on, apart from those that only raise a doubt."""
+
+    def __init__(self) -> None:
+        #: Whether it depends on a tensor of several elements, such as a mask.
+        self.has_vectors = False
+        self._scalars: list[tuple[Any, str, Any]] = []
+
+    def fetch(self, node: Any, name: str) -> Any:
+        """Return a saved value, and note that the reading depends on it."""
+        value = saved_value(node, name)
+        if isinstance(value, Tensor) and value.numel() != 1:
+            self.has_vectors = True
+        else:
+            self._scalars.append((node, name, _to_number(value)))
+        return value
+
+    def are_unchanged(self) -> bool:
+        """Whether the graph is known to have the same values now."""
+        if self.has_vectors:
+            return False
+        return all(_to_number(saved_value(node, name)) == number for node, name, number in self._scalars)
+
+
+def _to_number(value: Any) -> Any:
+    return value.item() if isinstance(value, Tensor) else value
+
+
 @dataclass
 class Reading:
     """The terms of a loss, and for each the nodes at which its gradient can be scaled."""
 
     terms: list[Term]
     nodes: list[list[Any]]
+    dependencies: Dependencies | None = None  # None if the terms were not read from a graph
 
 
 class _Path(NamedTuple):
@@ -93,7 +122,9 @@ def read_terms(
     node = roots[0].grad_fn if len(roots) == 1 and gradients[0] is None else None
     if saved_value(node, "reduction") == REDUCE_MEAN and layout_of((node, 0)).kind is Kind.TOTAL:
         source = inputs_of(node)[0]  # a plain loss function, the commonest case, needs no search
-        return Reading([_read_reduction(node, source, layout_of(source), needs_counts=False)[0]], [[node]])
+        dependencies = Dependencies()
+        term, _ = _read_reduction(node, source, layout_of(source), dependencies, needs_counts=False)
+        return Reading([term], [[node]], dependencies)
     search = _Search(layout_of, rows)
     for root, gradient in zip(roots, gradients, strict=True):
         search.start(root, gradient)
@@ -104,6 +135,7 @@ class _Search:
     def __init__(self, layout_of: Callable[[Edge], Layout], rows: Collection[int]) -> None:
         self._layout_of = layout_of
         self._rows = rows
+        self._dependencies = Dependencies()
         self._waiting: list[_Path] = []
         self._found: list[tuple[Term, _Path]] = []
         self._samples: list[_Path] = []  # that end at the loss of a single sample
@@ -131,7 +163,7 @@ class _Search:
     def _above_reduction(self, path: _Path) -> None:
         node = path.edge[0]
         operation, layout = operation_of(node), self._layout_of(path.edge)
-        if operation in ("Mul", "Div") and (scaled := _pass_factor(path)) is not None:
+        if operation in ("Mul", "Div") and (scaled := _pass_factor(path, self._dependencies)) is not None:
             self._waiting.append(scaled)
         elif operation in RESHAPES or operation == "Neg":
             self._follow(path, node.next_functions)
@@ -170,7 +202,7 @@ class _Search:
             length = math.prod(output_shape(*inputs[0])) // max(math.prod(output_shape(*path.edge)), 1)
             path = _with_factor(path, Factor("length", True, length))
         elif operation == "Dot" and len(inputs) == 1:
-            weights = saved_value(node, "self" if node.next_functions[0][0] is None else "tensor")
+            weights = self._dependencies.fetch(node, "self" if node.next_functions[0][0] is None else "tensor")
             path = _with_factor(path, _factor_of(weights, divides=False))
         elif operation in ("Mul", "Div", "Dot"):
             inputs = [edge for edge in inputs if not self._layout_of(edge).is_replicated]
@@ -180,7 +212,7 @@ class _Search:
     def _reduce(self, path: _Path, source: Edge, layout: Layout) -> None:
         """Pass the reduction over samples."""
         node = path.edge[0]
-        term, counts = _read_reduction(node, source, layout, needs_counts=bool(path.factors))
+        term, counts = _read_reduction(node, source, layout, self._dependencies, needs_counts=bool(path.factors))
         if term.operation in SUMS:
             self._waiting.append(_Path(source, path.factors, path.anchor or node, term, counts))
         else:
@@ -192,7 +224,10 @@ class _Search:
         assert term is not None
         operation = operation_of(node)
         counts_matter = term.reduction == "sum" or bool(path.factors)
-        if operation in ("Mul", "Div") and (scaled := _pass_factor(path, scalars_only=True)) is not None:
+        if (
+            operation in ("Mul", "Div")
+            and (scaled := _pass_factor(path, self._dependencies, scalars_only=True)) is not None
+        ):
             self._waiting.append(scaled)
         elif operation in RESHAPES or operation == "Neg":
             self._follow(path, node.next_functions)
@@ -206,6 +241,7 @@ class _Search:
                 (term._replace(doubt="has weights that are normalized over this worker's samples"), path)
             )
         elif counts_matter and (mask := _mask_of(node)) is not None:
+            self._dependencies.has_vectors = True
             total = float(mask.sum(dtype=torch.float64 if mask.is_cpu else None))
             repeats = math.prod(output_shape(*path.edge)) // max(mask.numel(), 1)
             if term.reduction == "sum" and _is_normalized(mask, total, self._rows):
@@ -228,7 +264,7 @@ class _Search:
         found = [(term, path, [path.anchor or path.edge[0]]) for term, path in self._found]
         if self._samples:
             found += self._join_samples()
-        reading = Reading([], [])
+        reading = Reading([], [], self._dependencies)
         for term, path, nodes in found:
             if path.factors:
                 if any(f.value == 0 and not f.divides for f in path.factors):  # `out.sum() * 0` keeps a graph alive
@@ -262,7 +298,7 @@ class _Search:
             elif self._layout_of(first.edge).sample is None and (operation in SUMS or saved_value(node, "reduction")):
                 # The model was called on a part of the batch that has a single row.
                 part = Layout(Kind.ROWS, partial=True)
-                term, counts = _read_reduction(node, inputs_of(node)[0], part, needs_counts=True)
+                term, counts = _read_reduction(node, inputs_of(node)[0], part, self._dependencies, needs_counts=True)
                 term = term._replace(doubt=POSITIONAL if length > 1 else "")
             else:
                 term = Term("samples", operation=operation, doubt=POSITIONAL)
@@ -270,12 +306,14 @@ class _Search:
         return result
 
 
-def _read_reduction(node: Any, source: Edge, layout: Layout, *, needs_counts: bool) -> tuple[Term, tuple[float, ...]]:
+def _read_reduction(
+    node: Any, source: Edge, layout: Layout, dependencies: Dependencies, *, needs_counts: bool
+) -> tuple[Term, tuple[float, ...]]:
     """Return the term of a reduction over samples, and what its factors may count."""
     operation = operation_of(node)
     is_mean = operation == "Mean" or saved_value(node, "reduction") == REDUCE_MEAN
     if operation.startswith("NllLoss"):
-        size = saved_value(node, "total_weight").item()
+        size = dependencies.fetch(node, "total_weight").item()
     else:
         shape = output_shape(*source)
         dims = saved_dims(node, len(shape)) if operation in SUMS and shape else None
@@ -286,7 +324,7 @@ def _read_reduction(node: Any, source: Edge, layout: Layout, *, needs_counts: bo
     if needs_counts or not is_mean:
         counts += _shape_counts(output_shape(*source), layout.dim)
     if operation == "Nansum":
-        counts = (int((~saved_value(node, "self").isnan()).sum()), *counts)
+        counts = (int((~dependencies.fetch(node, "self").isnan()).sum()), *counts)
     return Term("mean" if is_mean else "sum", size, (), operation, layout.partial), counts
 
 
@@ -294,20 +332,20 @@ def _with_factor(path: _Path, factor: Factor) -> _Path:
     return path._replace(factors=(*path.factors, factor))
 
 
-def _pass_factor(path: _Path, *, scalars_only: bool = False) -> _Path | None:
+def _pass_factor(path: _Path, dependencies: Dependencies, *, scalars_only: bool = False) -> _Path | None:
     """Continue a path through a product or quotient with something that has no gradient; None if there is none."""
     node = path.edge[0]
     first, *second = node.next_functions
     divides = operation_of(node) == "Div"
     if first[0] is not None and not (second and second[0][0] is not None):
-        edge, operand = first, saved_value(node, "other")
+        edge, name = first, "other"
     elif first[0] is None and not divides:
-        edge, operand = second[0], saved_value(node, "self")
+        edge, name = second[0], "self"
     else:
         return None
-    if scalars_only and isinstance(operand, Tensor) and operand.dim():
+    if scalars_only and isinstance(operand := saved_value(node, name), Tensor) and operand.dim():
         return None
-    return _Path(edge, (*path.factors, _factor_of(operand, divides=divides)), *path[2:])
+    return _Path(edge, (*path.factors, _factor_of(dependencies.fetch(node, name), divides=divides)), *path[2:])
 
 
 def _factor_of(operand: Tensor | complex, *, divides: bool) -> Factor:

@@ -73,6 +73,10 @@ class History:
     varying: set[int] = field(default_factory=set)  # terms whose size has differed between workers
     sizes: dict[int, tuple[float, float | None]] = field(default_factory=dict)  # of a sum, with the samples then
 
+    def copy(self) -> History:
+        """Return a copy that later passes do not change."""
+        return History(dict(self.factors), set(self.varying), dict(self.sizes))
+
 
 def sample_weights(samples: Sequence[float | None]) -> Weights:
     """Return the weights of a mean over samples; equal ones if some worker's number is unknown.
