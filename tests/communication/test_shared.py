@@ -11,7 +11,8 @@ import pytest
 import torch
 
 from manyhands.communication import futex
-from manyhands.communication.transports.shared.communicator import ONE_SHOT_B, SharedCommunicator
+from manyhands.communication.reduction import coefficients, reduce_into
+from manyhands.communication.transports.shared.communicator import BLOCK_B, ONE_SHOT_B, SharedCommunicator
 from manyhands.communication.transports.shared.segment import Segment
 from manyhands.errors import BadInput, CommunicationError, DeadlineExceeded, PeerLost
 
@@ -110,6 +111,20 @@ def test_waiting_for_a_message_to_leave_is_accounted_and_names_the_step():
     waited_s, communicated_s = run(rank, 2, timeout_s=0.3)[0]
     assert 0.3 <= waited_s < 0.5
     assert communicated_s < 0.1
+
+
+@pytest.mark.parametrize("weights", [(1.0, 1.0), (3.0, 2.0)])
+def test_a_mean_in_blocks_equals_the_mean_of_whole_vectors(weights):
+    parts = torch.randn(2, 2 * BLOCK_B * torch.get_num_threads() + 77, generator=torch.Generator().manual_seed(0))
+    expected = torch.empty_like(parts[0])
+    reduce_into(expected, list(parts), coefficients(weights))
+
+    def rank(comm):
+        x = comm.allocate(len(expected)).copy_(parts[comm.rank])
+        comm.all_reduce(x, weight=weights[comm.rank]).wait()
+        return torch.equal(x, expected)
+
+    assert list(run(rank, 2)) == [True, True]
 
 
 # -- counting ----------------------------------------------------------------------------------------------------------

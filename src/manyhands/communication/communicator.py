@@ -555,4 +555,4 @@ def _check_sum(x: Tensor, weight: float | None) -> None:
 def _flat(x: Tensor) -> Tensor:
     if not x.is_contiguous():
         raise BadInput(f"a tensor of shape {tuple(x.shape)} is not contiguous. Pass x.contiguous().")
-    return x.view(-1)
+    return x if x.dim() == 1 else x.view(-1)

@@ -41,6 +41,8 @@ from manyhands.errors import BadInput
 STAGING_B = 4 * 2**20
 #: Up to this many bytes, every rank reduces the whole staged tensor itself, which saves a barrier.
 ONE_SHOT_B = 16 * 1024
+#: Bytes for each thread that are summed, scaled and copied at a time, so that they stay in the cache in between.
+BLOCK_B = 256 * 1024
 #: The distance of slots is this much more than whole pages. With equal offsets modulo the page size, a store to one
 #: slot looks like a conflict with a load from another ("4K aliasing", Intel Optimization Manual).
 SLOT_SHIFT_B = 21 * 64
@@ -256,8 +258,12 @@ class SharedCommunicator(Communicator):
         self._account(t0, waited)
         return DONE
 
-    def _reduce_everywhere(self, parts: list[Tensor], factors: list[float] | None) -> None:
+    def _reduce_everywhere(self, parts: Sequence[Tensor], factors: list[float] | None) -> None:
         own_slice = parts[self.rank]
+        if own_slice.nbytes > 2 * BLOCK_B and own_slice.nbytes > 2 * (block_B := BLOCK_B * torch.get_num_threads()):
+            for block in zip(*(part.split(block_B // part.element_size()) for part in parts), strict=True):
+                self._reduce_everywhere(block, factors)
+            return
         reduce_into(own_slice, parts, factors)
         for p, part in enumerate(parts):
             if p != self.rank:
