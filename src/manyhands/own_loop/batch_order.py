@@ -13,7 +13,7 @@ from itertools import islice, repeat
 from typing import Any, NamedTuple, TypeVar
 
 import torch
-from torch.utils.data import DistributedSampler, SequentialSampler
+from torch.utils.data import BatchSampler, DistributedSampler, RandomSampler, SequentialSampler
 
 from manyhands.data import random_state
 
@@ -25,27 +25,36 @@ class CommonDraws:
 
     So do the generators in ``own``, which pairs each with its state. A generator that was in that state anyway, as on
     worker 0, stays where the draws have left it. So that worker draws exactly what a single process would.
+
+    With ``is_torch_only``, Python's and NumPy's generators, whose states are slow to copy, stay as they are.
     """
 
-    def __init__(self, state: dict[str, Any], own: Sequence[tuple[torch.Generator, torch.Tensor]] = ()) -> None:
+    def __init__(
+        self,
+        state: dict[str, Any],
+        own: Sequence[tuple[torch.Generator, torch.Tensor]] = (),
+        *,
+        is_torch_only: bool = False,
+    ) -> None:
         self._generators = [generator for generator, _ in own]
-        self._outside = _get_states(self._generators)
-        random_state.restore(state, "cpu", own_process=True)
-        self._inside = (*random_state.states(), *(own_state for _, own_state in own))
-        random_state.put_states(self._outside)
+        self._is_torch_only = is_torch_only
+        self._outside = _get_states(self._generators, is_torch_only=is_torch_only)
+        random_state.restore(state, "cpu", own_process=not is_torch_only)
+        self._inside = (*_get_states((), is_torch_only=is_torch_only), *(own_state for _, own_state in own))
+        _set_states(self._generators, self._outside)
         self._depth = 0
 
     def __enter__(self) -> None:
         self._depth += 1
         if self._depth == 1:
-            self._outside = _get_states(self._generators)
+            self._outside = _get_states(self._generators, is_torch_only=self._is_torch_only)
             _set_states(self._generators, self._inside)
 
     def __exit__(self, *_: object) -> None:
         self._depth -= 1
         if not self._depth:
             before = self._inside
-            self._inside = _get_states(self._generators)
+            self._inside = _get_states(self._generators, is_torch_only=self._is_torch_only)
             triples = zip(self._outside, before, self._inside, strict=True)
             _set_states(self._generators, tuple(after if _same(own, was) else own for own, was, after in triples))
 
@@ -65,12 +74,16 @@ class CommonDraws:
                 return
 
 
-def _get_states(generators: Sequence[torch.Generator]) -> tuple[Any, ...]:
-    return *random_state.states(), *(generator.get_state() for generator in generators)
+def _get_states(generators: Sequence[torch.Generator], *, is_torch_only: bool = False) -> tuple[Any, ...]:
+    shared = (torch.get_rng_state(), None, None) if is_torch_only else random_state.states()
+    return *shared, *(generator.get_state() for generator in generators)
 
 
 def _set_states(generators: Sequence[torch.Generator], states: tuple[Any, ...]) -> None:
-    random_state.put_states(states)
+    if states[1] is None:
+        torch.set_rng_state(states[0])
+    else:
+        random_state.put_states(states)
     for generator, state in zip(generators, states[3:], strict=True):
         generator.set_state(state)
 
@@ -175,8 +188,8 @@ class BatchOrder:
                 own[k] = seeded
         self.state = self.state | {"own": own}
 
-    def begin(self, state: dict[str, Any], epoch: int) -> CommonDraws:
-        """Begin a pass with ``state``."""
+    def begin(self, state: dict[str, Any], epoch: int, *, is_sampler_only: bool = False) -> CommonDraws:
+        """Begin a pass with ``state``; ``is_sampler_only`` if nothing but the batch sampler will draw from it."""
         for sampler, known in list(self._epochs.items()):
             if sampler.epoch != known:  # the loop calls set_epoch itself
                 del self._epochs[sampler]
@@ -185,7 +198,10 @@ class BatchOrder:
                 self._epochs[sampler] = sampler.epoch
         generators = self.generators
         is_complete = len(generators) == len(state["own"])  # or the loop has assigned a generator since
-        return CommonDraws(state["shared"], list(zip(generators, state["own"], strict=True)) if is_complete else ())
+        own = list(zip(generators, state["own"], strict=True)) if is_complete else ()
+        *_, batches, samples = map(type, self._find_parts())
+        is_torch_only = is_sampler_only and batches is BatchSampler and samples in (RandomSampler, SequentialSampler)
+        return CommonDraws(state["shared"], own, is_torch_only=is_torch_only)
 
     @contextlib.contextmanager
     def undo_draws(self) -> Iterator[None]:

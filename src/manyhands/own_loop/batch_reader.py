@@ -131,7 +131,7 @@ class BatchReader:
             with self._order.undo_draws() if run.resumes else contextlib.nullcontext():
                 batches: Iterator[Any] = iter(view)
             if tensors := _tensors_of(loader):  # one index a batch, instead of one a sample
-                rows = (_row_numbers(own, len(tensors[0])) for own in indices)
+                rows = map(_row_numbers, indices, repeat(len(tensors[0])))
                 batches = ([tensor.index_select(0, own) for tensor in tensors] for own in rows)
         else:
             common = run.begin()

@@ -104,7 +104,8 @@ class Passes:
             self._epoch_pass = run
             self.ended = False
         self._loaders.times.data_s -= time.perf_counter() - began  # waiting for other workers is not loading
-        return self.order.begin(run.order, self.epoch)
+        # A loader that has drawn its base seed already loads its samples outside the common draws.
+        return self.order.begin(run.order, self.epoch, is_sampler_only=has_base_seed)
 
     def _request_order(self, run: Pass, *, is_random: bool, has_base_seed: bool) -> dict[str, Any]:
         loaders, order = self._loaders, self.order
