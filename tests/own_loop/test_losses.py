@@ -13,8 +13,12 @@ from torch.optim import SGD
 from torch.utils.data import DataLoader
 
 import manyhands as mh
+from manyhands._internal.torch_compat import saved_value
 from manyhands.data.random_state import seed_all
 from manyhands.errors import BadInput
+from manyhands.own_loop.call_sites import find_call_site
+from manyhands.own_loop.losses.reader import Site
+from manyhands.own_loop.torch_hooks import BackwardCall
 from tests.own_loop.running import (
     assert_all_equal,
     network,
@@ -233,6 +237,30 @@ def test_a_count_that_equals_the_length_of_the_data_set_stays_a_count():
     results = on_workers(count_like_the_data_set)
     assert_all_equal([r[0] for r in results], plain(count_like_the_data_set)[0])
     assert results[0][1] == []
+
+
+def read_recorded_loss(worker):
+    """Read one graph in many passes, while its saved values change as those of a recorded step do."""
+    reader, out = worker.coordinator.losses, network()(torch.randn(5, 8))
+    divisor, mask, labels = torch.tensor(3.0), torch.ones(5, 4), torch.tensor([0, 1, 1, 2, 3])
+    losses = {"divided": out.square().sum() / divisor, "masked": (out * mask).sum(), "padded": padded(out, labels)}
+    changed = {"divided": divisor, "masked": mask, "padded": saved_value(losses["padded"].grad_fn, "total_weight")}
+    results = {}
+    for name, root in losses.items():
+        site = Site(find_call_site(), name, visits=3)
+        call = BackwardCall((root,), (None,), is_recorded=True)
+        first = reader.read(site, call, (5,))
+        is_reused = reader.read(site, call, (5,)) is first
+        changed[name].data.mul_(2)
+        second = reader.read(site, call, (5,))
+        fresh = reader.read(site, call._replace(is_recorded=False), (5,))
+        results[name] = [is_reused, repr(second.message) == repr(fresh.message) != repr(first.message)]
+    return results
+
+
+def test_a_recorded_loss_is_read_again_when_its_saved_values_change():
+    (result,) = on_workers(read_recorded_loss, 1)
+    assert result == {"divided": [True, True], "masked": [False, True], "padded": [True, True]}
 
 
 def declared(worker):

@@ -7,6 +7,7 @@ and a parameter without one counts as unused, as it does for torch's optimizers.
 from __future__ import annotations
 
 import contextlib
+import operator
 from collections.abc import Iterator, Sequence
 
 import torch
@@ -15,6 +16,8 @@ from torch import Tensor
 from manyhands._internal.torch_compat import tensor_version
 from manyhands.contract import Piece
 from manyhands.partition.update import Span
+
+_get_grad = operator.attrgetter("grad")
 
 
 class Gradients:
@@ -43,6 +46,8 @@ class Gradients:
         """Make every ``.grad`` the view into its flat vector, with the values that it has; zeros for None."""
         if list(map(Tensor.data_ptr, self.views)) != self._addresses:
             self._restore_views()
+        if all(map(operator.is_, map(_get_grad, self.parameters), self.views)):
+            return
         for i, (parameter, view) in enumerate(zip(self.parameters, self.views, strict=True)):
             if parameter.grad is not view:
                 self._take(i)
@@ -108,7 +113,7 @@ class Gradients:
 
     def owns(self, gradients: Sequence[Tensor]) -> list[bool]:
         """For each of ``gradients``, whether it is the ``.grad`` of one of the parameters."""
-        if all(id(gradient) in self.index for gradient in gradients):
+        if all(map(self.index.__contains__, map(id, gradients))):
             return [True] * len(gradients)
         own = self.views_by_gradient()
         return [id(gradient) in own for gradient in gradients]

@@ -16,8 +16,9 @@ from __future__ import annotations
 import contextlib
 import math
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
+from itertools import islice
 from typing import Any, NamedTuple
 
 import torch
@@ -50,22 +51,27 @@ SAME_WORK = (
 
 
 class Pass(NamedTuple):
-    """What a worker tells the others of its backward pass, before its `Loss.message`."""
+    """What the workers of a backward pass report, each before its `Loss.message`; one value for each."""
 
-    samples: float  # NaN if unknown
-    exchanges: float  # it is outside `LoopWorker.accumulate`
-    last: float  # of its loader's batches
-    scaled: float
-    probe: float  # see `ReplicaChecks.probe`
+    samples: Sequence[float]  # NaN if unknown
+    exchanges: Sequence[float]  # it is outside `LoopWorker.accumulate`
+    last: Sequence[float]  # of its loader's batches
+    scaled: Sequence[float]
+    probe: Sequence[float]  # see `ReplicaChecks.probe`
 
 
 class Step(NamedTuple):
-    """What a worker tells the others of its update."""
+    """What the workers that have called an update report; one value for each."""
 
-    uses_all: float  # every parameter has a gradient
-    options: float  # a checksum
-    clipped_apart: float
-    has_local: float  # it has computed gradients alone since the last pass
+    uses_all: Sequence[float]  # every parameter has a gradient
+    options: Sequence[float]  # a checksum
+    clipped_apart: Sequence[float]
+    has_local: Sequence[float]  # it has computed gradients alone since the last pass
+
+
+def _list_columns(calls: Calls, count: int) -> Iterator[tuple[float, ...]]:
+    """Yield each of the first ``count`` arguments, with its values on all workers that have made the call."""
+    return islice(zip(*filter(None, calls), strict=False), count)
 
 
 @dataclass
@@ -141,7 +147,7 @@ class InStep(Coordinator):
 
     def _backward(self, call: BackwardCall, loss: Loss | None, run: Backward, share: Share | None) -> None:
         if loss is None:
-            self._run_pass(run, UNWEIGHTED.weights, [Pass(1, not self.accumulating, False, False, 0)])
+            self._run_pass(run, UNWEIGHTED.weights, Pass([1], [not self.accumulating], [False], [False], [0]))
             return
         samples, last = (math.nan, False) if share is None else (share.own, share.last)
         scaled = not (self.at_once and self._whole) and is_scaled(call)
@@ -154,13 +160,12 @@ class InStep(Coordinator):
         self._pass(calls, lambda factor: None, None, None)
 
     def _pass(self, calls: Calls, run: Backward, loss: Loss | None, call: BackwardCall | None) -> None:
-        passes = [row and Pass(*row[:5]) for row in calls]
-        present = [p for p in passes if p]
-        self._all_present = len(present) == len(passes)
+        present = Pass(*_list_columns(calls, 5))
+        self._all_present = None not in calls
         if not self._all_present:
             self._level_gradients(calls)
-        self.checks.note_probes([p.probe for p in present])
-        samples = [0.0 if not p else None if math.isnan(p.samples) else p.samples for p in passes]
+        self.checks.note_probes(present.probe)
+        samples = [0.0 if not row else None if math.isnan(row[0]) else row[0] for row in calls]
         weighing = self.losses.weigh(loss, [row and row[5:] for row in calls], samples)
         if self._equal_passes is not None:
             self._check_same_work(call, has_loader=None not in samples)
@@ -172,9 +177,9 @@ class InStep(Coordinator):
             self._rescaling.after_summed_pass(loss.site, self.rows())
         self.checks.after_pass()
 
-    def _run_pass(self, run: Backward, weights: Weights, present: Sequence[Pass]) -> None:
+    def _run_pass(self, run: Backward, weights: Weights, present: Pass) -> None:
         factor, self.has_summed = self._factor(weights), weights.is_sum
-        exchanges = self.at_once and any(p.exchanges for p in present)
+        exchanges = self.at_once and any(present.exchanges)
         first = self.learners[0]
         if exchanges and self._overlaps:
             return self._exchange(first, lambda: run(factor))
@@ -184,7 +189,7 @@ class InStep(Coordinator):
             reached = [first]
         else:
             reached = self._reached_by(lambda: run(factor))
-        complete = self._ends_window(sum(weights.values), sums=weights.is_sum, last=any(p.last for p in present))
+        complete = self._ends_window(sum(weights.values), sums=weights.is_sum, last=any(present.last))
         for learner in reached:
             progress = self._progress[learner]
             progress.pending, progress.overflowed = True, False
@@ -192,7 +197,7 @@ class InStep(Coordinator):
                 self._exchange(learner)
             else:
                 learner.gradients.collect()
-            if any(p.scaled for p in present):
+            if any(present.scaled):
                 self._share_overflow(learner)
         return None
 
@@ -306,7 +311,7 @@ class InStep(Coordinator):
         began = time.perf_counter()
         owned = [learner.gradients.owns(gradients) for learner in self.learners]
         # Gradients of parameters that no optimizer has are not exchanged, so each worker clips by another norm.
-        ours = [any(flags) for flags in zip(*owned, strict=True)]
+        ours = owned[0] if len(owned) == 1 else list(map(any, zip(*owned, strict=True)))
         self._clipped_apart |= self._whole and any(ours) and not all(ours)
         for index, (learner, progress) in enumerate(self._progress.items()):
             if not any(owned[index]) or self._window or progress.overflowed:
@@ -369,7 +374,7 @@ class InStep(Coordinator):
         self._rescaling.before_update()
         all_options = self._progress[learner].options_differ or is_check_step(learner.steps + 1)
         options = same_update.checksum(learner.optimizer, all_options=all_options)
-        own = Step(all(self._find_used(learner)), options, self._clipped_apart, bool(local))
+        own = (all(self._find_used(learner)), options, self._clipped_apart, bool(local))  # the fields of `Step`
         return self._open_update(learner, self.meet(Event.STEP, self.learners.index(learner), *own), local)
 
     def count_foreign_update(self, learner: Learner) -> None:
@@ -392,14 +397,15 @@ class InStep(Coordinator):
         self._end_update(learner)
 
     def _open_update(self, learner: Learner, calls: Calls, local: Sequence[Loss] | None) -> bool:
-        progress, present = self._progress[learner], [Step(*call[:4]) for call in calls if call is not None]
-        self._complete(learner, local, has_local=any(step.has_local for step in present))
-        uneven = progress.uneven or len(present) < len(calls) or any(step.clipped_apart for step in present)
+        progress = self._progress[learner]
+        present = Step(*_list_columns(calls, 4))
+        self._complete(learner, local, has_local=any(present.has_local))
+        uneven = progress.uneven or None in calls or any(present.clipped_apart)
         if uneven:
             same_update.copy_gradients(learner, self._leader(calls))
-        all_used = not uneven and any(step.uses_all for step in present)
+        all_used = not uneven and any(present.uses_all)
         learner.keep_only([True] * len(learner.gradients.views) if all_used else self._on_any(self._find_used(learner)))
-        progress.options_differ = any(step.options != present[0].options for step in present)
+        progress.options_differ = len(set(present.options)) > 1
         if progress.options_differ or uneven:
             leader = self._leader(calls)
             progress.options = contextlib.ExitStack()

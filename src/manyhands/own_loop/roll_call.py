@@ -8,8 +8,10 @@ Payload: `WIDTH` numbers for each worker.
 
 from __future__ import annotations
 
+import struct
 from collections.abc import Sequence
 from enum import IntEnum
+from typing import cast
 
 import numpy as np
 import torch
@@ -18,6 +20,7 @@ from manyhands.communication.communicator import Communicator, GatherRows
 
 #: Numbers in a row: the event, the model or optimizer that it concerns, and its arguments.
 WIDTH = 16
+_PACK_ROW = [struct.Struct(f"{length}d").pack_into for length in range(WIDTH + 1)]
 
 
 class Event(IntEnum):
@@ -76,7 +79,7 @@ class RollCall:
         # Two tables in turn: in common memory a worker may write its next row while another still reads.
         tables = [comm.allocate(comm.size * WIDTH, torch.float64, common=True).cpu() for _ in range(2)]
         self._is_common = comm.is_common(tables[0])
-        self._tables = [(table, table.numpy().reshape(comm.size, WIDTH)) for table in tables]
+        self._tables = [(table, table.numpy().reshape(comm.size, WIDTH).data) for table in tables]
 
     def __call__(self, row: Sequence[float]) -> list[list[float]]:
         """The rows of all workers in rank order; numbers beyond a row's own length mean nothing. Collective."""
@@ -85,17 +88,17 @@ class RollCall:
             return [list(map(float, row))]
         self._tables.reverse()
         table, numbers = self._tables[0]
-        numbers[comm.rank, : len(row)] = row
+        _PACK_ROW[len(row)](numbers, comm.rank * WIDTH * 8, *row)  # several times as fast as numpy
         if self._quicker is not None:
-            numbers = np.frombuffer(self._quicker(numbers[comm.rank].tobytes())).reshape(comm.size, WIDTH)
+            own = numbers[comm.rank : comm.rank + 1].tobytes()
+            numbers = np.frombuffer(self._quicker(own)).reshape(comm.size, WIDTH).data
         else:
             purpose, comm.context.purpose = comm.context.purpose, "control"  # `counting` costs as much as the barrier
             try:
                 comm.barrier() if self._is_common else comm.all_gather(table, self._bounds).wait()
             finally:
                 comm.context.purpose = purpose
-        rows: list[list[float]] = numbers.tolist()
-        return rows
+        return cast("list[list[float]]", numbers.tolist())
 
 
 def who_does_what(rows: Sequence[Sequence[float]]) -> str:
