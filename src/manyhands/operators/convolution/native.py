@@ -9,9 +9,8 @@ from __future__ import annotations
 import ctypes
 import functools
 from abc import abstractmethod
+from collections.abc import Sequence
 from typing import ClassVar, NamedTuple
-
-import torch
 
 from manyhands.operators import kernels
 from manyhands.operators.convolution.algorithm import Algorithm, Tensors
@@ -43,6 +42,16 @@ class Blocks(NamedTuple):
     depth: int
 
 
+class Schedule(NamedTuple):
+    """How a pass is divided, as the end of ``Plan`` in ``native/conv2d_job.h``."""
+
+    blocks: Blocks
+    panel_width: int
+    keeps_filters: bool
+    parts: int
+    slices: int
+
+
 class Native(Algorithm):
     """An algorithm whose passes are one function of the native library."""
 
@@ -69,20 +78,30 @@ class Native(Algorithm):
         plan = _plan(self, problem, which)
         input, weight, output, bias = tensors
         workspace = input.new_empty(plan.workspace_B // FLOAT_B)
-        if plan.partial_sums:
-            weight = input.new_empty(plan.partial_sums, problem.weight_size)
+        partial_sums = input.new_empty(plan.partial_sums, problem.weight_size) if plan.partial_sums else None
         addresses = input.data_ptr(), weight.data_ptr(), output.data_ptr(), kernels.address(bias)
-        kernels.kernel(plan.function, "pppppp", "l")(plan.numbers, *addresses, workspace.data_ptr())
-        if plan.partial_sums:
-            flat = tensors.weight.as_strided((problem.weight_size,), (1,))
-            torch.add(weight[0], weight[1], out=flat)
-            for part in range(2, plan.partial_sums):
-                flat += weight[part]
+        function = kernels.kernel(plan.function, "ppppppp", "l")
+        function(plan.numbers, *addresses, kernels.address(partial_sums), workspace.data_ptr())
 
 
 def lanes() -> int:
     """The channels in a panel: two vectors of this processor."""
     return int(kernels.kernel("mh_conv2d_lanes", "", "i")())
+
+
+def encode_plan(problem: Problem, which: Pass, schedule: Schedule, strides: Sequence[int]) -> list[int]:
+    """Return the fields of ``Plan``. ``strides`` are the four of the inputs, then those of the outputs."""
+    sizes = problem.batch, problem.groups, problem.inputs, problem.outputs
+    layouts = problem.channels_last, problem.weight_channels_last
+    (box, depth), *division = schedule
+    return [which, *sizes, *layouts, *problem.y, *problem.x, *strides, *box, depth, *division]
+
+
+def _compute_dense_strides(channels: int, pixels: Box, channels_last: bool) -> tuple[int, int, int, int]:
+    plane = pixels.height * pixels.width
+    if channels_last:
+        return channels * plane, 1, pixels.width * channels, channels
+    return channels * plane, plane, pixels.width, 1
 
 
 class _Plan(NamedTuple):
@@ -96,14 +115,16 @@ class _Plan(NamedTuple):
 def _plan(algorithm: Native, problem: Problem, which: Pass) -> _Plan:
     pixels = Sides.of(problem, which).pixels
     parts, slices = _jobs(algorithm, problem, which)
-    box, depth = algorithm.blocks(problem, which, pixels.cut(ceil_div(pixels.size, parts)))
-    parts = min(parts, pixels.pieces(box))
-    layouts = problem.channels_last, problem.weight_channels_last
-    sizes = problem.batch, problem.groups, problem.inputs, problem.outputs
-    fields = which, *sizes, *layouts, *problem.y, *problem.x, *box, depth, parts, slices
+    blocks = algorithm.blocks(problem, which, pixels.cut(ceil_div(pixels.size, parts)))
+    parts = min(parts, pixels.pieces(blocks.box))
+    strides = (
+        *_compute_dense_strides(problem.groups * problem.inputs, problem.input_pixels, problem.channels_last),
+        *_compute_dense_strides(problem.groups * problem.outputs, problem.output_pixels, problem.channels_last),
+    )
+    fields = encode_plan(problem, which, Schedule(blocks, lanes(), False, parts, slices), strides)
     numbers, function = (ctypes.c_int64 * len(fields))(*fields), algorithm.function(problem)
-    workspace_B = kernels.kernel(function, "pppppp", "l")(numbers, None, None, None, None, None)
-    return _Plan(function, numbers, workspace_B, parts if which is Pass.WEIGHT_GRADIENT and parts > 1 else 0)
+    workspace_B = kernels.kernel(function, "ppppppp", "l")(numbers, None, None, None, None, None, None)
+    return _Plan(function, numbers, workspace_B, parts - 1 if which is Pass.WEIGHT_GRADIENT else 0)
 
 
 def _jobs(algorithm: Native, problem: Problem, which: Pass) -> tuple[int, int]:

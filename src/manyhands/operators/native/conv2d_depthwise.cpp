@@ -215,7 +215,7 @@ template <int S> struct Depthwise : Job {
 
 }  // namespace
 
-EXPORT_CONV2D(mh_conv2d_depthwise_stride_1, Depthwise<1>)
-EXPORT_CONV2D(mh_conv2d_depthwise_stride_2, Depthwise<2>)
+EXPORT_CONV2D(conv2d_depthwise_stride_1, Depthwise<1>)
+EXPORT_CONV2D(conv2d_depthwise_stride_2, Depthwise<2>)
 
 }  // namespace conv2d

@@ -38,9 +38,10 @@ struct Direct : Job {
         Filters one = filters;
         one.data += tap * filters.tap, one.taps = 1;
         if (pass != WEIGHT_GRADIENT || !first) one.read(lanes, sources, weights);
-        if (pass != WEIGHT_GRADIENT) return multiply({a, rows, depths, weights, results, nullptr, places}, nothing);
-        for (Index i = 0; i < rows.count; i++) copy_lanes(results + places[i], gradients + i * PANEL);
-        multiply({a, depths, rows, gradients, weights, first ? ZEROS : nullptr}, nothing);
+        if (pass != WEIGHT_GRADIENT)
+            return multiply({PANEL, a, rows, depths, weights, results, nullptr, places}, nothing);
+        for (Index i = 0; i < rows.count; i++) copy_lanes(results + places[i], gradients + i * PANEL, PANEL);
+        multiply({PANEL, a, depths, rows, gradients, weights, first ? ZEROS : nullptr}, nothing);
         one.write(lanes, sources, weights);
     }
 
@@ -52,7 +53,7 @@ struct Direct : Job {
                 if (pass == WEIGHT_GRADIENT) target.read(box, target.panel(p), results);
                 else {
                     read_bias(target.panel(p), results);
-                    for (Index i = 1; i < box.size(); i++) copy_lanes(results, results + i * PANEL);
+                    for (Index i = 1; i < box.size(); i++) copy_lanes(results, results + i * PANEL, PANEL);
                 }
                 for (Index c = 0; c < source.channels; c += SOURCES)
                     for (Index tap = 0; tap < filters.taps; tap++)
@@ -64,6 +65,6 @@ struct Direct : Job {
 
 }  // namespace
 
-EXPORT_CONV2D(mh_conv2d_direct, Direct)
+EXPORT_CONV2D(conv2d_direct, Direct)
 
 }  // namespace conv2d

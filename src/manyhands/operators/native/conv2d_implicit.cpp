@@ -13,7 +13,8 @@ template <bool DEPTHWISE> struct Implicit : Job {
         Index pixels, depths;
     };
     Index sources, pitch, panel_size, phase_count;
-    float *staged, *weights, *sorted, *results;
+    bool skips_padding, is_in_place;
+    float *staged, *all_weights, *weights = nullptr, *sorted, *results;
     Index *pixels, *places, *depths, *order;
     Phase *phases;
 
@@ -28,22 +29,36 @@ template <bool DEPTHWISE> struct Implicit : Job {
             skip_unused(x, source.width, source.column);
         }
         // Too few planes to transpose them in registers stay planes: panels of one lane.
-        pitch = DEPTHWISE ? PANEL : sources < 8 && !channels_last ? 1 : min(PANEL, sources);
+        pitch = DEPTHWISE ? PANEL : sources < 8 && source.channel != 1 ? 1 : sources < 2 * PANEL ? sources : PANEL;
+        // Where a sixth of a sequence's products are with the padding, each tap gets a product of its own.
+        skips_padding = !DEPTHWISE && keeps_filters && sources >= W && y.input * y.output * y.kernel == 1 &&
+                        y.stride * x.stride == 1 && !y.padding &&
+                        x.kernel * max(x.input, x.output) * 5 > count_products() * 6;
         const Index size = largest_box().size(), patch = sources * filters.taps, back = pass == INPUT_GRADIENT;
         panel_size = (window_of(largest_box()).size() | 1) * pitch;  // odd, so that panels use different cache sets
+        const bool is_dense = target.row == target.width * target.column && target.image == target.height * target.row;
+        is_in_place = pass == WEIGHT_GRADIENT ? is_dense && uses_target(depth + 1) : uses_target(patch);
         phase_count = back ? min(y.stride, box_height) * min(x.stride, box_width) : 0;
         staged = workspace.take(ceil_div(sources, pitch) * panel_size);
-        weights = workspace.take(patch * PANEL);
-        sorted = workspace.take(y.stride * x.stride > 1 ? back * patch * PANEL : 0);
-        results = workspace.take(size * PANEL);
-        pixels = workspace.take<Index>(size), places = workspace.take<Index>(back * size);
-        depths = workspace.take<Index>(patch), order = workspace.take<Index>(back * patch);
+        all_weights = workspace.take((keeps_filters ? most_panels() : 1) * patch * panel_width);
+        sorted = workspace.take(y.stride * x.stride > 1 ? back * patch * panel_width : 0);
+        results = workspace.take(size * panel_width);
+        pixels = workspace.take<Index>(size), places = workspace.take<Index>(size);
+        depths = workspace.take<Index>(patch), order = workspace.take<Index>(patch);
         phases = workspace.take<Phase>(phase_count);
     }
 
     // A kernel of size 1 with a stride is one without, on fewer pixels.
     static void skip_unused(Axis &axis, Index &size, Index &step) {
         if (axis.kernel == 1 && !axis.padding) size = axis.output, step *= axis.stride, axis.stride = 1;
+    }
+
+    // The outputs of a row whose tap is not in the padding, summed over the taps.
+    Index count_products() const {
+        Index count = 0;
+        for (Index tap = 0, shift = -x.padding; tap < x.kernel; tap++, shift += x.dilation)
+            count += max<Index>(min(x.output, x.input - shift) - max<Index>(-shift, 0), 0);
+        return count;
     }
 
     Box window_of(const Box &box) const {
@@ -57,11 +72,23 @@ template <bool DEPTHWISE> struct Implicit : Job {
         return {box.image, first(y, box.y), first(x, box.x), box.images, size(y, box.height), size(x, box.width)};
     }
 
-    Index channel_at(Index c) const { return pitch == 1 ? c * panel_size : c / PANEL * panel_size + c % PANEL; }
+    Index channel_at(Index c) const {
+        return pitch == 1 ? c * panel_size : pitch == PANEL ? c / PANEL * panel_size + c % PANEL : c;
+    }
+
+    // Whether products can use the target where it lies. Sums in several pieces would thrash the cache if it is wide.
+    bool uses_target(Index terms) const {
+        const bool is_whole = target.channel == 1 && target.channels % panel_width == 0;
+        return is_whole && !skips_padding && (terms <= depth || target.column <= 64);
+    }
+    Index place_of(const Box &box, Index n, Index row, Index column) const {
+        return is_in_place ? target.at(n, row, column) : box.at(n, row, column) * panel_width;
+    }
 
     void list_patches(const Box &box, const Box &window) {
         box.each([&](Index i, Index n, Index row, Index column) {
             pixels[i] = window.at(n, row * y.stride, column * x.stride) * pitch;
+            places[i] = place_of(box, n, row, column);
         });
         Box{0, 0, 0, sources, y.kernel, x.kernel}.each([&](Index i, Index c, Index row, Index column) {
             depths[i] = channel_at(c) + window.at(0, row * y.dilation, column * x.dilation) * pitch;
@@ -77,7 +104,7 @@ template <bool DEPTHWISE> struct Implicit : Job {
                               ceil_div(box.width - left, x.stride)};
             grid.each([&](Index, Index n, Index row, Index column) {
                 pixels[pixel] = window.at(n, row, column) * pitch;
-                places[pixel++] = box.at(n, top + row * y.stride, left + column * x.stride) * PANEL;
+                places[pixel++] = place_of(box, n, top + row * y.stride, left + column * x.stride);
             });
             const Index first = k;
             Box{0, 0, 0, 1, y.kernel, x.kernel}.each([&](Index tap, Index, Index r, Index s) {
@@ -95,14 +122,39 @@ template <bool DEPTHWISE> struct Implicit : Job {
         }
     }
 
-    void multiply_phases(Ahead &ahead) {
+    void multiply_phases(float *c, const float *start, Ahead &ahead) {
         const bool strided = y.stride * x.stride > 1;
         for (Index f = 0, pixel = 0, k = 0; f < phase_count; pixel += phases[f].pixels, k += phases[f++].depths) {
             for (Index i = 0; strided && i < phases[f].depths; i++)
-                copy_lanes(weights + order[k + i] * PANEL, sorted + i * PANEL);
+                copy_lanes(weights + order[k + i] * panel_width, sorted + i * panel_width, panel_width);
             const Table rows = {pixels + pixel, phases[f].pixels}, taps = {depths + k, phases[f].depths};
             const float *b = strided ? sorted : weights;
-            multiply_in_pieces<DEPTHWISE>({staged, rows, taps, b, results, ZEROS, places + pixel}, depth, ahead);
+            multiply_in_pieces<DEPTHWISE>({panel_width, staged, rows, taps, b, c, start, places + pixel}, depth, ahead);
+        }
+    }
+
+    // For sequences with stride 1: one product for each tap, over the pixels at which it is not in the padding.
+    void multiply_taps(const Box &box, const Box &window, const float *start, Ahead &ahead) {
+        const Table channels = {depths, sources};
+        for (Index c = 0; c < sources; c++) depths[c] = channel_at(c), order[c] = c * x.kernel * panel_width;
+        if (pass != WEIGHT_GRADIENT)
+            for (Index i = 0; i < box.size(); i++) copy_lanes(start, results + i * panel_width, panel_width);
+        else if (start) clear(weights, sources * x.kernel * panel_width);
+        for (Index tap = 0; tap < x.kernel; tap++) {
+            const Index shift = (tap * x.dilation - x.padding) * (pass == INPUT_GRADIENT ? -1 : 1);
+            const Index first = max(box.x, -shift), length = min(box.x + box.width, source.width - shift) - first;
+            if (length <= 0) continue;
+            Box{0, 0, 0, box.images, 1, length}.each([&](Index i, Index n, Index, Index column) {
+                pixels[i] = window.at(n, 0, first + column + shift - window.x) * pitch;
+                places[i] = box.at(n, 0, first + column - box.x) * panel_width;
+            });
+            float *const filter = weights + tap * panel_width;
+            if (pass != WEIGHT_GRADIENT)
+                multiply_in_pieces({panel_width, staged, {pixels, box.images * length}, channels, filter, results,
+                                    nullptr, places, x.kernel * panel_width}, depth, ahead);
+            else for (Index i = 0; i < box.images * length; i += length)
+                multiply_in_pieces({panel_width, staged, channels, {pixels + i, length}, results + places[i], filter,
+                                    nullptr, order}, depth, ahead);
         }
     }
 
@@ -118,36 +170,52 @@ template <bool DEPTHWISE> struct Implicit : Job {
         const Index panels = last_panel() - first_panel(), done = panel - first_panel();
         const Index every = groups * source.channels, first = every * done / panels;
         const Span later = memory_of(source, window_of(next), {first, every * (done + 1) / panels - first});
-        const Index moved = done + (pass == WEIGHT_GRADIENT && !channels_last);
+        const Index moved = done + (pass == WEIGHT_GRADIENT && target.channel != 1);
         const Channels lanes = target.panel(first_panel() + moved % panels);
-        const Span soon = memory_of(target, channels_last || moved == panels ? next : box, lanes);
-        return Ahead(box.size(), ceil_div(sources * filters.taps, max<Index>(phase_count, 1)), soon, later);
+        const Span soon = memory_of(target, target.channel == 1 || moved == panels ? next : box, lanes);
+        const Index terms = ceil_div(sources * filters.taps, max<Index>(phase_count, 1));
+        return Ahead(box.size(), terms, panel_width, soon, later);
+    }
+
+    void compute_panel(Index b, const Box &box, const Box &window, Index panel) {
+        const Channels lanes = target.panel(panel), every = {0, sources};
+        const Table rows = {pixels, box.size()}, patch = {depths, sources * filters.taps};
+        const bool is_first = b == first_box();
+        float *const c = is_in_place ? target.data + target.at(box.image, box.y, box.x) + lanes.first : results;
+        weights = all_weights + (keeps_filters ? panel - first_panel() : 0) * patch.count * panel_width;
+        Ahead ahead = ahead_of(box, box_at(b + 1), panel);
+        if (pass == WEIGHT_GRADIENT) {
+            const float *start = is_first ? ZEROS : nullptr;
+            if (!is_first && !keeps_filters) filters.read(lanes, every, weights);
+            if (!is_in_place) target.read(box, lanes, results);
+            const Index stride = is_in_place ? target.column : panel_width;
+            const Product product = {panel_width, staged, patch, rows, c, weights, start, nullptr, stride};
+            if (skips_padding) multiply_taps(box, window, start, ahead);
+            else multiply_in_pieces<DEPTHWISE>(product, depth, ahead);
+            if (!keeps_filters || b + 1 == last_box()) filters.write(lanes, every, weights);
+            return;
+        }
+        float start[WIDEST_PANEL];
+        read_bias(lanes, start);
+        if (is_first || !keeps_filters) filters.read(lanes, every, weights);
+        if (skips_padding) multiply_taps(box, window, start, ahead);
+        else if (pass == INPUT_GRADIENT) multiply_phases(c, start, ahead);
+        else multiply_in_pieces<DEPTHWISE>({panel_width, staged, rows, patch, weights, c, start, places}, depth, ahead);
+        if (!is_in_place) target.write(box, lanes, results);
     }
 
     void run() {
+        Box listed = {};
         for (Index b = first_box(); b < last_box(); b++) {
-            const Box box = box_at(b), next = box_at(b + 1), window = window_of(box);
-            if (pass == INPUT_GRADIENT) list_phases(box, window);
-            else list_patches(box, window);
-            const Table rows = {pixels, box.size()}, patch = {depths, sources * filters.taps};
+            const Box box = box_at(b), window = skips_padding ? source.inside(window_of(box)) : window_of(box);
+            const bool is_listed = box.images == listed.images && box.height == listed.height &&
+                                   box.width == listed.width && box.y % y.stride == listed.y % y.stride &&
+                                   box.x % x.stride == listed.x % x.stride;
+            if (!skips_padding && !is_listed) pass == INPUT_GRADIENT ? list_phases(box, window) : list_patches(box, window);
+            listed = box;
             for (Index p = first_panel(); p < last_panel(); p++) {
-                const Channels lanes = target.panel(p), every = {0, sources};
                 stage(window, p);
-                Ahead ahead = ahead_of(box, next, p);
-                if (pass == WEIGHT_GRADIENT) {
-                    const float *start = b == first_box() ? ZEROS : nullptr;
-                    if (!start) filters.read(lanes, every, weights);
-                    target.read(box, lanes, results);
-                    multiply_in_pieces<DEPTHWISE>({staged, patch, rows, results, weights, start}, depth, ahead);
-                    filters.write(lanes, every, weights);
-                    continue;
-                }
-                float start[PANEL];
-                read_bias(lanes, start);
-                filters.read(lanes, every, weights);
-                if (pass == INPUT_GRADIENT) multiply_phases(ahead);
-                else multiply_in_pieces<DEPTHWISE>({staged, rows, patch, weights, results, start}, depth, ahead);
-                target.write(box, lanes, results);
+                compute_panel(b, box, window, p);
             }
         }
     }
@@ -155,8 +223,8 @@ template <bool DEPTHWISE> struct Implicit : Job {
 
 }  // namespace
 
-EXPORT_CONV2D(mh_conv2d_implicit_gemm, Implicit<false>)
-EXPORT_CONV2D(mh_conv2d_depthwise, Implicit<true>)
+EXPORT_CONV2D(conv2d_implicit_gemm, Implicit<false>)
+EXPORT_CONV2D(conv2d_depthwise, Implicit<true>)
 EXPORT int mh_conv2d_lanes() { return PANEL; }
 
 }  // namespace conv2d

@@ -2,7 +2,7 @@
 //
 // The pixels are cut into boxes, and the target channels into panels. A job takes one part of the boxes and one slice
 // of the panels, and has a workspace of its own. Jobs never wait for each other, and results do not depend on how many
-// threads run them. Each part sums a gradient of the weights of its own; Python adds those.
+// threads run them. Each part sums a gradient of the weights of its own, and those are added in their order.
 #pragma once
 #include "conv2d_product.h"
 #include "team.h"
@@ -16,17 +16,25 @@ struct Axis {
     Index reach() const { return (kernel - 1) * dilation; }
 };
 
-// Written by `_plan` in convolution/native.py. Channels are those of one group.
+struct Strides {
+    Index image, channel, row, column;
+};
+
+// Written by `encode_plan` in convolution/native.py. Channels are those of one group.
 struct Plan {
     Pass pass;
     Index batch, groups, inputs, outputs, channels_last, weight_channels_last;
     Axis y, x;
-    Index box_images, box_height, box_width, depth, parts, slices;
+    Strides input_strides, output_strides;
+    Index box_images, box_height, box_width, depth, panel_width;
+    Index keeps_filters;  // whether a job reorders its filters once, and not for each box
+    Index parts, slices;
 };
 
 // One of the first three is the result, by the pass. In backward, `output` is the gradient of the outputs.
 struct Tensors {
     float *input, *weight, *output, *bias;
+    float *partial_sums;  // the weights' gradients of all parts but the first
 };
 
 // Deals out a job's workspace, or only counts it.
@@ -48,18 +56,20 @@ struct Job : Plan {
     Index part, slice;
 
     Job(const Plan &plan, const Tensors &t, Index job)
-        : Plan(plan), source(images(t.input, inputs, y.input, x.input)),
-          target(images(t.output, outputs, y.output, x.output)), bias(t.bias), part(job / slices), slice(job % slices) {
+        : Plan(plan), source(images(t.input, inputs, y.input, x.input, input_strides)),
+          target(images(t.output, outputs, y.output, x.output, output_strides)), bias(t.bias),
+          part(job / slices), slice(job % slices) {
         const Index taps = y.kernel * x.kernel;
-        filters = {t.weight, outputs, taps, outputs * inputs * taps, inputs * taps, taps, 1};
+        filters = {t.weight, outputs, taps, outputs * inputs * taps, inputs * taps, taps, 1, panel_width};
         if (weight_channels_last) filters.source = 1, filters.tap = inputs;
-        if (pass == WEIGHT_GRADIENT) filters.data += part * groups * filters.group;
+        if (pass == WEIGHT_GRADIENT && part) filters.data = t.partial_sums + (part - 1) * groups * filters.group;
         if (pass == INPUT_GRADIENT)
             std::swap(source, target), std::swap(filters.source, filters.target), filters.targets = inputs;
     }
 
     Index first_panel() const { return groups * target.panels() * slice / slices; }
     Index last_panel() const { return groups * target.panels() * (slice + 1) / slices; }
+    Index most_panels() const { return ceil_div(groups * target.panels(), slices); }
     Index group_of(Index panel) const { return panel / target.panels(); }
     bool begins_group(Index panel) const { return panel == first_panel() || panel % target.panels() == 0; }
 
@@ -73,7 +83,7 @@ struct Job : Plan {
     }
 
     void read_bias(Channels lanes, float *to) const {
-        copy_lanes(ZEROS, to);
+        copy_lanes(ZEROS, to, panel_width);
         if (bias) memcpy(to, bias + lanes.first, lanes.count * sizeof(float));
     }
 
@@ -81,31 +91,52 @@ struct Job : Plan {
     Index across() const { return ceil_div(target.width, box_width); }
     Index down() const { return ceil_div(target.height, box_height); }
     Index boxes() const { return ceil_div(batch, box_images) * down() * across(); }
-    Images images(float *data, Index channels, Index height, Index width) const {
-        const Index every = groups * channels, image = every * height * width;
-        if (channels_last) return {data, channels, height, width, image, 1, width * every, every};
-        return {data, channels, height, width, image, height * width, width, 1};
+    Images images(float *data, Index channels, Index height, Index width, Strides s) const {
+        return {data, channels, height, width, s.image, s.channel, s.row, s.column, panel_width};
     }
 };
 
-// Runs all jobs, unless there are no tensors. Returns the bytes of workspace that they need.
-template <class Kernel> static Index run(const Plan &plan, const Tensors &tensors, char *workspace) {
+template <class Kernel> static Index count_workspace_B(const Plan &plan) {
     Workspace counted = {nullptr};
-    Kernel(Job(plan, tensors, 0), counted);
-    const Index jobs = plan.parts * plan.slices;
-    if (tensors.input)
-        team(jobs, [&](Member member) {
-            for (Index job = member.first(jobs); job < member.last(jobs); job++) {
-                Workspace own = {workspace + job * counted.used_B};
-                Kernel(Job(plan, tensors, job), own).run();
-            }
-        });
-    return jobs * counted.used_B;
+    Kernel(Job(plan, {}, 0), counted);
+    return counted.used_B;
 }
 
-#define EXPORT_CONV2D(name, ...)                                                                                     \
-    EXPORT Index name(const Plan *plan, float *input, float *weight, float *output, float *bias, char *workspace) { \
-        return run<__VA_ARGS__>(*plan, {input, weight, output, bias}, workspace);                                    \
+// Runs one thread's jobs, and its share of adding up the parts. `Worker` is `Member` or `Thread`.
+template <class Kernel, class Worker>
+static void run_share(Worker worker, const Plan &plan, const Tensors &tensors, char *workspace) {
+    const Index jobs = plan.parts * plan.slices;
+    for (Index job = worker.first(jobs); job < worker.last(jobs); job++) {
+        Workspace own = {workspace};
+        Kernel(Job(plan, tensors, job), own).run();
     }
+    if (plan.pass != WEIGHT_GRADIENT || plan.parts == 1) return;
+    worker.barrier();
+    const Index size = plan.groups * plan.outputs * plan.inputs * plan.y.kernel * plan.x.kernel;
+    const Index first = worker.first(size), last = worker.last(size);
+    for (Index part = 1; part < plan.parts; part++)
+        for (Index i = first; i < last; i++) tensors.weight[i] += tensors.partial_sums[(part - 1) * size + i];
+}
+
+// Runs all jobs in a team of their own, unless there are no tensors. Returns the bytes of workspace that they need.
+template <class Kernel> static Index run(const Plan &plan, const Tensors &tensors, char *workspace) {
+    const Index jobs = plan.parts * plan.slices, each_B = count_workspace_B<Kernel>(plan);
+    if (tensors.input)
+        team(jobs, [&](Member member) { run_share<Kernel>(member, plan, tensors, workspace + member.thread * each_B); });
+    return jobs * each_B;
+}
+
+// Exports an algorithm as a function for the operators, and as an instruction for programs.
+#define EXPORT_CONV2D(name, ...)                                                                                    \
+    EXPORT Index mh_##name(const Plan *plan, float *input, float *weight, float *output, float *bias,               \
+                           float *partial_sums, char *workspace) {                                                  \
+        return run<__VA_ARGS__>(*plan, {input, weight, output, bias, partial_sums}, workspace);                     \
+    }                                                                                                               \
+    static void name(Thread thread, const Plan *plan, float *input, float *weight, float *output, float *bias,      \
+                     float *partial_sums) {                                                                         \
+        char *workspace = (char *)thread_scratch(count_workspace_B<__VA_ARGS__>(*plan) / sizeof(float));            \
+        run_share<__VA_ARGS__>(thread, *plan, {input, weight, output, bias, partial_sums}, workspace);              \
+    }                                                                                                               \
+    INSTRUCTION(name)
 
 }  // namespace conv2d

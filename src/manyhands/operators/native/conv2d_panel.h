@@ -1,14 +1,14 @@
-// The panel, the one layout in which the kernels of Conv2d compute: [position][PANEL lanes], a lane being a channel.
-// Tensors are never reordered as a whole. Pieces that fit a cache are moved between them and panels.
+// The panel, the one layout in which the kernels of Conv2d compute: [position][lane], a lane being a channel. It is
+// one to four vectors wide. Tensors are never reordered as a whole: pieces that fit a cache are moved to and from panels.
 #pragma once
 #include <algorithm>
 
-#include "simd.h"
+#include "program.h"
 
 namespace conv2d {
 
 typedef int64_t Index;
-constexpr Index PANEL = 2 * W;
+constexpr Index PANEL = 2 * W, WIDEST_PANEL = 4 * W;  // the usual lanes, and the most
 constexpr Index LINE = 16;  // floats in a cache line
 using std::max;
 using std::min;
@@ -16,7 +16,30 @@ using std::min;
 INLINE Index ceil_div(Index n, Index by) { return (n + by - 1) / by; }
 INLINE Index floor_div(Index n, Index by) { return n >= 0 ? n / by : -ceil_div(-n, by); }
 INLINE void clear(float *to, Index n) { memset(to, 0, n * sizeof(float)); }
-INLINE void copy_lanes(const float *from, float *to) { store(to, load(from)), store(to + W, load(from + W)); }
+INLINE void copy_lanes(const float *from, float *to, Index lanes) {
+    Index l = 0;
+    ONCE for (; l + W <= lanes; l += W) {
+        v x = load(from + l);
+        HOLD(x);  // or the loop becomes a call of memcpy
+        store(to + l, x);
+    }
+    if (l < lanes) store(to + l, load(from + l, int(lanes - l)), int(lanes - l));
+}
+
+// The first lanes of a vector, possibly none. AVX-512 loads and stores them without a branch.
+struct Mask {
+#if defined(__AVX512F__) && W == 16
+    __mmask16 bits;
+    Mask(Index lanes = 0) : bits((1u << lanes) - 1) {}
+    v read(const float *p) const { return (v)_mm512_maskz_loadu_ps(bits, p); }
+    void write(float *p, v x) const { _mm512_mask_storeu_ps(p, bits, (__m512)x); }
+#else
+    int lanes;
+    Mask(Index lanes = 0) : lanes(int(lanes)) {}
+    v read(const float *p) const { return load(p, lanes); }
+    void write(float *p, v x) const { store(p, x, lanes); }
+#endif
+};
 
 enum Direction { READ, WRITE };  // seen from the tensor
 
@@ -47,36 +70,58 @@ template <Direction D> INLINE void move_transposed(float *tensor, Index lane, fl
 #endif
 }
 
+#if defined(__AVX512F__) && W == 16
+// The same for 16 lanes.
+template <Direction D> INLINE void move_transposed_16(float *tensor, Index lane, float *panel, Index pitch) {
+    v r[4];
+    UNROLL for (int i = 0; i < 4; i++) {
+        if (D == WRITE) r[i] = load(panel + i * pitch);
+        else UNROLL for (int q = 0; q < 4; q++)
+            r[i] = _mm512_mask_broadcast_f32x4(q ? r[i] : v{}, 15 << 4 * q, _mm_loadu_ps(tensor + (i + 4 * q) * lane));
+    }
+    const v a = _mm512_maskz_unpacklo_ps(0xFFFF, r[0], r[1]), b = _mm512_maskz_unpackhi_ps(0xFFFF, r[0], r[1]);
+    const v c = _mm512_maskz_unpacklo_ps(0xFFFF, r[2], r[3]), d = _mm512_maskz_unpackhi_ps(0xFFFF, r[2], r[3]);
+    r[0] = _mm512_shuffle_ps(a, c, 0x44), r[1] = _mm512_shuffle_ps(a, c, 0xEE);
+    r[2] = _mm512_shuffle_ps(b, d, 0x44), r[3] = _mm512_shuffle_ps(b, d, 0xEE);
+    UNROLL for (int i = 0; i < 4; i++) {
+        if (D == READ) store(panel + i * pitch, r[i]);
+        else UNROLL for (int q = 0; q < 4; q++) memcpy(tensor + (i + 4 * q) * lane, (float *)&r[i] + 4 * q, 16);
+    }
+}
+#endif
+
 // One dim of a move: its length, and its strides on both sides.
-struct Run {
+struct Dim {
     Index count, tensor, panel;
 };
 
 // Moves rows × columns positions of `lanes` lanes, which are `lane` apart in the tensor. Other lanes stay as they are.
-template <Direction D> KERNEL void move(float *tensor, Index lanes, Index lane, Run rows, Run columns, float *panel) {
+template <Direction D> KERNEL void move(float *tensor, Index lanes, Index lane, Dim rows, Dim columns, float *panel) {
     if (columns.count == 1) std::swap(rows, columns);
     if (rows.tensor == columns.count * columns.tensor && rows.panel == columns.count * columns.panel)
         columns.count *= rows.count, rows.count = 1;
     const Index count = columns.count, step = columns.tensor, pitch = columns.panel;
     for (Index row = 0; row < rows.count; row++, tensor += rows.tensor, panel += rows.panel) {
         Index l = 0;
-        if (lane == 1 && lanes == PANEL) {
+        if ((lane == 1 || lanes == 1) && step == lanes && pitch == lanes) {
+            copy_lanes(D == READ ? tensor : panel, D == READ ? panel : tensor, count * lanes);
+            continue;
+        }
+        if (lane == 1 && lanes > 1) {
             for (Index i = 0; i < count; i++) {
                 __builtin_prefetch(tensor + (i + 16) * step);
-                if (D == READ) copy_lanes(tensor + i * step, panel + i * pitch);
-                else copy_lanes(panel + i * pitch, tensor + i * step);
+                if (D == READ) copy_lanes(tensor + i * step, panel + i * pitch, lanes);
+                else copy_lanes(panel + i * pitch, tensor + i * step, lanes);
             }
             continue;
         }
-        if ((lane == 1 || lanes == 1) && step == lanes && pitch == lanes) {
-            memcpy(D == READ ? panel : tensor, D == READ ? tensor : panel, count * lanes * sizeof(float));
-            continue;
-        }
-        for (; lane == 1 && l + 8 <= lanes; l += 8)
-            for (Index i = 0; i < count; i++) {
-                if (D == READ) store8(panel + i * pitch + l, load8(tensor + i * step + l));
-                else store8(tensor + i * step + l, load8(panel + i * pitch + l));
+#if defined(__AVX512F__) && W == 16
+        for (; step == 1 && count >= 4 && l + 16 <= lanes; l += 16)
+            for (Index i = 0; i < count; i += 4) {
+                const Index at = min(i, count - 4);  // the last may overlap
+                move_transposed_16<D>(tensor + l * lane + at, lane, panel + at * pitch + l, pitch);
             }
+#endif
         for (; step == 1 && count >= 4 && l + 8 <= lanes; l += 8) {
             float *first = tensor + l * lane;
             for (Index i = 0; i + 4 < count; i += 4) move_transposed<D>(first + i, lane, panel + i * pitch + l, pitch);
@@ -110,12 +155,13 @@ struct Images {
     float *data;
     Index channels, height, width;
     Index image, channel, row, column;  // strides
+    Index panel_width;
 
-    Index panels() const { return ceil_div(channels, PANEL); }
+    Index panels() const { return ceil_div(channels, panel_width); }
     // Panels are numbered through all groups.
     Channels panel(Index p) const {
-        const Index first = p % panels() * PANEL;
-        return {p / panels() * channels + first, min(PANEL, channels - first)};
+        const Index first = p % panels() * panel_width;
+        return {p / panels() * channels + first, min(panel_width, channels - first)};
     }
     Index at(Index n, Index y, Index x) const { return n * image + y * row + x * column; }
     Box inside(const Box &box) const {
@@ -125,30 +171,31 @@ struct Images {
     }
 
     // Pixels beyond the edges and lanes without a channel become zero. `pitch` is the number of lanes.
-    void read(const Box &box, Channels lanes, float *panel, Index pitch = PANEL) const {
+    void read(const Box &box, Channels lanes, float *panel, Index pitch) const {
         const Box part = inside(box);
-        if (lanes.count < pitch || !part.size() || pitch < PANEL) clear(panel, box.size() * pitch);
-        else if (part.size() < box.size()) clear_around(box, part, panel);
+        if (lanes.count < pitch || !part.size() || pitch % W) clear(panel, box.size() * pitch);
+        else if (part.size() < box.size()) clear_around(box, part, panel, pitch);
         transfer<READ>(box, lanes, panel, pitch);
     }
-    void write(const Box &box, Channels lanes, float *panel) const { transfer<WRITE>(box, lanes, panel, PANEL); }
+    void read(const Box &box, Channels lanes, float *panel) const { read(box, lanes, panel, panel_width); }
+    void write(const Box &box, Channels lanes, float *panel) const { transfer<WRITE>(box, lanes, panel, panel_width); }
 
   private:
-    static void clear_around(const Box &box, const Box &part, float *panel) {
+    static void clear_around(const Box &box, const Box &part, float *panel, Index pitch) {
         v zero = {};
         HOLD(zero);  // or each short gap becomes a call of memset
         Index done = 0;
         const auto until = [&](Index end) {
-            for (; done < end; done++) store(panel + done * PANEL, zero), store(panel + done * PANEL + W, zero);
+            for (; done < end * pitch; done += W) store(panel + done, zero);
         };
         for (Index n = 0; n < box.images; n++)
-            for (Index y = 0; y < part.height; y++, done += part.width)
+            for (Index y = 0; y < part.height; y++, done += part.width * pitch)
                 until(box.at(n, part.y - box.y + y, part.x - box.x));
         until(box.size());
     }
     template <Direction D> void transfer(const Box &box, Channels lanes, float *panel, Index pitch) const {
         const Box part = inside(box);
-        const Run rows = {part.height, row, box.width * pitch}, columns = {part.width, column, pitch};
+        const Dim rows = {part.height, row, box.width * pitch}, columns = {part.width, column, pitch};
         for (Index n = 0; part.size() && n < box.images; n++)
             move<D>(data + at(box.image + n, part.y, part.x) + lanes.first * channel, lanes.count, channel, rows,
                     columns, panel + box.at(n, part.y - box.y, part.x - box.x) * pitch);
@@ -160,20 +207,21 @@ struct Filters {
     float *data;
     Index targets, taps;               // target channels of one group
     Index group, target, source, tap;  // strides
+    Index panel_width;
 
     float *at(Channels lanes, Index first_source) const {
         return data + lanes.first / targets * group + lanes.first % targets * target + first_source * source;
     }
     // `sources` are counted within the group.
     void read(Channels lanes, Channels sources, float *panel) const {
-        if (lanes.count < PANEL) clear(panel, sources.count * taps * PANEL);
+        if (lanes.count < panel_width) clear(panel, sources.count * taps * panel_width);
         transfer<READ>(lanes, sources, panel);
     }
     void write(Channels lanes, Channels sources, float *panel) const { transfer<WRITE>(lanes, sources, panel); }
 
   private:
     template <Direction D> void transfer(Channels lanes, Channels sources, float *panel) const {
-        Run outer = {sources.count, source, taps * PANEL}, inner = {taps, tap, PANEL};
+        Dim outer = {sources.count, source, taps * panel_width}, inner = {taps, tap, panel_width};
         if (source == 1) std::swap(outer, inner);
         move<D>(at(lanes, sources.first), lanes.count, target, outer, inner, panel);
     }

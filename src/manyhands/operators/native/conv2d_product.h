@@ -10,8 +10,9 @@
 
 namespace conv2d {
 
-constexpr int ROWS = 6;  // 6 × 2 sums, two vectors of b and one of a fill 15 of AVX2's 16 registers
-alignas(64) static constexpr float ZEROS[PANEL] = {};
+// The rows whose sums are in registers, for panels of so many vectors. Each row also takes an integer register.
+constexpr int rows_for(Index vectors) { return int(min<Index>(8, (W == 16 ? 24 : 12) / vectors)); }
+alignas(64) static constexpr float ZEROS[WIDEST_PANEL] = {};
 
 struct Table {
     const Index *offsets;
@@ -24,7 +25,7 @@ struct Span {
     Index length = 0, runs = 0, stride = 0;
 };
 
-// Memory that is needed next. It is fetched at an even pace while products of this many rows and depths compute.
+// Memory that is needed next. It is fetched at an even pace while products of this many rows, depths and lanes compute.
 class Ahead {
     Span now, later;
     Index done = 0;
@@ -32,9 +33,9 @@ class Ahead {
   public:
     Index pace = 0;  // floats in a round of the innermost loop
     Ahead() = default;
-    Ahead(Index rows, Index depths, Span first, Span second = {}) : now(first), later(second) {
+    Ahead(Index rows, Index depths, Index lanes, Span first, Span second = {}) : now(first), later(second) {
         const Index size = first.length * first.runs + second.length * second.runs;
-        pace = min(LINE, ceil_div(size, ceil_div(rows, ROWS) * depths));
+        pace = min(LINE, ceil_div(size, ceil_div(rows, rows_for(lanes / W)) * depths));
     }
     // Where the next `rounds` rounds begin to fetch.
     const float *next(Index rounds) {
@@ -47,59 +48,74 @@ class Ahead {
 };
 
 struct Product {
+    Index lanes;
     const float *a;
     Table rows, depths;
     const float *b;
     float *c;
     const float *start;             // null: add to c
     const Index *places = nullptr;  // of the rows in c; null: c is a panel
+    Index b_stride = lanes;
 };
 
 // With LANEWISE each lane has its own a, as in a depthwise convolution: a[rows[row] + depths[k] + lane].
-template <int R, bool LANEWISE> INLINE void multiply_rows(const Product &p, Index row, const float *ahead, Index pace) {
-    v sums[R][2] = {};
+template <int R, int V, bool LANEWISE>
+INLINE void multiply_rows(const Product &p, Index row, const float *ahead, Index pace) {
+    v sums[R][V] = {};
     const float *a[R], *b = p.b;
     UNROLL for (int r = 0; r < R; r++) {
         a[r] = p.a + p.rows.offsets[row + r];
         asm("" : "+r"(a[r]));  // or GCC adds the two offsets anew in every round
     }
     const Index *depth = p.depths.offsets, *const end = depth + p.depths.count;
-    ONCE for (; depth != end; depth++, b += PANEL, ahead += pace) {
+    const Index b_stride = p.b_stride;
+    ONCE for (; depth != end; depth++, b += b_stride, ahead += pace) {
         const Index k = *depth;
-        v low = load(b), high = load(b + W);
-        HOLD(low);
-        HOLD(high);
-        __builtin_prefetch(ahead, 0, 2);
-        UNROLL for (int r = 0; r < R; r++) {
-            sums[r][0] += (LANEWISE ? load(a[r] + k) : all(a[r][k])) * low;
-            sums[r][1] += (LANEWISE ? load(a[r] + k + W) : all(a[r][k])) * high;
+        v right[V];
+        UNROLL for (int h = 0; h < V; h++) {
+            v x = load(b + h * W);
+            HOLD(x);
+            right[h] = x;
         }
+        __builtin_prefetch(ahead, 0, 2);
+        UNROLL for (int r = 0; r < R; r++)
+            UNROLL for (int h = 0; h < V; h++)
+                sums[r][h] += (LANEWISE ? load(a[r] + k + h * W) : all(a[r][k])) * right[h];
     }
     const Index *const places = p.places;
     const float *const start = p.start;
     float *const c = p.c;
     UNROLL for (int r = 0; r < R; r++) {
-        float *to = c + (places ? places[row + r] : (row + r) * PANEL);
+        float *to = c + (places ? places[row + r] : (row + r) * V * W);
         const float *from = start ? start : to;
-        store(to, sums[r][0] + load(from)), store(to + W, sums[r][1] + load(from + W));
+        UNROLL for (int h = 0; h < V; h++) store(to + h * W, sums[r][h] + load(from + h * W));
     }
 }
 
-template <bool LANEWISE = false> KERNEL void multiply(const Product &p, Ahead &fetching) {
+template <int R, int V, bool LANEWISE>
+INLINE void multiply_some_rows(const Product &p, Index row, Index rows, const float *ahead, Index pace) {
+    if (R == 1 || rows == R) multiply_rows<R, V, LANEWISE>(p, row, ahead, pace);
+    else if constexpr (R > 1) multiply_some_rows<R - 1, V, LANEWISE>(p, row, rows, ahead, pace);
+}
+
+// Not static: one copy serves all files.
+template <int V, bool LANEWISE> __attribute__((noinline)) void multiply_panel(const Product &p, Ahead &fetching) {
+    constexpr int R = rows_for(V);
     for (Index row = 0, count = p.rows.count; row < count;) {
         const float *ahead = fetching.next(p.depths.count);
-        const Index pace = fetching.pace;
-        // Fewer than four rows wait for their own sums: 14 are 5, 5 and 4, not 6, 6 and 2.
+        // Few rows wait for their own sums: 14 are 5, 5 and 4, not 6, 6 and 2.
         const Index left = count - row;
-        const Index r = left > 15 ? ROWS : left > 12 ? 5 : left > ROWS ? (left + 1) / 2 : left;
-        if (r == 6) multiply_rows<6, LANEWISE>(p, row, ahead, pace);
-        else if (r == 5) multiply_rows<5, LANEWISE>(p, row, ahead, pace);
-        else if (r == 4) multiply_rows<4, LANEWISE>(p, row, ahead, pace);
-        else if (r == 3) multiply_rows<3, LANEWISE>(p, row, ahead, pace);
-        else if (r == 2) multiply_rows<2, LANEWISE>(p, row, ahead, pace);
-        else multiply_rows<1, LANEWISE>(p, row, ahead, pace);
-        row += r;
+        const Index rows = left > 3 * R ? R : left > 2 * R ? (left + 2) / 3 : left > R ? (left + 1) / 2 : left;
+        multiply_some_rows<R, V, LANEWISE>(p, row, rows, ahead, fetching.pace);
+        row += rows;
     }
+}
+
+template <bool LANEWISE = false> INLINE void multiply(const Product &p, Ahead &ahead) {
+    if (LANEWISE || p.lanes == 2 * W) multiply_panel<2, LANEWISE>(p, ahead);
+    else if (p.lanes == W) multiply_panel<1, false>(p, ahead);
+    else if (W == 8 || p.lanes == 3 * W) multiply_panel<3, false>(p, ahead);
+    else if constexpr (W == 16) multiply_panel<4, false>(p, ahead);
 }
 
 // The same in equal pieces of at most `most` depths, so that a piece of b stays in the first cache.
@@ -108,7 +124,7 @@ template <bool LANEWISE = false> static void multiply_in_pieces(Product p, Index
     for (Index pieces = max<Index>(ceil_div(left, most), 1); pieces; pieces--) {
         const Index depth = p.depths.count = ceil_div(left, pieces);
         multiply<LANEWISE>(p, ahead);
-        left -= depth, p.depths.offsets += depth, p.b += depth * PANEL, p.start = nullptr;
+        left -= depth, p.depths.offsets += depth, p.b += depth * p.b_stride, p.start = nullptr;
     }
 }
 

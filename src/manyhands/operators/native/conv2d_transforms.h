@@ -74,38 +74,30 @@ template <int SIZE, int N, bool SCALED> struct Combine {
     }
 };
 
-// A square of positions with PANEL lanes each.
-struct Tile {
-    float *data;
-    Index row, column;  // strides
+// For the one row of a sequence.
+struct Identity {
+    static constexpr int FROM = 1, TO = 1;
+    INLINE void apply(const v *from, v *to) { to[0] = from[0]; }
 };
 
-enum Ending { STORE, ADD, ADD_BIAS };
-
-// to = T · from · Tᵀ
-template <class T, Ending ENDING = STORE> INLINE void transform(Tile from, Tile to, const float *bias = nullptr) {
-    v half[T::TO][T::FROM][2];
-    ONCE for (int j = 0; j < T::FROM; j++, from.data += from.column)
-        UNROLL for (int h = 0; h < 2; h++) {
-            v in[T::FROM], out[T::TO];
-            UNROLL for (int i = 0; i < T::FROM; i++) {
-                v x = load(from.data + i * from.row + h * W);
-                HOLD(x);
-                in[i] = x;
-            }
-            T::apply(in, out);
-            UNROLL for (int i = 0; i < T::TO; i++) half[i][j][h] = out[i];
+// Y · tile · Xᵀ for one vector of channels, of which read(i, j) gives the numbers and write(i, j, x) takes the results.
+template <class Y, class X, class Read, class Write> INLINE void transform(Read read, Write write) {
+    v half[Y::TO][X::FROM];
+    UNROLL for (int j = 0; j < X::FROM; j++) {
+        v in[Y::FROM], out[Y::TO];
+        UNROLL for (int i = 0; i < Y::FROM; i++) {
+            v x = read(i, j);
+            HOLD(x);
+            in[i] = x;
         }
-    ONCE for (int i = 0; i < T::TO; i++, to.data += to.row)
-        UNROLL for (int h = 0; h < 2; h++) {
-            v in[T::FROM], out[T::TO];
-            UNROLL for (int j = 0; j < T::FROM; j++) in[j] = half[i][j][h];
-            T::apply(in, out);
-            UNROLL for (int j = 0; j < T::TO; j++) {
-                float *at = to.data + j * to.column + h * W;
-                store(at, ENDING == STORE ? out[j] : out[j] + load(ENDING == ADD ? at : bias + h * W));
-            }
-        }
+        Y::apply(in, out);
+        UNROLL for (int i = 0; i < Y::TO; i++) half[i][j] = out[i];
+    }
+    UNROLL for (int i = 0; i < Y::TO; i++) {
+        v out[X::TO];
+        X::apply(half[i], out);
+        UNROLL for (int j = 0; j < X::TO; j++) write(i, j, out[j]);
+    }
 }
 
 }  // namespace conv2d

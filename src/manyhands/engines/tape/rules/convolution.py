@@ -1,5 +1,224 @@
-"""Rules."""
+"""Rules for convolutions in one and two dims, on the kernels of `manyhands.operators.convolution`.
 
-from collections.abc import Callable
+A sequence is an image of one row. A transposed convolution is the gradient of a plain one's inputs.
+"""
 
-RULES: dict[str, Callable[..., object]] = {}
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, replace
+
+import torch
+
+from manyhands.engines.tape.builder import MIN_PARALLEL_FLOPS, Builder, require
+from manyhands.engines.tape.ir import View, channels_last
+from manyhands.engines.tape.rules.products import emit_product
+from manyhands.operators.convolution import scheduling
+from manyhands.operators.convolution.native import encode_plan
+from manyhands.operators.convolution.problem import Axis, Pass, Problem
+
+CHANNELS_LAST = channels_last(4)
+#: Inputs with fewer channels are read as planes where they lie, as the first layer's are.
+MIN_INTERLEAVED_CHANNELS = 8
+
+
+@dataclass(frozen=True)
+class _Layer:
+    """A plain convolution. Its kernel is cropped to the taps that are not always in the padding."""
+
+    problem: Problem
+    first_taps: tuple[int, int]
+    flops: int
+
+    @classmethod
+    def of(cls, x: View, weight: View, y: View, *, settings: Sequence[Sequence[int]], groups: int) -> _Layer:
+        """Describe a layer by its views as images, and by its strides, paddings and dilations."""
+        axes = [
+            Axis(x.shape[dim], y.shape[dim], weight.shape[dim], *(values[dim - 2] for values in settings))
+            for dim in (2, 3)
+        ]
+        (top, vertical), (left, horizontal) = map(_crop_axis, axes)
+        inputs, outputs = weight.shape[1], weight.shape[0] // groups
+        problem = Problem(x.shape[0], groups, inputs, outputs, vertical, horizontal, True, False, threads=1)
+        return cls(problem, (top, left), flops=2 * y.size * weight.size // weight.shape[0])
+
+    def crop(self, weight: View) -> View:
+        """Return the part of ``weight`` that is used."""
+        top, left = self.first_taps
+        return weight.narrow(2, top, self.problem.y.kernel).narrow(3, left, self.problem.x.kernel)
+
+    @property
+    def is_product(self) -> bool:
+        """Whether it multiplies each pixel by one matrix."""
+        axes = self.problem.y, self.problem.x
+        is_pointwise = all(a.kernel == 1 and a.padding == 0 and a.input == a.output for a in axes)
+        return is_pointwise and self.problem.groups == 1
+
+
+def _crop_axis(axis: Axis) -> tuple[int, Axis]:
+    """Return the first tap that is used, and the axis without unused ones."""
+    first = max(0, (axis.padding - (axis.output - 1) * axis.stride + axis.dilation - 1) // axis.dilation)
+    last = min(axis.kernel - 1, (axis.padding + axis.input - 1) // axis.dilation)
+    if first > last or first * axis.dilation > axis.padding:
+        return 0, axis
+    kernel = last - first + 1
+    padding = axis.padding - first * axis.dilation
+    return first, axis._replace(kernel=kernel, padding=padding, dilation=axis.dilation if kernel > 1 else 1)
+
+
+def _to_images(views: Sequence[View | None]) -> list[View]:
+    present = [view for view in views if view is not None]
+    require(all(view.dtype is torch.float32 and view.size and len(view.shape) in (3, 4) for view in present))
+    return [view.unsqueeze(2) if len(view.shape) == 3 else view for view in present]
+
+
+def _to_pairs(
+    ndim: int, stride: Sequence[int], padding: Sequence[int], dilation: Sequence[int]
+) -> list[tuple[int, int]]:
+    settings = (stride, 1), (padding, 0), (dilation, 1)
+    return [(neutral if ndim == 3 else values[0], values[-1]) for values, neutral in settings]
+
+
+def _has_channels_last(x: View) -> bool:
+    return x.shape[1] == 1 or x.stride[1] == 1
+
+
+def _get_strides(x: View) -> tuple[int, int, int, int]:
+    """Return the strides, with those of a dense channels-last view for dims of size 1."""
+    _, channels, height, width = x.shape
+    column = x.stride[3] if width > 1 else channels
+    row = x.stride[2] if height > 1 else width * column
+    return x.stride[0] if x.shape[0] > 1 else height * row, x.stride[1] if channels > 1 else 1, row, column
+
+
+def _to_matrix(x: View) -> View:
+    """Return a dense channels-last view as pixels × channels."""
+    channels = x.shape[1]
+    return replace(x, shape=(x.size // channels, channels), stride=(channels, 1))
+
+
+@contextlib.contextmanager
+def _open_target(builder: Builder, layer: _Layer, out: View) -> Iterator[View]:
+    """Yield a view that the layer's kernels can write; it ends in ``out``."""
+    if _has_channels_last(out) and not layer.is_product:
+        yield out
+    else:
+        with builder.dense_output(out, CHANNELS_LAST) as dense:
+            yield dense
+
+
+def _prepare_source(builder: Builder, layer: _Layer, x: View, *, may_be_planar: bool = False) -> View:
+    is_planar = may_be_planar and x.shape[1] < MIN_INTERLEAVED_CHANNELS and layer.problem.groups == 1
+    is_usable = (_has_channels_last(x) or is_planar) and not layer.is_product
+    return x if is_usable else builder.dense(x, CHANNELS_LAST)
+
+
+def _emit_pass(builder: Builder, layer: _Layer, which: Pass, operands: Sequence[View], bias: View | None) -> None:
+    x, weight, y = operands
+    written = {Pass.FORWARD: y, Pass.INPUT_GRADIENT: x, Pass.WEIGHT_GRADIENT: weight}[which]
+    problem = layer.problem._replace(
+        channels_last=_has_channels_last(x),
+        weight_channels_last=not weight.is_dense(),
+        threads=builder.threads if layer.flops >= MIN_PARALLEL_FLOPS else 1,
+    )
+    _, name, schedule = scheduling.choose(problem, which)
+    plan = builder.constant(encode_plan(problem, which, schedule, _get_strides(x) + _get_strides(y)), torch.int64)
+    has_parts = which is Pass.WEIGHT_GRADIENT and schedule.parts > 1
+    partial_sums = View.new((schedule.parts - 1, weight.size)) if has_parts else None
+    builder.kernel(name, plan, x, weight, y, bias, partial_sums, writes=[written, partial_sums], flops=layer.flops)
+
+
+def _get_weight_order(weight: View) -> list[int] | None:
+    return CHANNELS_LAST if weight.is_dense(CHANNELS_LAST) and not weight.is_dense() else None
+
+
+def _emit_images(
+    builder: Builder, layer: _Layer, which: Pass, *, source: View, weight: View, out: View, bias: View | None = None
+) -> None:
+    """Emit the outputs, or the gradient of the inputs."""
+    is_forward = which is Pass.FORWARD
+    weight = layer.crop(weight)
+    weight = builder.dense(weight, _get_weight_order(weight))
+    bias = bias and builder.dense(bias)
+    source = _prepare_source(builder, layer, source, may_be_planar=is_forward)
+    with _open_target(builder, layer, out) as target:
+        if layer.is_product:
+            matrix = _to_matrix(weight).permute(1, 0) if is_forward else _to_matrix(weight)
+            emit_product(builder, _to_matrix(target), _to_matrix(source), matrix, bias)
+        else:
+            operands = (source, weight, target) if is_forward else (target, weight, source)
+            _emit_pass(builder, layer, which, operands, bias)
+
+
+def _emit_weight_gradient(builder: Builder, layer: _Layer, *, x: View, gradient: View, out: View) -> None:
+    used = layer.crop(out)
+    if used.size < out.size:
+        builder.assign(out, 0.0)
+    x = _prepare_source(builder, layer, x, may_be_planar=True)
+    gradient = _prepare_source(builder, layer, gradient)
+    with builder.dense_output(used, _get_weight_order(used)) as target:
+        if layer.is_product:
+            emit_product(builder, _to_matrix(target), _to_matrix(gradient).permute(1, 0), _to_matrix(x))
+        else:
+            _emit_pass(builder, layer, Pass.WEIGHT_GRADIENT, (x, target, gradient), None)
+
+
+def _lower_convolution(
+    builder: Builder,
+    results: Sequence[View],
+    x: View,
+    weight: View,
+    bias: View | None,
+    stride: Sequence[int],
+    padding: Sequence[int],
+    dilation: Sequence[int],
+    transposed: bool,
+    output_padding: Sequence[int],
+    groups: int,
+) -> None:
+    require(bias is None or (bias.dtype is torch.float32 and len(bias.shape) == 1))
+    settings = _to_pairs(len(x.shape), stride, padding, dilation)
+    x, weight, y = _to_images([x, weight, results[0]])
+    layer = _Layer.of(y if transposed else x, weight, x if transposed else y, settings=settings, groups=groups)
+    which = Pass.INPUT_GRADIENT if transposed else Pass.FORWARD
+    _emit_images(builder, layer, which, source=x, weight=weight, out=y, bias=bias)
+
+
+def _lower_convolution_backward(
+    builder: Builder,
+    results: Sequence[View | None],
+    gradient: View,
+    x: View,
+    weight: View,
+    bias_sizes: Sequence[int] | None,
+    stride: Sequence[int],
+    padding: Sequence[int],
+    dilation: Sequence[int],
+    transposed: bool,
+    output_padding: Sequence[int],
+    groups: int,
+    output_mask: Sequence[bool],
+) -> None:
+    # Torch returns some gradients that were not asked for.
+    of_x, of_weight, of_bias = (out if is_wanted else None for out, is_wanted in zip(results, output_mask, strict=True))
+    settings = _to_pairs(len(x.shape), stride, padding, dilation)
+    gradient, x, weight = _to_images([gradient, x, weight])
+    if not _has_channels_last(gradient):
+        gradient = builder.dense(gradient, CHANNELS_LAST)
+    inputs, outputs = (gradient, x) if transposed else (x, gradient)
+    layer = _Layer.of(inputs, weight, outputs, settings=settings, groups=groups)
+    if of_bias is not None:
+        builder.assign_sum(of_bias.unsqueeze(0, 2, 3), gradient, over=gradient)
+    # The inputs' gradient comes last, since the next instruction reads it.
+    for out in _to_images([of_weight]):
+        _emit_weight_gradient(builder, layer, x=inputs, gradient=outputs, out=out)
+    for out in _to_images([of_x]):
+        which = Pass.FORWARD if transposed else Pass.INPUT_GRADIENT
+        _emit_images(builder, layer, which, source=gradient, weight=weight, out=out)
+
+
+RULES: dict[str, Callable[..., object]] = {
+    "convolution": _lower_convolution,
+    "convolution_backward": _lower_convolution_backward,
+}
