@@ -32,6 +32,14 @@ def count_rows(batch: Any, *, alike: bool = False) -> int:
     return count
 
 
+def count_plain_rows(batch: Any) -> int | None:
+    """Count the samples of the commonest batch, a list or tuple of equally long tensors, quickly; None for others."""
+    if type(batch) not in (list, tuple):
+        return None
+    lengths = {x.size(0) if type(x) is Tensor and x.dim() else None for x in batch}
+    return lengths.pop() if len(lengths) == 1 else None
+
+
 def _lengths(batch: Any) -> Iterator[int]:
     return (shape[0] for shape in iter_shapes(batch) if shape)
 

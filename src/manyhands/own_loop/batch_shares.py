@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 from torch.utils.data import DistributedSampler
 
 from manyhands.communication.topology import shares
-from manyhands.own_loop.batch_rows import count_rows, take_rows
+from manyhands.own_loop.batch_rows import count_plain_rows, count_rows, take_rows
 
 
 class Share(NamedTuple):
@@ -49,6 +49,10 @@ class Divider:
 
     def rows(self, batch: Any) -> tuple[Any, Share]:
         """This worker's rows of a batch, and its share."""
+        if self.workers > 1 and (total := count_plain_rows(batch)) is not None:
+            share = self.share(total)
+            rows = slice(share.lo, share.hi)
+            return type(batch)([tensor[rows] for tensor in batch]), share
         share = self.share(count_rows(batch, alike=self.workers > 1))
         return batch if self.workers == 1 else take_rows(batch, slice(share.lo, share.hi), share.total), share
 
