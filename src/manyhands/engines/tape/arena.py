@@ -41,11 +41,12 @@ class Arena:
             for buffer in new:
                 # The spare line keeps equal buffers of a power of two from sharing the cache's sets.
                 length_B = -(-buffer.size_B // CACHE_LINE_B) * CACHE_LINE_B + CACHE_LINE_B
-                buffer.start_B = 0
-                for start_B, end_B, _ in taken:
-                    if start_B - buffer.start_B >= length_B:
-                        break
-                    buffer.start_B = end_B
+                old = buffer.replaces
+                if old is not None and old in placed and last_use[old] == time and old.size_B == buffer.size_B:
+                    taken.remove((old.start_B, old.start_B + length_B, time))
+                    buffer.start_B = old.start_B
+                else:
+                    buffer.start_B = _find_gap(taken, length_B)
                 bisect.insort(taken, (buffer.start_B, buffer.start_B + length_B, last_use[buffer]))
                 size_B = max(size_B, buffer.start_B + length_B)
                 placed.add(buffer)
@@ -72,3 +73,13 @@ class Arena:
         """Return the pages to the system until a program runs again."""
         for block in self._blocks:
             block.madvise(mmap.MADV_DONTNEED)
+
+
+def _find_gap(taken: Sequence[tuple[int, int, int]], length_B: int) -> int:
+    """Return the lowest start of so many free bytes."""
+    free_B = 0
+    for start_B, end_B, _ in taken:
+        if start_B - free_B >= length_B:
+            break
+        free_B = end_B
+    return free_B

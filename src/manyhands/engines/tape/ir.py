@@ -26,6 +26,8 @@ class Buffer:
     size_B: int
     storage: Any = None
     start_B: int = 0
+    #: An operand of the first instruction that writes this buffer, which that instruction may overwrite.
+    replaces: Buffer | None = None
 
 
 class Expression:
