@@ -2,31 +2,27 @@
 
 from __future__ import annotations
 
+import collections
+import itertools
 from collections.abc import Collection, Sequence
 
+import numpy as np
 import torch
 
 from manyhands.engines.tape.ir import Buffer, Instruction, Kernel, Pause, TorchCall
 from manyhands.engines.tape.map_encoding import encode
-from manyhands.engines.tape.maps import Map
+from manyhands.engines.tape.maps import DENSE, MAX_SLOTS, REDUCTIONS, Access, Map, Step, count_slots, is_nested
+
+#: How many instructions may lie between two maps that are fused.
+MAX_FUSION_DISTANCE = 12
+#: Fusion must not split the iteration into tiles smaller than this, whose steps would mostly be overhead.
+MIN_FUSED_TILE = 256
 
 
 def optimize(code: Sequence[Instruction], kept: Collection[Buffer], threads: int) -> list[Instruction]:
     """Return kernels, torch's calls and pauses that give ``kept`` buffers and those with a storage the same values."""
-    return encode_maps(remove_dead(code, kept), kept, threads)
-
-
-def encode_maps(code: Sequence[Instruction], kept: Collection[Buffer], threads: int) -> list[Instruction]:
-    """Replace each map by its kernel. What no later instruction uses stays in the kernel's registers."""
-    used = set(kept)
-    encoded = []
-    for instruction in reversed(code):
-        if isinstance(instruction, Map):
-            live = {buffer for buffer in instruction.writes if buffer in used or buffer.storage is not None}
-            instruction = encode(instruction, live, threads)
-        used |= instruction.reads | instruction.writes
-        encoded.append(instruction)
-    return encoded[::-1]
+    code = remove_dead(inline_fills_and_masks(code, kept), kept)
+    return encode_maps(fuse_maps(code), kept, threads)
 
 
 def remove_dead(code: Sequence[Instruction], kept: Collection[Buffer]) -> list[Instruction]:
@@ -34,15 +30,186 @@ def remove_dead(code: Sequence[Instruction], kept: Collection[Buffer]) -> list[I
     live = set(kept)
     needed = []
     for instruction in reversed(code):
-        if _has_effect(instruction) or any(b in live or b.storage is not None for b in instruction.writes):
+        if any(b in live or b.storage is not None for b in instruction.writes) or _has_effect(instruction):
             live |= instruction.reads
             needed.append(instruction)
     return needed[::-1]
 
 
 def _has_effect(instruction: Instruction) -> bool:
-    if isinstance(instruction, TorchCall):
-        return not instruction.writes or torch.Tag.nondeterministic_seeded in instruction.operator.tags
-    return isinstance(instruction, Pause) or (
-        isinstance(instruction, Kernel) and (instruction.draws or not instruction.writes)
+    if isinstance(instruction, TorchCall) and torch.Tag.nondeterministic_seeded in instruction.operator.tags:
+        return True
+    return not instruction.writes or (isinstance(instruction, Kernel) and instruction.draws)
+
+
+def inline_fills_and_masks(code: Sequence[Instruction], kept: Collection[Buffer]) -> list[Instruction]:
+    """Let maps read a number instead of a buffer that is full of it, and a bool mask instead of its float32 multiple.
+
+    Thus dropout's noise never exists in memory, and backward keeps one byte for each element.
+    """
+    known: dict[Buffer, Access | float] = {}
+    copies_of: dict[Buffer, list[Buffer]] = collections.defaultdict(list)
+    result = []
+    for instruction in code:
+        if isinstance(instruction, Map) and not instruction.reads.isdisjoint(known):
+            inlined = Map.of(instruction.size, [_inline(step, known) for step in instruction.steps])
+            if inlined.writes.isdisjoint(copies_of) and count_slots(inlined.accesses, inlined.steps) <= MAX_SLOTS:
+                instruction = inlined
+        result.append(instruction)
+        for written in instruction.writes:
+            for stale in (written, *copies_of.pop(written, ())):
+                known.pop(stale, None)
+        if isinstance(instruction, Map) and (value := _find_known_value(instruction)) is not None:
+            # Python may change the other buffers at a pause.
+            if all(b.storage is None and b not in kept for b in instruction.reads | instruction.writes):
+                known[target := instruction.steps[0].target.buffer] = value
+                if isinstance(value, Access):
+                    copies_of[value.buffer].append(target)
+    return result
+
+
+def _inline(step: Step, known: dict[Buffer, Access | float]) -> Step:
+    operands = list(step.operands)
+    for index, x in enumerate(operands):
+        if isinstance(x, Access) and x.buffer in known and x.dtype == torch.float32:
+            value = known[x.buffer]
+            if isinstance(value, Access):
+                operands[index] = value._replace(offset=value.offset + x.offset, pattern=x.pattern)
+            elif step.name not in REDUCTIONS:
+                operands[index] = value
+    return step._replace(operands=tuple(operands))
+
+
+def _find_known_value(instruction: Map) -> Access | float | None:
+    """Return the number or the scaled mask that a map fills a whole buffer with."""
+    name, target, operands = instruction.steps[0]
+    if len(instruction.steps) > 1 or name not in ("copy", "mul", "div"):
+        return None
+    if target != Access(target.buffer) or 4 * instruction.size != target.buffer.size_B:
+        return None
+    x = operands[0]
+    other = operands[1] if name != "copy" else 1.0
+    is_mask = isinstance(x, Access) and x.dtype == torch.bool and x.pattern == DENSE and x.buffer is not target.buffer
+    if isinstance(other, Access) or (isinstance(x, Access) and not is_mask):
+        return None
+    with np.errstate(all="ignore"):
+        left = np.float32(x.factor if isinstance(x, Access) else x)
+        right = np.float32(other)
+        value = float(left / right if name == "div" else left * right)
+    if not isinstance(x, Access):
+        return value
+    return x._replace(factor=value) if 0 < right < np.inf else None  # false has to stay +0
+
+
+def fuse_maps(code: Sequence[Instruction]) -> list[Instruction]:
+    """Join maps that use the same data, by moving one of them next to the other."""
+    fused: list[Instruction] = []
+    for instruction in code:
+        fused.append(instruction)
+        position: int | None = len(fused) - 1
+        while position is not None:
+            position = _fuse_with_earlier(fused, position)
+    return fused
+
+
+def _fuse_with_earlier(code: list[Instruction], position: int) -> int | None:
+    """Join the map at ``position`` with an earlier one, if there is one to join; return where the result is."""
+    second = code[position]
+    if not isinstance(second, Map):
+        return None
+    reads_between: set[Buffer] = set()
+    writes_between: set[Buffer] = set()
+
+    def can_pass(x: Instruction) -> bool:
+        return x.writes.isdisjoint(reads_between) and writes_between.isdisjoint(x.reads | x.writes)
+
+    for index in range(position - 1, max(position - MAX_FUSION_DISTANCE - 2, -1), -1):
+        first = code[index]
+        if isinstance(first, Pause):
+            break
+        if isinstance(first, Map) and first.size == second.size and _can_join(first, second):
+            if can_pass(second):
+                code[index] = _join(first, second)
+                del code[position]
+                return index
+            if can_pass(first):
+                code[position] = _join(first, second)
+                del code[index]
+                return position - 1
+        reads_between |= first.reads
+        writes_between |= first.writes
+    return None
+
+
+def _can_join(first: Map, second: Map) -> bool:
+    """Whether both share data and can run tile by tile: what one writes, the other touches in the same way or not."""
+    if not any(x.pattern[0][1] for x in first.accesses & second.accesses):
+        return False
+    accesses = first.accesses | second.accesses
+    steps = first.steps + second.steps
+    contested = (first.writes & (second.reads | second.writes)) | (first.reads & second.writes)
+    if sum([x.buffer in contested for x in accesses]) > len(contested):
+        return False
+    if any(step.name in REDUCTIONS and step.target.buffer in contested for step in steps):
+        return False
+    starts = first.starts | second.starts
+    smallest = min(MIN_FUSED_TILE, *(_measure_tile(x.starts, x.size) for x in (first, second)))
+    return (
+        is_nested(starts)
+        and _measure_tile(starts, first.size) >= smallest
+        and count_slots(accesses, steps) <= MAX_SLOTS
     )
+
+
+def _measure_tile(starts: Collection[int], size: int) -> int:
+    """Return the size of the two innermost dims, which bounds a tile."""
+    return next(itertools.islice(sorted(starts), 2, None), size)
+
+
+def _join(first: Map, second: Map) -> Map:
+    return Map(
+        reads=first.reads | (second.reads - first.writes),
+        writes=first.writes | second.writes,
+        size=first.size,
+        steps=first.steps + second.steps,
+        accesses=first.accesses | second.accesses,
+        starts=first.starts | second.starts,
+    )
+
+
+def encode_maps(code: Sequence[Instruction], kept: Collection[Buffer], threads: int) -> list[Instruction]:
+    """Replace each map by its kernel. What no later instruction reads stays in the kernel's registers."""
+    read_later = set(kept)
+    encoded = []
+    for instruction in reversed(code):
+        if isinstance(instruction, Map):
+            live = {buffer for buffer in instruction.writes if buffer in read_later or buffer.storage is not None}
+            _offer_operands(instruction, live, instruction.reads - read_later)
+            instruction = encode(instruction, live, threads)
+        read_later |= instruction.reads
+        if not isinstance(instruction, Kernel) or instruction.name != "map":  # it may add to what it writes
+            read_later |= instruction.writes
+        encoded.append(instruction)
+    return encoded[::-1]
+
+
+def _offer_operands(instruction: Map, results: Collection[Buffer], dying: Collection[Buffer]) -> None:
+    """Let a map's results take the memory of operands that it has read for the last time, and which are in cache."""
+    if not dying:
+        return
+    counts = collections.Counter([x.buffer for x in instruction.accesses])
+
+    def is_whole(x: Access) -> bool:
+        return x == Access(x.buffer) and counts[x.buffer] == 1 and x.buffer.size_B == 4 * instruction.size
+
+    last_use = {x: time for time, step in enumerate(instruction.steps) for x in (*step.operands, step.target)}
+    offers = [x for x in last_use if isinstance(x, Access) and x.buffer in dying and is_whole(x)]
+    offers = [x for x in offers if x.buffer.storage is None]
+    seen = set(instruction.reads)
+    for time, (name, target, _) in enumerate(instruction.steps):
+        if target.buffer in results and target.buffer not in seen and name not in REDUCTIONS and is_whole(target):
+            seen.add(target.buffer)
+            offer = next((x for x in offers if last_use[x] <= time), None)
+            if offer is not None:
+                offers.remove(offer)
+                target.buffer.replaces = offer.buffer

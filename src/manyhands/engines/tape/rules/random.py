@@ -1,5 +1,58 @@
-"""Rules."""
+"""Rules for dropout's masks, which are bit for bit those that torch would draw."""
 
-from collections.abc import Callable
+from __future__ import annotations
 
-RULES: dict[str, Callable[..., object]] = {}
+import ctypes
+import functools
+from collections.abc import Callable, Sequence
+
+import torch
+
+from manyhands.engines.tape.builder import Builder, require
+from manyhands.engines.tape.ir import View
+from manyhands.operators import library
+
+#: The size of `torch.get_rng_state()` with the layout that ``program_random.cpp`` knows.
+GENERATOR_STATE_B = 5056
+
+
+def draw_mask(builder: Builder, like: View, p: float) -> View:
+    """Emit the draws of ``like.bernoulli_(p)``; return them as a dense bool view with the dims in the same order."""
+    require(isinstance(p, int | float) and 0 <= p <= 1 and matches_torch())
+    mask = View.new(like.shape, like.order, torch.bool)
+    builder.kernel("draw_mask", mask.size, float(p), mask, writes=[mask], draws=True)
+    return mask
+
+
+@functools.cache
+def matches_torch() -> bool:
+    """Whether the kernel draws as this build of torch does. Some builds draw with MKL instead."""
+    native = library.load()
+    assert native is not None
+    generator = torch.Generator(device="cpu").manual_seed(0)
+    state = generator.get_state()
+    if state.numel() != GENERATOR_STATE_B:
+        return False
+    for size in (5, 70_000):  # the second is beyond the size from which torch would use threads
+        expected = torch.empty(size, dtype=torch.float32, device="cpu").bernoulli_(0.3, generator=generator)
+        mask = torch.empty(size, dtype=torch.bool, device="cpu")
+        native.mh_draw_mask(
+            ctypes.c_void_p(state.data_ptr()),
+            ctypes.c_int64(size),
+            ctypes.c_double(0.3),
+            ctypes.c_void_p(mask.data_ptr()),
+        )
+        if not (torch.equal(mask, expected.bool()) and torch.equal(state, generator.get_state())):
+            return False
+    return True
+
+
+def _lower_bernoulli(
+    builder: Builder, results: Sequence[View], x: View, p: float | None = None, *, generator: object = None
+) -> None:
+    # Without p, the form that is not in place takes its probabilities from x.
+    require(generator is None and results[0] is x and x.dtype in (torch.float32, torch.bool))
+    builder.assign(x, draw_mask(builder, x, 0.5 if p is None else p))
+
+
+RULES: dict[str, Callable[..., object]] = {"bernoulli": _lower_bernoulli}
