@@ -210,7 +210,7 @@ def _max_pool_backward(builder: Builder, results: Sequence[View], gradient: View
 
 
 def _threshold_backward(builder: Builder, results: Sequence[View], gradient: View, x: View, threshold: float) -> None:
-    """Mask the gradient of a pooled ReLU before it is unpooled, while it is small: the winners are the pooled values."""
+    """Mask the gradient of a pooled ReLU before it is unpooled: the winners are the pooled values."""
     origins = builder.origins
     backward = origins.find(gradient, "max_pool2d_with_indices_backward")
     forward = backward and origins.find(backward.args[-1], "max_pool2d_with_indices")
