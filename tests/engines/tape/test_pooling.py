@@ -45,7 +45,7 @@ def draw(*shape, layout=torch.channels_last):
 @pytest.mark.parametrize("name", OPERATORS)
 def test_operator_and_its_gradient_are_torchs(name):
     assert_lowered(OPERATORS[name], draw(3, 117, 7, 9), threads=[4])
-    assert_lowered(OPERATORS[name], draw(2, 3, 7, 9, layout=torch.contiguous_format), threads=[1])
+    assert_lowered(OPERATORS[name], draw(2, 8, 7, 9, layout=torch.contiguous_format), threads=[1])
 
 
 @settings(max_examples=30, derandomize=True, deadline=None)

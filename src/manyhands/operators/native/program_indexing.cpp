@@ -38,7 +38,14 @@ INLINE void for_rows(Thread thread, const Lookup &lookup, const void *const *ind
             table += i * l.dim[d].table_stride;
             for (int k = 0; k < MAX_INDICES; k++) at[k] += i * l.dim[d].index_stride[k];
         }
-        for (Int i = 0; i < run; i++) {
+        Int i = 0;
+        if (l.indices == 1 && !l.index[0].is_int32)  // the usual case, up to the first unusual index
+            for (const Int *own = (const Int *)indices[0] + at[0]; i < run; i++) {
+                const Int index = own[i * inner.index_stride[0]];
+                if ((uint64_t)index >= (uint64_t)l.index[0].limit) break;
+                if (index != l.skipped) f(value + i * inner.value_stride, table + i * inner.table_stride + index * l.index[0].table_stride);
+            }
+        for (; i < run; i++) {
             Int place = table + i * inner.table_stride;
             bool is_valid = true;
             UNROLL for (int k = 0; k < MAX_INDICES; k++) {
@@ -56,15 +63,18 @@ INLINE void for_rows(Thread thread, const Lookup &lookup, const void *const *ind
 }
 
 template <class T> INLINE void copy_row(Int n, const T *from, Int from_stride, T *to, Int to_stride) {
-    if (n == 1) *to = *from;
-    else if (from_stride == 1 && to_stride == 1) memcpy(to, from, n * sizeof(T));
-    else
-        for (Int j = 0; j < n; j++) to[j * to_stride] = from[j * from_stride];
+    if constexpr (std::is_same_v<T, float>)
+        if (from_stride == 1 && to_stride == 1)
+            return for_vectors(n, LAMBDA(Int j, int lanes) { store(to + j, load(from + j, lanes), lanes); });
+    for (Int j = 0; j < n; j++) to[j * to_stride] = from[j * from_stride];
 }
 
 template <class T> void take_items(Thread thread, const Lookup &l, const void *const *indices, const void *table, void *values) {
     const Lookup::Dim row = l.row;
-    for_rows(thread, l, indices, thread.first(l.rows()), thread.last(l.rows()), LAMBDA(Int value, Int place) {
+    const Int first = thread.first(l.rows()), last = thread.last(l.rows());
+    if (row.size == 1)
+        return for_rows(thread, l, indices, first, last, LAMBDA(Int value, Int place) { ((T *)values)[value] = ((const T *)table)[place]; });
+    for_rows(thread, l, indices, first, last, LAMBDA(Int value, Int place) {
         copy_row(row.size, (const T *)table + place, row.table_stride, (T *)values + value, row.value_stride);
     });
 }
@@ -81,6 +91,10 @@ void put(Thread thread, const Lookup *l, const void *i0, const void *i1, const v
     const void *indices[] = {i0, i1, i2};
     const Lookup::Dim row = l->row;
     const Int first = thread.first(extent), last = thread.last(extent);
+    if (row.size == 1 && accumulates)
+        return for_rows(thread, *l, indices, 0, l->rows(), LAMBDA(Int value, Int place) {
+            if (place >= first && place < last) table[place] += values[value];
+        });
     for_rows(thread, *l, indices, 0, l->rows(), LAMBDA(Int value, Int place) {
         if (place < first || place >= last) return;
         const float *from = values + value;
@@ -100,15 +114,20 @@ void find_extreme(Thread thread, const float *x, Int outer, Int n, Int inner, fl
         if (inner == 1) {
             const float *row = x + item * n;
             v top = all(-INFINITY);
-            vi has_nan = {};
             for_vectors(n, LAMBDA(Int j, int lanes) {
-                const v next = keep_lanes(load(row + j, lanes) * sign, lanes, -INFINITY);
-                top = larger(next, top);
-                has_nan |= next != next;
+                top = larger(keep_lanes(load(row + j, lanes) * sign, lanes, -INFINITY), top);
             });
-            const float best = max_lanes(has_nan ? all(1) : all(0)) ? NAN : max_lanes(top) * sign;
-            Int place = 0;
-            while (place < n - 1 && row[place] != best && row[place] == row[place]) place++;
+            // The lowest rank wins: a NaN's place minus n, or an extreme's place. Lanes beyond the row rank after these.
+            const v best = all(max_lanes(top) * sign);
+            vi lowest = alli(n - 1);
+            for_vectors(n, LAMBDA(Int j, int lanes) {
+                const v next = load(row + j, lanes);
+                const vi own = lane_numbers() + alli(j), rank = next != next ? own - alli(n) : next == best ? own : lowest;
+                lowest = rank < lowest ? rank : lowest;
+            });
+            Int place = lowest[0];
+            for (int lane = 1; lane < W; lane++) place = std::min<Int>(place, lowest[lane]);
+            if (place < 0) place += n;
             values[item] = row[place];
             places[item] = place;
             continue;

@@ -5,8 +5,9 @@
 
 namespace {
 
-constexpr Int BLOCK_ROWS = 64;
-constexpr int CHAINS = 4;  // independent sums, which hide the latency of an addition
+// A block is read in strips of a few rows, each column by column. The processor does not foresee that order, so the lines
+// 4 kB ahead are prefetched. On Zen 5 taller strips, or no prefetching, were 1.3 to 6 times slower with 96 channels.
+constexpr Int BLOCK_ROWS = 128, STRIP_ROWS = 8, PREFETCH_B = 4096;
 
 typedef VECTOR(double, W) vd;
 typedef vd anywhere_vd __attribute__((aligned(8), may_alias));
@@ -18,7 +19,7 @@ struct Sums {
     Int width;
     Sums(double *data, Int channels) : data(data), width((channels + 15) / 16 * 16) {}
     double *of(int thread, int which) const { return data + (2 * thread + which) * width; }
-    void add(int thread, int which, Int j, vd x) const { *(anywhere_vd *)(of(thread, which) + j) += x; }
+    void add(int thread, int which, Int j, const vd &x) const { *(anywhere_vd *)(of(thread, which) + j) += x; }
     double total(int threads, int which, Int channel) const {
         double sum = 0;
         for (int thread = 0; thread < threads; thread++) sum += of(thread, which)[channel];
@@ -30,27 +31,42 @@ struct Pair {
     v a, b;
 };
 
-// A block is read column by column, an order that the processor does not foresee. So the next is fetched line by line.
-INLINE void prefetch(const float *p, Int ahead) { __builtin_prefetch((const void *)((uintptr_t)p + ahead * sizeof(float))); }
-
-// Returns the sums that add(Pair &, row) makes over a block's rows.
-template <class F> INLINE Pair sum_rows(Int rows, F add) {
-    Pair sums[CHAINS] = {};
-    Int row = 0;
-    ONCE for (; row + CHAINS <= rows; row += CHAINS)
-        UNROLL for (int k = 0; k < CHAINS; k++) add(sums[k], row + k);
-    ONCE for (; row < rows; row++) add(sums[0], row);
-    return {(sums[0].a + sums[1].a) + (sums[2].a + sums[3].a), (sums[0].b + sums[1].b) + (sums[2].b + sums[3].b)};
+INLINE void prefetch(const float *p, Int place) {
+    __builtin_prefetch((const void *)((uintptr_t)p + place * sizeof(float) + PREFETCH_B));
 }
 
-// Calls f(place of the first number, rows, first channel, lanes, place to prefetch) for the thread's columns of blocks.
-template <class F> INLINE void for_columns(Thread thread, Int rows, Int channels, Sums sums, F f) {
+// Calls f(first channel, lanes) for each vector of a row.
+template <class F> INLINE void for_columns(Int channels, F f) {
+    Int j = 0;
+    ONCE for (; j + W <= channels; j += W) f(j, W);
+    if (j < channels) f(j, int(channels - j) & (W - 1));
+}
+
+// For each column of each of the thread's blocks: sums terms(block, j, lanes, place, place to prefetch), which returns a
+// Pair, and calls finish(block, j, lanes, rows, sums). `block` is the place of the block's first number. `scratch` has
+// room for two padded rows.
+template <class Terms, class Finish>
+INLINE void sum_blocks(Thread thread, Int rows, Int channels, Sums sums, float *scratch, Terms terms, Finish finish) {
     std::fill_n(sums.of(thread.index, 0), 2 * sums.width, 0.);
-    for (Int row = thread.first(rows), last = thread.last(rows); row < last; row += BLOCK_ROWS) {
-        const Int n = std::min(BLOCK_ROWS, last - row), next = (row + n) * channels;
-        Int j = 0;
-        ONCE for (; j + W <= channels; j += W) f(row * channels + j, n, j, W, next + j * n);
-        if (j < channels) f(row * channels + j, n, j, int(channels - j) & (W - 1), next + j * n);
+    float *a = scratch, *b = scratch + sums.width;
+    for (Int first = thread.first(rows), last = thread.last(rows); first < last; first += BLOCK_ROWS) {
+        const Int end = std::min(first + BLOCK_ROWS, last), block = first * channels;
+        std::fill_n(scratch, 2 * sums.width, 0.f);
+        const auto add_strip = LAMBDA(Int row, int n) {
+            for_columns(channels, LAMBDA(Int j, int lanes) {
+                Pair sum = terms(block, j, lanes, row * channels + j, row * channels + j * n);
+                UNROLL for (int i = 1; i < n; i++) {
+                    const Pair next = terms(block, j, lanes, (row + i) * channels + j, row * channels + j * n + i * W);
+                    sum = {sum.a + next.a, sum.b + next.b};
+                }
+                store(a + j, load(a + j) + sum.a);
+                store(b + j, load(b + j) + sum.b);
+            });
+        };
+        Int row = first;
+        for (; row + STRIP_ROWS <= end; row += STRIP_ROWS) add_strip(row, STRIP_ROWS);
+        for (; row < end; row++) add_strip(row, 1);
+        for_columns(channels, LAMBDA(Int j, int lanes) { finish(block, j, lanes, end - first, Pair{load(a + j), load(b + j)}); });
     }
 }
 
@@ -66,18 +82,18 @@ void batch_norm_statistics(Thread thread, const float *x, Int rows, Int channels
                            float *running_mean, float *running_variance, double momentum, double eps, float *mean,
                            float *scale, float *slope, float *shift, double *partial) {
     const Sums sums(partial, channels);
-    for_columns(thread, rows, channels, sums, LAMBDA(Int place, Int n, Int j, int lanes, Int next) {
-        const v pivot = load(x + place, lanes);
-        const Pair block = sum_rows(n, LAMBDA(Pair &sum, Int row) {
-            prefetch(x, next + row * W);
-            const v difference = load(x + place + row * channels, lanes) - pivot;
-            sum.a += difference;
-            sum.b += difference * difference;
-        });
-        const vd offset = widen(pivot) - widen(load(x + j, lanes)), sum = widen(block.a) + offset * double(n);
+    const auto terms = LAMBDA(Int block, Int j, int lanes, Int place, Int ahead) {
+        prefetch(x, ahead);
+        const v difference = load(x + place, lanes) - load(x + block + j, lanes);
+        return Pair{difference, difference * difference};
+    };
+    const auto finish = LAMBDA(Int block, Int j, int lanes, Int n, Pair own) {
+        const vd offset = widen(load(x + block + j, lanes)) - widen(load(x + j, lanes));
+        const vd sum = widen(own.a) + offset * double(n);
         sums.add(thread.index, 0, j, sum);
-        sums.add(thread.index, 1, j, widen(block.b) + offset * (widen(block.a) + sum));
-    });
+        sums.add(thread.index, 1, j, widen(own.b) + offset * (widen(own.a) + sum));
+    };
+    sum_blocks(thread, rows, channels, sums, thread_scratch(2 * sums.width), terms, finish);
     thread.barrier();
     const double share = 1. / rows, unbiased = rows / (rows - 1.);
     for (Int c = thread.first(channels), last = thread.last(channels); c < last; c++) {
@@ -102,7 +118,8 @@ struct Backward {
     double *partial;
 };
 
-template <bool CLAMPS> KERNEL void differentiate(Thread thread, const Backward b) {
+template <bool CLAMPS> KERNEL void differentiate(Thread thread, const Backward &arguments) {
+    const Backward b = arguments;  // stores cannot change a copy
     const Int channels = b.channels;
     const Sums sums(b.partial, channels);
     float *slope = thread_scratch(4 * sums.width), *shift = slope + sums.width;
@@ -117,19 +134,18 @@ template <bool CLAMPS> KERNEL void differentiate(Thread thread, const Backward b
         const v y = x * slope + shift;
         return y >= all(b.high) ? all(0) : y <= all(b.low) ? all(0) : gradient;
     };
-    for_columns(thread, b.rows, channels, sums, LAMBDA(Int place, Int n, Int j, int lanes, Int next) {
-        const v mean = load(b.mean + j, lanes), own_slope = load(slope + j, lanes), own_shift = load(shift + j, lanes);
-        const Pair block = sum_rows(n, LAMBDA(Pair &sum, Int row) {
-            prefetch(b.x, next + row * W);
-            prefetch(b.gradient, next + row * W);
-            const v x = load(b.x + place + row * channels, lanes);
-            const v gradient = pass(load(b.gradient + place + row * channels, lanes), x, own_slope, own_shift);
-            sum.a += gradient;
-            sum.b += gradient * (x - mean);
-        });
-        sums.add(thread.index, 0, j, widen(block.a));
-        sums.add(thread.index, 1, j, widen(block.b));
-    });
+    const auto terms = LAMBDA(Int, Int j, int lanes, Int place, Int ahead) {
+        prefetch(b.x, ahead);
+        prefetch(b.gradient, ahead);
+        const v x = load(b.x + place, lanes);
+        const v gradient = pass(load(b.gradient + place, lanes), x, load(slope + j), load(shift + j));
+        return Pair{gradient, gradient * (x - load(b.mean + j, lanes))};
+    };
+    const auto finish = LAMBDA(Int, Int j, int, Int, Pair own) {
+        sums.add(thread.index, 0, j, widen(own.a));
+        sums.add(thread.index, 1, j, widen(own.b));
+    };
+    sum_blocks(thread, b.rows, channels, sums, of_x, terms, finish);
     thread.barrier();
     const double share = 1. / b.rows;
     for (Int c = 0; c < channels; c++) {
@@ -141,7 +157,7 @@ template <bool CLAMPS> KERNEL void differentiate(Thread thread, const Backward b
     }
     if (!b.dx) return;
     for (Int row = thread.first(b.rows), last = thread.last(b.rows); row < last; row++)
-        for_vectors(channels, LAMBDA(Int j, int lanes) {
+        for_columns(channels, LAMBDA(Int j, int lanes) {
             const Int place = row * channels + j;
             const v x = load(b.x + place, lanes), own_slope = load(slope + j);
             const v gradient = pass(load(b.gradient + place, lanes), x, own_slope, load(shift + j));

@@ -201,7 +201,7 @@ def _find_extreme(
     """Lower ``max`` or ``min`` along a dim, or ``argmax`` or ``argmin``, which have only the second result."""
     require(isinstance(dim, int) and x.shape and x.dtype == torch.float32)
     dim %= len(x.shape)
-    require(x.shape[dim] < 2**31)
+    require(x.shape[dim] < 2**30)
     *wanted, places = (out if keepdim else out.unsqueeze(dim) for out in results)
     # The kernel's results are contiguous if the other dims lie in their order.
     others = [d for d in range(len(x.shape)) if d != dim]

@@ -23,6 +23,8 @@ ORDER = channels_last(4)
 MAX_AXIS_SIZE = 2**14
 #: A pixel's taps are added one by one in float32, which loses digits over many more.
 MAX_WINDOW_SIZE = 2**12
+#: Torch pads a contiguous tensor row by row, which was 2.4 times as fast with 3 channels, and half as fast with 32.
+MIN_PADDED_CHANNELS = 8
 
 
 class Axis(NamedTuple):
@@ -137,6 +139,10 @@ def _describe_padding(reflects: bool, dim: int, source: int, size: int, padding:
     return Axis([[(place, 1.0)] for place in places], source)
 
 
+_REFLECTION = functools.partial(_describe_padding, True)
+_REPLICATION = functools.partial(_describe_padding, False)
+
+
 def _as_images(x: View, ndim: int = 2) -> View:
     """Return [batch, channels, height, width] for an operand of an operator over ``ndim`` dims."""
     x = x.unsqueeze(len(x.shape) - 1) if ndim == 1 else x
@@ -163,6 +169,7 @@ def _resample(
     describe: DescribeAxis, ndim: int, builder: Builder, results: Sequence[View], x: View, *options: Any
 ) -> None:
     x, y = _as_images(x, ndim), _as_images(results[0], ndim)
+    require(describe not in (_REFLECTION, _REPLICATION) or x.shape[1] >= MIN_PADDED_CHANNELS)
     _emit_resampling(builder, x, y, _describe_axes(describe, x, y, options, ndim))
 
 
@@ -228,10 +235,10 @@ def _threshold_backward(builder: Builder, results: Sequence[View], gradient: Vie
 RESAMPLINGS: dict[str, tuple[DescribeAxis, int]] = {
     "adaptive_avg_pool2d": (_describe_adaptive_pool, 2),
     "avg_pool2d": (_describe_average_pool, 2),
-    "reflection_pad1d": (functools.partial(_describe_padding, True), 1),
-    "reflection_pad2d": (functools.partial(_describe_padding, True), 2),
-    "replication_pad1d": (functools.partial(_describe_padding, False), 1),
-    "replication_pad2d": (functools.partial(_describe_padding, False), 2),
+    "reflection_pad1d": (_REFLECTION, 1),
+    "reflection_pad2d": (_REFLECTION, 2),
+    "replication_pad1d": (_REPLICATION, 1),
+    "replication_pad2d": (_REPLICATION, 2),
     "upsample_bilinear2d": (_describe_linear, 2),
     "upsample_linear1d": (_describe_linear, 1),
     "upsample_nearest1d": (_describe_nearest, 1),
