@@ -5,9 +5,12 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import Any, ClassVar, Protocol
+from typing import TYPE_CHECKING, Any, ClassVar, Protocol
 
 from torch import Tensor, nn
+
+if TYPE_CHECKING:
+    from manyhands.engines.tape.follower import Follower
 
 #: Model and loss in one call: from inputs and target to what the loss returns.
 Forward = Callable[[Any, Any], Any]
@@ -49,6 +52,8 @@ class Program:
     answers: nn.Module | None = None
     #: Makes a replacement for the replica's forward pass, for steps in which that pass does not communicate.
     wrap: Callable[[Forward], Forward] | None = None
+    #: Records and replays the passes that `step` does not take.
+    follower: Follower | None = None
 
 
 class Engine(ABC):

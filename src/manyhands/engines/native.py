@@ -1,22 +1,19 @@
-"""The whole step of a chain of layers as one compiled program on one core.
+"""The native engine under `mh.train`: forward, loss and backward as one compiled program.
 
 For small and medium networks on a CPU, PyTorch spends most of its time on Python, dispatch and memory that has left the
-caches; here a batch goes through all layers without these. Gradients are those of ``eager`` up to rounding, and the
-same on every run on one machine. Where two numbers of a pooling window are equal but for rounding, a gradient may go to
-the other one, as between torch's own engines. Torch computes models, losses and batches that the program does not
-support, and logs one note; `partly_native` and `single_operators` still take over parts of such a model. A user's own
-``forward`` is never part of a chain.
+caches. Any model's step is recorded and replayed (`tape`). A plain chain of torch's own layers has a program that needs
+no Python at all, and skips the gradients that are zero behind ReLU and pooling, so it gets that where it is faster.
 
-Speed depends on the data: gradients that are zero behind ReLU and pooling are skipped, and so are the zeros of a first
-linear layer's inputs, such as the background of handwritten digits.
-
-Memory beside the parameters: the layers' outputs for a group of samples, whatever the size of the batch.
+Gradients are those of ``eager`` up to rounding, and the same on every run on one machine. Where two numbers of a pooling
+window are equal but for rounding, a gradient may go to the other one, as between torch's own engines. In steps that
+cannot be recorded, single layers are native (`single_operators`).
 """
 
 from __future__ import annotations
 
 import logging
 import math
+import weakref
 from collections.abc import Sequence
 from typing import Any, ClassVar
 
@@ -27,10 +24,12 @@ from manyhands.engines.engine import Engine, Program, Remark
 from manyhands.engines.lowering import has_gradient_hooks, lower
 from manyhands.engines.native_loss import NativeLoss, list_loss_modules, native_loss
 from manyhands.engines.native_outputs import NativeOutputs
-from manyhands.engines.partly_native import Parts
-from manyhands.engines.single_operators import has_layers_that_gain, use_operators
+from manyhands.engines.single_operators import end_operators, use_operators
 from manyhands.engines.snapshot import Snapshot
-from manyhands.engines.torch_functions import Unfit, UserCode
+from manyhands.engines.tape import self_test
+from manyhands.engines.tape.follower import Follower
+from manyhands.engines.tape.gradients import GradientHomes
+from manyhands.engines.torch_functions import Unfit
 from manyhands.operators import library
 from manyhands.operators.chain import Chain, Layer, addresses, draw_dropout
 
@@ -39,47 +38,53 @@ log = logging.getLogger(__name__)
 #: The library adds losses in float64, and torch refuses to round a larger number to float32.
 LARGEST = torch.finfo(torch.float32).max
 
+_FOLLOWERS: weakref.WeakKeyDictionary[nn.Module, Follower] = weakref.WeakKeyDictionary()
+
 
 class Native(Engine):
-    """Computes chains of native layers in a compiled program, and of other models the parts that are such chains.
-
-    - Layers: linear, convolution, pooling, activations, dropout, batch normalisation.
-    - Losses: cross-entropy and squared errors; torch computes others.
-    - Outside chains, linear, convolutional and recurrent layers become `operators`.
-    """
+    """Replays the recorded step of any float32 model on compiled kernels; torch computes operators without one."""
 
     name: ClassVar[str] = "native"
 
     def refusal(self, model: nn.Module, loss: Any, inputs: Any = None) -> str:
-        """Why neither the model nor a part of it is native. Without ``inputs``, only what the machine lacks."""
+        """Return why no step of ``model`` can be native."""
         if library.load() is None:
             return f"there is no native library: {library.missing()}"
-        if inputs is None:
-            return ""
-        try:
-            native_loss(loss, logarithms=lower(model, inputs).logarithms)
-        except UserCode:  # it gets operators layer by layer, and a worker logs that
-            return ""
-        except (Unfit, TypeError) as e:  # a model that returns its loss lacks the target here
-            return "" if has_layers_that_gain(model) or Parts(model).prepare(inputs) else str(e)
-        return ""
+        other = next((p.dtype for p in model.parameters() if p.requires_grad and p.dtype is not torch.float32), None)
+        return "" if other is None else f"it has parameters of {other}, and this engine computes in float32"
 
     def start(self, model: nn.Module, loss: Any) -> Program:
-        """The program for ``model``; its layers are read at the first batch."""
+        """Return the program for ``model``; its layers are read at the first batch. `end_native` undoes this."""
         if library.load() is None:
             return Program(model)
-        parts, evaluated = Parts(model), NativeOutputs(model)
-        return Program(parts, NativeStep(model, loss, parts, evaluated), evaluated)
+        evaluated, follower = NativeOutputs(model), None
+        if obstacle := self_test.find_obstacle():
+            log.warning("engine=native: steps are not recorded, since %s", obstacle)
+        else:
+            views = {p: p.grad for p in model.parameters()}
+            follower = _FOLLOWERS[model] = Follower(GradientHomes(views.get), on_reason=_log_reason)
+        return Program(model, NativeStep(model, loss, evaluated), evaluated, follower=follower)
+
+
+def end_native(model: nn.Module) -> None:
+    """Undo `Native.start`, and free the recorded programs."""
+    end_operators(model)
+    if (follower := _FOLLOWERS.pop(model, None)) is not None:
+        follower.close()
+
+
+def _log_reason(reason: str) -> None:
+    log.info("engine=native: torch computes a step, since %s", reason)
 
 
 class NativeStep:
     """Forward, loss and backward of ``model`` in one call of the library."""
 
-    def __init__(self, model: nn.Module, loss: Any, parts: Parts, evaluated: NativeOutputs) -> None:
+    def __init__(self, model: nn.Module, loss: Any, evaluated: NativeOutputs) -> None:
         self.written: frozenset[int] = frozenset()
         self.draws = False
         self.changes: Sequence[Tensor] = ()
-        self._model, self._loss, self._parts, self._evaluated = model, loss, parts, evaluated
+        self._model, self._loss, self._evaluated = model, loss, evaluated
         self._chain: Chain | None = None
         self._shape: tuple[int, ...] = ()
         self._kind: tuple[Any, ...] = ()  # shapes and dtypes of the newest batch
@@ -92,18 +97,14 @@ class NativeStep:
         self._has_warned = False
 
     def prepare(self, inputs: Any) -> str:
-        """Read the model's layers; returns why torch computes it (except for some parts), or an empty string."""
+        """Read the model's layers; returns why they are no chain, or an empty string."""
         try:
             lowered = lower(self._model, inputs)
             self._rule = native_loss(self._loss, logarithms=lowered.logarithms)
             self._chain = Chain(lowered.layers, lowered.shape)
         except (Unfit, TypeError, ValueError) as e:
-            modules = self._parts.prepare(inputs)
-            reason = f"{e}; {modules} of its modules are native all the same" if modules else str(e)
-            use_operators(self._model, self._parts.covered)
-            if has_layers_that_gain(self._model):
-                return Remark(f"{reason}; single layers are native where that gains")
-            return Remark(reason) if modules else reason
+            use_operators(self._model)
+            return Remark(f"it is no plain chain of layers: {e}")
         self._shape, self._outputs = tuple(inputs.shape[1:]), lowered.outputs[0]
         self._evaluated.prepare(lowered, self._shape)
         self._dropouts = [layer for layer in lowered.layers if layer.kind == "dropout"]
@@ -120,7 +121,7 @@ class NativeStep:
             return None
         if not self._snapshot.is_current() or any(map(has_gradient_hooks, self._parameters)):
             if not self._has_warned:
-                log.warning("engine=native: torch computes this model while it or its loss differs from the first step")
+                log.info("engine=native: this model is no chain while it or its loss differs from the first step")
             self._has_warned = True
             return None
         form = inputs.shape, target.shape, inputs.dtype, target.dtype

@@ -25,8 +25,7 @@ batch_reader     reads this worker's part of each batch (`batch_shares`, `batch_
 batch_layout     detects batches that must not be divided by rows
 loader           tracks which batch a backward pass or a sum is about
 split_model      tensor cuts and sharded parameters
-native_forward   the native engine for a chain of layers
-native_operators the native engine for single layers
+native_steps     the native engine
 saving           checkpoints
 step_times       where a step's time goes
 dry_run          runs a script for some steps without changing any file

@@ -14,6 +14,8 @@ import torch
 _TORCH = os.path.dirname(torch.__file__) + os.sep
 _PACKAGE = os.path.dirname(os.path.dirname(__file__)) + os.sep
 _LOOP = os.path.dirname(__file__) + os.sep
+#: These files of the native engine pass the user's own calls on to torch.
+_PASSING_ON = tuple(os.path.join(_PACKAGE, "engines", "tape", f"{name}.py") for name in ("follower", "log"))
 _INSTALLED = tuple(sysconfig.get_path(name) + os.sep for name in ("stdlib", "purelib", "platlib"))
 
 
@@ -50,7 +52,7 @@ def find_call_site() -> CallSite:
 def is_called_by_manyhands() -> bool:
     """Whether the current call into torch comes from an engine or another part of the library."""
     frame = sys._getframe(1)
-    while frame.f_back is not None and frame.f_code.co_filename.startswith((_TORCH, _LOOP)):
+    while frame.f_back is not None and frame.f_code.co_filename.startswith((_TORCH, _LOOP, *_PASSING_ON)):
         frame = frame.f_back
     return frame.f_code.co_filename.startswith(_PACKAGE)
 

@@ -7,6 +7,7 @@ without samples of its own. So workers may have different numbers of batches, an
 from __future__ import annotations
 
 import contextlib
+import itertools
 import logging
 import time
 from abc import ABC, abstractmethod
@@ -24,7 +25,7 @@ from manyhands.own_loop.gradient_hooks import GradientHooks
 from manyhands.own_loop.learner import Learner
 from manyhands.own_loop.loader import Loaders, Passes, Share, is_divided
 from manyhands.own_loop.local_passes import LocalPasses
-from manyhands.own_loop.losses.reader import Loss, LossReader, is_scaled
+from manyhands.own_loop.losses.reader import Loss, LossReader, Weighing, is_scaled
 from manyhands.own_loop.losses.terms import Term
 from manyhands.own_loop.random_streams import RandomStreams
 from manyhands.own_loop.replica_checks import ReplicaChecks
@@ -168,6 +169,17 @@ class Coordinator(ABC):
     def rows(self) -> tuple[int, ...]:
         """Return the number of rows that each prepared loader has given for the present step."""
         return tuple([share.hi - share.lo for share in self.loaders.training_shares()])
+
+    def _scale_terms(self, run: Backward, weighing: Weighing, call: BackwardCall | None, loss: Loss | None) -> Backward:
+        """Return ``run`` with the factors of single terms, which only torch's backward pass can apply."""
+        if not weighing.factors:
+            return run
+        if call is not None and loss is not None and call.recorded is not None:
+            root = call.recorded.leave_to_torch("the terms of the loss have different weights among the workers")
+            real = self.losses.read(loss.site, BackwardCall((root,), (None,)), self.rows()).reading
+            nodes = dict(zip(itertools.chain(*loss.reading.nodes), itertools.chain(*real.nodes), strict=True))
+            weighing = weighing._replace(factors=[(nodes[node], factor) for node, factor in weighing.factors])
+        return weighing.scale_terms()(run)
 
     def _count_pass(self, call: BackwardCall) -> None:
         self.passes += 1

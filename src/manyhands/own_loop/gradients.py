@@ -98,6 +98,12 @@ class Gradients:
                     hooks.enter_context(note(i))
             yield
 
+    def note_reached(self, written: Sequence[Tensor]) -> None:
+        """Note the parameters whose gradients a program has written, which `collect` finds in place."""
+        if not all(self._reached):
+            ids = set(map(id, written))
+            self._reached = [old or id(p) in ids for p, old in zip(self.parameters, self._reached, strict=True)]
+
     def used(self) -> list[bool]:
         """For each parameter, whether a plain loop would have a gradient for it now. Call `collect` first."""
         if all(self._reached):

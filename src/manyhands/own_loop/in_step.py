@@ -169,8 +169,7 @@ class InStep(Coordinator):
         weighing = self.losses.weigh(loss, [row and row[5:] for row in calls], samples)
         if self._equal_passes is not None:
             self._check_same_work(call, has_loader=None not in samples)
-        if weighing.factors:
-            run = weighing.scale_terms()(run)
+        run = self._scale_terms(run, weighing, call, loss)
         self.has_mixed_terms = bool(weighing.factors) and weighing.weights.values[self.comm.rank] != 0
         self._run_pass(run, weighing.weights, present)
         if loss is not None and weighing.weights.is_sum and self.exchanges_at_once and self.comm.rank == 0:

@@ -14,9 +14,9 @@ import torch
 from torch import Tensor, nn
 
 from manyhands._internal.torch_compat import transform_depth
+from manyhands.engines.tape.graph import iter_nodes
 from manyhands.own_loop.call_sites import is_called_by_manyhands
 from manyhands.own_loop.learner import Learner
-from manyhands.own_loop.losses.graph import iter_nodes
 from manyhands.own_loop.losses.reader import FROM_SEVERAL, Loss, LossReader, Site
 from manyhands.own_loop.losses.terms import Term
 from manyhands.own_loop.losses.weights import Doubt
@@ -71,6 +71,7 @@ class LocalPasses:
         if site.is_due or site.is_aside:
             roots = [root for root in call.roots if isinstance(root, Tensor)]
             leaves = [node.variable for node in iter_nodes(roots) if hasattr(node, "variable")]
+            leaves = leaves if call.recorded is None else call.recorded.list_leaves()  # its graph has copies of inputs
             self._checks.watch_leaves(leaves, site.line)
             has_inputs = any(not isinstance(leaf, nn.Parameter) for leaf in leaves)
             site.is_aside = bool(leaves) and not self._has_prepared(leaves)

@@ -67,7 +67,7 @@ class OwnPace(Coordinator):
     def _backward(self, call: BackwardCall, loss: Loss | None, run: Backward, share: Share | None) -> None:
         weighing = UNWEIGHTED if loss is None else self.losses.weigh_alone(loss, None if share is None else share.own)
         weights, rank = weighing.weights, self.comm.rank
-        (weighing.scale_terms()(run) if weighing.factors else run)(self._factor(weighing))
+        self._scale_terms(run, weighing, call, loss)(self._factor(weighing))
         samples, total = (1, None) if share is None else (share.own, share.total)
         self.has_summed = weights.is_sum
         weight = 1.0 if weights.is_sum else weights.values[rank]

@@ -20,16 +20,17 @@ from manyhands.contract import Partners, carried, put_down
 from manyhands.engines.compiled import compile_call
 from manyhands.engines.native_operators import native_operators
 from manyhands.engines.native_update import native_update
+from manyhands.engines.tape import self_test
+from manyhands.engines.tape.attachment import follow_model, follow_optimizer
 from manyhands.errors import BadInput
 from manyhands.models import optimizers
 from manyhands.models.update_rules import served
 from manyhands.operators import library
-from manyhands.operators.swapping import replaceable
 from manyhands.own_loop import loop_batch, optimizer_step, split_model
 from manyhands.own_loop.coordinator import Coordinator
 from manyhands.own_loop.learner import Learner
 from manyhands.own_loop.loader import DividedLoader, Divider, Passes, divided_loader
-from manyhands.own_loop.native_forward import NativeForward
+from manyhands.own_loop.native_steps import NativeSteps
 from manyhands.own_loop.prepared_loader import passes_of
 from manyhands.own_loop.roll_call import Event
 from manyhands.own_loop.same_objects import check_same_objects
@@ -64,6 +65,8 @@ class Prepared:
         self.others: list[Any] = []
         #: Loaders before this one belong to an earlier training, such as another fold.
         self.first_loader = 0
+        #: Records and replays the steps, unless the plan has another engine or splits the model.
+        self.native = self._start_native_steps()
 
     def add(self, objects: Sequence[Any], example: Any) -> list[Any]:
         """Prepare those of ``objects`` that are new; return what the loop uses in their place. Collective."""
@@ -125,24 +128,24 @@ class Prepared:
 
     def _start_engine(self, model: nn.Module) -> None:
         engine, enter = self._plan.engine, self._hooks.enter_context
-        level = logging.WARNING if engine == "native" and not self._comm.rank else logging.DEBUG
-
-        def log_fallback(reason: str) -> None:
-            log.log(level, "engine=%s: torch computes %s, since %s", engine, type(model).__name__, reason)
-
-        def log_no_chain(reason: str) -> None:
-            log_fallback(f"{reason}; single layers are native where that gains" if replaceable(model) else reason)
-
-        if engine == "eager":
-            return
         if engine == "compiled":
             enter(replaced(model, CALL_OVERRIDE, compile_call(plain_call(model))))
-        elif library.load() is None:
-            log_fallback(f"there is no native library: {library.missing()}")
-        elif call_override(model) is None:
+        elif engine != "eager" and call_override(model) is None:
             enter(native_operators(model))
-            if engine == "native" or self._plan.threads == 1:  # a chain uses one core
-                enter(around_call(model, NativeForward(model, log_no_chain)))
+            if self.native is not None:
+                enter(follow_model(self.native.follower, model))
+
+    def _start_native_steps(self) -> NativeSteps | None:
+        if self._plan.engine not in ("auto", "native") or self._coordinator.split:
+            return None
+        if obstacle := self_test.find_obstacle():
+            is_asked_for = self._plan.engine == "native" or library.load() is not None
+            level = logging.WARNING if is_asked_for and self._comm.rank == 0 else logging.DEBUG
+            log.log(level, "engine=%s: torch computes the steps, since %s", self._plan.engine, obstacle)
+            return None
+        native = NativeSteps(self._coordinator)
+        self._hooks.callback(native.follower.close)
+        return native
 
     # -- loaders ---------------------------------------------------------------------------------------------------
 
@@ -188,6 +191,8 @@ class Prepared:
         learner = split_model.learner_for(model, optimizer, example, coordinator)
         coordinator.add(learner)
         enter(around_method(optimizer, "step", functools.partial(optimizer_step.step, coordinator, learner)))
+        if self.native is not None:
+            enter(follow_optimizer(self.native.follower, optimizer))
         enter(around_method(optimizer, "add_param_group", functools.partial(self._add_param_group, learner)))
         # A scaler would leave it to a fused optimizer to unscale and skip, which strategies and idle workers cannot.
         if self._comm.size > 1 or not self._plain_mean:

@@ -24,6 +24,8 @@ from manyhands._internal.torch_compat import (
     TOTAL_NORM,
     is_in_backward,
 )
+from manyhands.engines.tape import interception
+from manyhands.engines.tape.native_pass import NativePass
 
 #: Runs the user's backward pass with the loss multiplied by a factor.
 Backward = Callable[[float], None]
@@ -38,8 +40,12 @@ class BackwardCall(NamedTuple):
     gradients: Sequence[Tensor | None]
     inputs: Sequence[Any] | None = None
     create_graph: bool = False
-    #: Whether a recorded step is replayed. Its root is the same tensor in each step, with this step's saved values.
-    is_recorded: bool = False
+    recorded: NativePass | None = None
+
+    @property
+    def is_recorded(self) -> bool:
+        """Whether a recorded step is replayed. Its root is the same tensor in each step, with this step's values."""
+        return self.recorded is not None
 
     def scale_gradients(self, factor: float) -> Sequence[Tensor | None]:
         """Return the gradients with which the pass gives ``factor`` times its result."""
@@ -67,6 +73,10 @@ def around_backward(handle: Callable[[BackwardCall, Backward], None]) -> context
         nested = is_in_backward()  # activation checkpointing calls backward within backward
         if nested or running or threading.get_ident() != thread:
             return original(tensors, grad_tensors, retain_graph, create_graph, grad_variables, inputs)
+        is_plain = grad_tensors is grad_variables is inputs is None and not (retain_graph or create_graph)
+        if is_plain and isinstance(tensors, Tensor) and interception.backward(tensors):
+            return None
+        interception.settle("backward() has arguments")
         call = describe_call(tensors, grad_variables if grad_tensors is None else grad_tensors, inputs, create_graph)
 
         def run(factor: float) -> None:

@@ -19,6 +19,7 @@ from torch import Tensor
 from manyhands._internal.torch_compat import tree_leaves, tree_map_only
 from manyhands.communication.communicator import Communicator
 from manyhands.engines.native_clipping import native_clipping
+from manyhands.engines.tape import interception
 from manyhands.errors import BadInput
 from manyhands.own_loop import saving
 from manyhands.own_loop.batch_rows import join_rows
@@ -153,12 +154,16 @@ class LoopWorker:
         self._check_open("backward")
         if loss.numel() != 1:
             raise BadInput("worker.backward() takes a loss that is a single number. Reduce it with sum() or mean().")
+        declared, native = _declared_term(count, reduction), self._prepared.native
+        if native is not None and not retain_graph and native.backward(loss, declared):
+            return
+        interception.settle("backward() has arguments")
         call = describe_call(loss, None, None, create_graph=False)
 
         def run(factor: float) -> None:
             torch.autograd.backward(loss, call.scale_gradients(factor)[0], retain_graph)
 
-        self.coordinator.backward(call, run, _declared_term(count, reduction))
+        self.coordinator.backward(call, run, declared)
 
     @contextlib.contextmanager
     def accumulate(self, enabled: bool = True) -> Iterator[None]:

@@ -11,12 +11,15 @@ import torch
 from torch import Tensor
 
 from manyhands._internal.torch_compat import run_engine
+from manyhands.engines.tape import interception
 
 _ones: dict[tuple[torch.dtype, torch.device], Tensor] = {}
 
 
 def backward(loss: Tensor) -> None:
     """Accumulate the gradients of a 0-dim ``loss`` into the leaves; equal to ``loss.backward()``."""
+    if interception.backward(loss):
+        return
     if run_engine is None or type(loss) is not Tensor or loss.dim() != 0:
         loss.backward()  # type: ignore[no-untyped-call]
         return

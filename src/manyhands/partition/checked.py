@@ -35,6 +35,8 @@ class CheckedStep:
         self._step, self._engine, self._parameters, self._sums, self._warns = step, engine, parameters, sums, warns
         self.agreed = False
         self.given_up = False
+        #: Whether the present pass has to be torch's own.
+        self.is_comparing = False
         self._covers = False  # whether the step writes all gradients, so that none has to be set to zero before
         self._tries = 0
 
@@ -76,9 +78,10 @@ class CheckedStep:
         """Compute a batch both ways. Use the engine's gradients if they agree with torch's, otherwise torch's."""
         why = self._step.prepare(batch.inputs) if not self._tries else ""
         if why:
-            self._give_up(
-                f"torch computes this model, since {why}", logging.INFO if isinstance(why, Remark) else logging.WARNING
-            )
+            if isinstance(why, Remark):
+                self._give_up(f"the model's step is recorded, since {why}", logging.DEBUG)
+            else:
+                self._give_up(f"torch computes this model, since {why}")
             return by_torch()
         self._covers = all(id(p) in self._step.written for p in self._parameters)
         self._tries += 1
@@ -89,7 +92,11 @@ class CheckedStep:
         torch.set_rng_state(generator)
         for buffer, before in zip(self._step.changes, buffers, strict=True):
             buffer.copy_(before)
-        loss, count = by_torch()
+        self.is_comparing = True
+        try:
+            loss, count = by_torch()
+        finally:
+            self.is_comparing = False
         if result is None or not self._alike(gradients, result[0], loss):
             if self._tries == TRIES:
                 why = "it does not take these batches" if result is None else "its gradients differ from torch's"

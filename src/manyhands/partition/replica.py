@@ -41,6 +41,7 @@ from manyhands.partition.update import Span
 from manyhands.partition.whole_batch import WholeBatch
 
 if TYPE_CHECKING:
+    from manyhands.engines.tape.follower import Follower
     from manyhands.partition.pipeline.runtime import Pipeline
 
 log = logging.getLogger(__name__)
@@ -127,6 +128,7 @@ class DataReplica(FlatModel):
         self._collected = [(p, grad) for p, grad in self._views if collects and grad is not None]
         self._callable_model: Callable[..., Any] = model
         self._engine: CheckedStep | None = None
+        self._follower: Follower | None = None
         if engine != "eager":
             self._start(engine)
 
@@ -135,6 +137,7 @@ class DataReplica(FlatModel):
         program = engines.load(name)().start(self.model, self.loss)
         self._callable_model = program.model
         self.answering = program.answers or self.model
+        self._follower = program.follower
         if program.wrap is not None:
             plain, wrapped = self._forward, program.wrap(self._forward)
             self._forward = lambda inputs, target: (plain if self._whole.is_used else wrapped)(inputs, target)  # type: ignore[method-assign]
@@ -196,7 +199,13 @@ class DataReplica(FlatModel):
         announcer = None if ready is None else self.announcing(ready)
         watching = self._watch() if self.watching else views.collecting(self._collected) if collects else _NOTHING
         with watching, self._whole, _NOTHING if self._format is None else self._format.training():
-            loss, count = self._passes(batch, _ignore if announcer is None else announcer.last_pass)
+            if self._follower is not None:
+                self._follower.homes.are_zero = not self._tables
+            try:
+                loss, count = self._passes(batch, _ignore if announcer is None else announcer.last_pass)
+            finally:
+                if self._follower is not None:
+                    self._follower.settle()
             self._homes.bring_back()
             if announcer is not None:
                 announcer.finish(loss, count)
@@ -280,6 +289,8 @@ class DataReplica(FlatModel):
         return loss, count
 
     def _forward(self, inputs: Any, target: Any) -> Any:
+        if self._follower is not None and not (self._whole.is_used or (self._engine and self._engine.is_comparing)):
+            self._follower.begin()
         with self._autocast():
             if self.loss is not None:
                 return self.loss(self._callable_model(inputs), target)

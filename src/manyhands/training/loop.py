@@ -21,7 +21,7 @@ from manyhands.communication import transport_named
 from manyhands.consistency.parameter_server.server import serving
 from manyhands.consistency.running_state import running_state
 from manyhands.contract import Batch, Kept
-from manyhands.engines.single_operators import end_operators
+from manyhands.engines.native import end_native
 from manyhands.errors import NonFiniteLoss
 from manyhands.partition.precision import matrix_products_in
 from manyhands.plan import Decided
@@ -76,7 +76,7 @@ def work(member: Member, options: dict[str, Any], tables: dict[str, Any] | None)
                 handover.take_over(run, member, metrics)
                 return Loop(run, metrics, member).train()
         finally:
-            end_operators(run.model)  # it may be the user's own
+            end_native(run.model)  # it may be the user's own
 
 
 @contextlib.contextmanager

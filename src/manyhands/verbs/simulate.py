@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 from manyhands._internal.limits import MAX_WORKERS, MAX_WORKERS_IN_PROCESS
 from manyhands.communication.topology import Mesh
 from manyhands.data.stream import Stream
-from manyhands.engines.single_operators import end_operators
+from manyhands.engines.native import end_native
 from manyhands.errors import BadInput
 from manyhands.number_checks import check_memory, format_integer
 from manyhands.plan import Plan
@@ -114,7 +114,7 @@ def simulate(
     try:
         simulation = simulator.simulated(task, decision.plan, target, options, decision.model, splits)
     finally:
-        end_operators(decision.model)
+        end_native(decision.model)
     if trace is not None:
         assert simulation.trace is not None
         simulation.trace.write(Path(trace))

@@ -10,7 +10,6 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-
 #: The function of a transcript's last call, which is ``loss.backward()``.
 END_OF_STEP: Any = "backward"
 

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import collections
 import operator
+import weakref
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
@@ -33,6 +34,7 @@ from manyhands.engines.tape.calls import END_OF_STEP, name_of
 from manyhands.engines.tape.gradients import GradientHomes
 from manyhands.engines.tape.ir import Unrecordable, flatten
 from manyhands.engines.tape.log import DESCRIPTIONS, Log, is_plain_input
+from manyhands.engines.tape.native_pass import NativePass
 from manyhands.engines.tape.replay import LateStart, Replay
 from manyhands.engines.tape.tape import MISS, Tape
 from manyhands.operators import kernels
@@ -113,18 +115,20 @@ class Follower(TorchFunctionMode):
         self._arena = Arena()
         self._starts: dict[tuple[Any, ...], Start] = {}
         self._sightings: collections.Counter[int] = collections.Counter()
-        self._is_in_step = self._is_pushed = False
+        #: Whether a step has begun and not ended.
+        self.is_in_step = False
+        self._is_pushed = self._is_in_backward = False
         self._start: Start | None = None
         self._replay: Replay | None = None
         self._tape: Tape | None = None  # of the replay
         self._log: Log | None = None
         self._reason = ""  # why torch computes the rest of this step
-        self._interception = interception.install()
+        self._uninstall = weakref.finalize(self, interception.install().close)
 
     def close(self) -> None:
         """End the present step in torch, and free the programs."""
         self.settle()
-        self._interception.close()
+        self._uninstall()
         self._discard_programs()
 
     def iter_replays(self) -> list[Replay]:
@@ -135,11 +139,11 @@ class Follower(TorchFunctionMode):
 
     def begin(self) -> None:
         """Follow this thread's calls from here on, unless a step has begun already."""
-        if self._is_in_step:
+        if self.is_in_step:
             if self._reason and self._is_pushed:
                 self._pop()
         elif _is_grad_enabled() and interception.state.follower is None and not is_in_backward():
-            self._is_in_step = True
+            self.is_in_step = True
             interception.state.follower = self
             if function_mode_count() or kernels.is_watched() or is_in_ddp_forward():
                 self._reason = "a mode, a compiler or DistributedDataParallel watches the step"
@@ -155,7 +159,7 @@ class Follower(TorchFunctionMode):
 
     def settle(self, reason: str = "no backward pass follows the forward pass") -> None:
         """End the present step without a native backward pass."""
-        if self._is_in_step and interception.state.follower is self:
+        if self.is_in_step and interception.state.follower is self and not self._is_in_backward:
             try:
                 self.leave_to_torch(reason)
             finally:
@@ -163,6 +167,9 @@ class Follower(TorchFunctionMode):
 
     def backward(self, loss: Tensor) -> bool:
         """End the step with ``loss.backward()``; return False if torch has to do that."""
+        if self._is_in_backward:
+            return False
+        self._is_in_backward = True
         try:
             if self._is_pushed:
                 self._pop()
@@ -175,6 +182,7 @@ class Follower(TorchFunctionMode):
                 self._give_up("the step has raised an error")
             return True
         finally:
+            self._is_in_backward = False
             self._end_step()
 
     def _prepare_pass(self, loss: Tensor) -> NativePass | None:
@@ -296,7 +304,7 @@ class Follower(TorchFunctionMode):
 
     def _end_step(self) -> None:
         start, reason = self._start, self._reason
-        self._is_in_step = False
+        self.is_in_step = self.homes.are_zero = False
         interception.state.follower = self._start = None
         self._reason = ""
         if not reason or (start is None and reason.startswith("no backward")):
@@ -434,46 +442,6 @@ class Follower(TorchFunctionMode):
                 self._replay, self._tape = replay, replay.tape
                 return replay.tape.follow(func, args, kwargs)
         return MISS
-
-
-class NativePass:
-    """A step that has come to ``backward()``; its forward pass is computed."""
-
-    def __init__(
-        self, replay: Replay, loss: Tensor, give_up: Callable[[str], None], finish: Callable[[], None]
-    ) -> None:
-        self._replay: Replay | None = replay
-        self._loss = loss
-        self._give_up = give_up
-        self._finish = finish
-        #: A tensor with the graph of the loss, if the follower keeps graphs; otherwise the loss's placeholder.
-        self.root = loss if replay.recording.root is None else replay.recording.root
-        #: The parameters that get a gradient.
-        self.parameters = replay.delivery.parameters
-
-    def list_leaves(self) -> list[Tensor]:
-        """Return the user's tensors that get a gradient."""
-        assert self._replay is not None
-        return [self._replay.tape.values[number] for number in self._replay.recording.gradients]
-
-    def leave_to_torch(self, reason: str) -> Tensor:
-        """Let torch compute the forward pass again, and later the backward pass; return the real loss."""
-        if self._replay is not None:
-            self._replay = None
-            self._give_up(reason)
-        return self._loss
-
-    def run(self, factor: float) -> None:
-        """Accumulate the gradients of ``factor`` times the loss."""
-        if self._replay is not None:
-            try:
-                inputs = self._replay.run_backward(factor)
-            except Unrecordable as error:
-                self.leave_to_torch(str(error))
-            else:
-                self._finish()
-                return self._replay.delivery.deliver(inputs)
-        return torch.autograd.backward(self._loss, None if factor == 1 else torch.full_like(self._loss, factor))
 
 
 def _can_start(func: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bool:

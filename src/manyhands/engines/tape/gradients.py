@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import collections
+import inspect
 import itertools
 import operator
 from collections.abc import Callable, Mapping, Sequence
@@ -147,11 +148,16 @@ class Delivery:
             else:
                 later.append(number)
         if later:
-            torch.autograd.backward([inputs[n] for n in later], [self._inputs[n].clone() for n in later])
+            run_torch_backward([inputs[n] for n in later], [self._inputs[n].clone() for n in later])
 
     def find_inputs(self, values: Sequence[Any]) -> dict[int, Tensor]:
         """Return the inputs that get a gradient, by slot."""
         return {number: values[number] for number in self._inputs}
+
+
+def run_torch_backward(roots: Any, gradients: Any) -> None:
+    """Call torch's backward without the wrappers of a user's loop, which have seen this pass already."""
+    inspect.unwrap(torch.autograd.backward)(roots, gradients)
 
 
 def _call_gradient_hooks(parameter: Tensor, gradient: Tensor) -> None:

@@ -15,6 +15,10 @@ from manyhands.engines.tape.ir import Unrecordable, View
 from manyhands.engines.tape.recorder import Recorder
 
 
+class UnreadableValue(Unrecordable):
+    """A node of a recorded graph was asked for a value that the program does not keep."""
+
+
 def iter_nodes(roots: Iterable[Tensor]) -> Iterator[Any]:
     """Yield every node of the graph below ``roots`` once."""
     waiting = [root.grad_fn for root in roots]
@@ -97,4 +101,4 @@ class SavedValues:
             return torch.tensor(value, dtype=torch.int64 if isinstance(value, int) else torch.float64)
         if self._recorder is None and saved.is_readable:
             return saved.in_program
-        raise Unrecordable("the weight of the loss depends on a value that the program does not keep")
+        raise UnreadableValue("the weight of the loss depends on a value that the program does not keep")

@@ -36,7 +36,7 @@ class _State(threading.local):
 
 
 state = _State()
-_lock = threading.Lock()
+_lock = threading.RLock()  # the garbage collector may close a follower at any time
 _users: list[object] = []
 _wrappers = contextlib.ExitStack()
 
@@ -61,6 +61,11 @@ def install() -> contextlib.ExitStack:
     return stack
 
 
+def backward(loss: Tensor) -> bool:
+    """End this thread's step, if there is one, with ``loss.backward()``; return False if torch has to do that."""
+    return state.follower is not None and state.follower.backward(loss)
+
+
 def settle(reason: str) -> None:
     """End this thread's step, if there is one, without a native backward pass."""
     if state.follower is not None:
@@ -69,7 +74,7 @@ def settle(reason: str) -> None:
 
 def _wrap_backward(original: Any) -> Any:
     @functools.wraps(original)
-    def backward(
+    def wrapper(
         self: Tensor, gradient: Any = None, retain_graph: Any = None, create_graph: bool = False, inputs: Any = None
     ) -> Any:
         if not torch.compiler.is_compiling() and (follower := state.follower) is not None:
@@ -79,7 +84,7 @@ def _wrap_backward(original: Any) -> Any:
                 return None
         return original(self, gradient, retain_graph, create_graph, inputs)
 
-    return backward
+    return wrapper
 
 
 def _apply(cls: type, /, *args: Any, **kwargs: Any) -> Any:

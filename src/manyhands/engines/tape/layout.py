@@ -91,6 +91,8 @@ def arrange_feature_maps(code: Sequence[Instruction], kept: Collection[Buffer]) 
 def _depends_on_strides(instruction: Instruction) -> bool:
     if not isinstance(instruction, TorchCall):
         return True
+    if torch.Tag.nondeterministic_seeded in instruction.operator.tags:  # numbers are drawn in the order of memory
+        return True
     return any(word in operator_name(instruction.operator) for word in STRIDE_DEPENDENT)
 
 

@@ -22,6 +22,7 @@ from manyhands._internal.torch_compat import (
     is_in_transform,
     is_jit_tracing,
     operator_name,
+    operator_namespace,
     push_dispatch_mode,
     remove_dispatch_mode,
     storage_id,
@@ -93,6 +94,9 @@ class Log(EagerDispatchMode):
         self._storages: dict[int, tuple[weakref.ref[Any], int, int]] = {}  # with their first slots and its offset
         self._versions: dict[int, int] = {}
         self._written: set[int] = set()  # the storages of inputs
+        # Results without gradients may be changed by other means than operators.
+        self._checksums: dict[int, tuple[weakref.ref[Tensor], str]] = {}
+        self._exposed: list[Tensor] = []  # those of which NumPy has got an array
         self._is_in_call = self._has_written = False
         self._operands: set[int] = set()  # the storages that operators have got in this call
         push_dispatch_mode(self)
@@ -168,6 +172,8 @@ class Log(EagerDispatchMode):
             self._attempt(self._check_generator, torch.get_rng_state())
             for number in self.copies.keys() - self.transcript.written:
                 self._attempt(self._check_unchanged, number)
+            for storage in self._checksums:
+                self._attempt(self._check_checksum, storage)
             self._append(call._replace(effect=Effect.BACKWARD))
 
     def _attempt(self, method: Callable[..., Any], *args: Any) -> Any:
@@ -197,6 +203,9 @@ class Log(EagerDispatchMode):
             raise Unrecordable(
                 "the step sets an attribute of a tensor" if name == "__set__" else f"the step calls {name}"
             )
+        for x in flatten([args, *kwargs.values()]) if self._checksums else ():
+            if is_plain_input(x) and storage_id(x) in self._checksums:
+                self._check_checksum(storage_id(x))
         first_slot = len(slots)
         if name in ARITHMETIC and not kwargs and len(args) == 2 and type(args[1]) in NUMBERS and _is_float32(args[0]):
             arguments = self._encode(args[0], name), self._add_slot(Slot(Role.NUMBER), args[1])
@@ -208,6 +217,9 @@ class Log(EagerDispatchMode):
         name = name_of(call.func)
         has_tensors = any(isinstance(x, Tensor) for x in flatten(result))
         if name in READS or (name == "__format__" and not arguments[0].dim()):
+            if isinstance(result, np.ndarray):
+                self._exposed.append(alias := arguments[0].detach())
+                self._checksums[storage_id(alias)] = weakref.ref(alias), _compute_checksum(alias)
             return self._append(call._replace(effect=Effect.READS))
         if name in DESCRIPTIONS and not has_tensors:
             return self._append(call._replace(effect=Effect.DESCRIBES, result=self._encode(result, name)))
@@ -222,7 +234,16 @@ class Log(EagerDispatchMode):
             self.generator_state = state_before if self.generator_state is None else self.generator_state
             self._expected_state = state
             call = call._replace(effect=Effect.DRAWS)
-        return self._append(call._replace(result=self._encode(result, name, is_result=True)))
+        call = call._replace(result=self._encode(result, name, is_result=True))
+        for x in flatten(result):
+            if isinstance(x, Tensor) and not x.requires_grad and self.depends_on_step(x):
+                self._checksums[storage_id(x)] = weakref.ref(x), _compute_checksum(x)
+        return self._append(call)
+
+    def _check_checksum(self, storage: int) -> None:
+        reference, checksum = self._checksums[storage]
+        if (x := reference()) is not None and _compute_checksum(x) != checksum:
+            raise Unrecordable("NumPy or an extension changes a result of the step")
 
     def _check_argument(self, x: Tensor, name: str, result: Any) -> None:
         number = self._find_slot(x)
@@ -316,6 +337,8 @@ class Log(EagerDispatchMode):
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Sequence[Any] = (), kwargs: Any = None) -> Any:
         kwargs = kwargs or {}
+        if operator_namespace(func) not in ("aten", "prim", "profiler") and self._is_in_call:
+            self.reason = self.reason or f"{func} is not one of torch's own operators"
         if not self.reason:
             with without_function_modes():
                 self._watch_operator(func, args, kwargs)
@@ -328,14 +351,22 @@ class Log(EagerDispatchMode):
                 self.reason = f"TorchScript or an extension calls {operator_name(func)} on a result of the step"
         for x in filter(is_plain_input, find_changed_arguments(func, args, kwargs)):
             self._has_written = True
+            self._checksums.pop(storage_id(x), None)
             owners = [n for n, y in self.given.items() if isinstance(y, Tensor) and storage_id(y) == storage_id(x)]
             if any(self.transcript.slots[number].role is Role.PARAMETER for number in owners):
                 self.reason = "the step changes a parameter before backward"
             elif owners and self._is_in_call:
                 if len(owners) > 1 or self.transcript.slots[owners[0]].value.requires_grad:
                     self.reason = "the step changes an input that has gradients or shares its memory"
+                is_exposed = x.is_shared() or not x.untyped_storage().resizable()
+                if is_exposed and operator_name(func) != "native_batch_norm":
+                    self.reason = "the step changes memory that NumPy or another process may read"
                 self.transcript.written.add(owners[0])
                 self._written.add(storage_id(x))
+
+
+def _compute_checksum(x: Tensor) -> str:
+    return repr(x.sum().item())  # as text, since NaN equals nothing
 
 
 def _is_float32(x: Any) -> bool:

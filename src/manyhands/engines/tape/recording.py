@@ -81,6 +81,8 @@ class Recording:
         self.program = Program(builder.code, arena, kept=buffers_of(outputs.values()), threads=builder.threads)
         #: The program's values of the kept slots, and of the arguments of each read.
         self.outputs = {n: view.to_tensor() for n, view in outputs.items()}
+        if self.root is not None and transcript.loss in self.outputs:
+            self.root.data = self.outputs[transcript.loss]
         self.reads = [{n: view.to_tensor() for n, view in read.items()} for read in reads]
         self.operator_count = sum(isinstance(x, TorchCall) for x in recorder.code)
 

@@ -3,10 +3,7 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import Iterable, Iterator
 from typing import Any
-
-from torch import Tensor
 
 from manyhands._internal.torch_compat import output_shape, saved_value
 
@@ -70,15 +67,3 @@ def saved_dims(node: Any, ndim: int) -> list[int] | None:
 
 def _to_signed(value: int) -> int:
     return value - 2**64 if value >= 2**63 else value
-
-
-def iter_nodes(roots: Iterable[Tensor]) -> Iterator[Any]:
-    """Yield every node of the graph below ``roots`` once."""
-    waiting = [root.grad_fn for root in roots]
-    seen: set[Any] = {None}
-    while waiting:
-        node: Any = waiting.pop()
-        if node not in seen:
-            seen.add(node)
-            yield node
-            waiting += [child for child, _ in node.next_functions]
