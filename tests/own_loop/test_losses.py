@@ -248,7 +248,7 @@ def read_recorded_loss(worker):
     results = {}
     for name, root in losses.items():
         site = Site(find_call_site(), name, visits=3)
-        call = BackwardCall((root,), (None,), is_recorded=True)
+        call = BackwardCall((root,), (None,), recorded=object())
         first = reader.read(site, call, (5,))
         is_reused = reader.read(site, call, (5,)) is first
         changed[name].data.mul_(2)

@@ -47,6 +47,8 @@ from manyhands.engines.tape.ir import Unrecordable, flatten
 from manyhands.engines.tape.recorder import find_changed_arguments
 
 MAX_CALLS = 20_000
+#: For other dtypes there are no kernels.
+TRAINED_DTYPES = (torch.float32,)
 DESCRIPTIONS = frozenset({
     "size", "dim", "ndimension", "numel", "nelement", "shape", "ndim", "dtype", "device", "layout", "stride", "type",
     "requires_grad", "is_contiguous", "is_floating_point", "is_complex", "is_nested", "is_cuda", "is_cpu", "is_meta",
@@ -302,6 +304,8 @@ class Log(EagerDispatchMode):
             raise Unrecordable("a result reaches the step again under another name")
         if storage_id(x) in self._written:
             raise Unrecordable("two inputs share memory that the step changes")
+        if x.requires_grad and x.dtype not in TRAINED_DTYPES:
+            raise Unrecordable(f"the step trains a tensor of {x.dtype}")
         if base is None:
             self._add_storage(x, number)
         if type(x) is nn.Parameter:

@@ -43,8 +43,6 @@ class Recording:
         recorder = Recorder()
         played = _list_arguments(transcript, inputs)
         trained = {n: x for n, x in played.items() if isinstance(x, Tensor) and x.requires_grad}
-        if any(x.dtype is not torch.float32 for x in trained.values()):
-            raise Unrecordable("a tensor with gradients is not float32")
         saved = SavedValues(recorder, {n: inputs[n] for n in transcript.find_slots(Role.NUMBER)}, values)
         factor = torch.ones((), dtype=torch.float32, device="cpu")
         with hide_gradient_hooks(trained.values()), saved.hooks(), recorder:
