@@ -94,6 +94,17 @@ def test_backward_does_not_read_the_activation(name):
     assert backward.arguments[0].address == recorded.seeds[0].data_ptr()
 
 
+def test_gradient_is_computed_in_place_between_two_layers():
+    def compute(x, *vectors):
+        return normalize(normalize(x, *vectors).relu(), *vectors[:2], None, None)
+
+    tensors = draw(900, 21)
+    assert_lowered(compute, *tensors)
+    code = Recorded(compute, tensors).program.code
+    _, last = (x for x in code if isinstance(x, Kernel) and x.name == "batch_norm_backward")
+    assert last.arguments[0].address == last.arguments[-4].address
+
+
 @pytest.mark.parametrize("is_affine", [True, False])
 @pytest.mark.parametrize("is_channels_last", [True, False])
 @pytest.mark.parametrize(("shape", "groups"), [((3, 12), 2), ((2, 6, 5), 6), ((1, 4, 3, 2), 1), ((4, 40, 11, 13), 8)])

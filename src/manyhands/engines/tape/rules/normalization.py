@@ -126,6 +126,12 @@ def _find_clamp(origins: Origins, gradient: View, x: View, mean: View) -> Clamp 
     return Clamp(incoming, forward.args[2], *map(float, limits)) if is_alike and not math.isnan(limits[0]) else None
 
 
+def _allow_overwriting(gradient: View, dx: View, x: View) -> None:
+    """Let ``dx`` take the place of ``gradient`` if that dies; each number is read before it is written."""
+    if gradient.buffer is not x.buffer and gradient.offset == dx.offset:
+        dx.buffer.replaces = gradient.buffer
+
+
 def _batch_norm_backward(
     builder: Builder,
     results: Sequence[View | None],
@@ -153,8 +159,10 @@ def _batch_norm_backward(
         outputs = [dense, dweight, dbias, _new_sums(builder, channels)]
         arguments = [clamp.gradient, x, rows, channels, *affine, mean, scale, clamp.low, clamp.high, *outputs]
         builder.kernel("batch_norm_backward", *arguments, writes=outputs)
-        if dx and dense and dense is not dx:
-            builder.assign(dx, dense)
+        if dx is not None and dense is not None:
+            _allow_overwriting(clamp.gradient, dense, x)
+            if dense is not dx:
+                builder.assign(dx, dense)
         return
     if not training:
         assert running_mean is not None
