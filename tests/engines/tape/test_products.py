@@ -76,6 +76,16 @@ def test_product_is_added_in_place(layout):
     assert_lowered(lambda c, a, b: c.unsqueeze(0).baddbmm_(a.unsqueeze(0), b.unsqueeze(0), beta=2), *tensors)
 
 
+def test_narrow_product_with_a_bias_equals_float64():
+    assert_lowered(torch.addmm, draw(1, 3, grad=False)[0], draw(30, 400, layout="columns"), draw(400, 3))
+
+
+@pytest.mark.parametrize("layouts", [("rows", "columns"), ("rows", "rows"), ("columns", "padded")])
+def test_product_of_several_blocks_equals_float64(layouts):
+    a = draw(275, 800, layout=layouts[0], grad=False)
+    assert_lowered(torch.mm, a, draw(800, 563, layout=layouts[1], grad=False))
+
+
 def test_result_may_share_a_buffer_with_the_operands():
     assert_lowered(lambda x: x[:8].addmm_(x[8:16], x[16:]), draw(24, 8, grad=False))
 

@@ -252,7 +252,7 @@ INLINE void multiply_block(const MatrixProduct &p, bool is_large, Int following)
             kernel = multiply_tiles<count_tile_rows(MAX_VECTORS), MAX_VECTORS, true>;
             t.next = {};
             if (j < p.columns) t.next = {p.depth, std::min<Int>(MAX_VECTORS * W, p.columns - j), p.b.from(0, j)};
-            else if (following) t.next = {following, MAX_VECTORS * W, p.b.from(p.depth, 0)};
+            else if (following) t.next = {following, std::min<Int>(MAX_VECTORS * W, p.columns), p.b.from(p.depth, 0)};
             t.next_lines = divide_up(t.next.count_lines(), whole_tiles * divide_up(p.depth, STRETCH));
         }
         kernel(t, t.a.data, 0, whole_tiles);

@@ -17,6 +17,11 @@ from manyhands.operators import kernels
 MIN_ROWS_PER_THREAD = 128
 #: A right operand of up to so many elements stays in each core's cache.
 MAX_CACHED_ELEMENTS = 65_536
+#: Threads divide the depth only for a result of up to so many elements, since each needs a copy of it.
+MAX_PARTIAL_ELEMENTS = 262_144
+#: A product is narrow if it fills at most half of a vector's lanes, over a depth that dwarfs a copy of the result.
+MAX_NARROW_COLUMNS = 4
+MIN_NARROW_DEPTH = 256
 
 
 class Split(enum.IntEnum):
@@ -41,7 +46,9 @@ def emit_product(builder: Builder, out: View, a: View, b: View, bias: View | Non
     b = _expand(b, (batch, depth, columns))
     bias = bias and _expand(bias, out.shape)
 
-    if out.stride[2] != 1 and out.stride[1] == 1 and rows > 1:
+    # The kernel's vectors lie along the columns, so a long sum with few columns is worth a transposing copy.
+    is_narrow = a.stride[1] == 1 and 1 < columns <= min(rows // 4, MAX_NARROW_COLUMNS) and depth >= MIN_NARROW_DEPTH
+    if is_narrow or (out.stride[2] != 1 and out.stride[1] == 1 and rows > 1):
         out, a, b = (x.permute(0, 2, 1) for x in (out, b, a))
         bias = bias and bias.permute(0, 2, 1)
     is_aliased = out.buffer in (a.buffer, b.buffer) or (bias is not None and bias != out and bias.buffer is out.buffer)
@@ -81,7 +88,8 @@ def _choose_split(a: View, b: View, threads: int) -> Split:
     if threads == 1 or batch > 1:
         return Split.ROWS
     is_weight_gradient = a.stride[1] == 1 and b.stride[2] == 1
-    if depth >= (threads * min(rows, columns) if is_weight_gradient else 4 * threads * max(rows, columns)):
+    min_depth = threads * (min(rows, columns) if is_weight_gradient else 4 * max(rows, columns))
+    if depth >= min_depth and rows * columns <= MAX_PARTIAL_ELEMENTS:
         return Split.DEPTH
     if rows < threads or (rows < min(columns, MIN_ROWS_PER_THREAD * threads) and b.size > MAX_CACHED_ELEMENTS):
         return Split.COLUMNS
