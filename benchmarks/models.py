@@ -18,7 +18,7 @@ a recorded step against PyTorch at its uses 1, 2, 4, 8, …; medians ignore thes
 peak memory (resident, of the largest process) cover the first five steps, checks included. The share of matrix products
 and convolutions is that of ``accelerate``; their rate counts operations by definition, so Winograd can exceed the peak.
 
-    python benchmarks/models.py [--families ppo,gpt] [--candidates loop,eager] [--seconds 12] [--json FILE]
+    python benchmarks/models.py [--families ppo,gpt] [--candidates loop,eager] [--seconds 10] [--json FILE]
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ import os
 import statistics
 import tempfile
 from collections.abc import Collection, Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, field
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -52,20 +52,24 @@ OURS = {"loop": "own loop, 2 workers", "train": "`mh.train`, 2 workers", "accele
 CANDIDATES = (*OURS, "eager", "ddp", "compile", "jax")
 BURST_S = 0.06
 MIN_ROUNDS = 5
+#: Rounds that choose between layouts, or among the rivals of a large model.
+SELECTION_ROUNDS = 3
 #: One thread or a static graph can win only where overhead dominates.
 MAX_SHORT_STEP_S = 0.02
 
+Startups = dict[str, list[steps.Startup]]
 
-@dataclass(frozen=True)
+
+@dataclass
 class Row:
     """The results of one family."""
 
     name: str
-    rounds: Rounds
-    #: The fastest of PyTorch's candidates; None if none was selected.
-    rival: str | None
-    speedups: dict[str, Spread]
-    details: dict[str, float]
+    #: The fastest of PyTorch's candidates, and its median step.
+    rival: str = ""
+    rival_s: float = math.nan
+    speedups: dict[str, Spread] = field(default_factory=dict)
+    details: dict[str, float] = field(default_factory=dict)
 
 
 def estimate_step_s(candidate: measure.Candidate) -> float:
@@ -97,10 +101,10 @@ def compare(
     return measure.take_turns(bursts, probe, rounds=rounds or max(MIN_ROUNDS, round(seconds / round_s)))
 
 
-def start_candidates(
+def start_rivals(
     name: str, selected: Collection[str], stack: contextlib.ExitStack, report: measure.Report
 ) -> dict[str, Any]:
-    """Start the selected candidates one after the other; ``stack`` ends them."""
+    """Start the selected rivals one after the other; ``stack`` ends them."""
     cores = sorted(os.sched_getaffinity(0))
     has_images = FAMILIES[name].draw(1)[0].dim() == 4
     candidates: dict[str, Any] = {}
@@ -111,13 +115,18 @@ def start_candidates(
     channels_last = is_short = False
     if {"eager", "ddp", "jax"} & set(selected):
         layouts = {last: Group(1, steps.start_eager, name, cores, last) for last in {False, has_images}}
-        trials = [{last: estimate_step_s(group) for last, group in layouts.items()} for _ in range(3 * has_images or 1)]
+        trials = [
+            {last: estimate_step_s(group) for last, group in layouts.items()}
+            for _ in range(SELECTION_ROUNDS if has_images else 1)
+        ]
         steps_s = {last: min(trial[last] for trial in trials) for last in layouts}
         channels_last = min(layouts, key=steps_s.__getitem__)
         is_short = steps_s[channels_last] < MAX_SHORT_STEP_S
         add("eager", layouts.pop(channels_last))
         for slower in layouts.values():
             slower.close()
+        if has_images:
+            report.note(f"eager PyTorch runs {name} faster with channels {'last' if channels_last else 'first'}")
     if "eager" in selected and is_short:
         add("eager, 1 thread", Group(1, steps.start_eager, name, cores[:1], channels_last))
     if "ddp" in selected:
@@ -136,13 +145,14 @@ def start_candidates(
         for label, used in (("JAX", cores), ("JAX, 1 thread", cores[:1])):
             add(label, Group(1, _family_jax.start_jax, name, used))
             rivals.check_alike({key: candidates[key].facts[0].losses for key in ("eager", label)})
-    if "accelerate" in selected:
-        add("accelerate", Group(1, steps.start_accelerated, name, cores))
-    if "loop" in selected:
-        add("loop", steps.OwnLoop(name))
-    if "train" in selected:
-        add("train", steps.Trainer(name))
     return candidates
+
+
+def start_ours(name: str, label: str) -> Any:
+    """Start one of our candidates."""
+    if label == "accelerate":
+        return Group(1, steps.start_accelerated, name, sorted(os.sched_getaffinity(0)))
+    return steps.OwnLoop(name) if label == "loop" else steps.Trainer(name)
 
 
 def compute_speedup(rounds: Rounds, rival: str, ours: str) -> Spread:
@@ -150,48 +160,74 @@ def compute_speedup(rounds: Rounds, rival: str, ours: str) -> Spread:
     return rounds.ratio(rival, ours)._replace(median=rounds.seconds(rival).median / rounds.seconds(ours).median)
 
 
-def compute_details(rounds: Rounds, startups: dict[str, list[steps.Startup]], peak_flops: float) -> dict[str, float]:
-    """Return the first steps, the peak memory over eager's, and the share and rate of matrix products."""
+def compute_details(label: str, startups: Startups, step_s: float, peak_flops: float) -> dict[str, float]:
+    """Return our candidate's first step, its peak memory over eager's, and the share and rate of its products."""
     details = {}
-    for label in ("loop", "accelerate"):
-        if label in startups:
-            details[f"first step of {label}, s"] = max(rank.first_step_s or 0 for rank in startups[label])
-        if label in startups and "eager" in startups:
-            peak_B = max(rank.peak_B for rank in startups[label])
-            details[f"peak memory, {label} / eager"] = peak_B / startups["eager"][0].peak_B
-    if "accelerate" in startups and (engine := startups["accelerate"][0].engine)["product_s"]:
-        details["products / step"] = engine["product_s"] / rounds.seconds("accelerate").median
-        details["their rate / peak"] = engine["product_flops"] / engine["product_s"] / peak_flops
+    ranks = startups[label]
+    if first_steps_s := [rank.first_step_s for rank in ranks if rank.first_step_s is not None]:
+        details[f"first step of {label}, s"] = max(first_steps_s)
+    if "eager" in startups:
+        details[f"peak memory, {label} / eager"] = max(rank.peak_B for rank in ranks) / startups["eager"][0].peak_B
+    if product_s := ranks[0].engine.get("product_s"):
+        details["products / step"] = product_s / step_s
+        details["their rate / peak"] = ranks[0].engine["product_flops"] / product_s / peak_flops
     return details
+
+
+def report_rounds(row: Row, rounds: Rounds, startups: Startups, report: measure.Report) -> None:
+    """Print one comparison, and add its results to ``row``."""
+    labels = [label for label in startups if label in rounds.every[0].seconds]
+    jax = [label for label in labels if label.startswith("JAX")]
+    if pytorch := [label for label in labels if label not in (*OURS, *jax)]:
+        row.rival = rounds.fastest(pytorch)
+        row.rival_s = rounds.seconds(row.rival).median
+    ratios = {}
+    details = {}
+    for label in (label for label in labels if label in OURS):
+        if pytorch:
+            row.speedups[label] = ratios[f"{row.rival} / {label}"] = compute_speedup(rounds, row.rival, label)
+        if jax:
+            ratios[f"JAX / {label}"] = compute_speedup(rounds, rounds.fastest(jax), label)
+        details |= compute_details(label, startups, rounds.seconds(label).median, report.machine["peak_flops"])
+    report.row(
+        f"{FAMILIES[row.name].title}, batch {FAMILIES[row.name].batch_size}",
+        rounds,
+        figures=ratios,
+        family=row.name,
+        details=details,
+        startups={label: list(map(asdict, startups[label])) for label in labels},
+    )
+    for label, value in details.items():
+        print(f"  {label:<52}{value:>9.2f}", flush=True)
+    row.details |= details
 
 
 def measure_family(name: str, options: argparse.Namespace, report: measure.Report, probe: measure.PingPong) -> Row:
     """Measure and print one family."""
+    row = Row(name)
+    ours = [label for label in OURS if label in options.candidates]
+    groups = [ours]
     with contextlib.ExitStack() as stack:
-        candidates = start_candidates(name, options.candidates, stack, report)
-        rounds = compare(name, candidates, probe, seconds=options.seconds, rounds=options.rounds)
-    startups = {label: candidate.facts for label, candidate in candidates.items()}
-    jax = [label for label in candidates if label.startswith("JAX")]
-    pytorch = [label for label in candidates if label not in (*OURS, *jax)]
-    ours = [label for label in OURS if label in candidates]
-    rival = rounds.fastest(pytorch) if pytorch else None
-    speedups = {label: compute_speedup(rounds, rival, label) for label in ours if rival}
-    ratios = {f"{rival} / {label}": speedup for label, speedup in speedups.items()}
-    ratios |= {f"JAX / {label}": compute_speedup(rounds, rounds.fastest(jax), label) for label in ours if jax}
-    details = compute_details(rounds, startups, report.machine["peak_flops"])
-    report.row(
-        f"{FAMILIES[name].title}, batch {FAMILIES[name].batch_size}",
-        rounds,
-        figures=ratios,
-        family=name,
-        details=details,
-        startups={label: list(map(asdict, ranks)) for label, ranks in startups.items()},
-    )
-    for label, value in details.items():
-        print(f"  {label:<52}{value:>9.2f}")
+        others = start_rivals(name, options.candidates, stack, report)
+        startups = {label: candidate.facts for label, candidate in others.items()}
+        if ours and FAMILIES[name].loss is pretrained_loss:
+            # All candidates together would need over 20 GB, so each of ours alternates with the best rival alone.
+            groups = [[label] for label in ours]
+            if len(others) > 1:
+                rounds = compare(name, others, probe, seconds=0, rounds=options.rounds or SELECTION_ROUNDS)
+                report_rounds(row, rounds, startups, report)
+                for slower in set(others) - {row.rival}:
+                    others.pop(slower).close()
+        for group in groups if others or ours else ():
+            with contextlib.ExitStack() as inner:
+                started = {label: inner.enter_context(contextlib.closing(start_ours(name, label))) for label in group}
+                seconds = options.seconds / len(groups)
+                rounds = compare(name, others | started, probe, seconds=seconds, rounds=options.rounds)
+            startups |= {label: candidate.facts for label, candidate in started.items()}
+            report_rounds(row, rounds, startups, report)
     if options.verbose and "accelerate" in startups:
         print(startups["accelerate"][0].engine["report"])
-    return Row(name, rounds, rival, speedups, details)
+    return row
 
 
 def print_table(lines: Sequence[Sequence[str]]) -> None:
@@ -208,7 +244,7 @@ def print_speedups(rows: Sequence[Row]) -> dict[str, float]:
     lines = [["model", "batch", "PyTorch at its best", *(OURS[label] for label in ours)]]
     for row in rows:
         family = FAMILIES[row.name]
-        best = f"{1e3 * row.rounds.seconds(str(row.rival)).median:.4g} ms ({row.rival})"
+        best = f"{1e3 * row.rival_s:.4g} ms ({row.rival})"
         cells = [f"{x.median:.2f}× ({x.p10:.2f} – {x.p90:.2f})" for x in row.speedups.values()]
         lines.append([family.title + ("" if family.in_mean else " †"), str(family.batch_size), best, *cells])
     means = {}
@@ -242,7 +278,7 @@ def parse_options() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     for flag, known in (("--families", FAMILIES), ("--candidates", CANDIDATES)):
         parser.add_argument(flag, type=partial(parse_names, known), default=list(known), help=",".join(known))
-    parser.add_argument("--seconds", type=float, default=12, help="of timing for each family (default: 12)")
+    parser.add_argument("--seconds", type=float, default=10, help="of timing for each family (default: 10)")
     parser.add_argument("--rounds", type=int, help="time this many rounds instead")
     parser.add_argument("--quick", dest="rounds", action="store_const", const=1, help="one round, as a smoke test")
     parser.add_argument("--verbose", action="store_true", help="print the report of mh.accelerate")

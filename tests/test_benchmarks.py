@@ -16,12 +16,12 @@ SCRIPT = Path(__file__).parents[1] / "benchmarks" / "models.py"
 @pytest.mark.parametrize("family", ["ppo", "pinn", "gpt"])  # without dropout and BatchNorm, which depend on the shards
 def test_all_candidates_have_the_losses_of_eager_pytorch(family, tmp_path):
     path = tmp_path / "models.json"
-    options = ["--families", family, "--candidates", "loop,train,eager,ddp", "--quick", "--json", path]
+    options = ["--families", family, "--candidates", "loop,train,accelerate,eager,ddp", "--quick", "--json", path]
     done = subprocess.run([sys.executable, SCRIPT, *options], capture_output=True, text=True, timeout=280)
     assert done.returncode == 0, done.stdout + done.stderr
 
     row, mean = json.loads(path.read_text(encoding="utf-8"))["rows"]
-    assert {"loop", "train", "eager", "DDP"} <= set(row["startups"])
+    assert {"loop", "train", "accelerate", "eager", "DDP"} <= set(row["startups"])
     expected = row["startups"]["eager"][0]["losses"]
     for label, ranks in row["startups"].items():
         losses = [statistics.fmean(step) for step in zip(*(rank["losses"] for rank in ranks), strict=True)]
