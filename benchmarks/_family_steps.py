@@ -171,7 +171,8 @@ def start_accelerated(rank: int, name: str, cores: Sequence[int]) -> tuple[Step,
     began = time.perf_counter()
     acceleration = mh.accelerate(model, optimizer)
     startup = run_first_steps(step, began)
-    products = [(kernel.flops, seconds) for kernel, seconds in acceleration.profile() if getattr(kernel, "flops", 0)]
+    profile = acceleration.profile() if family.has_fixed_shapes else []  # it covers one shape only
+    products = [(kernel.flops, seconds) for kernel, seconds in profile if getattr(kernel, "flops", 0)]
     startup.engine = {
         "report": str(acceleration.report()),
         "product_flops": sum(flops for flops, _ in products),
