@@ -33,7 +33,7 @@ from manyhands.engines.tape.arena import Arena
 from manyhands.engines.tape.calls import END_OF_STEP, name_of
 from manyhands.engines.tape.gradients import GradientHomes
 from manyhands.engines.tape.ir import Unrecordable, flatten
-from manyhands.engines.tape.log import DESCRIPTIONS, Log, is_plain_input
+from manyhands.engines.tape.log import DESCRIPTIONS, Log, call_or_undo_draws, is_plain_input
 from manyhands.engines.tape.native_pass import NativePass
 from manyhands.engines.tape.replay import LateStart, Replay
 from manyhands.engines.tape.tape import MISS, Tape
@@ -52,6 +52,8 @@ MAX_SKIPPED_STEPS = 4096
 RARE, RARE_DEBT = "a step of this form is rare", 1 / 8
 #: The memory of first calls and of sightings is cleared at this size.
 MAX_REMEMBERED = 4096
+
+DIFFERS = "the step differs from the recorded ones"
 
 _GRAD_ACCESS = (Tensor.grad.__get__, Tensor.grad.__set__)  # type: ignore[attr-defined]
 _is_grad_enabled = torch.is_grad_enabled
@@ -206,10 +208,11 @@ class Follower(TorchFunctionMode):
 
     def _follow_backward(self, loss: Tensor) -> None:
         assert self._tape is not None
-        with torch.set_grad_enabled(self._tape.transcript.calls[-1].has_grad):
-            is_expected = self._follow_any(END_OF_STEP, (loss,), None) is not MISS
+        is_expected = self._tape.follow(END_OF_STEP, (loss,), None) is not MISS
+        if not is_expected and self._switch_tape(END_OF_STEP, (loss,), None):
+            is_expected = self._tape.follow(END_OF_STEP, (loss,), None) is not MISS
         assert self._replay is not None
-        if obstacle := self._replay.find_obstacle() if is_expected else "the step differs from the recorded ones":
+        if obstacle := self._replay.find_obstacle() if is_expected else DIFFERS:
             self._give_up(obstacle, logs=True)
         elif self._replay.delivery.is_borrowed():
             self.homes.copies = True
@@ -352,20 +355,8 @@ class Follower(TorchFunctionMode):
             if not _can_start(func, args, kwargs):
                 return func(*args, **kwargs)
             self._choose_start(func, args, kwargs)
-        if self._tape is not None:
-            try:
-                if (result := self._tape.follow(func, args, kwargs)) is not MISS:
-                    return result
-                if not self._is_part_of_step(args, kwargs) and not self._has_other_draws(func):
-                    return func(*args, **kwargs)
-                if (result := self._follow_any(func, args, kwargs)) is not MISS:
-                    return result
-            except Exception as error:
-                if self._tape is None or not self._is_part_of_step(args, kwargs):
-                    raise
-                self._give_up(str(error))  # a read has run the program; torch raises the error in its own words
-            else:
-                self._give_up("the step differs from the recorded ones", logs=True)
+        if self._tape is not None and (result := self._follow(self._tape, func, args, kwargs)) is not MISS:
+            return result
         log = self._log
         if log is None:
             return func(*args, **kwargs)
@@ -375,18 +366,26 @@ class Follower(TorchFunctionMode):
             if log.reason:
                 self._give_up(log.reason)
 
-    def _has_other_draws(self, func: Any) -> bool:
-        """Whether another tape of this start defers this function, which has no tensor of the step, since it draws."""
-        assert self._start is not None
-        assert self._tape is not None
-        position = self._tape.position
-        return (
-            any(
-                position < len(calls := replay.tape.transcript.calls) and calls[position].func == func
-                for replay in self._start.replays[1:]
-            )
-            and self._tape.has_drawn
-        )
+    def _follow(self, tape: Tape, func: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
+        """Return the result of a call, or `MISS` after torch has made up for the calls so far."""
+        try:
+            result = tape.follow(func, args, kwargs)
+        except Exception as error:  # a read has run the program; torch raises the error in its own words
+            self._give_up(str(error))
+            return MISS
+        if result is not MISS:
+            return result
+        if not self._is_part_of_step(args, kwargs):
+            if not tape.has_drawn:
+                return func(*args, **kwargs)
+            result, is_undone = call_or_undo_draws(func, args, kwargs)
+            if not is_undone:
+                return result
+        if self._switch_tape(func, args, kwargs):
+            assert self._tape is not None
+            return self._follow(self._tape, func, args, kwargs)
+        self._give_up(DIFFERS, logs=True)
+        return MISS
 
     def _is_part_of_step(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bool:
         tape, log = self._tape, self._log
@@ -427,21 +426,19 @@ class Follower(TorchFunctionMode):
         else:
             self._reason = RARE
 
-    def _follow_any(self, func: Any, args: Sequence[Any], kwargs: Mapping[str, Any] | None) -> Any:
-        """Follow a call on the present tape, or on another one that has the same calls so far."""
+    def _switch_tape(self, func: Any, args: Sequence[Any], kwargs: Mapping[str, Any] | None) -> bool:
+        """Continue on another tape that has the calls so far and this one; return whether there is one."""
         tape, start = self._tape, self._start
         assert tape is not None
         assert start is not None
-        if (result := tape.follow(func, args, kwargs)) is not MISS:
-            return result
         for replay in start.replays[1:]:
             if replay.tape.can_take_over(tape, func, args, kwargs) and replay.is_current():
                 replay.tape.take_over(tape)
                 start.replays.remove(replay)
                 start.replays.insert(0, replay)
                 self._replay, self._tape = replay, replay.tape
-                return replay.tape.follow(func, args, kwargs)
-        return MISS
+                return True
+        return False
 
 
 def _can_start(func: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bool:

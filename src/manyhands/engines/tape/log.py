@@ -63,6 +63,7 @@ READS = frozenset({
 ARITHMETIC = frozenset({"add", "sub", "mul", "div", "add_", "sub_", "mul_", "div_", "__rsub__", "__rdiv__"})
 #: These address memory, or read the tensors in a list without any operator.
 UNSEEN_ACCESSES = frozenset({"as_strided", "as_strided_", "tensor", "as_tensor", "asarray", "new_tensor"})
+FOREIGN_DRAWS = "the generator is seeded or drawn from between the step's own random numbers"
 NUMBERS = (int, float, np.float64)
 _CONSTANTS = (
     *(bool, int, float, str, type(None), type(...), np.number, np.bool_),
@@ -74,6 +75,21 @@ def is_plain_input(x: Any) -> bool:
     """Whether ``x`` is an ordinary dense tensor on the CPU."""
     is_dense = type(x) in (Tensor, nn.Parameter) and x.is_cpu and x.layout is torch.strided and not x.is_nested
     return is_dense and has_storage(x) and not x.is_inference()
+
+
+def call_or_undo_draws(func: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> tuple[Any, bool]:
+    """Return a call's result, and whether it has drawn and the generator was put back, so that it has to be repeated.
+
+    A call that draws into one of its arguments is not undone.
+    """
+    tensors = list(filter(is_plain_input, flatten([args, *kwargs.values()])))
+    versions = list(map(tensor_version, tensors))
+    before = torch.get_rng_state()
+    result = func(*args, **kwargs)
+    if torch.equal(before, torch.get_rng_state()) or versions != list(map(tensor_version, tensors)):
+        return result, False
+    torch.set_rng_state(before)
+    return result, True
 
 
 class Log(EagerDispatchMode):
@@ -128,19 +144,10 @@ class Log(EagerDispatchMode):
 
     def run_other(self, func: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
         """Run a call without a tensor of the step. If it draws after the step has, it is logged to keep their order."""
-        before = self._expected_state
-        if before is None or not torch.equal(before, torch.get_rng_state()):
+        if self._expected_state is None:
             return func(*args, **kwargs)
-        tensors = [x for x in flatten([args, *kwargs.values()]) if isinstance(x, Tensor)]
-        versions = [tensor_version(x) for x in tensors if is_plain_input(x)]
-        result = func(*args, **kwargs)
-        if torch.equal(before, torch.get_rng_state()):
-            return result
-        if versions != [tensor_version(x) for x in tensors if is_plain_input(x)]:
-            self.reason = f"{name_of(func)} draws into a tensor from outside, after the step's own random numbers"
-            return result
-        torch.set_rng_state(before)
-        return self.run(func, args, kwargs)
+        result, is_undone = call_or_undo_draws(func, args, kwargs)
+        return self.run(func, args, kwargs) if is_undone else result
 
     def run(
         self,
@@ -262,7 +269,7 @@ class Log(EagerDispatchMode):
 
     def _check_generator(self, state: Tensor) -> None:
         if self._expected_state is not None and not torch.equal(state, self._expected_state):
-            raise Unrecordable("the generator is seeded or drawn from between the step's own random numbers")
+            raise Unrecordable(FOREIGN_DRAWS)
 
     def _check_unchanged(self, number: int) -> None:
         x, original = self.given[number], self.copies[number]

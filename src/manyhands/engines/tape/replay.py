@@ -44,7 +44,6 @@ class Replay:
         arena.release()
         self.recording = self._record(homes, keeps_graph)
         tape.attach(self.recording)
-        tape.rewind_program()
         self.delivery = Delivery(homes, self.recording.gradients, tape.values)
         self._outputs = Outputs(transcript, self.recording.outputs)
         self._next_check = 1
@@ -61,8 +60,11 @@ class Replay:
             )
         except (RuntimeError, TypeError, ValueError) as error:
             raise Unrecordable(f"recording it fails ({str(error).partition(chr(10))[0]})") from error
+        finally:
+            tape.rewind_program()
         assert recording.outcome is not None
-        logged, recorded = check.Outcome(tape.logged_values, {}), check.Outcome(recording.outcome.values, {})
+        logged = check.Outcome({n: x for n, x in tape.logged_values.items() if n in recording.outputs}, {})
+        recorded = check.Outcome(recording.outcome.values, {})
         tape.logged_values = {}
         if check.describe_difference(logged, recorded, rough_values=recording.rough_values, rough_gradients=()):
             raise Unrecordable("its calls compute something else when they are played again")

@@ -30,7 +30,7 @@ from manyhands.engines.tape.calls import (
     iter_slots,
 )
 from manyhands.engines.tape.ir import Unrecordable, flatten
-from manyhands.engines.tape.log import NUMBERS, Log, is_plain_input
+from manyhands.engines.tape.log import FOREIGN_DRAWS, NUMBERS, Log, is_plain_input
 from manyhands.engines.tape.recording import Recording
 
 #: The result of a call that is not the tape's next.
@@ -145,8 +145,10 @@ class Tape:
         call = self.transcript.calls[self.position]
         if call.effect is Effect.READS:
             return self._read(call)
-        if call.effect is Effect.DRAWS and self._first_state is None:
-            self._first_state = self._last_state = torch.get_rng_state()
+        if call.effect is Effect.DRAWS:
+            self._check_generator()
+            if self._first_state is None:
+                self._first_state = self._last_state = torch.get_rng_state()
         self.position += 1
         return fill(call.result, self.values)
 
@@ -234,7 +236,7 @@ class Tape:
         count = other.transcript.calls[position].first_slot
         if keys[:position] != other.transcript.keys[:position]:
             return False
-        if any(n < count for n in self.transcript.written ^ other.transcript.written):
+        if any(n < count for n in self.transcript.written ^ other.transcript.written) or other.is_generator_changed():
             return False
         return self.match(position, other.values[:count] + self.values[count:], func, args, kwargs) is not None
 
@@ -261,8 +263,7 @@ class Tape:
 
     def run_parts(self, stop: int) -> None:
         """Run the program up to part ``stop``."""
-        if self._last_state is not None and not torch.equal(self._last_state, torch.get_rng_state()):
-            raise Unrecordable("the generator is seeded or drawn from between the step's own random numbers")
+        self._check_generator()
         try:
             while self._parts_run < stop:
                 self._parts_run += 1
@@ -270,6 +271,14 @@ class Tape:
         finally:
             if self._last_state is not None:
                 self._last_state = torch.get_rng_state()
+
+    def is_generator_changed(self) -> bool:
+        """Whether something else than the program has seeded or drawn since the step's first draw."""
+        return self._last_state is not None and not torch.equal(self._last_state, torch.get_rng_state())
+
+    def _check_generator(self) -> None:
+        if self.is_generator_changed():
+            raise Unrecordable(FOREIGN_DRAWS)
 
     def rewind_program(self) -> None:
         """Bring the changed inputs and the generator back to where the step has begun."""
@@ -289,7 +298,7 @@ class Tape:
     def recover(self, *, logs: bool) -> Log | None:
         """Let torch compute the calls so far, and end the step on this tape. Return their log if asked."""
         state = torch.get_rng_state()
-        is_foreign_state = self._last_state is not None and not torch.equal(state, self._last_state)
+        is_foreign_state = self.is_generator_changed()
         self.rewind_program()
         values = list(self.values)
         for number in self._versions.keys() - self.transcript.written:
