@@ -79,20 +79,22 @@ def force_choice(patch, pick):
 
 @pytest.mark.parametrize("keeps_filters", [False, True])
 @pytest.mark.parametrize(
-    ("name", "x_shape", "dilation"),
+    ("name", "x_shape", "options"),
     [
-        *((f"winograd_{tile}", (5, 70, 13, 14), 1) for tile in ("2_3", "4_3", "2_5")),
-        *((f"winograd_row_{tile}", (5, 70, 203), 3) for tile in ("5_2", "4_3", "3_4", "2_5")),
+        *((f"winograd_{tile}", (5, 70, 13, 14), {}) for tile in ("2_3", "4_3", "2_5")),
+        ("winograd_strided_4_3", (3, 70, 37, 50), {"stride": 2}),
+        *((f"winograd_row_{tile}", (5, 70, 203), {"dilation": 3}) for tile in ("5_2", "4_3", "3_4", "2_5")),
     ],
 )
-def test_winograd_matches_float64(monkeypatch, name, x_shape, dilation, keeps_filters):
+def test_winograd_matches_float64(monkeypatch, name, x_shape, options, keeps_filters):
     def pick(choices):
-        choice = min(choice for choice in choices if choice.name == f"conv2d_{name}")
+        named = [choice for choice in choices if choice.name == f"conv2d_{name}"]
+        choice = min(named, key=lambda choice: (choice.schedule.scatters != keeps_filters, choice.cycles))
         return choice._replace(schedule=choice.schedule._replace(keeps_filters=keeps_filters))
 
     force_choice(monkeypatch, pick)
     kernel = (int(name[-1]),) * (len(x_shape) - 2)
-    function, tensors = build_layer(x_shape, (72, 70, *kernel), padding=1, dilation=dilation)
+    function, tensors = build_layer(x_shape, (72, 70, *kernel), padding=1, **options)
     assert_lowered(function, *tensors, tolerance=TOLERANCE, threads=(2,))
 
 

@@ -50,6 +50,8 @@ class Schedule(NamedTuple):
     keeps_filters: bool
     parts: int
     slices: int
+    by_taps: bool = False
+    scatters: bool = False
 
 
 class Native(Algorithm):

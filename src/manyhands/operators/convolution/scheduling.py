@@ -17,22 +17,26 @@ from manyhands.operators.convolution.problem import Axis, Box, Pass, Problem, ce
 TRANSFORM_CYCLES = 3.0
 MOVE_CYCLES = 4.0
 #: The share of the peak that a product reaches, by the vectors in its panel.
-EFFICIENCY = {1: 0.8, 2: 0.9, 3: 0.92, 4: 0.92}
+EFFICIENCY = {1: 0.7, 2: 0.9, 3: 0.92, 4: 0.92}
+#: Loading and storing a sum takes as long as so many of its terms.
+SUM_OVERHEAD = 3
 #: Numbers in the transformed tiles of a box, and in the filters that a job keeps: they share the second cache.
-TILE_FLOATS = 65_536
+TILE_FLOATS = 80_000
 MAX_KEPT_FLOATS = 700_000
 #: Tiles in a box: enough to pay for reading kept filters, or else for transforming them anew.
 MIN_TILES = 32
 MAX_TILES = 128
 #: Numbers in the piece of a panel that stays in the first cache.
 PIECE_FLOATS = 4096
+MAX_DEPTH = 160
 #: For the implicit product: numbers in the sources and targets of a box, and the limits of its pixels.
 BOX_FLOATS = 32_768
 MIN_PIXELS = 256
 MAX_PIXELS = 1024
-#: The outputs of a tile, by the size of the kernel: for images, and for sequences.
-IMAGE_TILES = {3: (2, 4), 5: (2,)}
+#: The outputs of a tile, by the kernel's size and stride for images, and by its size for sequences.
+IMAGE_TILES = {(3, 1): (2, 4), (5, 1): (2,), (3, 2): (4,)}
 SEQUENCE_TILES = {2: (5,), 3: (4,), 4: (3,), 5: (2,)}
+MAX_FILTER_POINTS = 36
 #: The widths and strides that ``native/conv2d_channelwise.cpp`` is compiled for.
 CHANNELWISE = frozenset({(3, 1), (3, 2), (5, 1), (5, 2), (7, 1)})
 
@@ -48,12 +52,17 @@ class Choice(NamedTuple):
 class _Share(NamedTuple):
     """What one of ``parts × slices`` jobs computes."""
 
+    which: Pass
+    all_pixels: Box
     parts: int
     slices: int
-    pixels: Box
     sources: int
     panels: int
     panel_width: int
+
+    @property
+    def pixels(self) -> Box:
+        return self.all_pixels.cut(ceil_div(self.all_pixels.size, self.parts))
 
     @property
     def vectors(self) -> int:
@@ -62,6 +71,20 @@ class _Share(NamedTuple):
     def estimate_products(self, terms: float) -> float:
         """Return the cycles for so many multiply-adds for each pair of channels."""
         return terms * self.sources * self.vectors / 2 / EFFICIENCY[self.panel_width // _vector_width()]
+
+    def estimate_adding(self, problem: Problem) -> float:
+        """Return the cycles for adding up the parts of the weights' gradient, which come from other cores."""
+        copies = self.parts - 1 if self.which is Pass.WEIGHT_GRADIENT else 0
+        return 2 * MOVE_CYCLES * copies * problem.weight_size / _vector_width()
+
+    def count_boxes(self, box: Box) -> int:
+        """Return the boxes of the longest job."""
+        return ceil_div(self.all_pixels.pieces(box), self.parts)
+
+    def schedule(self, blocks: Blocks, keeps_filters: bool) -> Schedule:
+        """Return the schedule with these blocks."""
+        parts = min(self.parts, self.all_pixels.pieces(blocks.box))
+        return Schedule(blocks, self.panel_width, keeps_filters, parts, self.slices)
 
 
 @functools.lru_cache(maxsize=4096)
@@ -75,101 +98,109 @@ def choose(problem: Problem, which: Pass) -> Choice:
 def list_choices(problem: Problem, which: Pass) -> Iterator[Choice]:
     """Yield all ways to compute a pass that is not depthwise."""
     pixels = Sides.of(problem, which).pixels
-    for share in _list_shares(problem, which):
-        choices = [_plan_implicit(problem, which, share)]
-        choices += [_plan_winograd(problem, which, share, tile) for tile in _list_tiles(problem)]
-        for cycles, name, schedule in choices:
-            parts = min(schedule.parts, pixels.pieces(schedule.blocks.box))
-            adding = (parts - 1) * problem.weight_size / _vector_width() if which is Pass.WEIGHT_GRADIENT else 0
-            yield Choice(cycles + MOVE_CYCLES * adding, name, schedule._replace(parts=parts))
+    is_strided = problem.x.stride > 1
+    for share in _list_shares(problem, which, pixels):
+        yield _plan_implicit(problem, share, by_taps=False)
+        # The weights' gradient sums over runs of pixels, which are long only in sequences.
+        if share.sources >= _vector_width() and (which is not Pass.WEIGHT_GRADIENT or pixels.height == 1):
+            yield _plan_implicit(problem, share, by_taps=True)
+        if which is not Pass.INPUT_GRADIENT or not is_strided:
+            yield from (_plan_winograd(problem, share, tile, scatters=False) for tile in _list_tiles(problem))
+    if which is Pass.INPUT_GRADIENT and problem.y.kernel > 1 and _tiles_cover_inputs(problem):
+        for share in _list_shares(problem, which, problem.output_pixels, max_parts=problem.batch):
+            yield from (_plan_winograd(problem, share, tile, scatters=True) for tile in _list_tiles(problem))
 
 
 def _vector_width() -> int:
     return lanes() // 2
 
 
-def _list_shares(problem: Problem, which: Pass) -> Iterator[_Share]:
-    sources, targets, pixels = Sides.of(problem, which)
+def _list_shares(problem: Problem, which: Pass, pixels: Box, max_parts: int | None = None) -> Iterator[_Share]:
+    sources, targets, _ = Sides.of(problem, which)
     width = _vector_width()
     for vectors in range(1, min(4 if width == 16 else 3, ceil_div(targets, width)) + 1):
         panels = problem.groups * ceil_div(targets, vectors * width)
         for slices in range(1, min(problem.threads, panels) + 1):
             parts = problem.threads // slices
             if problem.threads // parts == slices or slices == panels:
-                part = pixels.cut(ceil_div(pixels.size, parts))
-                yield _Share(parts, slices, part, sources, ceil_div(panels, slices), vectors * width)
+                parts = min(parts, max_parts or parts)
+                yield _Share(which, pixels, parts, slices, sources, ceil_div(panels, slices), vectors * width)
 
 
 def _list_tiles(problem: Problem) -> tuple[int, ...]:
     y, x = problem.y, problem.x
-    if y.stride * x.stride > 1:
-        return ()
     if y.kernel == 1:
-        return SEQUENCE_TILES.get(x.kernel, ())
-    return IMAGE_TILES.get(x.kernel, ()) if y.kernel == x.kernel and y.dilation == x.dilation == 1 else ()
+        return SEQUENCE_TILES.get(x.kernel, ()) if y.stride == x.stride == 1 else ()
+    is_square = (y.kernel, y.stride) == (x.kernel, x.stride) and y.dilation == x.dilation == 1
+    return IMAGE_TILES.get((x.kernel, x.stride), ()) if is_square else ()
 
 
-def _count_boxes(problem: Problem, which: Pass, share: _Share, box: Box) -> int:
-    """Return the boxes of the longest job."""
-    return ceil_div(Sides.of(problem, which).pixels.pieces(box), share.parts)
+def _tiles_cover_inputs(problem: Problem) -> bool:
+    return all(axis.window(axis.output) - axis.padding >= axis.input for axis in (problem.y, problem.x))
 
 
 def _count_products(axis: Axis) -> int:
-    """Return the pairs of an output and a tap that is not in the padding, for stride 1."""
-    shifts = (tap * axis.dilation - axis.padding for tap in range(axis.kernel))
-    return sum(max(0, min(axis.output, axis.input - shift) - max(0, -shift)) for shift in shifts)
+    """Return the pairs of an output and a tap that is not in the padding."""
+    count = 0
+    for tap in range(axis.kernel):
+        shift = tap * axis.dilation - axis.padding
+        end = min(axis.output, ceil_div(axis.input - shift, axis.stride))
+        count += max(0, end - max(0, ceil_div(-shift, axis.stride)))
+    return count
 
 
-def _plan_implicit(problem: Problem, which: Pass, share: _Share) -> Choice:
-    y, x = problem.y, problem.x
-    strides = y.stride * x.stride
-    is_backward = which is Pass.INPUT_GRADIENT
-    floats = share.sources * (1 / strides if is_backward else min(strides, problem.taps)) + share.panel_width
-    phases = min(strides, 4) if is_backward else 1
-    box = share.pixels.cut(min(max(int(BOX_FLOATS / floats), MIN_PIXELS * phases), MAX_PIXELS))
-    boxes = _count_boxes(problem, which, share, box)
-    filter_vectors = share.vectors * share.sources * problem.taps
-    keeps_filters = filter_vectors * _vector_width() <= MAX_KEPT_FLOATS
-    taps = problem.taps / (strides if is_backward else 1)
-    if y.input * y.kernel * strides == 1 and share.sources >= _vector_width():
-        taps = min(taps, 1.15 * _count_products(x) / (x.input if is_backward else x.output))
-    moved = boxes * box.size * (floats / _vector_width() + share.vectors)
-    moved += filter_vectors * (1 if keeps_filters else boxes)
-    cycles = share.estimate_products(boxes * box.size * taps) + MOVE_CYCLES * moved
-    # A sum over every second pixel uses only every second set of the first cache.
-    is_sparse = which is Pass.WEIGHT_GRADIENT and min(x.stride, x.kernel) > 1 and problem.inputs >= 8
-    blocks = Blocks(box, min(PIECE_FLOATS // share.panel_width, 160) // (2 if is_sparse else 1))
-    schedule = Schedule(blocks, share.panel_width, keeps_filters, share.parts, share.slices)
-    return Choice(cycles, "conv2d_implicit_gemm", schedule)
-
-
-def _plan_winograd(problem: Problem, which: Pass, share: _Share, tile: int) -> Choice:
+def _plan_implicit(problem: Problem, share: _Share, *, by_taps: bool) -> Choice:
     width = _vector_width()
-    is_sequence = problem.y.kernel == 1
-    tile_height = 1 if is_sequence else tile
-    points = (tile_height + problem.y.kernel - 1) * (tile + problem.x.kernel - 1)
-    filter_vectors = share.vectors * share.sources * points
+    strides = problem.y.stride * problem.x.stride
+    is_backward = share.which is Pass.INPUT_GRADIENT
+    staged = share.sources * (1 / strides if is_backward else min(strides, problem.taps))
+    min_pixels = MIN_PIXELS * (min(strides, 4) if is_backward else 1)
+    box = share.pixels.cut(min(max(int(BOX_FLOATS / (staged + share.panel_width)), min_pixels), MAX_PIXELS))
+    boxes = share.count_boxes(box)
+    filter_vectors = share.vectors * share.sources * problem.taps
+    keeps_filters = boxes > 1 and filter_vectors * width <= MAX_KEPT_FLOATS
+    moved = boxes * box.size * (staged / width + share.vectors) + filter_vectors * (1 if keeps_filters else boxes)
+    depth = min(PIECE_FLOATS // share.panel_width, MAX_DEPTH)
+    if by_taps:
+        inside = problem.batch * _count_products(problem.y) * _count_products(problem.x)
+        taps = inside / share.all_pixels.size * (1 + SUM_OVERHEAD / min(depth, share.sources))
+    else:
+        taps = problem.taps / (strides if is_backward else 1)
+        if is_backward and strides > 1:  # the filters are sorted by phase
+            moved += 2 * filter_vectors * boxes
+    if share.which is Pass.WEIGHT_GRADIENT and min(problem.x.stride, problem.x.kernel) > 1 and problem.inputs >= 8:
+        depth //= 2  # a sum over every second pixel uses only every second set of the first cache
+    cycles = share.estimate_products(boxes * box.size * taps) + MOVE_CYCLES * moved
+    schedule = share.schedule(Blocks(box, depth), keeps_filters)._replace(by_taps=by_taps)
+    return Choice(cycles + share.estimate_adding(problem), "conv2d_implicit_gemm", schedule)
+
+
+def _plan_winograd(problem: Problem, share: _Share, tile: int, *, scatters: bool) -> Choice:
+    width = _vector_width()
+    y, x, pixels = problem.y, problem.x, share.pixels
+    kind = "_row" if y.kernel == 1 else "_strided" if x.stride > 1 else ""
+    tile_height = 1 if y.kernel == 1 else tile
+    points = ((tile_height - 1) * y.stride + y.kernel) * ((tile - 1) * x.stride + x.kernel)
+    filter_vectors = share.vectors * share.sources * min(points, MAX_FILTER_POINTS)
     source_vectors = ceil_div(share.sources, width)
     # A span of a row holds as many interleaved tiles as the dilation.
-    dilation = problem.x.dilation
-    span = tile * dilation
-    spans = Box(share.pixels.images, ceil_div(share.pixels.height, tile_height), ceil_div(share.pixels.width, span))
+    span = tile * x.dilation
+    spans = Box(pixels.images, ceil_div(pixels.height, tile_height), ceil_div(pixels.width, span))
     most = TILE_FLOATS // (points * (source_vectors * width + share.panel_width))
-    keeps_filters = filter_vectors * width <= MAX_KEPT_FLOATS and spans.size * dilation > max(most, 2 * MIN_TILES)
-    spans = spans.cut((max(most, MIN_TILES) if keeps_filters else MAX_TILES) // dilation)
-    row = Sides.of(problem, which).pixels.width
-    box = Box(spans.images, spans.height * tile_height, min(spans.width * span, row))
-    boxes = _count_boxes(problem, which, share, box)
-    tiles = spans.images * spans.height * (box.width // span * dilation + min(box.width % span, dilation))
+    keeps_filters = filter_vectors * width <= MAX_KEPT_FLOATS and spans.size * x.dilation > max(most, 2 * MIN_TILES)
+    spans = spans.cut((max(most, MIN_TILES) if keeps_filters else MAX_TILES) // x.dilation)
+    box = Box(spans.images, spans.height * tile_height, min(spans.width * span, share.all_pixels.width))
+    boxes = share.count_boxes(box)
+    tiles = spans.images * spans.height * (box.width // span * x.dilation + min(box.width % span, x.dilation))
     groups = ceil_div(problem.groups, share.slices)
-    transformed = boxes * tiles * points * (groups * source_vectors + share.vectors)
+    transformed = boxes * tiles * points * (groups * source_vectors * (1 if problem.channels_last else 3) + share.vectors)
     repeats = 1 if keeps_filters else boxes
-    cycles = share.estimate_products(boxes * max(tiles, 4) * points)
-    cycles += TRANSFORM_CYCLES * (transformed + filter_vectors * repeats)
+    cycles = share.estimate_products(boxes * max(tiles, 4) * points * (1 + SUM_OVERHEAD / share.sources))
+    cycles += TRANSFORM_CYCLES * (transformed * (1.1 if scatters else 1) + filter_vectors * repeats)
     cycles += MOVE_CYCLES * share.vectors * share.sources * problem.taps * repeats
     depth = (PIECE_FLOATS if keeps_filters else PIECE_FLOATS // 2) // share.panel_width
-    schedule = Schedule(Blocks(box, depth), share.panel_width, keeps_filters, share.parts, share.slices)
-    return Choice(cycles, f"conv2d_winograd{'_row' * is_sequence}_{tile}_{problem.x.kernel}", schedule)
+    schedule = share.schedule(Blocks(box, depth), keeps_filters)._replace(scatters=scatters)
+    return Choice(cycles + share.estimate_adding(problem), f"conv2d_winograd{kind}_{tile}_{x.kernel}", schedule)
 
 
 def _choose_depthwise(problem: Problem, which: Pass) -> Choice:

@@ -12,8 +12,14 @@ template <bool DEPTHWISE> struct Implicit : Job {
     struct Phase {
         Index pixels, depths;
     };
+    // Evenly spaced pairs of places in the source and the target.
+    struct Partners {
+        Index count, first_source, source_step, first_target, target_step;
+        Index source(Index i) const { return first_source + i * source_step; }
+        Index target(Index i) const { return first_target + i * target_step; }
+    };
     Index sources, pitch, panel_size, phase_count;
-    bool skips_padding, is_in_place;
+    bool is_in_place;
     float *staged, *all_weights, *weights = nullptr, *sorted, *results;
     Index *pixels, *places, *depths, *order;
     Phase *phases;
@@ -30,10 +36,6 @@ template <bool DEPTHWISE> struct Implicit : Job {
         }
         // Too few planes to transpose them in registers stay planes: panels of one lane.
         pitch = DEPTHWISE ? PANEL : sources < 8 && source.channel != 1 ? 1 : sources < 2 * PANEL ? sources : PANEL;
-        // Where a sixth of a sequence's products are with the padding, each tap gets a product of its own.
-        skips_padding = !DEPTHWISE && keeps_filters && sources >= W && y.input * y.output * y.kernel == 1 &&
-                        y.stride * x.stride == 1 && !y.padding &&
-                        x.kernel * max(x.input, x.output) * 5 > count_products() * 6;
         const Index size = largest_box().size(), patch = sources * filters.taps, back = pass == INPUT_GRADIENT;
         panel_size = (window_of(largest_box()).size() | 1) * pitch;  // odd, so that panels use different cache sets
         const bool is_dense = target.row == target.width * target.column && target.image == target.height * target.row;
@@ -41,24 +43,17 @@ template <bool DEPTHWISE> struct Implicit : Job {
         phase_count = back ? min(y.stride, box_height) * min(x.stride, box_width) : 0;
         staged = workspace.take(ceil_div(sources, pitch) * panel_size);
         all_weights = workspace.take((keeps_filters ? most_panels() : 1) * patch * panel_width);
-        sorted = workspace.take(y.stride * x.stride > 1 ? back * patch * panel_width : 0);
+        sorted = workspace.take(y.stride * x.stride > 1 && !by_taps ? back * patch * panel_width : 0);
         results = workspace.take(size * panel_width);
-        pixels = workspace.take<Index>(size), places = workspace.take<Index>(size);
+        const Index listed = size * (by_taps ? filters.taps : 1);
+        pixels = workspace.take<Index>(listed), places = workspace.take<Index>(listed);
         depths = workspace.take<Index>(patch), order = workspace.take<Index>(patch);
-        phases = workspace.take<Phase>(phase_count);
+        phases = workspace.take<Phase>(by_taps ? filters.taps : phase_count);
     }
 
     // A kernel of size 1 with a stride is one without, on fewer pixels.
     static void skip_unused(Axis &axis, Index &size, Index &step) {
-        if (axis.kernel == 1 && !axis.padding) size = axis.output, step *= axis.stride, axis.stride = 1;
-    }
-
-    // The outputs of a row whose tap is not in the padding, summed over the taps.
-    Index count_products() const {
-        Index count = 0;
-        for (Index tap = 0, shift = -x.padding; tap < x.kernel; tap++, shift += x.dilation)
-            count += max<Index>(min(x.output, x.input - shift) - max<Index>(-shift, 0), 0);
-        return count;
+        if (axis.kernel == 1 && !axis.padding) size = axis.input = axis.output, step *= axis.stride, axis.stride = 1;
     }
 
     Box window_of(const Box &box) const {
@@ -79,7 +74,7 @@ template <bool DEPTHWISE> struct Implicit : Job {
     // Whether products can use the target where it lies. Sums in several pieces would thrash the cache if it is wide.
     bool uses_target(Index terms) const {
         const bool is_whole = target.channel == 1 && target.channels % panel_width == 0;
-        return is_whole && !skips_padding && (terms <= depth || target.column <= 64);
+        return is_whole && !by_taps && (terms <= depth || target.column <= 64);
     }
     Index place_of(const Box &box, Index n, Index row, Index column) const {
         return is_in_place ? target.at(n, row, column) : box.at(n, row, column) * panel_width;
@@ -133,29 +128,57 @@ template <bool DEPTHWISE> struct Implicit : Job {
         }
     }
 
-    // For sequences with stride 1: one product for each tap, over the pixels at which it is not in the padding.
-    void multiply_taps(const Box &box, const Box &window, const float *start, Ahead &ahead) {
-        const Table channels = {depths, sources};
-        for (Index c = 0; c < sources; c++) depths[c] = channel_at(c), order[c] = c * x.kernel * panel_width;
-        if (pass != WEIGHT_GRADIENT)
-            for (Index i = 0; i < box.size(); i++) copy_lanes(start, results + i * panel_width, panel_width);
-        else if (start) clear(weights, sources * x.kernel * panel_width);
-        for (Index tap = 0; tap < x.kernel; tap++) {
-            const Index shift = (tap * x.dilation - x.padding) * (pass == INPUT_GRADIENT ? -1 : 1);
-            const Index first = max(box.x, -shift), length = min(box.x + box.width, source.width - shift) - first;
-            if (length <= 0) continue;
-            Box{0, 0, 0, box.images, 1, length}.each([&](Index i, Index n, Index, Index column) {
-                pixels[i] = window.at(n, 0, first + column + shift - window.x) * pitch;
-                places[i] = box.at(n, 0, first + column - box.x) * panel_width;
+    // For each tap, the pixels at which it is not in the padding. `window` lies inside the source.
+    void list_taps(const Box &box, const Box &window) {
+        for (Index c = 0; c < sources; c++) depths[c] = channel_at(c), order[c] = c * filters.taps * panel_width;
+        for (Index tap = 0, count = 0; tap < filters.taps; tap++) {
+            const Partners rows = list_partners(y, tap / x.kernel, box.y, box.height);
+            const Partners columns = list_partners(x, tap % x.kernel, box.x, box.width);
+            const Box grid = {0, 0, 0, box.images, rows.count, columns.count};
+            grid.each([&](Index, Index n, Index i, Index j) {
+                pixels[count] = window.at(n, rows.source(i) - window.y, columns.source(j) - window.x) * pitch;
+                places[count++] = box.at(n, rows.target(i) - box.y, columns.target(j) - box.x) * panel_width;
             });
-            float *const filter = weights + tap * panel_width;
-            if (pass != WEIGHT_GRADIENT)
-                multiply_in_pieces({panel_width, staged, {pixels, box.images * length}, channels, filter, results,
-                                    nullptr, places, x.kernel * panel_width}, depth, ahead);
-            else for (Index i = 0; i < box.images * length; i += length)
-                multiply_in_pieces({panel_width, staged, channels, {pixels + i, length}, results + places[i], filter,
-                                    nullptr, order}, depth, ahead);
+            phases[tap] = {grid.size(), sources};
         }
+    }
+
+    // The places along an axis that a tap joins, of those in the target from `first` on.
+    Partners list_partners(const Axis &a, Index tap, Index first, Index length) const {
+        const Index shift = tap * a.dilation - a.padding;
+        const bool back = pass == INPUT_GRADIENT;
+        const Index lowest = back ? first : 0, highest = back ? first + length - 1 : a.input - 1;  // of the inputs
+        const Index begin = max(back ? 0 : first, -floor_div(shift - lowest, a.stride));
+        const Index end = min(back ? a.output : first + length, floor_div(highest - shift, a.stride) + 1);
+        const Index count = max<Index>(end - begin, 0), input = begin * a.stride + shift;
+        return back ? Partners{count, begin, 1, input, a.stride} : Partners{count, input, a.stride, begin, 1};
+    }
+
+    // Filters are read a piece at a time, while the next piece is fetched unless they are kept.
+    void multiply_taps(const Box &box, Channels lanes, const float *start, bool reads_filters, Ahead &ahead) {
+        for (Index i = 0; i < box.size(); i++) copy_lanes(start, results + i * panel_width, panel_width);
+        const Index stride = filters.taps * panel_width;
+        for (Index c = 0; c < sources; c += depth) {
+            const Table channels = {depths + c, min(depth, sources - c)};
+            float *const piece = weights + (keeps_filters ? c * stride : 0);
+            if (reads_filters) filters.read(lanes, {c, channels.count}, piece);
+            if (const Index next = c + channels.count; !keeps_filters && next < sources)
+                ahead = Ahead(phases[0].pixels, filters.taps * depth, panel_width,
+                              memory_of(filters, lanes, {next, min(depth, sources - next)}));
+            for (Index tap = 0, i = 0; tap < filters.taps; i += phases[tap++].pixels)
+                multiply({panel_width, staged, {pixels + i, phases[tap].pixels}, channels, piece + tap * panel_width,
+                          results, nullptr, places + i, stride}, ahead);
+        }
+    }
+
+    // One product for each tap and each run of neighbouring outputs.
+    void add_tap_gradients(Ahead &ahead) {
+        for (Index tap = 0, i = 0; tap < filters.taps; tap++)
+            for (Index end = i + phases[tap].pixels, length; i < end; i += length) {
+                for (length = 1; i + length < end && places[i + length] == places[i] + length * panel_width;) length++;
+                multiply_in_pieces({panel_width, staged, {depths, sources}, {pixels + i, length}, results + places[i],
+                                    weights + tap * panel_width, nullptr, order}, depth, ahead);
+            }
     }
 
     void stage(const Box &window, Index panel) {
@@ -177,7 +200,7 @@ template <bool DEPTHWISE> struct Implicit : Job {
         return Ahead(box.size(), terms, panel_width, soon, later);
     }
 
-    void compute_panel(Index b, const Box &box, const Box &window, Index panel) {
+    void compute_panel(Index b, const Box &box, Index panel) {
         const Channels lanes = target.panel(panel), every = {0, sources};
         const Table rows = {pixels, box.size()}, patch = {depths, sources * filters.taps};
         const bool is_first = b == first_box();
@@ -190,15 +213,17 @@ template <bool DEPTHWISE> struct Implicit : Job {
             if (!is_in_place) target.read(box, lanes, results);
             const Index stride = is_in_place ? target.column : panel_width;
             const Product product = {panel_width, staged, patch, rows, c, weights, start, nullptr, stride};
-            if (skips_padding) multiply_taps(box, window, start, ahead);
+            if (by_taps && is_first) clear(weights, patch.count * panel_width);
+            if (by_taps) add_tap_gradients(ahead);
             else multiply_in_pieces<DEPTHWISE>(product, depth, ahead);
             if (!keeps_filters || b + 1 == last_box()) filters.write(lanes, every, weights);
             return;
         }
         float start[WIDEST_PANEL];
         read_bias(lanes, start);
-        if (is_first || !keeps_filters) filters.read(lanes, every, weights);
-        if (skips_padding) multiply_taps(box, window, start, ahead);
+        const bool reads_filters = is_first || !keeps_filters;
+        if (reads_filters && !by_taps) filters.read(lanes, every, weights);
+        if (by_taps) multiply_taps(box, lanes, start, reads_filters, ahead);
         else if (pass == INPUT_GRADIENT) multiply_phases(c, start, ahead);
         else multiply_in_pieces<DEPTHWISE>({panel_width, staged, rows, patch, weights, c, start, places}, depth, ahead);
         if (!is_in_place) target.write(box, lanes, results);
@@ -207,15 +232,17 @@ template <bool DEPTHWISE> struct Implicit : Job {
     void run() {
         Box listed = {};
         for (Index b = first_box(); b < last_box(); b++) {
-            const Box box = box_at(b), window = skips_padding ? source.inside(window_of(box)) : window_of(box);
+            const Box box = box_at(b), window = by_taps ? source.inside(window_of(box)) : window_of(box);
             const bool is_listed = box.images == listed.images && box.height == listed.height &&
                                    box.width == listed.width && box.y % y.stride == listed.y % y.stride &&
                                    box.x % x.stride == listed.x % x.stride;
-            if (!skips_padding && !is_listed) pass == INPUT_GRADIENT ? list_phases(box, window) : list_patches(box, window);
+            if (by_taps) {
+                if (!is_listed || box.y != listed.y || box.x != listed.x) list_taps(box, window);
+            } else if (!is_listed) pass == INPUT_GRADIENT ? list_phases(box, window) : list_patches(box, window);
             listed = box;
             for (Index p = first_panel(); p < last_panel(); p++) {
                 stage(window, p);
-                compute_panel(b, box, window, p);
+                compute_panel(b, box, p);
             }
         }
     }

@@ -29,6 +29,8 @@ struct Plan {
     Index box_images, box_height, box_width, depth, panel_width;
     Index keeps_filters;  // whether a job reorders its filters once, and not for each box
     Index parts, slices;
+    Index by_taps;   // for the implicit product: whether each tap has a product of its own, without the padding
+    Index scatters;  // for Winograd's gradient of the inputs: whether boxes cut the source, and tiles are added up
 };
 
 // One of the first three is the result, by the pass. In backward, `output` is the gradient of the outputs.
@@ -74,12 +76,12 @@ struct Job : Plan {
     bool begins_group(Index panel) const { return panel == first_panel() || panel % target.panels() == 0; }
 
     Box largest_box() const { return {0, 0, 0, box_images, box_height, box_width}; }
-    Index first_box() const { return boxes() * part / parts; }
-    Index last_box() const { return boxes() * (part + 1) / parts; }
+    Index first_box() const { return first_box_of(part); }
+    Index last_box() const { return first_box_of(part + 1); }
     Box box_at(Index i) const {
         const Index n = i / across() / down() * box_images;
         const Index top = i / across() % down() * box_height, left = i % across() * box_width;
-        return target.inside({n, top, left, std::clamp<Index>(batch - n, 0, box_images), box_height, box_width});
+        return boxed().inside({n, top, left, std::clamp<Index>(batch - n, 0, box_images), box_height, box_width});
     }
 
     void read_bias(Channels lanes, float *to) const {
@@ -88,8 +90,14 @@ struct Job : Plan {
     }
 
   private:
-    Index across() const { return ceil_div(target.width, box_width); }
-    Index down() const { return ceil_div(target.height, box_height); }
+    const Images &boxed() const { return scatters ? source : target; }
+    // Boxes that add to the same image belong to one part.
+    Index first_box_of(Index p) const {
+        const Index together = scatters ? down() * across() : 1;
+        return boxes() / together * p / parts * together;
+    }
+    Index across() const { return ceil_div(boxed().width, box_width); }
+    Index down() const { return ceil_div(boxed().height, box_height); }
     Index boxes() const { return ceil_div(batch, box_images) * down() * across(); }
     Images images(float *data, Index channels, Index height, Index width, Strides s) const {
         return {data, channels, height, width, s.image, s.channel, s.row, s.column, panel_width};

@@ -128,6 +128,34 @@ template <bool LANEWISE = false> static void multiply_in_pieces(Product p, Index
     }
 }
 
+// For layers of W channels, whose products are too short for tables: c = start + a · b, or c = start + aᵀ · b if it
+// TRANSPOSES. All rows have W numbers, and a has `count` of them. The square matrix stays in registers.
+template <bool TRANSPOSES>
+KERNEL void multiply_narrow(Index count, const float *a, const float *b, float *c, bool adds, Ahead &fetching) {
+    constexpr int BLOCK = 4;
+    const float *ahead = fetching.next(2 * count);
+    const Index pace = fetching.pace;
+    v square[W];
+    UNROLL for (int k = 0; k < W; k++) square[k] = TRANSPOSES ? v{} : load(b + k * W);
+    const auto multiply_block = LAMBDA(int rows) {
+        v sums[BLOCK] = {};
+        UNROLL for (int r = 0; r < 2 * rows; r++, ahead += pace) __builtin_prefetch(ahead, 0, 2);
+        if (TRANSPOSES) UNROLL for (int r = 0; r < rows; r++) sums[r] = load(b + r * W);
+        UNROLL for (int k = 0; k < W; k++)
+            UNROLL for (int r = 0; r < rows; r++) {
+                if (TRANSPOSES) square[k] += all(a[r * W + k]) * sums[r];
+                else sums[r] += all(a[r * W + k]) * square[k];
+            }
+        if (!TRANSPOSES) UNROLL for (int r = 0; r < rows; r++) store(c + r * W, sums[r] + (adds ? load(c + r * W) : v{}));
+        a += rows * W;
+        if (TRANSPOSES) b += rows * W;
+        else c += rows * W;
+    };
+    ONCE for (; count >= BLOCK && !TRANSPOSES; count -= BLOCK) multiply_block(BLOCK);
+    ONCE for (; count; count--) multiply_block(1);
+    if (TRANSPOSES) UNROLL for (int k = 0; k < W; k++) store(c + k * W, square[k] + (adds ? load(c + k * W) : v{}));
+}
+
 // The memory of some channels in a box; with channels last, a share of the box's memory that is as large.
 static Span memory_of(const Images &images, const Box &box, Channels channels) {
     const Box part = images.inside(box);
@@ -137,6 +165,13 @@ static Span memory_of(const Images &images, const Box &box, Channels channels) {
     first += channels.first * images.channel;
     if (part.height == images.height) return {first, channels.count * images.channel, part.images, images.image};
     return {first, part.height * images.row, channels.count, images.channel};
+}
+
+// The memory of some weights.
+static Span memory_of(const Filters &filters, Channels lanes, Channels sources) {
+    const float *first = filters.at(lanes, sources.first);
+    if (filters.target < filters.source) return {first, lanes.count * filters.taps, sources.count, filters.source};
+    return {first, sources.count * filters.taps, lanes.count, filters.target};
 }
 
 }  // namespace conv2d

@@ -45,6 +45,22 @@ template <int N> struct Spread {
     }
 };
 
+// B: for a tile of the inputs' gradient.
+template <int N> struct Collect {
+    static constexpr int FROM = N, TO = N;
+    INLINE void apply(const v *m, v *to) {
+        if constexpr (N == 4) to[0] = -m[0], to[1] = m[1] - m[2] - m[3], to[2] = m[0] + m[1] + m[2], to[3] = m[3];
+        else {
+            constexpr float p = point<N>(0), q = point<N>(1), pp = p * p, qq = q * q;
+            const v even_p = m[0] + m[1] + m[2], odd_p = p * (m[1] - m[2]) - pp * m[5];
+            const v even_q = m[3] + m[4], odd_q = q * (m[3] - m[4]);
+            to[0] = pp * qq * m[0], to[1] = -qq * odd_p - pp * odd_q;
+            to[2] = -qq * even_p - pp * (even_q + m[0]), to[3] = odd_p + odd_q - qq * m[5];
+            to[4] = even_p + even_q, to[5] = m[5];
+        }
+    }
+};
+
 // G (SCALED) for a filter, A for a tile of the outputs' gradient.
 template <int SIZE, int N, bool SCALED> struct Evaluate {
     static constexpr int FROM = SIZE, TO = N;
@@ -72,6 +88,50 @@ template <int SIZE, int N, bool SCALED> struct Combine {
             }
         }
     }
+};
+
+// F(M, R) with stride 1. Each transform has its transpose, for the gradient.
+template <int OUTPUTS, int TAPS> struct Plain {
+    static constexpr int M = OUTPUTS, R = TAPS, STRIDE = 1, N = M + R - 1;
+    using Inputs = Spread<N>;
+    using InputGradient = Collect<N>;
+    using Filter = Evaluate<R, N, true>;
+    using FilterGradient = Combine<R, N, true>;
+    using Outputs = Combine<M, N, false>;
+    using OutputGradient = Evaluate<M, N, false>;
+    static constexpr int filter_point(int point) { return point; }
+};
+
+// A transform by a constant matrix, whose zeros cost nothing.
+template <int ROWS, int COLUMNS, const float (&MATRIX)[ROWS][COLUMNS], bool TRANSPOSES> struct ByMatrix {
+    static constexpr int FROM = TRANSPOSES ? ROWS : COLUMNS, TO = TRANSPOSES ? COLUMNS : ROWS;
+    INLINE void apply(const v *from, v *to) {
+        UNROLL for (int i = 0; i < TO; i++) {
+            to[i] = all(-0.f);
+            UNROLL for (int j = 0; j < FROM; j++)
+                if (const float entry = TRANSPOSES ? MATRIX[j][i] : MATRIX[i][j]; entry != 0) to[i] += entry * from[j];
+        }
+    }
+};
+
+// Four outputs of three taps with stride 2 from 9 products in place of 12. The outer taps meet the even inputs by
+// F(4, 2) at the points 0, ±1, 2 and infinity. The middle tap meets the four odd inputs directly.
+struct Strided {
+    static constexpr int M = 4, R = 3, STRIDE = 2, N = 9;
+    static constexpr float BT[9][9] = {{2, 0, -1, 0, -2, 0, 1}, {0, 0, -2, 0, -1, 0, 1}, {0, 0, 2, 0, -3, 0, 1},
+                                       {0, 0, -1, 0, 0, 0, 1}, {0, 0, 2, 0, -1, 0, -2, 0, 1}, {0, 1}, {0, 0, 0, 1},
+                                       {0, 0, 0, 0, 0, 1}, {0, 0, 0, 0, 0, 0, 0, 1}};
+    static constexpr float G[6][3] = {{.5f, 0, 0}, {-.5f, 0, -.5f}, {-1.f / 6, 0, 1.f / 6},
+                                      {1.f / 6, 0, 1.f / 3}, {0, 0, 1}, {0, 1, 0}};
+    static constexpr float AT[4][9] = {{1, 1, 1, 1, 0, 1}, {0, 1, -1, 2, 0, 0, 1},
+                                       {0, 1, 1, 4, 0, 0, 0, 1}, {0, 1, -1, 8, 1, 0, 0, 0, 1}};
+    using Inputs = ByMatrix<9, 9, BT, false>;
+    using InputGradient = ByMatrix<9, 9, BT, true>;
+    using Filter = ByMatrix<6, 3, G, false>;
+    using FilterGradient = ByMatrix<6, 3, G, true>;
+    using Outputs = ByMatrix<4, 9, AT, false>;
+    using OutputGradient = ByMatrix<4, 9, AT, true>;
+    static constexpr int filter_point(int point) { return min(point, 5); }
 };
 
 // For the one row of a sequence.

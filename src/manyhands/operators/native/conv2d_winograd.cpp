@@ -1,6 +1,9 @@
 // Winograd's convolution F(M×M, R×R) in all three passes (Lavin and Gray 2016); formulas in convolution/winograd.py.
 // For sequences it is F(M, R) along the one row; with a dilation, the pixels of a tile lie that far apart.
 //
+// The gradient of the inputs is a convolution with turned filters, or the transpose of forward, whose tiles overlap and
+// are added up. That has fewer tiles where the outputs are smaller than the inputs.
+//
 // The tiles of one box are transformed for all source channels. Then each panel of target channels is multiplied and
 // transformed back while it is in the cache. Transformed filters are four times the weights. Unless the plan keeps them,
 // they are computed anew for each box, a piece at a time, which takes less time than reading them from memory.
@@ -33,10 +36,10 @@ template <int ROWS, int COLUMNS> struct Pixels {
     }
 };
 
-template <int M, int R, bool IS_SEQUENCE> struct Winograd : Job {
-    static constexpr int N = M + R - 1;
-    static constexpr int MY = IS_SEQUENCE ? 1 : M, RY = IS_SEQUENCE ? 1 : R, NY = MY + RY - 1;
-    static constexpr int POINTS = NY * N, TAPS = RY * R;
+template <class F, bool IS_SEQUENCE = false> struct Winograd : Job {
+    static constexpr int M = F::M, R = F::R, N = F::N, S = F::STRIDE, FILTER_N = F::Filter::TO;
+    static constexpr int MY = IS_SEQUENCE ? 1 : M, RY = IS_SEQUENCE ? 1 : R, NY = IS_SEQUENCE ? 1 : N;
+    static constexpr int POINTS = NY * N, FILTER_POINTS = (IS_SEQUENCE ? 1 : FILTER_N) * FILTER_N, TAPS = RY * R;
     static constexpr Index SOURCES = 32;  // filters are reordered for so many source channels at a time
     template <class T> using Vertical = std::conditional_t<IS_SEQUENCE, Identity, T>;
 
@@ -44,8 +47,8 @@ template <int M, int R, bool IS_SEQUENCE> struct Winograd : Job {
     struct Matrices {
         float *data;
         Index stride;
-        void take(Workspace &workspace, Index floats, Index copies = 1) {
-            stride = (ceil_div(floats, LINE) | 1) * LINE, data = workspace.take(copies * POINTS * stride);
+        void take(Workspace &workspace, Index floats, Index count = POINTS) {
+            stride = (ceil_div(floats, LINE) | 1) * LINE, data = workspace.take(count * stride);
         }
         float *at(Index point, Index offset = 0) const { return data + point * stride + offset; }
     };
@@ -54,19 +57,20 @@ template <int M, int R, bool IS_SEQUENCE> struct Winograd : Job {
     float *staged, *weights;
 
     Winograd(const Job &job, Workspace &workspace) : Job(job) {
-        if (pass == INPUT_GRADIENT) y.padding = y.reach() - y.padding, x.padding = x.reach() - x.padding;
+        if (turns_filters()) y.padding = y.reach() - y.padding, x.padding = x.reach() - x.padding;
         most_tiles = tiles_of(largest_box()).size() | 1;
         depth = min(ceil_div(depth, W) * W, source.channels);
         sources.take(workspace, ceil_div(source.channels, W) * most_tiles * W);
         targets.take(workspace, most_tiles * panel_width);
-        if (keeps_filters) all_kernels.take(workspace, source.channels * panel_width, most_panels());
-        else all_kernels.take(workspace, depth * panel_width);
+        if (keeps_filters) all_kernels.take(workspace, source.channels * panel_width, most_panels() * FILTER_POINTS);
+        else all_kernels.take(workspace, depth * panel_width, FILTER_POINTS);
         const bool is_staged = source.channel != 1 || target.channel != 1;
         staged = workspace.take(is_staged ? window_of(largest_box(), 0).size() * panel_width : 0);
         weights = workspace.take(SOURCES * TAPS * panel_width);
         tile_offsets = workspace.take<Index>(most_tiles), channel_offsets = workspace.take<Index>(depth);
     }
 
+    bool turns_filters() const { return pass == INPUT_GRADIENT && !scatters; }
     Index dilation() const { return IS_SEQUENCE ? x.dilation : 1; }
     // The corner stays in pixels, the sizes count tiles. A box begins at a multiple of M · dilation.
     Box tiles_of(const Box &b) const {
@@ -74,11 +78,12 @@ template <int M, int R, bool IS_SEQUENCE> struct Winograd : Job {
         return {b.image, b.y, b.x, b.images, ceil_div(b.height, MY), across};
     }
     Box window_of(const Box &b, Index n) const {
-        return {b.image + n, b.y - y.padding, b.x - x.padding, 1, b.height + y.reach(), b.width + x.reach()};
+        const Index height = (b.height - 1) * S + y.reach() + 1, width = (b.width - 1) * S + x.reach() + 1;
+        return {b.image + n, b.y * S - y.padding, b.x * S - x.padding, 1, height, width};
     }
     static Box image_of(const Box &b, Index n) { return {b.image + n, b.y, b.x, 1, b.height, b.width}; }
 
-    // Calls visit(tile, lane, pixels) for each tile of image n and each vector of `lanes`. The first tile begins at the
+    // Calls visit(tile, row, column, lane, pixels) for each tile of image n and each vector of `lanes`. The first tile begins at the
     // corner of `area`. Unless the channels are last, the pixels are those of a panel that is moved before or after.
     template <Direction D, int ROWS, int COLUMNS, class Visit>
     void each_tile(Images images, Box area, Channels lanes, const Box tiles, Index n, Visit visit) {
@@ -90,14 +95,16 @@ template <int M, int R, bool IS_SEQUENCE> struct Winograd : Job {
             images = {staged, lanes.count, area.height, area.width, 0, 1, area.width * panel_width, panel_width, 0};
             image = staged, area.y = area.x = 0;
         }
+        constexpr int STRIDE = COLUMNS == N ? S : 1;
         const Index step = dilation();
         for (Index row = 0, tile = tiles.at(n, 0, 0); row < tiles.height; row++)
             for (Index column = 0, left = area.x, phase = 0; column < tiles.width; column++, tile++, left++) {
                 for (Index l = 0; l < lanes.count; l += W) {
                     const Index count = min<Index>(W, lanes.count - l);
-                    visit(tile, l, Pixels<ROWS, COLUMNS>(images, image + l, count, area.y + row * MY, left, step));
+                    const Index top = area.y + row * MY * STRIDE;
+                    visit(tile, row, column, l, Pixels<ROWS, COLUMNS>(images, image + l, count, top, left, step));
                 }
-                if (++phase == step) phase = 0, left += (M - 1) * step;
+                if (++phase == step) phase = 0, left += (M * STRIDE - 1) * step;
             }
         if (D == WRITE && tensor.channel != 1) tensor.write(whole, lanes, staged);
     }
@@ -111,22 +118,24 @@ template <int M, int R, bool IS_SEQUENCE> struct Winograd : Job {
     template <class T, class Write> INLINE void transform_from(const float *from, Index stride, Write write) {
         const float *at = from;
         transform<Vertical<T>, T>(LAMBDA(int i, int j) {
-            if (i || j) at = i ? at + N * stride : from += stride;
+            if (i || j) at = i ? at + T::FROM * stride : from += stride;
             asm("" : "+r"(at));
             return load(at);
         }, write);
     }
 
-    __attribute__((noinline)) void read_sources(const Box &box, Index group) {
+    template <class T> __attribute__((noinline)) void read_sources(const Box &box, Index group) {
+        constexpr int ROWS = Vertical<T>::FROM, COLUMNS = T::FROM;
         const Index most = source.channel == 1 ? source.channels : panel_width, tiles = most_tiles;
         const Matrices to = sources;
         for (Index n = 0; n < box.images; n++)
             for (Index c = 0; c < source.channels; c += most) {
                 const Channels lanes = {group * source.channels + c, min(most, source.channels - c)};
-                each_tile<READ, NY, N>(source, window_of(box, n), lanes, tiles_of(box), n,
-                                       LAMBDA(Index tile, Index l, const Pixels<NY, N> &pixels) {
-                    transform_to<Spread<N>>(LAMBDA(int i, int j) { return pixels.read(i, j); },
-                                            to.at(0, (c + l) * tiles + tile * W), to.stride);
+                const Box area = scatters ? image_of(box, n) : window_of(box, n);
+                each_tile<READ, ROWS, COLUMNS>(source, area, lanes, tiles_of(box), n,
+                                       LAMBDA(Index tile, Index, Index, Index l, const Pixels<ROWS, COLUMNS> &pixels) {
+                    transform_to<T>(LAMBDA(int i, int j) { return pixels.read(i, j); },
+                                    to.at(0, (c + l) * tiles + tile * W), to.stride);
                 });
             }
     }
@@ -135,8 +144,8 @@ template <int M, int R, bool IS_SEQUENCE> struct Winograd : Job {
         const Matrices to = targets;
         for (Index n = 0, width = panel_width; n < box.images; n++)
             each_tile<READ, MY, M>(target, image_of(box, n), lanes, tiles_of(box), n,
-                                   LAMBDA(Index tile, Index l, const Pixels<MY, M> &pixels) {
-                transform_to<Evaluate<M, N, false>>(LAMBDA(int i, int j) { return pixels.read(i, j); },
+                                   LAMBDA(Index tile, Index, Index, Index l, const Pixels<MY, M> &pixels) {
+                transform_to<typename F::OutputGradient>(LAMBDA(int i, int j) { return pixels.read(i, j); },
                                                     to.at(0, tile * width + l), to.stride);
             });
     }
@@ -147,23 +156,41 @@ template <int M, int R, bool IS_SEQUENCE> struct Winograd : Job {
         const Matrices from = targets;
         for (Index n = 0, width = panel_width; n < box.images; n++)
             each_tile<WRITE, MY, M>(target, image_of(box, n), lanes, tiles_of(box), n,
-                                    LAMBDA(Index tile, Index l, const Pixels<MY, M> &pixels) {
+                                    LAMBDA(Index tile, Index, Index, Index l, const Pixels<MY, M> &pixels) {
                 const v bias = load(start + l);
-                transform_from<Combine<M, N, false>>(from.at(0, tile * width + l), from.stride,
+                transform_from<typename F::Outputs>(from.at(0, tile * width + l), from.stride,
                                                      LAMBDA(int i, int j, v value) { pixels.write(i, j, value + bias); });
             });
     }
 
+    // The first rows and columns of a tile are added to what the tiles above it and to its left have written.
+    __attribute__((noinline)) void scatter_targets(const Box &box, Channels lanes) {
+        constexpr int OVERLAP = R - S;
+        float start[WIDEST_PANEL];
+        read_bias(lanes, start);
+        const Matrices from = targets;
+        for (Index n = 0, width = panel_width; n < box.images; n++)
+            each_tile<WRITE, N, N>(target, window_of(box, n), lanes, tiles_of(box), n,
+                                   LAMBDA(Index tile, Index row, Index column, Index l, const Pixels<N, N> &pixels) {
+                const v bias = load(start + l);
+                const bool has_above = row || box.y, has_left = column || box.x;
+                const auto add = LAMBDA(int i, int j, v value) {
+                    const bool is_written = (i < OVERLAP && has_above) || (j < OVERLAP && has_left);
+                    pixels.write(i, j, value + (is_written ? pixels.read(i, j) : bias));
+                };
+                transform_from<typename F::InputGradient>(from.at(0, tile * width + l), from.stride, add);
+            });
+    }
+
     __attribute__((noinline)) void read_kernels(Channels lanes, Channels piece, const Matrices kernels) {
-        // The gradient of the inputs is a convolution with the filters turned by 180 degrees.
-        const Index width = panel_width, step = pass == INPUT_GRADIENT ? -width : width;
+        const Index width = panel_width, step = turns_filters() ? -width : width;
         for (Index done = 0; done < piece.count; done += SOURCES) {
             const Channels some = {piece.first + done, min(SOURCES, piece.count - done)};
             filters.read(lanes, some, weights);
             for (Index c = 0; c < some.count; c++)
                 for (Index l = 0; l < width; l += W) {
                     const float *first = weights + (c * TAPS + (step < 0 ? TAPS - 1 : 0)) * width + l;
-                    transform_to<Evaluate<R, N, true>>(LAMBDA(int i, int j) { return load(first + (i * R + j) * step); },
+                    transform_to<typename F::Filter>(LAMBDA(int i, int j) { return load(first + (i * R + j) * step); },
                                                        kernels.at(0, (done + c) * width + l), kernels.stride);
                 }
         }
@@ -176,7 +203,7 @@ template <int M, int R, bool IS_SEQUENCE> struct Winograd : Job {
             for (Index c = 0; c < some.count; c++)
                 for (Index l = 0; l < width; l += W) {
                     float *first = weights + c * TAPS * width + l;
-                    transform_from<Combine<R, N, true>>(kernels.at(0, (done + c) * width + l), kernels.stride,
+                    transform_from<typename F::FilterGradient>(kernels.at(0, (done + c) * width + l), kernels.stride,
                                                         LAMBDA(int i, int j, v value) {
                         float *at = first + (i * R + j) * width;
                         store(at, value + (is_first ? v{} : load(at)));
@@ -188,12 +215,18 @@ template <int M, int R, bool IS_SEQUENCE> struct Winograd : Job {
 
     void multiply_points(Index tile_count, Channels piece, const Matrices &kernels, bool is_first, Ahead &ahead) {
         const Table tiles = {tile_offsets, tile_count}, channels = {channel_offsets, piece.count};
-        const float *start = is_first ? ZEROS : nullptr;
-        for (Index i = 0; i < POINTS; i++) {
-            const float *a = sources.at(i, piece.first * most_tiles);
-            if (pass == WEIGHT_GRADIENT)
-                multiply({panel_width, a, channels, tiles, targets.at(i), kernels.at(i), start}, ahead);
-            else multiply({panel_width, a, tiles, channels, kernels.at(i), targets.at(i), start}, ahead);
+        const bool is_narrow = W == 16 && panel_width == W && piece.count == W;
+        for (int i = 0; i < POINTS; i++) {
+            // Several points may share one of the filters'; their gradients are added.
+            const int row = F::filter_point(i / N), column = F::filter_point(i % N);
+            const bool adds = !is_first || (pass == WEIGHT_GRADIENT && row * N + column != i);
+            const float *a = sources.at(i, piece.first * most_tiles), *start = adds ? nullptr : ZEROS;
+            float *const kernel = kernels.at(row * FILTER_N + column), *const sums = targets.at(i);
+            if (pass == WEIGHT_GRADIENT) {
+                if (is_narrow) multiply_narrow<true>(tile_count, a, sums, kernel, adds, ahead);
+                else multiply({panel_width, a, channels, tiles, sums, kernel, start}, ahead);
+            } else if (is_narrow) multiply_narrow<false>(tile_count, a, kernel, sums, adds, ahead);
+            else multiply({panel_width, a, tiles, channels, kernel, sums, start}, ahead);
         }
     }
 
@@ -201,10 +234,14 @@ template <int M, int R, bool IS_SEQUENCE> struct Winograd : Job {
     Ahead fetch_images(const Box &box, const Box &next, Index panel) const {
         const Index panels = last_panel() - first_panel(), done = panel - first_panel();
         const Index every = groups * source.channels, first = every * done / panels;
-        Box window = window_of(next, 0);
-        window.images = next.images;
-        const Span later = memory_of(source, window, {first, every * (done + 1) / panels - first});
-        const Span soon = memory_of(target, pass == WEIGHT_GRADIENT || panels > 1 ? next : box, target.panel(panel));
+        const auto widen = [&](const Box &b, bool is_input) {
+            Box area = is_input ? window_of(b, 0) : b;
+            area.images = b.images;
+            return area;
+        };
+        const Span later = memory_of(source, widen(next, !scatters), {first, every * (done + 1) / panels - first});
+        const Box &moved = pass == WEIGHT_GRADIENT || panels > 1 ? next : box;
+        const Span soon = memory_of(target, widen(moved, scatters), target.panel(panel));
         return Ahead(tiles_of(box).size(), POINTS * source.channels, panel_width, soon, later);
     }
 
@@ -212,11 +249,8 @@ template <int M, int R, bool IS_SEQUENCE> struct Winograd : Job {
     Ahead fetch_weights(Index tile_count, Index panel, Channels piece) const {
         Index first = piece.first + (pass == WEIGHT_GRADIENT ? 0 : piece.count);
         if (first == source.channels) first = 0, panel = panel + 1 < last_panel() ? panel + 1 : first_panel();
-        const Channels lanes = target.panel(panel);
-        const Index count = min(depth, source.channels - first);
-        const Span by_lane = {filters.at(lanes, first), count * TAPS, lanes.count, filters.target};
-        const Span by_source = {filters.at(lanes, first), lanes.count * TAPS, count, filters.source};
-        return Ahead(tile_count, POINTS * piece.count, panel_width, pass == INPUT_GRADIENT ? by_source : by_lane);
+        const Span next = memory_of(filters, target.panel(panel), {first, min(depth, source.channels - first)});
+        return Ahead(tile_count, POINTS * piece.count, panel_width, next);
     }
 
     void compute_panel(Index b, const Box &box, Index panel) {
@@ -228,7 +262,7 @@ template <int M, int R, bool IS_SEQUENCE> struct Winograd : Job {
         for (Index c = 0; c < source.channels; c += depth) {
             const Channels piece = {c, min(depth, source.channels - c)};
             Matrices kernels = all_kernels;
-            if (keeps_filters) kernels.data = kernels.at((panel - first_panel()) * POINTS, c * panel_width);
+            if (keeps_filters) kernels.data = kernels.at((panel - first_panel()) * FILTER_POINTS, c * panel_width);
             else ahead = fetch_weights(tile_count, panel, piece);
             if (pass == WEIGHT_GRADIENT) {
                 multiply_points(tile_count, piece, kernels, is_first || !keeps_filters, ahead);
@@ -238,7 +272,9 @@ template <int M, int R, bool IS_SEQUENCE> struct Winograd : Job {
                 multiply_points(tile_count, piece, kernels, c == 0, ahead);
             }
         }
-        if (pass != WEIGHT_GRADIENT) write_targets(box, lanes);
+        if (pass != WEIGHT_GRADIENT && !scatters) write_targets(box, lanes);
+        if constexpr (!IS_SEQUENCE)
+            if (scatters) scatter_targets(box, lanes);
     }
 
     void run() {
@@ -247,7 +283,9 @@ template <int M, int R, bool IS_SEQUENCE> struct Winograd : Job {
         for (Index b = first_box(); b < last_box(); b++)
             for (Index p = first_panel(); p < last_panel(); p++) {
                 const Box box = box_at(b);
-                if (begins_group(p)) read_sources(box, group_of(p));
+                if (begins_group(p) && !scatters) read_sources<typename F::Inputs>(box, group_of(p));
+                if constexpr (!IS_SEQUENCE)
+                    if (begins_group(p) && scatters) read_sources<typename F::OutputGradient>(box, group_of(p));
                 compute_panel(b, box, p);
             }
     }
@@ -255,12 +293,13 @@ template <int M, int R, bool IS_SEQUENCE> struct Winograd : Job {
 
 }  // namespace
 
-EXPORT_CONV2D(conv2d_winograd_2_3, Winograd<2, 3, false>)
-EXPORT_CONV2D(conv2d_winograd_4_3, Winograd<4, 3, false>)
-EXPORT_CONV2D(conv2d_winograd_2_5, Winograd<2, 5, false>)
-EXPORT_CONV2D(conv2d_winograd_row_5_2, Winograd<5, 2, true>)
-EXPORT_CONV2D(conv2d_winograd_row_4_3, Winograd<4, 3, true>)
-EXPORT_CONV2D(conv2d_winograd_row_3_4, Winograd<3, 4, true>)
-EXPORT_CONV2D(conv2d_winograd_row_2_5, Winograd<2, 5, true>)
+EXPORT_CONV2D(conv2d_winograd_2_3, Winograd<Plain<2, 3>>)
+EXPORT_CONV2D(conv2d_winograd_4_3, Winograd<Plain<4, 3>>)
+EXPORT_CONV2D(conv2d_winograd_2_5, Winograd<Plain<2, 5>>)
+EXPORT_CONV2D(conv2d_winograd_strided_4_3, Winograd<Strided>)
+EXPORT_CONV2D(conv2d_winograd_row_5_2, Winograd<Plain<5, 2>, true>)
+EXPORT_CONV2D(conv2d_winograd_row_4_3, Winograd<Plain<4, 3>, true>)
+EXPORT_CONV2D(conv2d_winograd_row_3_4, Winograd<Plain<3, 4>, true>)
+EXPORT_CONV2D(conv2d_winograd_row_2_5, Winograd<Plain<2, 5>, true>)
 
 }  // namespace conv2d
