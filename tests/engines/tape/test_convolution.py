@@ -168,6 +168,40 @@ def test_nan_reaches_its_own_image_only(name):
     assert y.isnan().flatten(1).any(1).nonzero().tolist() == [[1]]
 
 
+@pytest.mark.parametrize(("kernel", "dilation", "stride"), [(3, 4, 1), (7, 16, 1), (3, 2, 2), (1, 1, 1)])
+def test_outputs_that_are_sliced_off_are_not_computed(kernel, dilation, stride):
+    options = {"padding": (kernel - 1) * dilation, "dilation": dilation, "stride": stride}
+    function, tensors = build_layer((4, 32, 50), (32, 32, kernel), **options)
+
+    def chomp(*tensors):
+        return function(*tensors)[:, :, :20].contiguous().tanh()
+
+    assert_lowered(chomp, *tensors, tolerance=TOLERANCE * 10)  # tanh's slope changes with the rounding of large sums
+    code = Recorded(chomp, tensors).program.code
+    assert sum(x.flops for x in code if isinstance(x, Kernel)) == 3 * 2 * (4 * 32 * 20) * (32 * kernel)
+
+
+def slice_after_change(y, x):
+    x.detach().data.mul_(2)
+    return y.detach()[..., :20].contiguous()
+
+
+@pytest.mark.parametrize(
+    "take",
+    [
+        lambda y, x: y[..., 3:20].contiguous(),
+        lambda y, x: y[..., :20:2].contiguous(),
+        lambda y, x: y[:2, :8, :20].contiguous(),
+        lambda y, x: y.mul_(2)[..., :20].contiguous(),
+        lambda y, x: (y[..., :20].contiguous(), y * 2),
+        slice_after_change,
+    ],
+)
+def test_other_slices_of_the_outputs_match_float64(take):
+    function, tensors = build_layer((4, 16, 50), (16, 16, 3), padding=4, dilation=2)
+    assert_lowered(lambda x, *others: take(function(x, *others), x), *tensors, tolerance=TOLERANCE, threads=(1,))
+
+
 def test_flops_follow_the_definition():
     x_shape, weight_shape, options = LAYERS["narrow"]
     code = Recorded(*build_layer(x_shape, weight_shape, **options)).program.code

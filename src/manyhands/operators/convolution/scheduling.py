@@ -193,7 +193,9 @@ def _plan_winograd(problem: Problem, share: _Share, tile: int, *, scatters: bool
     boxes = share.count_boxes(box)
     tiles = spans.images * spans.height * (box.width // span * x.dilation + min(box.width % span, x.dilation))
     groups = ceil_div(problem.groups, share.slices)
-    transformed = boxes * tiles * points * (groups * source_vectors * (1 if problem.channels_last else 3) + share.vectors)
+    transformed = (
+        boxes * tiles * points * (groups * source_vectors * (1 if problem.channels_last else 3) + share.vectors)
+    )
     repeats = 1 if keeps_filters else boxes
     cycles = share.estimate_products(boxes * max(tiles, 4) * points * (1 + SUM_OVERHEAD / share.sources))
     cycles += TRANSFORM_CYCLES * (transformed * (1.1 if scatters else 1) + filter_vectors * repeats)

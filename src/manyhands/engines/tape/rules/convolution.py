@@ -11,8 +11,10 @@ from dataclasses import dataclass, replace
 
 import torch
 
+from manyhands._internal.torch_compat import operator_name
 from manyhands.engines.tape.builder import MIN_PARALLEL_FLOPS, Builder, require
-from manyhands.engines.tape.ir import View, channels_last
+from manyhands.engines.tape.ir import TorchCall, Unsupported, View, channels_last
+from manyhands.engines.tape.origins import find_last_write
 from manyhands.engines.tape.rules.products import emit_product
 from manyhands.operators.convolution import scheduling
 from manyhands.operators.convolution.native import encode_plan
@@ -185,6 +187,30 @@ def _lower_convolution(
     _emit_images(builder, layer, which, source=x, weight=weight, out=y, bias=bias)
 
 
+def _lower_clone(builder: Builder, results: Sequence[View], x: View, *, memory_format: object = None) -> None:
+    """Compute only those outputs of a causal convolution that are left after its end has been sliced off."""
+    call = find_last_write(builder.origins.code, x) if len(x.shape) == 3 else None
+    if not isinstance(call, TorchCall) or operator_name(call.operator) != "convolution":
+        raise Unsupported
+    _, _, _, _, _, _, transposed, _, _ = call.args
+    whole = call.results[0]
+    require(not transposed and len(whole.shape) == 3 and x.shape[2] < whole.shape[2])
+    require(x == whole.narrow(2, 0, x.shape[2]) and builder.origins.are_unchanged(call.args[:3], after=call))
+    _lower_convolution(builder, results, *call.args)
+
+
+def _drop_trailing_zeros(builder: Builder, gradient: View) -> View:
+    """Return the gradient of the outputs that were not sliced off. Kernels take fewer outputs than a layer has."""
+    call = None
+    while call := builder.origins.find(gradient, "slice_backward", before=call):
+        part, _, _, start, _, step = call.args
+        is_prefix = start == 0 and step == 1 and part.size and part.shape[:2] == gradient.shape[:2]
+        if not is_prefix or not builder.origins.are_unchanged([part], after=call):
+            break
+        gradient = part
+    return gradient
+
+
 def _lower_convolution_backward(
     builder: Builder,
     results: Sequence[View | None],
@@ -203,6 +229,8 @@ def _lower_convolution_backward(
     # Torch returns some gradients that were not asked for.
     of_x, of_weight, of_bias = (out if is_wanted else None for out, is_wanted in zip(results, output_mask, strict=True))
     settings = _to_pairs(len(x.shape), stride, padding, dilation)
+    if not transposed:
+        gradient = _drop_trailing_zeros(builder, gradient)
     gradient, x, weight = _to_images([gradient, x, weight])
     if not _has_channels_last(gradient):
         gradient = builder.dense(gradient, CHANNELS_LAST)
@@ -219,6 +247,7 @@ def _lower_convolution_backward(
 
 
 RULES: dict[str, Callable[..., object]] = {
+    "clone": _lower_clone,
     "convolution": _lower_convolution,
     "convolution_backward": _lower_convolution_backward,
 }
