@@ -11,7 +11,9 @@ using math::vu;
 constexpr Int STATE_WORDS = 624, MIDDLE_WORD = 397;
 // So many states are generated at a time.
 constexpr Int MAX_BLOCKS = 6;
-constexpr uint32_t HIGH_BITS = (1u << 21) - 1;
+// So many elements are compared at a time.
+constexpr Int GROUP = 4 * W;
+constexpr uint32_t HIGH_BITS = (1u << 21) - 1, TWIST = 0x9908B0DFu;
 
 // The beginning of `torch.get_rng_state()`.
 struct Generator {
@@ -26,13 +28,37 @@ INLINE vu load_words(const uint32_t *p) {
     return x;
 }
 
+INLINE vu twist(vu word, vu next, vu middle) {
+    const vu x = middle ^ (((word ^ next) & 0x80000000u) ^ next) >> 1;
+#if defined(__AVX512F__) && W == 16
+    const __mmask16 is_odd = _mm512_test_epi32_mask((__m512i)next, _mm512_set1_epi32(1));
+    return (vu)_mm512_mask_xor_epi32((__m512i)x, is_odd, (__m512i)x, _mm512_set1_epi32(int(TWIST)));
+#else
+    return x ^ (-(next & 1) & TWIST);
+#endif
+}
+
 // Continues the sequence that begins with a state by n words.
 KERNEL void extend_sequence(uint32_t *words, Int n) {
-    for (Int k = 0; k < n; k += W) {
-        const vu next = load_words(words + k + 1), y = (load_words(words + k) & 0x80000000u) | (next & 0x7FFFFFFFu);
-        const vu x = load_words(words + k + MIDDLE_WORD) ^ y >> 1, word = (next & 1) != 0 ? x ^ 0x9908B0DFu : x;
-        memcpy(words + k + STATE_WORDS, &word, sizeof word);
+#if W == 16
+    // Loads across cache lines are slower than shifting whole vectors.
+    constexpr Int BELOW_MIDDLE = MIDDLE_WORD - 13;
+    vu word = load_words(words), middle = load_words(words + BELOW_MIDDLE);
+    _Pragma("GCC unroll 3") for (Int k = 0; k < n; k += W) {
+        vu next = load_words(words + k + W), above = load_words(words + k + BELOW_MIDDLE + W);
+        HOLD(next);
+        HOLD(above);
+        const vu x = twist(word, __builtin_shufflevector(word, next, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16),
+                           __builtin_shufflevector(middle, above, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28));
+        memcpy(words + k + STATE_WORDS, &x, sizeof x);
+        word = next, middle = above;
     }
+#else
+    _Pragma("GCC unroll 2") for (Int k = 0; k < n; k += W) {
+        const vu x = twist(load_words(words + k), load_words(words + k + 1), load_words(words + k + MIDDLE_WORD));
+        memcpy(words + k + STATE_WORDS, &x, sizeof x);
+    }
+#endif
 }
 
 template <class T> INLINE T temper(T y) {
@@ -46,31 +72,46 @@ KERNEL void compare_exactly(const uint32_t *words, Int n, uint64_t threshold, ui
     ONCE for (Int i = 0; i < n; i++) mask[i] = (uint64_t(temper(words[2 * i]) & HIGH_BITS) << 32 | temper(words[2 * i + 1])) < threshold;
 }
 
+// Returns by how much the high bits of W elements exceed `bound`.
+INLINE vi compare_high_bits(const uint32_t *words, vi bound) {
+    const vu a = load_words(words), b = load_words(words + W);
+#if W == 16
+    const vu first = __builtin_shufflevector(a, b, 0, 2, 4, 6, 8, 10, 12, 14, 16, 18, 20, 22, 24, 26, 28, 30);
+#else
+    const vu first = __builtin_shufflevector(a, b, 0, 2, 4, 6, 8, 10, 12, 14);
+#endif
+    return (vi)(temper(first) & HIGH_BITS) - bound;
+}
+
+// One byte for each lane of four vectors: whether it is negative.
+INLINE void store_signs(const vi (&x)[4], uint8_t *to) {
+#if defined(__AVX512F__) && W == 16
+    const __m512i bytes = _mm512_packs_epi16(_mm512_packs_epi32((__m512i)x[0], (__m512i)x[1]), _mm512_packs_epi32((__m512i)x[2], (__m512i)x[3]));
+    const vu signs = (vu)bytes >> 7 & 0x01010101u;
+    const vu ordered = __builtin_shufflevector(signs, signs, 0, 4, 8, 12, 1, 5, 9, 13, 2, 6, 10, 14, 3, 7, 11, 15);
+    memcpy(to, &ordered, sizeof ordered);
+#elif defined(__AVX2__) && W == 8
+    const __m256i bytes = _mm256_packs_epi16(_mm256_packs_epi32((__m256i)x[0], (__m256i)x[1]), _mm256_packs_epi32((__m256i)x[2], (__m256i)x[3]));
+    const vu signs = (vu)bytes >> 7 & 0x01010101u, ordered = __builtin_shufflevector(signs, signs, 0, 4, 1, 5, 2, 6, 3, 7);
+    memcpy(to, &ordered, sizeof ordered);
+#else
+    for (int i = 0; i < 4 * W; i++) to[i] = x[i / W][i % W] < 0;
+#endif
+}
+
 KERNEL void compare(const uint32_t *words, Int n, uint64_t threshold, uint8_t *mask) {
     const vi bound = alli(threshold >> 32);
+    vu closest = (vu)alli(1);  // zero after a tie
     Int i = 0;
-    for (; i + W <= n; i += W) {
-        const vu a = load_words(words + 2 * i), b = load_words(words + 2 * i + W);
-#if W == 16
-        const vu first = __builtin_shufflevector(a, b, 0, 2, 4, 6, 8, 10, 12, 14, 16, 18, 20, 22, 24, 26, 28, 30);
-#else
-        const vu first = __builtin_shufflevector(a, b, 0, 2, 4, 6, 8, 10, 12, 14);
-#endif
-        const vi high = (vi)(temper(first) & HIGH_BITS);
-#if defined(__AVX512F__) && W == 16
-        _mm_storeu_si128((__m128i *)(mask + i), _mm_maskz_set1_epi8(_mm512_cmplt_epi32_mask((__m512i)high, (__m512i)bound), 1));
-        const bool has_tie = _mm512_cmpeq_epi32_mask((__m512i)high, (__m512i)bound);
-#elif defined(__AVX2__) && W == 8
-        const __m256i below = (__m256i)(high < bound);
-        const __m128i halves = _mm_packs_epi32(_mm256_castsi256_si128(below), _mm256_extracti128_si256(below, 1));
-        _mm_storel_epi64((__m128i *)(mask + i), _mm_abs_epi8(_mm_packs_epi16(halves, halves)));
-        const bool has_tie = math::any(high == bound);
-#else
-        for (int lane = 0; lane < W; lane++) mask[i + lane] = high[lane] < bound[lane];
-        const bool has_tie = math::any(high == bound);
-#endif
-        if (__builtin_expect(has_tie, false)) compare_exactly(words + 2 * i, W, threshold, mask + i);
+    for (; i + GROUP <= n; i += GROUP) {
+        vi excess[4];
+        UNROLL for (int k = 0; k < 4; k++) {
+            excess[k] = compare_high_bits(words + 2 * (i + k * W), bound);
+            closest = (vu)excess[k] < closest ? (vu)excess[k] : closest;
+        }
+        store_signs(excess, mask + i);
     }
+    if (math::any(closest == 0)) i = 0;
     compare_exactly(words + 2 * i, n - i, threshold, mask + i);
 }
 
@@ -90,7 +131,7 @@ void draw_mask(Thread thread, Int n, double p, uint8_t *mask) {
         blocks = std::min(MAX_BLOCKS, last_block - block);
         extend_sequence(words, blocks * STATE_WORDS);
         const bool is_final = block + blocks == last_block;
-        const Int count = is_final ? last - done : (((block + blocks + 1) * STATE_WORDS - start) / 2 - done) / W * W;
+        const Int count = is_final ? last - done : (((block + blocks + 1) * STATE_WORDS - start) / 2 - done) / GROUP * GROUP;
         if (count > 0) {
             compare(words + (start + 2 * done - block * STATE_WORDS), count, threshold, mask + done);
             done += count;
