@@ -6,7 +6,7 @@ import pytest
 import torch
 from torch.nn import functional as F
 
-from tests.engines.tape.programs import Recorded, assert_lowered, needs_library
+from tests.engines.tape.programs import Recorded, assert_lowered, copy_of, differentiate, needs_library
 
 pytestmark = needs_library
 
@@ -80,9 +80,10 @@ def test_binary_operator(name):
 @pytest.mark.parametrize("name", [*UNARY, *OF_POSITIVES])
 def test_special_values_give_torchs_results(name):
     function = {**UNARY, **OF_POSITIVES}[name]
-    x = torch.tensor([*SPECIAL_VALUES[:-3], math.nan] if name == "gelu" else SPECIAL_VALUES)  # torch's varies at inf
-    atol = 5e-7 if name == "gelu" else 1e-7  # the normal distribution has an absolute error, here and in torch
-    expected = function(x)
+    x = torch.tensor(SPECIAL_VALUES)
+    # In float32, torch's GELU is less accurate than ours, and its result at infinity depends on the build.
+    expected = (x.double() * torch.special.ndtr(x.double())).float() if name == "gelu" else function(x)
+    atol = 5e-7 if name == "gelu" else 1e-7
     expected = [expected] if isinstance(expected, torch.Tensor) else list(expected)
     torch.testing.assert_close(Recorded(function, [x])(x)[:-1], expected, equal_nan=True, rtol=2e-6, atol=atol)
 
@@ -119,6 +120,21 @@ def test_function_is_accurate_to_a_few_roundings(function, low, high):
     if low <= 0:
         x = torch.cat([x, x * 1e-2, x * 1e-4, x * 1e-12])
     torch.testing.assert_close(Recorded(function, [x])(x)[0].double(), function(x.double()), rtol=6e-7, atol=0)
+
+
+@pytest.mark.parametrize("name", ["gelu", "gelu_tanh", "silu"])
+def test_activation_and_its_slope_are_accurate_everywhere(name):
+    x = torch.linspace(-9, 9, 20_001, requires_grad=True)
+    recorded = Recorded(UNARY[name], [x])
+    expected = differentiate(UNARY[name], [copy_of(x, torch.float64)], [recorded.seeds[0].double()])
+    y, _, gradient = recorded(x)
+    torch.testing.assert_close(y.double(), expected[0], rtol=3e-7, atol=5e-7)
+    torch.testing.assert_close(gradient.double(), expected[2], rtol=2e-6, atol=1e-6)
+
+
+def test_product_and_sum_of_two_operators_are_rounded_one_by_one():
+    x = draw(100).detach()
+    assert not Recorded(lambda x: x * x + -x * x, [x])(x)[0].any()
 
 
 def test_gated_and_parametric_activations():

@@ -16,6 +16,8 @@ from manyhands.engines.tape.maps import MAX_DIMS, OPERAND_DTYPES, REDUCTIONS, Ac
 from manyhands.operators import library
 
 MAX_TILE = 1024
+MAX_OPERANDS = 5
+STEP_WORDS = 2 + MAX_OPERANDS
 #: A register has a spare vector, and a scalar is as long as the most that a step takes at a time.
 VECTOR_FLOATS = 16
 SCALAR_FLOATS = 4 * VECTOR_FLOATS
@@ -24,7 +26,10 @@ PARTIAL_B = 48
 #: Threads share a map from so many elements times steps on; a step of `SLOW_STEPS` counts several times.
 MIN_PARALLEL_WORK = 24_576
 SLOW_STEP_WORK = 6
-SLOW_STEPS = ("exp", "log", "pow", "sin", "cos", "erf", "sigmoid", "silu", "gelu", "tanh")
+SLOW_STEPS = frozenset(
+    {"exp", "expm1", "log", "log1p", "pow", "sin", "cos", "erf", "sigmoid", "tanh"}
+    | {name + suffix for name in ("silu", "gelu", "gelu_tanh") for suffix in ("", "_backward")}
+)
 
 NO_STRIDES = (0,) * MAX_DIMS
 
@@ -60,17 +65,17 @@ class _Encoder:
         self._last_use = {x: time for time, step in enumerate(instruction.steps) for x in (*step.operands, step.target)}
         self._targets = {step.target for step in instruction.steps}
         self._slots: list[list[Any]] = []
-        self._numbers: dict[Access | float, int] = {}
+        self._numbers: dict[Access, int] = {}
         self._steps: list[int] = []
         self._register_floats = 0
         self._free_registers: list[int] = []
-        self._registers: dict[Access | float, int] = {}
+        self._registers: dict[object, int] = {}
         self._reads: set[Buffer] = set()
         self._writes: set[Buffer] = set()
 
     def build_kernel(self, threads: int) -> Kernel:
         reductions = self._add_steps()
-        work = sum([SLOW_STEP_WORK if step.name.startswith(SLOW_STEPS) else 1 for step in self._map.steps])
+        work = sum([SLOW_STEP_WORK if step.name in SLOW_STEPS else 1 + ("+" in step.name) for step in self._map.steps])
         size = self._map.size
         is_parallel = threads > 1 and size >= 2 * MAX_TILE and size * (work + 1) >= MIN_PARALLEL_WORK
         partials = None
@@ -78,27 +83,34 @@ class _Encoder:
             partials = View.new((threads * reductions * PARTIAL_B,), dtype=torch.uint8)
             self._writes.add(partials.buffer)
         words: list[Any] = [*self._shape, self._tile_rows, self._tile_columns, len(self._slots), reductions]
-        words += [len(self._steps) // 5, self._register_floats, partials, *itertools.chain(*self._slots), *self._steps]
+        words += [
+            len(self._steps) // STEP_WORDS,
+            self._register_floats,
+            partials,
+            *itertools.chain(*self._slots),
+            *self._steps,
+        ]
         return Kernel(self._reads, self._writes, "map", words, is_parallel)
 
     def _add_steps(self) -> int:
         """Add all slots and steps; return the number of reductions."""
-        codes = _load_step_codes()
+        codes = load_step_codes()
         last_write = {step.target: time for time, step in enumerate(self._map.steps)}
         reductions = []
         for time, (name, target, operands) in enumerate(self._map.steps):
             numbers = [self._find_operand(x) for x in operands]
+            numbers += numbers[:1] * (MAX_OPERANDS - len(numbers))
             for x in operands:  # a step may overwrite its own operand
                 if x != target:
                     self._release(x, time)
             if name in REDUCTIONS:
                 reductions.append((len(self._steps) + 1, name, target))
-                self._steps += [codes["reduce"], 0, *numbers * 3]
+                self._steps += [codes["reduce"], 0, *numbers]
                 continue
             number = self._find_target(target)
-            self._steps += [codes[name], number, *(numbers * 3)[:3]]
+            self._steps += [codes[name], number, *numbers]
             if last_write[target] == time and target in self._registers and target.buffer in self._live:
-                self._steps += [codes["store"], *[number] * 4]
+                self._steps += [codes["store"], number, *[number] * MAX_OPERANDS]
             self._release(target, time)
         for position, name, target in reductions:
             strides = _compute_strides(target.pattern, self._starts)
@@ -107,7 +119,9 @@ class _Encoder:
             self._writes.add(target.buffer)
         return len(reductions)
 
-    def _find_operand(self, x: Access | float) -> int:
+    def _find_operand(self, x: Access | float | None) -> int:
+        if x is None:
+            return 0
         if not isinstance(x, Access):  # not shared, since 0.0 equals -0.0
             self._slots.append([Kind.CONSTANT, 0, None, self._reserve(SCALAR_FLOATS), x, *NO_STRIDES])
             return len(self._slots) - 1
@@ -122,7 +136,7 @@ class _Encoder:
         if x not in self._targets and row_stride == 0 and self._tile_rows > 1:
             return self._add_slot(x, Kind.REPEATED, self._reserve(self._tile_floats))
         number = self._add_slot(x, Kind.REGISTER, self._allocate(x))
-        self._steps += [_load_step_codes()["load"], *[number] * 4]
+        self._steps += [load_step_codes()["load"], number, *[number] * MAX_OPERANDS]
         return number
 
     def _find_target(self, x: Access) -> int:
@@ -159,7 +173,7 @@ class _Encoder:
         self._registers[x] = self._free_registers.pop() if self._free_registers else self._reserve(self._tile_floats)
         return self._registers[x]
 
-    def _release(self, x: Access | float, time: int) -> None:
+    def _release(self, x: Access | float | None, time: int) -> None:
         if self._last_use[x] == time and x in self._registers:
             self._free_registers.append(self._registers.pop(x))
 
@@ -185,7 +199,8 @@ def _divide_evenly(size: int, limit: int, unit: int) -> int:
 
 
 @functools.cache
-def _load_step_codes() -> dict[str, int]:
+def load_step_codes() -> dict[str, int]:
+    """Return the kernel's number for each step. A step that does the work of two is named "first+second"."""
     native = library.load()
     assert native is not None
     native.mh_map_step_names.restype = ctypes.c_char_p

@@ -51,7 +51,8 @@ class Step(NamedTuple):
 
     name: str
     target: Access
-    operands: tuple[Access | float, ...]
+    #: None stands for an operand that is not used.
+    operands: tuple[Access | float | None, ...]
 
 
 REDUCTIONS = ("sum", "amax")
@@ -117,10 +118,15 @@ def build_sum(out: View, formula: Operand, over: View, *, factor: float = 1.0, n
         result = View.new(out.shape, builder.order)
         return build_sum(result, formula, over, factor=factor, name=name) + build_assignment(out, result)
     terms = builder.add(formula)
-    if not isinstance(terms, Access) or terms.pattern[0][1] == 0:  # the kernel reduces whole tiles, not scalars
+    if not can_be_reduced(terms):
         terms = builder.add(Formula("copy", formula))
     builder.steps.append(Step(name, builder.access(out)._replace(factor=factor), (terms,)))
     return builder.finish()
+
+
+def can_be_reduced(terms: Access | float | None) -> bool:
+    """Whether a reduction can take this operand, which the kernel has to hold as a whole tile, not as a scalar."""
+    return isinstance(terms, Access) and terms.pattern[0][1] != 0
 
 
 def is_nested(starts: Collection[int]) -> bool:

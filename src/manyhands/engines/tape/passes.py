@@ -10,8 +10,18 @@ import numpy as np
 import torch
 
 from manyhands.engines.tape.ir import Buffer, Instruction, Kernel, Pause, TorchCall
-from manyhands.engines.tape.map_encoding import encode
-from manyhands.engines.tape.maps import DENSE, MAX_SLOTS, REDUCTIONS, Access, Map, Step, count_slots, is_nested
+from manyhands.engines.tape.map_encoding import encode, load_step_codes
+from manyhands.engines.tape.maps import (
+    DENSE,
+    MAX_SLOTS,
+    REDUCTIONS,
+    Access,
+    Map,
+    Step,
+    can_be_reduced,
+    count_slots,
+    is_nested,
+)
 
 #: How many instructions may lie between two maps that are fused.
 MAX_FUSION_DISTANCE = 12
@@ -59,12 +69,14 @@ def inline_fills_and_masks(code: Sequence[Instruction], kept: Collection[Buffer]
         for written in instruction.writes:
             for stale in (written, *copies_of.pop(written, ())):
                 known.pop(stale, None)
-        if isinstance(instruction, Map) and (value := _find_known_value(instruction)) is not None:
-            # Python may change the other buffers at a pause.
-            if all(b.storage is None and b not in kept for b in instruction.reads | instruction.writes):
-                known[target := instruction.steps[0].target.buffer] = value
-                if isinstance(value, Access):
-                    copies_of[value.buffer].append(target)
+        if not isinstance(instruction, Map) or (value := _find_known_value(instruction)) is None:
+            continue
+        # Python may change the other buffers at a pause.
+        if all(b.storage is None and b not in kept for b in instruction.reads | instruction.writes):
+            target = instruction.steps[0].target.buffer
+            known[target] = value
+            if isinstance(value, Access):
+                copies_of[value.buffer].append(target)
     return result
 
 
@@ -184,6 +196,7 @@ def encode_maps(code: Sequence[Instruction], kept: Collection[Buffer], threads: 
     for instruction in reversed(code):
         if isinstance(instruction, Map):
             live = {buffer for buffer in instruction.writes if buffer in read_later or buffer.storage is not None}
+            instruction = _merge_steps(instruction, live)
             _offer_operands(instruction, live, instruction.reads - read_later)
             instruction = encode(instruction, live, threads)
         read_later |= instruction.reads
@@ -191,6 +204,42 @@ def encode_maps(code: Sequence[Instruction], kept: Collection[Buffer], threads: 
             read_later |= instruction.writes
         encoded.append(instruction)
     return encoded[::-1]
+
+
+def _merge_steps(instruction: Map, live: Collection[Buffer]) -> Map:
+    """Move each step whose result is used once into its user, if it is a copy or the kernel has a step for the pair."""
+    if len(instruction.steps) == 1:
+        return instruction
+    steps = dict(enumerate(instruction.steps))
+    writer: dict[object, int] = {}
+    users: dict[int, list[int]] = collections.defaultdict(list)
+    for time, step in steps.items():
+        for x in step.operands:
+            if x in writer:
+                users[writer[x]].append(time)
+        writer[step.target] = time
+    for time, (user, *others) in sorted(users.items()):
+        first = steps[time]
+        is_stored = writer[first.target] == time and first.target.buffer in live
+        if others or is_stored or (merged := _merge_pair(first, steps[user])) is None:
+            continue
+        if not any(step.target in first.operands for step in instruction.steps[time + 1 : user]):
+            steps[user] = merged
+            del steps[time]
+    return Map.of(instruction.size, list(steps.values())) if len(steps) < len(instruction.steps) else instruction
+
+
+def _merge_pair(first: Step, second: Step) -> Step | None:
+    position = second.operands.index(first.target)
+    before = second.operands[:position]
+    after = second.operands[position + 1 :]
+    if first.name == "copy":
+        is_allowed = second.name not in REDUCTIONS or can_be_reduced(first.operands[0])
+        return second._replace(operands=(*before, *first.operands, *after)) if is_allowed else None
+    name = f"{first.name}+{second.name}"
+    if name not in load_step_codes() or (position and second.name not in ("add", "mul")):
+        return None
+    return Step(name, second.target, (*(*first.operands, None, None)[:3], *before, *after))
 
 
 def _offer_operands(instruction: Map, results: Collection[Buffer], dying: Collection[Buffer]) -> None:

@@ -1,64 +1,70 @@
 // Fused elementwise formulas and reductions. A list of steps is interpreted once for each tile of the iteration space,
 // so that intermediate values stay in the first cache. `engines/tape/map_encoding.py` writes the structs of this file.
-#include "program_math.h"
+#include "program_gelu.h"
 
 namespace {
 
 constexpr int MAX_DIMS = 6, ROWS = MAX_DIMS - 2, COLUMNS = MAX_DIMS - 1;
-constexpr int MAX_SLOTS = 64;
+constexpr int MAX_SLOTS = 64, MAX_OPERANDS = 5;
 // Steps take up to so many vectors at a time, and a scalar operand is that long.
 constexpr int MAX_UNROLL = 4;
 // A reduction's float32 partial results move on to float64 after so many terms each, on average.
 constexpr Int MAX_FLOAT_TERMS = 128;
 
 INLINE v truth(vi condition) { return condition ? all(1) : all(0); }
-INLINE v maximum(v a, v b) { return a != a ? a : a > b ? a : b; }
-INLINE v minimum(v a, v b) { return a != a ? a : a < b ? a : b; }
+INLINE v maximum(v a, v b) { return a != a ? a : math::at_least(b, a); }
+INLINE v minimum(v a, v b) { return a != a ? a : math::at_most(b, a); }
 
-// Each step: its name, how many vectors it takes at a time, and its result for the operands a, b and c.
-#define FORMULAS(X)                                    \
-    X(copy, 4, a)                                      \
-    X(add, 4, a + b)                                   \
-    X(sub, 4, a - b)                                   \
-    X(mul, 4, a * b)                                   \
-    X(div, 2, a / b)                                   \
-    X(fma, 4, a * b + c)                               \
-    X(max, 4, maximum(a, b))                           \
-    X(min, 4, minimum(a, b))                           \
-    X(clamp, 2, minimum(maximum(a, b), c))             \
-    X(abs, 4, math::abs(a))                            \
-    X(lt, 4, truth(a < b))                             \
-    X(le, 4, truth(a <= b))                            \
-    X(eq, 4, truth(a == b))                            \
-    X(ne, 4, truth(a != b))                            \
-    X(where, 4, a != 0 ? b : c)                        \
-    X(floor, 1, math::floor(a))                        \
-    X(round, 1, math::round(a))                        \
-    X(trunc, 1, math::trunc(a))                        \
-    X(sqrt, 1, square_root(a))                         \
-    X(exp, 2, math::exp(a))                            \
-    X(expm1, 1, math::expm1(a))                        \
-    X(log, 1, math::log(a))                            \
-    X(log1p, 1, math::log1p(a))                        \
-    X(pow, 1, math::pow(a, b))                         \
-    X(sin, 1, math::sin(a))                            \
-    X(cos, 1, math::cos(a))                            \
-    X(erf, 1, math::erf(a))                            \
-    X(relu, 4, math::at_least(a, 0))                   \
-    X(relu_backward, 4, b <= c ? all(0) : a)           \
-    X(tanh, 2, math::tanh(a))                          \
-    X(tanh_backward, 4, a * (1 - b * b))               \
-    X(sigmoid, 2, math::sigmoid(a))                    \
-    X(silu, 2, math::silu(a))                          \
-    X(silu_backward, 2, a * math::silu_slope(b))       \
-    X(gelu, 2, math::gelu(a))                          \
-    X(gelu_backward, 2, a * math::gelu_slope(b))       \
-    X(gelu_tanh, 2, math::gelu_tanh(a))                \
-    X(gelu_tanh_backward, 2, a * math::gelu_tanh_slope(b))
+// Each step: its name, how many vectors it takes at a time, and its result for the operands a, b and c. The bounds of
+// `clamp` must not be NaN.
+#define FORMULAS(X)                                     \
+    X(copy, 4, a)                                       \
+    X(add, 4, a + b)                                    \
+    X(sub, 4, a - b)                                    \
+    X(mul, 4, a * b)                                    \
+    X(div, 2, a / b)                                    \
+    X(fma, 4, a * b + c)                                \
+    X(max, 4, maximum(a, b))                            \
+    X(min, 4, minimum(a, b))                            \
+    X(clamp, 4, math::at_most(math::at_least(a, b), c)) \
+    X(abs, 4, math::abs(a))                             \
+    X(lt, 4, truth(a < b))                              \
+    X(le, 4, truth(a <= b))                             \
+    X(eq, 4, truth(a == b))                             \
+    X(ne, 4, truth(a != b))                             \
+    X(where, 4, a != 0 ? b : c)                         \
+    X(floor, 1, math::floor(a))                         \
+    X(round, 1, math::round(a))                         \
+    X(trunc, 1, math::trunc(a))                         \
+    X(sqrt, 1, square_root(a))                          \
+    X(exp, 2, math::exp(a))                             \
+    X(expm1, 1, math::expm1(a))                         \
+    X(log, 1, math::log(a))                             \
+    X(log1p, 1, math::log1p(a))                         \
+    X(pow, 1, math::pow(a, b))                          \
+    X(sin, 1, math::sin(a))                             \
+    X(cos, 1, math::cos(a))                             \
+    X(erf, 1, math::erf(a))                             \
+    X(relu, 4, math::at_least(a, 0))                    \
+    X(relu_backward, 4, b <= c ? all(0) : a)            \
+    X(tanh, 2, math::tanh(a))                           \
+    X(tanh_backward, 4, a * (1 - b * b))                \
+    X(sigmoid, 2, math::sigmoid(a))                     \
+    X(silu, 2, math::silu(a))                           \
+    X(silu_backward, 2, a * math::silu_slope(b))        \
+    X(gelu, 4, gelu(a))                                 \
+    X(gelu_backward, 4, a * gelu_slope(b))              \
+    X(gelu_tanh, 4, gelu_tanh(a))                       \
+    X(gelu_tanh_backward, 4, a * gelu_tanh_slope(b))
 
-#define CODE(name, unroll, result) name##_step,
-#define NAME(name, unroll, result) " " #name
-enum Code : Int { load_step, store_step, reduce_step, FORMULAS(CODE) };
+// Steps that do the work of two: second(first(a, b, c), d, e), which saves a pass over the tile.
+#define PAIRS(X)                                                                                        \
+    X(fma, relu) X(fma, clamp) X(fma, add) X(add, relu) X(add, add) X(add, mul) X(add, relu_backward) \
+    X(add, tanh_backward) X(sub, mul) X(mul, mul) X(mul, add) X(mul, relu_backward) X(relu, mul)      \
+    X(tanh_backward, mul) X(tanh_backward, add)
+
+// The codes of the formulas follow, then those of the pairs.
+enum Code : Int { LOAD, STORE, REDUCE };
 
 enum Kind : Int {
     REGISTER,  // a tile of the thread's own; steps load it from memory and store it, if it has an address
@@ -81,7 +87,7 @@ struct Slot {
 };
 struct Step {
     Code code;
-    Int to, a, b, c;
+    Int to, operands[MAX_OPERANDS];
 };
 // One thread's part of a reduction: the results from `begin` to `end`.
 struct Partial {
@@ -101,27 +107,53 @@ struct Operand {
     Int step;  // 0 for a scalar, else 1
 };
 
-template <int COUNT, class F> INLINE void apply(Int n, float *to, Operand x, Operand y, Operand z, F f) {
-    for (; n >= COUNT * W; n -= COUNT * W) {
+template <int COUNT, class F> INLINE void apply(Int n, const Step &step, const Operand *at, F f) {
+    float *to = at[step.to].p;
+    Operand x[MAX_OPERANDS];
+    UNROLL for (int k = 0; k < MAX_OPERANDS; k++) x[k] = at[step.operands[k]];
+    const auto compute = LAMBDA(Int j, int lanes) {
+        const auto get = LAMBDA(int k) { return load(x[k].p + j, lanes); };
+        return f(get(0), get(1), get(2), get(3), get(4));
+    };
+    for (; n >= COUNT * W; n -= COUNT * W, to += COUNT * W) {
         v results[COUNT];
-        UNROLL for (int i = 0; i < COUNT; i++) results[i] = f(load(x.p + i * W), load(y.p + i * W), load(z.p + i * W));
+        UNROLL for (int i = 0; i < COUNT; i++) results[i] = compute(i * W, W);
         UNROLL for (int i = 0; i < COUNT; i++) store(to + i * W, results[i]);
-        to += COUNT * W, x.p += x.step * COUNT * W, y.p += y.step * COUNT * W, z.p += z.step * COUNT * W;
+        UNROLL for (int k = 0; k < MAX_OPERANDS; k++) x[k].p += x[k].step * COUNT * W;
     }
     ONCE for (Int j = 0; j < n; j += W) {
         const int lanes = std::min<Int>(n - j, W);
-        store(to + j, f(load(x.p + j, lanes), load(y.p + j, lanes), load(z.p + j, lanes)), lanes);
+        store(to + j, compute(j, lanes), lanes);
     }
 }
 
-#define FUNCTION(name, unroll, result)                                                                        \
-    void apply_##name(Int n, const Step &step, const Operand *at) {                                           \
-        apply<unroll>(n, at[step.to].p, at[step.a], at[step.b], at[step.c],                                   \
-                      LAMBDA(v a, [[maybe_unused]] v b, [[maybe_unused]] v c) -> v { return result; });       \
+// Keeps the compiler from joining a product and a sum of two operators, which torch rounds one by one.
+INLINE v rounded(v x) {
+#if defined(__AVX2__)
+    HOLD(x);
+#else
+    asm("" : "+m"(x));
+#endif
+    return x;
+}
+
+#define FORMULA_FUNCTION(name, unroll, result)                                                          \
+    INLINE v compute_##name(v a, [[maybe_unused]] v b, [[maybe_unused]] v c) { return result; }         \
+    void apply_##name(Int n, const Step &step, const Operand *at) {                                     \
+        apply<unroll>(n, step, at, LAMBDA(v a, v b, v c, v, v) { return compute_##name(a, b, c); });    \
     }
-FORMULAS(FUNCTION)
-#define ADDRESS(name, unroll, result) apply_##name,
-constexpr void (*FUNCTIONS[])(Int, const Step &, const Operand *) = {nullptr, nullptr, nullptr, FORMULAS(ADDRESS)};
+#define PAIR_FUNCTION(first, second)                                                                    \
+    void apply_##first##_then_##second(Int n, const Step &step, const Operand *at) {                    \
+        apply<4>(n, step, at, LAMBDA(v a, v b, v c, v d, v e) {                                         \
+            return compute_##second(rounded(compute_##first(a, b, c)), d, e);                           \
+        });                                                                                             \
+    }
+FORMULAS(FORMULA_FUNCTION)
+PAIRS(PAIR_FUNCTION)
+
+#define FORMULA_ADDRESS(name, unroll, result) apply_##name,
+#define PAIR_ADDRESS(first, second) apply_##first##_then_##second,
+constexpr void (*FUNCTIONS[])(Int, const Step &, const Operand *) = {FORMULAS(FORMULA_ADDRESS) PAIRS(PAIR_ADDRESS)};
 
 // ---- between memory and registers, which have a spare vector at their end --------------------------------------------------
 
@@ -342,15 +374,15 @@ void run_tiles(const Map &map, Position position, Int tiles, float *registers, P
             else load_tile(slot, offset, 1, MAX_UNROLL * W, at[s].p);
         }
         for (const Step *step = steps; step < steps + map.steps; step++) {
-            if (step->code > reduce_step) {
-                FUNCTIONS[step->code](rows * n, *step, at);
+            if (step->code > REDUCE) {
+                FUNCTIONS[step->code - REDUCE - 1](rows * n, *step, at);
                 continue;
             }
             const Slot &slot = slots[step->to];
             const Int offset = position.offset(slot);
-            float *x = at[step->a].p;
-            if (step->code == load_step) load_tile(slot, offset, rows, n, x);
-            else if (step->code == store_step) store_tile(slot, offset, rows, n, x);
+            float *x = at[step->operands[0]].p;
+            if (step->code == LOAD) load_tile(slot, offset, rows, n, x);
+            else if (step->code == STORE) store_tile(slot, offset, rows, n, x);
             else (slot.kind == SUM ? reduce_tile<Sum> : reduce_tile<Maximum>)(slot, offset, rows, n, x, partials[step->to - operands]);
         }
     }
@@ -363,9 +395,12 @@ void check_zero(Thread thread, const float *violations) { thread.check_index(*vi
 
 INSTRUCTION(check_zero)
 
-EXPORT const char *mh_map_step_names() { return "load store reduce" FORMULAS(NAME); }
+#define FORMULA_NAME(name, unroll, result) " " #name
+#define PAIR_NAME(first, second) " " #first "+" #second
+EXPORT const char *mh_map_step_names() { return "load store reduce" FORMULAS(FORMULA_NAME) PAIRS(PAIR_NAME); }
 
 RAW_INSTRUCTION(map) {
+    prepare_gelu();
     const Map &map = *(const Map *)words;
     const Slot *results = (const Slot *)(&map + 1) + map.slots - map.reductions;
     Int tile_counts[MAX_DIMS], tiles = 1;

@@ -35,25 +35,27 @@ INLINE bool any(vi condition) {
 INLINE v abs(v x) { return (v)((vu)x & 0x7FFFFFFFu); }
 INLINE v with_sign_of(v magnitude, v x) { return (v)((vu)magnitude | ((vu)x & 0x80000000u)); }
 
-// Both keep NaN. GCC 12 does not find the single instruction by itself.
-INLINE v at_most(v x, float bound) {
+// Both keep a NaN in x. GCC 12 does not find the single instruction by itself.
+INLINE v at_most(v x, v bound) {
 #if defined(__AVX512F__) && W == 16
-    return (v)_mm512_maskz_min_ps(0xFFFF, (__m512)all(bound), (__m512)x);
+    return (v)_mm512_maskz_min_ps(0xFFFF, (__m512)bound, (__m512)x);
 #elif defined(__AVX2__) && W == 8
-    return (v)_mm256_min_ps((__m256)all(bound), (__m256)x);
+    return (v)_mm256_min_ps((__m256)bound, (__m256)x);
 #else
-    return all(bound) < x ? all(bound) : x;
+    return bound < x ? bound : x;
 #endif
 }
-INLINE v at_least(v x, float bound) {
+INLINE v at_least(v x, v bound) {
 #if defined(__AVX512F__) && W == 16
-    return (v)_mm512_maskz_max_ps(0xFFFF, (__m512)all(bound), (__m512)x);
+    return (v)_mm512_maskz_max_ps(0xFFFF, (__m512)bound, (__m512)x);
 #elif defined(__AVX2__) && W == 8
-    return (v)_mm256_max_ps((__m256)all(bound), (__m256)x);
+    return (v)_mm256_max_ps((__m256)bound, (__m256)x);
 #else
-    return all(bound) > x ? all(bound) : x;
+    return bound > x ? bound : x;
 #endif
 }
+INLINE v at_most(v x, float bound) { return at_most(x, all(bound)); }
+INLINE v at_least(v x, float bound) { return at_least(x, all(bound)); }
 
 // To the nearest integer, and to the even one of two.
 INLINE v round(v x) { return abs(x) < 0x1p23f ? with_sign_of(abs(x) + 0x1p23f - 0x1p23f, x) : x; }
@@ -173,18 +175,6 @@ INLINE v erf(v x) {
     return s < 0.4f ? series : with_sign_of(1 - 2 * gaussian(x * 1.41421356f).tail, x);
 }
 
-// Activations, and their derivatives at x.
-INLINE v gelu(v x) { return x * gaussian(x).cumulative; }
-INLINE v gelu_slope(v x) {
-    const Gaussian g = gaussian(x);
-    return g.cumulative + x * g.density;
-}
-constexpr float GELU_LINEAR = 1.5957691216f, GELU_CUBIC = 0.044715f * GELU_LINEAR;  // (1 + tanh u) / 2 = sigmoid 2u
-INLINE v gelu_tanh(v x) { return x * sigmoid((GELU_CUBIC * (x * x) + GELU_LINEAR) * x); }
-INLINE v gelu_tanh_slope(v x) {
-    const v square = x * x, s = sigmoid((GELU_CUBIC * square + GELU_LINEAR) * x);
-    return s * (1 - s) * x * (3 * GELU_CUBIC * square + GELU_LINEAR) + s;
-}
 INLINE v silu(v x) { return x * sigmoid(x); }
 INLINE v silu_slope(v x) {
     const v s = sigmoid(x);

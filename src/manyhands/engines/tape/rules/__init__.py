@@ -31,11 +31,13 @@ from manyhands.engines.tape.rules import (
     recurrent,
     reductions,
     rows,
+    shortcuts,
 )
 
 #: Where several tables have a rule for an operator, the first that takes a call has it. Fusions come first.
 TABLES: tuple[Mapping[str, Callable[..., object]], ...] = (
     pooling.RULES,
+    shortcuts.RULES,
     attention.RULES,
     convolution.RULES,
     copies.RULES,

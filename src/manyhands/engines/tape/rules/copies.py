@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import replace
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 
@@ -61,22 +61,37 @@ def _fill_around(builder: Builder, out: View, value: float, *, dim: int, start: 
     return out.narrow(dim, start, length)
 
 
-def _lower_slice_backward(
-    builder: Builder, results: Sequence[View], g: View, shape: Sequence[int], dim: int, *bounds: int | None
-) -> None:
-    dim %= len(shape)
-    indices = range(shape[dim])[slice(*bounds)]
-    if len(indices) < shape[dim]:
-        builder.assign(results[0], 0)
-    if indices:
-        builder.assign(results[0].narrow(dim, indices.start, len(indices), indices.step), g)
+class Patch(NamedTuple):
+    """The gradient of a slice: ``values`` at these ``indices`` of a dim, and zero elsewhere."""
+
+    values: View
+    dim: int
+    indices: range
+
+    def narrow(self, whole: View) -> View:
+        """Return the part of ``whole`` that the values belong in."""
+        return whole.narrow(self.dim, self.indices.start, len(self.indices), self.indices.step)
 
 
-def _lower_select_backward(
-    builder: Builder, results: Sequence[View], g: View, shape: Sequence[int], dim: int, index: int
-) -> None:
+def find_slice_patch(g: View, shape: Sequence[int], dim: int, *bounds: int | None) -> Patch:
+    """Return the patch for the arguments of ``slice_backward``."""
+    return Patch(g, dim % len(shape), range(shape[dim])[slice(*bounds)])
+
+
+def find_select_patch(g: View, shape: Sequence[int], dim: int, index: int) -> Patch:
+    """Return the patch for the arguments of ``select_backward``."""
     index %= shape[dim]
-    _lower_slice_backward(builder, results, g.unsqueeze(dim % len(shape)), shape, dim, index, index + 1)
+    return find_slice_patch(g.unsqueeze(dim % len(shape)), shape, dim, index, index + 1)
+
+
+def _assign_patch(builder: Builder, out: View, patch: Patch) -> None:
+    indices = patch.indices
+    if indices.step == 1 and 2 * len(indices) > out.shape[patch.dim]:
+        _fill_around(builder, out, 0, dim=patch.dim, start=indices.start, length=len(indices))
+    else:
+        builder.assign(out, 0)
+    if indices:
+        builder.assign(patch.narrow(out), patch.values)
 
 
 def _lower_pad(builder: Builder, results: Sequence[View], x: View, pad: Sequence[int], value: float = 0) -> None:
@@ -106,8 +121,8 @@ RULES: dict[str, Callable[..., object]] = {
     "new_full": _lower_new_full,
     "cat": _lower_cat,
     "stack": _lower_stack,
-    "slice_backward": _lower_slice_backward,
-    "select_backward": _lower_select_backward,
+    "slice_backward": lambda builder, results, *args: _assign_patch(builder, results[0], find_slice_patch(*args)),
+    "select_backward": lambda builder, results, *args: _assign_patch(builder, results[0], find_select_patch(*args)),
     "constant_pad_nd": _lower_pad,
     "repeat": _lower_repeat,
 }

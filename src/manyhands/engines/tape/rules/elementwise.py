@@ -48,12 +48,12 @@ def scale(x: Any, factor: Any) -> Any:
     return x if factor == 1 else x * factor
 
 
-def clamp(x: Operand, min: Operand | None = None, max: Operand | None = None) -> Formula:
+def clamp(x: Any, min: Any = None, max: Any = None) -> Any:
     """As `torch.clamp`."""
-    if min is not None and max is not None:
+    if all(isinstance(bound, int | float) and not math.isnan(bound) for bound in (min, max)):
         return Formula("clamp", x, min, max)
-    require(min is not None or max is not None)
-    return Formula("max", x, min) if min is not None else Formula("min", x, max or 0)
+    x = x if min is None else maximum(x, min)
+    return x if max is None else minimum(x, max)
 
 
 def power(x: Any, exponent: Any) -> Any:
