@@ -16,12 +16,13 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 from torch._compile import _disable_dynamo
+from torch._functorch.pyfunctorch import temporarily_clear_interpreter_stack
 from torch._subclasses.fake_tensor import FakeTensorMode as FakeTensorMode
 from torch.autograd import forward_ad
 from torch.nn.modules.batchnorm import _BatchNorm, _NormBase
 from torch.optim.optimizer import Optimizer, _global_optimizer_post_hooks, _global_optimizer_pre_hooks
 from torch.utils._python_dispatch import TorchDispatchMode as TorchDispatchMode
-from torch.utils._python_dispatch import _pop_mode, _push_mode
+from torch.utils._python_dispatch import _disable_current_modes, _pop_mode, _push_mode
 from torch.utils._pytree import tree_flatten as tree_flatten
 from torch.utils._pytree import tree_leaves as tree_leaves
 from torch.utils._pytree import tree_map as tree_map
@@ -162,13 +163,14 @@ push_function_mode = torch._C._push_on_torch_function_stack
 push_dispatch_mode = _push_mode
 
 
-def remove_function_mode(mode: object) -> None:
-    """Take ``mode`` off the stack, also from below others."""
-    above = []
+def remove_function_mode(mode: object) -> bool:
+    """Take ``mode`` off the stack, also from below others. Return False if it is not there, as inside its own calls."""
+    above, top = [], None
     while function_mode_count() and (top := torch._C._pop_torch_function_stack()) is not mode:
         above.append(top)
     for other in reversed(above):
         push_function_mode(other)
+    return top is mode
 
 
 def remove_dispatch_mode(mode: object) -> None:
@@ -177,6 +179,28 @@ def remove_dispatch_mode(mode: object) -> None:
     if mode in stack:
         for other in reversed([_pop_mode() for _ in stack[stack.index(mode) :]][:-1]):
             push_dispatch_mode(other)
+
+
+@contextlib.contextmanager
+def without_modes() -> Iterator[None]:
+    """Inside, torch computes as if no mode, transform, autocast or hook for saved tensors enclosed the caller."""
+    autograd = torch._C._autograd
+    hooks = []
+    while (top := autograd._top_saved_tensors_default_hooks(True)) is not None:
+        hooks.append(top)
+        autograd._pop_saved_tensors_default_hooks()
+    try:
+        with (
+            without_function_modes(),
+            _disable_current_modes(),
+            temporarily_clear_interpreter_stack(),
+            torch.autocast("cpu", enabled=False),
+            torch.inference_mode(False),
+        ):
+            yield
+    finally:
+        for pair in reversed(hooks):
+            autograd._push_saved_tensors_default_hooks(*pair)
 
 
 def is_in_ddp_forward() -> bool:

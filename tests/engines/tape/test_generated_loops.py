@@ -132,6 +132,8 @@ OPERATIONS = {
     "keep a view": lambda loop, a, b: loop.keep(a[:, 1:2]) + b,
     "keep a parameter's view": lambda loop, a, b: a + loop.keep(loop.model.scale.detach()[None]),
     "mask": lambda loop, a, b: a + b[b > 0.01].sum() / 10,
+    "fixed mask": lambda loop, a, b: a + b[:, torch.arange(WIDTH) % 3 == loop.step % 3].sum(1, keepdim=True),
+    "count": lambda loop, a, b: a / (1 + len(b.detach().gt(0.01).nonzero())),
     "function": lambda loop, a, b: Reverse.apply(a),
     **{f.__name__: f for f in (write_through_view, change_behind_view, convolve_and_change, fill_buffer)},
     **{f.__name__: f for f in (update_average, hook_tensor, hook_module, hook_parameter, change_input)},
@@ -217,7 +219,7 @@ def test_many_generated_loops_equal_eager(body, rows, accumulates):
     check_loop(body, rows, accumulates)
 
 
-BY_TORCH = {"mask", "function", "hook_tensor", "change_input", "reseed", "hook_parameter"}
+BY_TORCH = {"mask", "count", "function", "hook_tensor", "change_input", "reseed", "hook_parameter"}
 
 
 @pytest.mark.parametrize("name", [name for name in OPERATIONS if name not in BY_TORCH])

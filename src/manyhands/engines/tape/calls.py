@@ -29,6 +29,7 @@ class Effect(Enum):
 
     COMPUTES = auto()
     DRAWS = auto()  # it computes, with random numbers
+    SELECTS = auto()  # it computes a result whose shape depends on values, so the program has to confirm that at once
     DESCRIBES = auto()  # it returns a shape or the like, which is the same in every step
     READS = auto()  # it hands values to Python
     BACKWARD = auto()

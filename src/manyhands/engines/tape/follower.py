@@ -144,9 +144,13 @@ class Follower(TorchFunctionMode):
         if self.is_in_step:
             if self._reason and self._is_pushed:
                 self._pop()
+            elif self._start is None and not _is_grad_enabled():  # an early start, but an evaluation follows
+                self.settle()
         elif _is_grad_enabled() and interception.state.follower is None and not is_in_backward():
             self.is_in_step = True
             interception.state.follower = self
+            if self._is_pushed:  # the last step has ended inside a torch function
+                self._pop()
             if function_mode_count() or kernels.is_watched() or is_in_ddp_forward():
                 self._reason = "a mode, a compiler or DistributedDataParallel watches the step"
             else:
@@ -154,7 +158,7 @@ class Follower(TorchFunctionMode):
                 push_function_mode(self)
 
     def leave_to_torch(self, reason: str) -> None:
-        """Let torch compute the step, the calls so far included. Must not be called from inside a torch function."""
+        """Let torch compute the step, the calls so far included."""
         if self._is_pushed:
             self._pop()
             self._give_up(reason)
@@ -302,8 +306,8 @@ class Follower(TorchFunctionMode):
             self._reason = reason if self._log is None else ""
 
     def _pop(self) -> None:
-        self._is_pushed = kernels.deferral.is_active = False
-        remove_function_mode(self)
+        if remove_function_mode(self):
+            self._is_pushed = kernels.deferral.is_active = False
 
     def _end_step(self) -> None:
         start, reason = self._start, self._reason
@@ -349,7 +353,7 @@ class Follower(TorchFunctionMode):
         return self._handle(func, args, kwargs or {})
 
     def _handle(self, func: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
-        if self._reason or (func in _GRAD_ACCESS and type(args[0]) is nn.Parameter):
+        if self._reason or not self.is_in_step or (func in _GRAD_ACCESS and type(args[0]) is nn.Parameter):
             return func(*args, **kwargs)
         if self._start is None:
             if not _can_start(func, args, kwargs):

@@ -44,7 +44,7 @@ from manyhands.engines.tape.calls import (
     name_of,
 )
 from manyhands.engines.tape.ir import Unrecordable, flatten
-from manyhands.engines.tape.recorder import find_changed_arguments
+from manyhands.engines.tape.recorder import find_changed_arguments, has_dynamic_shape
 
 MAX_CALLS = 20_000
 #: For other dtypes there are no kernels.
@@ -115,7 +115,7 @@ class Log(EagerDispatchMode):
         # Results without gradients may be changed by other means than operators.
         self._checksums: dict[int, tuple[weakref.ref[Tensor], str]] = {}
         self._exposed: list[Tensor] = []  # those of which NumPy has got an array
-        self._is_in_call = self._has_written = False
+        self._is_in_call = self._has_written = self._has_selected = False
         self._operands: set[int] = set()  # the storages that operators have got in this call
         push_dispatch_mode(self)
 
@@ -159,7 +159,8 @@ class Log(EagerDispatchMode):
         """Run a call and log it, with the result that ``replace`` makes of torch's."""
         call = self._attempt(self._begin_call, func, args, kwargs)
         before = torch.get_rng_state()
-        self._is_in_call, self._has_written = True, False
+        self._is_in_call = True
+        self._has_written = self._has_selected = False
         self._operands.clear()
         try:
             result = func(*args, **kwargs)
@@ -243,6 +244,10 @@ class Log(EagerDispatchMode):
             self.generator_state = state_before if self.generator_state is None else self.generator_state
             self._expected_state = state
             call = call._replace(effect=Effect.DRAWS)
+        if self._has_selected:
+            if call.effect is Effect.DRAWS or self._has_written:
+                raise Unrecordable(f"the shapes inside {name} depend on values")
+            call = call._replace(effect=Effect.SELECTS)
         call = call._replace(result=self._encode(result, name, is_result=True))
         for x in flatten(result):
             if isinstance(x, Tensor) and not x.requires_grad and self.depends_on_step(x):
@@ -356,6 +361,7 @@ class Log(EagerDispatchMode):
         return func(*args, **kwargs)
 
     def _watch_operator(self, func: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
+        self._has_selected |= has_dynamic_shape(func, args)
         for x in filter(is_plain_input, flatten([args, *kwargs.values()])):
             self._operands.add(storage_id(x))
             if not self._is_in_call and self.depends_on_step(x):

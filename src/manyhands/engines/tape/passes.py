@@ -29,6 +29,10 @@ MAX_FUSION_DISTANCE = 12
 MIN_FUSED_TILE = 256
 
 
+#: Operators with these tags run even if nobody reads their result: they draw, or have to confirm a recorded shape.
+EFFECTS = frozenset({torch.Tag.nondeterministic_seeded, torch.Tag.dynamic_output_shape})
+
+
 def optimize(code: Sequence[Instruction], kept: Collection[Buffer], threads: int) -> list[Instruction]:
     """Return kernels, torch's calls and pauses that give ``kept`` buffers and those with a storage the same values."""
     code = remove_dead(inline_fills_and_masks(code, kept), kept)
@@ -47,7 +51,7 @@ def remove_dead(code: Sequence[Instruction], kept: Collection[Buffer]) -> list[I
 
 
 def _has_effect(instruction: Instruction) -> bool:
-    if isinstance(instruction, TorchCall) and torch.Tag.nondeterministic_seeded in instruction.operator.tags:
+    if isinstance(instruction, TorchCall) and not EFFECTS.isdisjoint(instruction.operator.tags):
         return True
     return not instruction.writes or (isinstance(instruction, Kernel) and instruction.draws)
 

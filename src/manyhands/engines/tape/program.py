@@ -15,7 +15,7 @@ import torch
 
 from manyhands._internal.torch_compat import operator_name
 from manyhands.engines.tape.arena import Arena
-from manyhands.engines.tape.ir import Buffer, Instruction, Kernel, Pause, TorchCall, View, flatten
+from manyhands.engines.tape.ir import Buffer, Instruction, Kernel, Pause, TorchCall, Unrecordable, View, flatten
 from manyhands.engines.tape.passes import optimize
 from manyhands.operators import kernels, library
 
@@ -121,6 +121,8 @@ def _bind_torch_call(call: TorchCall) -> Runnable:
         given = [x.contiguous() if isinstance(x, torch.Tensor) else x for x in args] if needs_contiguous else args
         for target, result in zip(targets, flatten(call.operator(*given, **kwargs)), strict=True):
             if isinstance(target, torch.Tensor):
+                if target.shape != result.shape:
+                    raise Unrecordable(f"the shape of the result of {operator_name(call.operator)} changes")
                 target.copy_(result)
 
     return run

@@ -64,7 +64,7 @@ class Recorder(EagerDispatchMode):
             raise Unrecordable(f"the step calls {name}")
         if func.is_view or name.lstrip("_") in UNDECLARED_VIEWS or torch.Tag.inplace_view in func.tags:
             return func(*args, **kwargs)
-        _check_operator(func, args)
+        _check_operator(func)
         named = {key: self._to_views(value) for key, value in kwargs.items()}
         changed = find_changed_arguments(func, views, named)
         call = TorchCall(buffers_of(flatten([views, *named.values()])), buffers_of(changed), func, views, named)
@@ -88,14 +88,15 @@ def find_changed_arguments(func: Any, args: Sequence[Any], kwargs: Mapping[str, 
     return flatten(written_arguments(func, args, kwargs))
 
 
-def _check_operator(func: Any, args: Sequence[Any]) -> None:
-    """Reject an operator whose shapes may differ when it is called on other values."""
-    name = operator_name(func)
+def has_dynamic_shape(func: Any, args: Sequence[Any]) -> bool:
+    """Whether the shape of an operator's result depends on the values of its arguments."""
+    if func is torch.ops.aten.index.Tensor:
+        return any(index is not None and index.dtype in (torch.bool, torch.uint8) for index in args[1])
+    return torch.Tag.dynamic_output_shape in func.tags
+
+
+def _check_operator(func: Any) -> None:
     if operator_namespace(func) != "aten":
         raise Unrecordable(f"{func} is not one of torch's own operators")
-    if name == "index":
-        is_dynamic = any(index is not None and index.dtype in (torch.bool, torch.uint8) for index in args[1])
-    else:
-        is_dynamic = torch.Tag.dynamic_output_shape in func.tags or torch.Tag.data_dependent_output in func.tags
-    if is_dynamic:
-        raise Unrecordable(f"the shape or the use of the result of {name} depends on values")
+    if torch.Tag.data_dependent_output in func.tags:
+        raise Unrecordable("a torch function reads a value of the step into Python or C++")

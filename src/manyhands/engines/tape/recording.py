@@ -107,6 +107,9 @@ def _play_forward(
             recorder.pause(reads[-1].values())
         else:
             values.update(iter_results(call.result, call.play(values)))
+        if call.effect is Effect.SELECTS:
+            reads.append({})
+            recorder.pause(())
     return reads
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-import time
+from time import perf_counter as clock
 
 import torch
 from torch import Tensor
@@ -88,9 +88,9 @@ class Replay:
         """Run all that precedes backward."""
         if self.recording.program.arena_B > MAX_IDLE_ARENA_B and not self.uses:
             heap.trim()
-        began = time.perf_counter()
+        began = clock()
         self.tape.run_parts(len(self.recording.program.parts) - 1)
-        self._forward_s = time.perf_counter() - began
+        self._forward_s = clock() - began
 
     def run_backward(self, factor: float) -> dict[int, Tensor]:
         """Compute the gradients of ``factor`` times the loss; return the inputs for `Delivery.deliver`.
@@ -102,7 +102,7 @@ class Replay:
         expected = self._compute_by_torch(factor) if is_checked else None
         self.delivery.save_earlier()
         recording.factor[...] = factor
-        began = time.perf_counter()
+        began = clock()
         try:
             tape.run_parts(len(recording.program.parts))
             if expected is not None:
@@ -111,7 +111,7 @@ class Replay:
             self.delivery.restore_earlier()
             raise Unrecordable(str(error)) from error
         if expected is None:
-            self._native_s = min(self._native_s, self._forward_s + time.perf_counter() - began)
+            self._native_s = min(self._native_s, self._forward_s + clock() - began)
         self.uses += 1
         tape.commit_inputs()
         self._outputs.materialize(tape.values)
@@ -132,13 +132,13 @@ class Replay:
         given = {
             n: x if tape.transcript.slots[n].role is Role.INPUT else tape.values[n] for n, x in tape.inputs.items()
         }
-        began = time.perf_counter()
+        began = clock()
         try:
             outcome = check.compute_by_torch(tape.transcript, given, factor)
         except Exception as error:
             raise Unrecordable(str(error)) from error
         finally:
-            self._torch_s = min(self._torch_s, time.perf_counter() - began)
+            self._torch_s = min(self._torch_s, clock() - began)
             tape.rewind_program()
         if is_large:
             heap.trim()

@@ -16,7 +16,17 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from manyhands._internal.torch_compat import gradient_hooks, storage_id, swap_tensors, tensor_version
+from manyhands._internal.torch_compat import (
+    dispatch_mode_count,
+    function_mode_count,
+    gradient_hooks,
+    has_saved_tensors_hooks,
+    is_in_transform,
+    storage_id,
+    swap_tensors,
+    tensor_version,
+    without_modes,
+)
 from manyhands.engines.tape.calls import (
     Call,
     Effect,
@@ -76,7 +86,7 @@ class Tape:
         self._first_state = log.generator_state  # before the step's first draw
         self._last_state = None if self._first_state is None else torch.get_rng_state()
         self._parts_run = 0
-        self._reads = sum(call.effect is Effect.READS for call in transcript.calls)
+        self._reads = sum(call.effect in (Effect.READS, Effect.SELECTS) for call in transcript.calls)
         self._get_hidden: Callable[[Sequence[Any]], Sequence[Any]] = tuple
         self._references = 0
 
@@ -145,7 +155,10 @@ class Tape:
         call = self.transcript.calls[self.position]
         if call.effect is Effect.READS:
             return self._read(call)
-        if call.effect is Effect.DRAWS:
+        if call.effect is Effect.SELECTS:
+            self.run_parts(self._reads + 1)
+            self._reads += 1
+        elif call.effect is Effect.DRAWS:
             self._check_generator()
             if self._first_state is None:
                 self._first_state = self._last_state = torch.get_rng_state()
@@ -297,6 +310,18 @@ class Tape:
 
     def recover(self, *, logs: bool) -> Log | None:
         """Let torch compute the calls so far, and end the step on this tape. Return their log if asked."""
+        is_enclosed = (
+            dispatch_mode_count()
+            or is_in_transform()
+            or torch.is_autocast_enabled("cpu")
+            or torch.is_inference_mode_enabled()
+        )
+        if is_enclosed or has_saved_tensors_hooks() or function_mode_count():  # the calls were made outside
+            with without_modes():
+                return self._recover(logs=False)
+        return self._recover(logs=logs)
+
+    def _recover(self, *, logs: bool) -> Log | None:
         state = torch.get_rng_state()
         is_foreign_state = self.is_generator_changed()
         self.rewind_program()
@@ -311,7 +336,7 @@ class Tape:
                 if log is not None and call.effect is not Effect.BACKWARD:
                     with torch.set_grad_enabled(call.has_grad):
                         log.run(call.func, *call.bind(values), replace)
-                elif call.effect in (Effect.COMPUTES, Effect.DRAWS):
+                elif call.effect in (Effect.COMPUTES, Effect.DRAWS, Effect.SELECTS):
                     replace(call.play(values))
         except BaseException:
             if log is not None:

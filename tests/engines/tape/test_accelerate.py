@@ -1,0 +1,437 @@
+"""`mh.accelerate` learns what the same loop learns without it, and says which steps torch has computed."""
+
+import copy
+import io
+import logging
+import threading
+
+import numpy as np
+import pytest
+import torch
+from torch import nn
+from torch.nn import functional as F
+from torch.utils.checkpoint import checkpoint
+from torch.utils.flop_counter import FlopCounterMode
+
+import manyhands as mh
+from manyhands.engines.tape import follower, replay, rules, self_test
+from manyhands.errors import BadInput
+from tests.engines.tape.programs import needs_library
+
+pytestmark = needs_library
+
+STEPS, LATE = 10, 6
+
+
+def build_model():
+    return nn.Sequential(nn.Linear(9, 21, bias=False), nn.BatchNorm1d(21), nn.GELU(), nn.Dropout(0.2), nn.Linear(21, 5))
+
+
+def train(compute, *, accelerates, build=build_model, steps=STEPS):
+    """Call ``compute(model, x, y, step, kept)`` in each step; it returns a loss or calls backward itself."""
+    torch.manual_seed(0)
+    model, kept = build(), []
+    optimizer = torch.optim.SGD(model.parameters(), 0.05, momentum=0.9)
+    acceleration = mh.accelerate(model, optimizer) if accelerates else None
+    try:
+        for step in range(steps):
+            optimizer.zero_grad()
+            loss = compute(model, torch.randn(16, 9), torch.randint(5, (16,)), step, kept)
+            if loss is not None:
+                loss.backward()
+                kept.append(loss)
+            optimizer.step()
+    finally:
+        if acceleration:
+            acceleration.close()
+    return [*model.state_dict().values(), *kept, torch.rand(1)], acceleration and acceleration.report()
+
+
+def assert_as_torch(compute, **options):
+    expected, _ = train(compute, accelerates=False, **options)
+    found, report = train(compute, accelerates=True, **options)
+    torch.testing.assert_close(found, expected, rtol=2e-4, atol=2e-5)  # ten steps of float32
+    return report
+
+
+def plain(model, x, y, step, kept):
+    return F.cross_entropy(model(x), y)
+
+
+def late_eval_mode(model, x, y, step, kept):
+    model[1].train(step < LATE)
+    return plain(model, x, y, step, kept)
+
+
+def late_freezing(model, x, y, step, kept):
+    model[0].requires_grad_(step < LATE)
+    return plain(model, x, y, step, kept)
+
+
+def replaced_weights(model, x, y, step, kept):
+    if step == LATE:
+        model[0].weight.data = model[0].weight.data * 0.5
+    return plain(model, x, y, step, kept)
+
+
+def calls_parts(model, x, y, step, kept):
+    return F.cross_entropy(model[4](model[0](x).tanh()), y)
+
+
+def calls_forward(model, x, y, step, kept):
+    return F.cross_entropy(model.forward(x), y)
+
+
+def uses_weights_first(model, x, y, step, kept):
+    penalty = model[0].weight.square().sum()
+    return F.cross_entropy(model(x), y) + 0.01 * penalty
+
+
+def accumulates(model, x, y, step, kept):
+    F.cross_entropy(model(x[:8]), y[:8]).backward()
+    return F.cross_entropy(model(x[8:]), y[8:])
+
+
+def adds_to_a_tensor(model, x, y, step, kept):
+    loss = torch.zeros(())
+    loss += plain(model, x, y, step, kept)
+    return loss
+
+
+def attacks_inputs(model, x, y, step, kept):
+    F.cross_entropy(model(x.requires_grad_()), y).backward()
+    return F.cross_entropy(model((x + 0.1 * x.grad).detach()), y)
+
+
+def penalizes_gradient(model, x, y, step, kept):
+    out = model(x.requires_grad_())
+    (slope,) = torch.autograd.grad(out[:, 0].sum(), x, create_graph=True)
+    return F.cross_entropy(out, y) + slope.square().mean()
+
+
+def keeps_gradients(model, x, y, step, kept):
+    plain(model, x, y, step, kept).backward()
+    if step >= LATE:
+        kept += [model[0].weight.grad, model[4].bias.grad[1:]]
+
+
+def clips(model, x, y, step, kept):
+    plain(model, x, y, step, kept).backward()
+    kept.append(nn.utils.clip_grad_norm_(model.parameters(), 0.3))
+
+
+def updates_in_hook(model, x, y, step, kept):
+    if step == LATE:
+        model[4].bias.register_post_accumulate_grad_hook(lambda p: kept.append(p.sub_(p.grad).clone()))
+    return plain(model, x, y, step, kept)
+
+
+def prints(model, x, y, step, kept):
+    loss = plain(model, x, y, step, kept)
+    kept += [torch.tensor(float(f"{loss:.6f}")), torch.from_numpy(loss.detach().numpy())]
+    return loss
+
+
+def uses_distributions(model, x, y, step, kept):
+    policy = torch.distributions.Categorical(logits=model(x))
+    return -policy.log_prob(policy.sample()).mean() - 0.1 * policy.entropy().mean()
+
+
+def selects_nodes(model, x, y, step, kept):
+    mask = (torch.arange(16) + step) % 4 == 0
+    return F.cross_entropy(model(x)[mask], y[mask])
+
+
+@pytest.mark.parametrize(
+    "compute",
+    [
+        *(plain, late_eval_mode, late_freezing, replaced_weights, calls_parts, calls_forward, uses_weights_first),
+        *(accumulates, adds_to_a_tensor, attacks_inputs, penalizes_gradient, keeps_gradients, clips, updates_in_hook),
+        *(prints, uses_distributions, selects_nodes),
+    ],
+)
+def test_all_steps_are_native(compute):
+    report = assert_as_torch(compute)
+    assert report.torch_steps == {}
+    assert report.native_steps >= STEPS == report.native_updates
+
+
+def two_losses(model, x, y, step, kept):
+    first, second = F.cross_entropy(model(x), y), F.cross_entropy(model(-x), y)
+    first.backward()
+    second.backward()
+
+
+def retains_graph(model, x, y, step, kept):
+    loss = plain(model, x, y, step, kept)
+    if step >= LATE:
+        loss.backward(retain_graph=True)
+    return loss
+
+
+def recomputes(model, x, y, step, kept):
+    hidden = model[0](x.requires_grad_())
+    out = checkpoint(model[2:], hidden, use_reentrant=False)
+    return F.cross_entropy(out, y) + torch.autograd.grad(out.sum(), x, retain_graph=True)[0].mean()
+
+
+def autocasts(model, x, y, step, kept):
+    hidden = model[:4](x)
+    with torch.autocast("cpu", enabled=step == STEPS - 1):
+        kept.append(torch.tensor(model[4](hidden).dtype is torch.bfloat16))
+    return F.cross_entropy(model[4](hidden), y)
+
+
+def recomputes_late(model, x, y, step, kept):
+    hidden = model[:4](x)
+    return F.cross_entropy(model[4](checkpoint(torch.sin, hidden, use_reentrant=False) if step == LATE else hidden), y)
+
+
+def infers_late(model, x, y, step, kept):
+    out = model(x)
+    with torch.inference_mode():
+        kept += [out.argmax(1)] if step == LATE else []
+    return F.cross_entropy(out, y)
+
+
+def maps_late(model, x, y, step, kept):
+    out = model(x)
+    return F.cross_entropy(out + torch.vmap(lambda row: row * out[0])(x[:, :5]) if step == LATE else out, y)
+
+
+def changes_by_numpy(model, x, y, step, kept):
+    out = model(x)
+    weights = out.detach().abs()
+    weights.numpy()[:, 0] = 0
+    return (out * weights).mean()
+
+
+def writes_for_numpy(model, x, y, step, kept):
+    loss, array = plain(model, x, y, step, kept), np.zeros(1, np.float32)
+    torch.from_numpy(array).copy_(loss.detach())
+    kept.append(torch.tensor(array.tolist()))
+    return loss
+
+
+def lists_tensors(model, x, y, step, kept):
+    loss = plain(model, x, y, step, kept)
+    return loss * torch.tensor([loss.detach(), 1]).sum()
+
+
+def selects_by_values(model, x, y, step, kept):
+    out = model(x)
+    return F.cross_entropy(out, y) + out[out > 0].sum() / len(out[out < 0.5])
+
+
+def changes_weights(model, x, y, step, kept):
+    hidden = model[:4](x)
+    model[4].weight.data.clamp_(-0.2, 0.2)
+    return F.cross_entropy(model[4](hidden), y)
+
+
+def has_bad_target(model, x, y, step, kept):
+    if step == LATE:
+        with pytest.raises(IndexError, match="out of bounds"):
+            calls_parts(model, x, y + 5, step, kept).backward()
+    return calls_parts(model, x, y, step, kept)
+
+
+def counts_flops(model, x, y, step, kept):
+    if step != LATE:
+        return plain(model, x, y, step, kept)
+    with FlopCounterMode(display=False) as counter:
+        plain(model, x, y, step, kept).backward()
+    return kept.append(torch.tensor(counter.get_total_flops()))
+
+
+def differentiates_from_outside(model, x, y, step, kept):
+    out = calls_parts(model, 2 * x.requires_grad_(), y, step, kept)
+    return out + torch.autograd.grad(out, x, create_graph=True)[0].square().sum()
+
+
+@pytest.mark.parametrize(
+    ("compute", "reason"),
+    [
+        (two_losses, "keeps a tensor for another backward pass"),
+        (retains_graph, "backward() has arguments"),
+        (recomputes, "activation checkpointing"),
+        (autocasts, "differs from the recorded"),
+        (recomputes_late, "differs from the recorded"),
+        (infers_late, "differs from the recorded"),
+        (maps_late, "differs from the recorded"),
+        (changes_by_numpy, "NumPy or an extension changes"),
+        (writes_for_numpy, "memory that NumPy or another process may read"),
+        (lists_tensors, "the step calls tensor"),
+        (selects_by_values, "the shape of the result of index changes"),
+        (changes_weights, "changes a parameter"),
+        (has_bad_target, "out of range"),
+        (counts_flops, "watches the step"),
+        (differentiates_from_outside, "computed before the model is called"),
+    ],
+)
+def test_torch_computes_what_a_replay_would_not_reproduce(compute, reason):
+    report = assert_as_torch(compute)
+    assert any(reason in found for found in report.torch_steps), report
+
+
+def test_a_step_that_begins_before_the_model_is_followed_from_zero_grad():
+    assert assert_as_torch(differentiates_from_outside).native_steps == STEPS - 1
+
+
+def test_each_frequent_length_gets_a_program():
+    def compute(model, x, y, step, kept):
+        return plain(model, x[: 8 + step % 6], y[: 8 + step % 6], step, kept)
+
+    report = assert_as_torch(compute, steps=24)
+    rare_steps = (6 - follower.FREE_RECORDINGS) * (follower.MIN_SIGHTINGS - 1)
+    assert (report.programs, report.torch_steps) == (6, {follower.RARE: rare_steps})
+
+
+def test_a_loop_that_cannot_be_recorded_is_logged_ever_more_rarely(monkeypatch):
+    logs, log_class = [], follower.Log
+    monkeypatch.setattr(follower, "Log", lambda: logs.append(None) or log_class())
+    train(lists_tensors, accelerates=True, steps=100)
+    assert 3 < len(logs) < 12
+
+
+def test_a_second_backward_pass_raises_as_in_torch():
+    def compute(model, x, y, step, kept):
+        loss = plain(model, x, y, step, kept)
+        loss.backward()
+        with pytest.raises(RuntimeError, match="a second time"):
+            loss.backward()
+
+    assert assert_as_torch(compute).native_steps == STEPS
+
+
+@pytest.mark.parametrize("error", [1.02, float("nan")])
+def test_a_wrong_kernel_changes_nothing_that_is_learned(monkeypatch, error):
+    wrong = {"gelu_backward": lambda builder, results, g, x, **_: builder.assign(results[0], g * error)}
+    monkeypatch.setattr(rules, "TABLES", (wrong, *rules.TABLES))
+    report = assert_as_torch(plain)
+    assert report.native_steps == 0
+    assert all("a gradient differs from torch's" in reason for reason in report.torch_steps)
+
+
+def test_a_smooth_model_is_held_to_the_tight_tolerance(monkeypatch):
+    wrong = {"tanh_backward": lambda builder, results, g, y: builder.assign(results[0], g * (1 - y * y) * 1.003)}
+    monkeypatch.setattr(rules, "TABLES", (wrong, *rules.TABLES))
+    assert assert_as_torch(calls_parts).native_steps == 0
+
+
+def test_steps_1_2_4_8_are_compared_with_torch(monkeypatch):
+    compared, compare = [], replay.Replay._compare
+    monkeypatch.setattr(replay.Replay, "_compare", lambda self, x: compared.append(self.uses + 1) or compare(self, x))
+    train(plain, accelerates=True, steps=20)
+    assert compared == [1, 2, 4, 8, 16]
+
+
+def test_a_program_that_is_not_faster_is_dropped(monkeypatch):
+    now, run_parts = [0.0], replay.Tape.run_parts
+    monkeypatch.setattr(replay, "clock", lambda: now[0])
+    monkeypatch.setattr(replay.Tape, "run_parts", lambda *args: now.insert(0, now[0] + 1) or run_parts(*args))
+    _, report = train(plain, accelerates=True, steps=20)
+    assert (report.native_steps, report.torch_steps) == (16, {"its program is not faster": 4})
+
+
+def test_a_resumed_run_has_the_same_bits():
+    def run(stops):
+        torch.manual_seed(0)
+        model = build_model()
+        optimizer = torch.optim.Adam(model.parameters())
+        for steps in stops:
+            with mh.accelerate(model, optimizer):
+                for _ in range(steps):
+                    optimizer.zero_grad()
+                    plain(model, torch.randn(16, 9), torch.randint(5, (16,)), 0, []).backward()
+                    optimizer.step()
+        return model.state_dict()
+
+    torch.testing.assert_close(run([7]), run([3, 1, 3]), rtol=0, atol=0)
+
+
+def test_batch_norm_sees_the_whole_batch_on_several_threads():
+    def build():
+        layers = nn.Conv2d(1, 16, 3, padding=1), nn.BatchNorm2d(16), nn.Tanh(), nn.AdaptiveAvgPool2d(1), nn.Flatten()
+        return nn.Sequential(*layers)
+
+    def compute(model, x, y, step, kept):
+        return F.cross_entropy(model(torch.randn(16, 1, 20, 20) + torch.arange(16.0).view(-1, 1, 1, 1)), y)
+
+    threads = torch.get_num_threads()
+    torch.set_num_threads(3)
+    try:
+        assert assert_as_torch(compute, build=build, steps=3).native_steps == 3
+    finally:
+        torch.set_num_threads(threads)
+
+
+def test_closing_undoes_everything_and_gives_pending_results_their_values():
+    model = build_model()
+    optimizer = torch.optim.Adam(model.parameters())
+    state = lambda: [torch.Tensor.backward, *map(dict, map(vars, (optimizer, *model.modules())))]  # noqa: E731
+    before = state()
+    with mh.accelerate(model, optimizer):
+        model(torch.randn(4, 9)).sum().backward()
+        pending = model(torch.randn(4, 9))
+    assert state() == before
+    assert not torch.overrides.has_torch_function([pending])
+    assert pending.is_cpu
+    pending.sum().backward()
+
+
+def test_an_accelerated_model_is_copied_and_saved_as_a_plain_one():
+    model = build_model()
+    with mh.accelerate(model) as acceleration:
+        model(torch.randn(4, 9)).sum().backward()
+        torch.save(model, file := io.BytesIO())
+        for other in (copy.deepcopy(model), torch.load(io.BytesIO(file.getvalue()), weights_only=False)):
+            other(torch.randn(4, 9)).sum().backward()
+    assert acceleration.report().native_steps == 1
+
+
+def test_other_threads_are_left_alone():
+    def compute(model, x, y, step, kept):
+        loss = plain(model, x, y, step, kept)
+        thread = threading.Thread(target=lambda: kept.append(model[0](x).sum().detach()))
+        thread.start()
+        thread.join(10)
+        return loss
+
+    assert assert_as_torch(compute).native_steps == STEPS
+
+
+def test_the_report_names_what_stays_torchs():
+    def compute(model, x, y, step, kept):
+        loss = F.cross_entropy(model(x).logcumsumexp(1).detach() + model[4].bias, y)
+        return lists_tensors(model, x, y, step, kept) if step == LATE else loss
+
+    lines = str(assert_as_torch(compute)).splitlines()
+    assert lines[:2] == ["steps: 9 of 10 native, by 1 program", "  1 in torch, since the step calls tensor"]
+    assert lines[-1] == "updates: 10 of 10 native"
+
+
+@pytest.mark.parametrize("objects", [(), ([nn.Identity()],), (nn.Identity(), "adam")])
+def test_only_models_and_optimizers_are_taken(objects):
+    with pytest.raises(BadInput, match=r"mh.accelerate\(model, optimizer\)"):
+        mh.accelerate(*objects)
+
+
+@pytest.fixture
+def untested_torch(monkeypatch):
+    monkeypatch.setattr(self_test, "TESTED_VERSIONS", frozenset())
+    self_test.find_obstacle.cache_clear()
+    yield
+    self_test.find_obstacle.cache_clear()
+
+
+def test_an_untested_torch_is_used_if_it_passes_the_self_test(untested_torch):
+    assert assert_as_torch(plain).native_steps == STEPS
+
+
+def test_an_untested_torch_that_fails_the_self_test_computes_eagerly(untested_torch, monkeypatch, caplog):
+    monkeypatch.setattr(follower.Follower, "leave_to_torch", lambda *_: None)  # as if `Function.apply` went unseen
+    with caplog.at_level(logging.WARNING, "manyhands"):
+        report = assert_as_torch(plain)
+    assert report.native_steps == 0
+    assert f"the engine's self-test fails on torch {torch.__version__}" in caplog.text
