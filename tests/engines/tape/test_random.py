@@ -64,6 +64,16 @@ def test_draws_follow_the_order_of_memory():
     assert_same_draws(lambda x: x.clone()[::2, 1:].bernoulli_(), x)
 
 
+def test_mask_for_another_layout_is_transposed_as_bytes():
+    def drop(x):
+        noise = torch.empty(3, 35, 50).bernoulli_(0.7).div_(0.7)
+        return x * noise.transpose(1, 2)
+
+    x = draw(3, 50, 35).detach()
+    assert_same_draws(drop, x)
+    assert Recorded(drop, [x]).program.arena_B < 6.1 * x.numel()
+
+
 def test_gradient_uses_the_same_mask():
     assert_lowered(lambda x: F.dropout(F.gelu(x), 0.1) + x, draw(300, 70))
 

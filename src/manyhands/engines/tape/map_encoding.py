@@ -18,7 +18,7 @@ from manyhands.operators import library
 MAX_TILE = 1024
 MAX_OPERANDS = 5
 STEP_WORDS = 2 + MAX_OPERANDS
-#: A register has a spare vector, and a scalar is as long as the most that a step takes at a time.
+#: Registers are a vector apart, to use different sets of the cache. A scalar is as long as a step takes at a time.
 VECTOR_FLOATS = 16
 SCALAR_FLOATS = 4 * VECTOR_FLOATS
 #: The size of ``Partial``.
@@ -98,6 +98,8 @@ class _Encoder:
         last_write = {step.target: time for time, step in enumerate(self._map.steps)}
         reductions = []
         for time, (name, target, operands) in enumerate(self._map.steps):
+            if name == "copy" and self._add_move(target, operands[0], time):
+                continue
             numbers = [self._find_operand(x) for x in operands]
             numbers += numbers[:1] * (MAX_OPERANDS - len(numbers))
             for x in operands:  # a step may overwrite its own operand
@@ -119,6 +121,25 @@ class _Encoder:
             self._writes.add(target.buffer)
         return len(reductions)
 
+    def _add_move(self, target: Access, x: Access | float | None, time: int) -> bool:
+        """Copy between strided and contiguous memory without a register, if this step is such a copy."""
+        if not isinstance(x, Access) or x in self._targets or target.buffer not in self._live:
+            return False
+        if self._is_direct(target) and x not in self._numbers and self._last_use[x] == time:
+            if self._is_direct(x) or self._is_repeated(x):
+                return False
+            self._reads.add(x.buffer)
+            name, strided, tile = "load", self._add_slot(x, Kind.REGISTER, 0), self._find_target(target)
+        elif self._is_direct(x) and not self._is_direct(target) and self._last_use[target] == time:
+            if target in self._numbers:
+                return False
+            self._writes.add(target.buffer)
+            name, strided, tile = "store", self._add_slot(target, Kind.REGISTER, 0), self._find_operand(x)
+        else:
+            return False
+        self._steps += [load_step_codes()[name], strided, *[tile] * MAX_OPERANDS]
+        return True
+
     def _find_operand(self, x: Access | float | None) -> int:
         if x is None:
             return 0
@@ -128,12 +149,11 @@ class _Encoder:
         if x in self._numbers:
             return self._numbers[x]
         self._reads.add(x.buffer)
-        row_stride, column_stride = _compute_strides(x.pattern, self._starts)[-2:]
         if self._is_direct(x):
             return self._add_slot(x, Kind.DIRECT, 0)
-        if x not in self._targets and column_stride == 0 and (row_stride == 0 or self._tile_rows == 1):
-            return self._add_slot(x, Kind.SCALAR, self._reserve(SCALAR_FLOATS + VECTOR_FLOATS))
-        if x not in self._targets and row_stride == 0 and self._tile_rows > 1:
+        if self._is_repeated(x) and x.pattern[0][1] == 0:
+            return self._add_slot(x, Kind.SCALAR, self._reserve(SCALAR_FLOATS))
+        if self._is_repeated(x):
             return self._add_slot(x, Kind.REPEATED, self._reserve(self._tile_floats))
         number = self._add_slot(x, Kind.REGISTER, self._allocate(x))
         self._steps += [load_step_codes()["load"], number, *[number] * MAX_OPERANDS]
@@ -157,6 +177,11 @@ class _Encoder:
         row_stride, column_stride = _compute_strides(x.pattern, self._starts)[-2:]
         is_contiguous = column_stride == 1 and (self._tile_rows == 1 or row_stride == self._tile_columns)
         return is_contiguous and x.dtype == torch.float32
+
+    def _is_repeated(self, x: Access) -> bool:
+        """Whether an operand is an input with one value for a whole tile, or with equal rows."""
+        row_stride, column_stride = _compute_strides(x.pattern, self._starts)[-2:]
+        return x not in self._targets and (row_stride if self._tile_rows > 1 else column_stride) == 0
 
     def _add_slot(self, x: Access, kind: Kind, place: int) -> int:
         memory = View(x.buffer, x.offset, (), (), x.dtype)

@@ -81,6 +81,15 @@ class Map(Instruction):
         return Map({x.buffer for x in sources}, {x.buffer for x in targets}, size, steps, accesses, starts)
 
 
+@dataclass(eq=False)
+class Copy(Instruction):
+    """``out[...] = source`` by ``kernel``, for a transposition or a dtype that maps do not have."""
+
+    out: View
+    source: View
+    kernel: Kernel
+
+
 def build_assignment(out: View, formula: Operand) -> list[Instruction]:
     """Return the instructions for `Builder.assign`."""
     if not out.size or _may_overlap_itself(out):
@@ -91,7 +100,7 @@ def build_assignment(out: View, formula: Operand) -> list[Instruction]:
         return build_assignment(result, formula) + build_assignment(out, result)
     is_mapped = out.dtype in (torch.float32, torch.bool)
     if isinstance(formula, View) and formula.dtype == out.dtype and (not is_mapped or _is_transposed(formula, out)):
-        return [_build_copy(out, formula)]
+        return [build_copy(out, formula)]
     if isinstance(formula, Formula) and _is_integer_operation(formula, out):
         operands = [x if isinstance(x, View) else _make_scalar(x, torch.int64) for x in formula.operands]
         return [_build_walk("integer_map", INTEGER_OPERATIONS.index(formula.name), [out, *operands], out.order)]
@@ -100,7 +109,7 @@ def build_assignment(out: View, formula: Operand) -> list[Instruction]:
     elif not is_mapped:
         if views:
             raise Unsupported
-        return [_build_copy(out, _make_scalar(formula, out.dtype))]
+        return [build_copy(out, _make_scalar(formula, out.dtype))]
     if out.dtype == torch.bool and not _is_truth(formula):
         formula = Formula("ne", formula, 0)
     builder = _MapBuilder(out)
@@ -172,8 +181,8 @@ class _MapBuilder:
         return self._results.pop(id(x)) if isinstance(x, Formula) and x.name == "copy" else self._results[id(x)]
 
     def _add_view(self, x: View) -> Access:
-        if x.dtype == torch.float32 and _is_transposed(x, self.space):
-            self._copies.append(_build_copy(copy := View.new(x.shape, self.order), x))
+        if x.dtype in (torch.float32, torch.bool) and _is_transposed(x, self.space):
+            self._copies.append(build_copy(copy := View.new(x.shape, self.order, x.dtype), x))
             return self.access(copy)
         return self.access(x)
 
@@ -273,10 +282,12 @@ def _is_transposed(x: View, space: View) -> bool:
     return ours is not None and theirs is not None and x.stride[theirs] > 1
 
 
-def _build_copy(out: View, x: View) -> Kernel:
+def build_copy(out: View, x: View) -> Copy:
+    """Return the copy of a view to one of its dtype that it does not overlap."""
     if out.dtype.itemsize > 8:
         raise Unsupported
-    return _build_walk("strided_copy", out.dtype.itemsize, [out, x], out.order)
+    kernel = _build_walk("strided_copy", out.dtype.itemsize, [out, x], out.order)
+    return Copy(kernel.reads, kernel.writes, out, x, kernel)
 
 
 def _build_walk(name: str, option: int, views: Sequence[View], order: Sequence[int]) -> Kernel:

@@ -5,19 +5,22 @@ from __future__ import annotations
 import collections
 import itertools
 from collections.abc import Collection, Sequence
+from dataclasses import replace
 
 import numpy as np
 import torch
 
-from manyhands.engines.tape.ir import Buffer, Instruction, Kernel, Pause, TorchCall
+from manyhands.engines.tape.ir import Buffer, Instruction, Kernel, Pause, TorchCall, View
 from manyhands.engines.tape.map_encoding import encode, load_step_codes
 from manyhands.engines.tape.maps import (
     DENSE,
     MAX_SLOTS,
     REDUCTIONS,
     Access,
+    Copy,
     Map,
     Step,
+    build_copy,
     can_be_reduced,
     count_slots,
     is_nested,
@@ -65,6 +68,9 @@ def inline_fills_and_masks(code: Sequence[Instruction], kept: Collection[Buffer]
     copies_of: dict[Buffer, list[Buffer]] = collections.defaultdict(list)
     result = []
     for instruction in code:
+        if isinstance(instruction, Copy) and isinstance(mask := known.get(instruction.source.buffer), Access):
+            *copies, instruction = _copy_mask(instruction, mask)
+            result += copies
         if isinstance(instruction, Map) and not instruction.reads.isdisjoint(known):
             inlined = Map.of(instruction.size, [_inline(step, known) for step in instruction.steps])
             if inlined.writes.isdisjoint(copies_of) and count_slots(inlined.accesses, inlined.steps) <= MAX_SLOTS:
@@ -82,6 +88,17 @@ def inline_fills_and_masks(code: Sequence[Instruction], kept: Collection[Buffer]
             if isinstance(value, Access):
                 copies_of[value.buffer].append(target)
     return result
+
+
+def _copy_mask(copy: Copy, mask: Access) -> list[Instruction]:
+    """Transpose a mask instead of its multiple."""
+    out = copy.out
+    if out.dtype != torch.float32 or not out.is_dense(out.order):
+        return [copy]
+    source = replace(copy.source, buffer=mask.buffer, offset=mask.offset + copy.source.offset, dtype=torch.bool)
+    moved = View.new(out.shape, out.order, torch.bool)
+    step = Step("copy", Access(out.buffer, out.offset), (mask._replace(buffer=moved.buffer, offset=0),))
+    return [build_copy(moved, source), Map.of(out.size, [step])]
 
 
 def _inline(step: Step, known: dict[Buffer, Access | float]) -> Step:
@@ -203,6 +220,8 @@ def encode_maps(code: Sequence[Instruction], kept: Collection[Buffer], threads: 
             instruction = _merge_steps(instruction, live)
             _offer_operands(instruction, live, instruction.reads - read_later)
             instruction = encode(instruction, live, threads)
+        elif isinstance(instruction, Copy):
+            instruction = instruction.kernel
         read_later |= instruction.reads
         if not isinstance(instruction, Kernel) or instruction.name != "map":  # it may add to what it writes
             read_later |= instruction.writes

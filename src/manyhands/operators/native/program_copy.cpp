@@ -68,14 +68,35 @@ KERNEL void transpose_block(Int rows, Int columns, const float *from, Int from_s
         }
 }
 
+// The same for a mask, in squares of 16 bytes.
+KERNEL void transpose_block(Int rows, Int columns, const char *from, Int from_step, char *to, Int to_step) {
+    typedef VECTOR(char, BLOCK_ROWS) Bytes;
+    Int done = 0;
+    for (; rows == BLOCK_ROWS && done + BLOCK_ROWS <= columns; done += BLOCK_ROWS) {
+        Bytes x[BLOCK_ROWS], y[BLOCK_ROWS];
+        UNROLL for (int j = 0; j < BLOCK_ROWS; j++) memcpy(&x[j], from + (done + j) * from_step, sizeof(Bytes));
+        UNROLL for (int round = 1; round < BLOCK_ROWS; round *= 2) {
+            UNROLL for (int j = 0; j < BLOCK_ROWS / 2; j++) {
+                y[2 * j] = __builtin_shufflevector(x[j], x[j + 8], 0, 16, 1, 17, 2, 18, 3, 19, 4, 20, 5, 21, 6, 22, 7, 23);
+                y[2 * j + 1] = __builtin_shufflevector(x[j], x[j + 8], 8, 24, 9, 25, 10, 26, 11, 27, 12, 28, 13, 29, 14, 30, 15, 31);
+            }
+            UNROLL for (int j = 0; j < BLOCK_ROWS; j++) x[j] = y[j];
+        }
+        UNROLL for (int i = 0; i < BLOCK_ROWS; i++) memcpy(to + i * to_step + done, &x[i], sizeof(Bytes));
+    }
+    for (Int j = done; j < columns; j++)
+        for (Int i = 0; i < rows; i++) to[i * to_step + j] = from[j * from_step + i];
+}
+
 template <int BYTES> void copy(Thread thread, const Walk &walk) {
     const Int *to_stride = walk.operands[0].stride, *from_stride = walk.operands[1].stride;
     const Int to_step = to_stride[COLUMNS] * BYTES, from_step = from_stride[COLUMNS] * BYTES;
     for_blocks<2>(thread, walk, LAMBDA(const Int *offsets, Int rows, Int columns) {
         char *to = (char *)walk.operands[0].memory + offsets[0] * BYTES;
         const char *from = (const char *)walk.operands[1].memory + offsets[1] * BYTES;
-        if (BYTES == sizeof(float) && to_step == BYTES && from_step != BYTES && from_stride[ROWS] == 1)
-            return transpose_block(rows, columns, (const float *)from, from_stride[COLUMNS], (float *)to, to_stride[ROWS]);
+        using Element = std::conditional_t<BYTES == 1, char, float>;
+        if (BYTES == sizeof(Element) && to_step == BYTES && from_step != BYTES && from_stride[ROWS] == 1)
+            return transpose_block(rows, columns, (const Element *)from, from_stride[COLUMNS], (Element *)to, to_stride[ROWS]);
         for (Int i = 0; i < rows; i++) {
             char *target = to + i * to_stride[ROWS] * BYTES;
             const char *source = from + i * from_stride[ROWS] * BYTES;

@@ -155,19 +155,24 @@ PAIRS(PAIR_FUNCTION)
 #define PAIR_ADDRESS(first, second) apply_##first##_then_##second,
 constexpr void (*FUNCTIONS[])(Int, const Step &, const Operand *) = {FORMULAS(FORMULA_ADDRESS) PAIRS(PAIR_ADDRESS)};
 
-// ---- between memory and registers, which have a spare vector at their end --------------------------------------------------
+// ---- between strided memory and tiles -------------------------------------------------------------------------------------
+
+INLINE void copy_row(const float *from, Int n, float *to) {
+    for_vectors(n, LAMBDA(Int j, int lanes) { store(to + j, load(from + j, lanes), lanes); });
+}
 
 template <class T, class F> INLINE void load_rows(const Slot &slot, Int offset, Int rows, Int n, float *__restrict to, F convert) {
     const Int step = slot.stride[COLUMNS], row_step = slot.stride[ROWS];
+    const T *first = (const T *)slot.memory + offset;
     for (Int row = 0; row < rows; row++, to += n) {
-        const T *__restrict from = (const T *)slot.memory + offset + row * row_step;
+        const T *__restrict from = first + row * row_step;
         if (step == 0) {
             const v x = all(convert(*from));
-            for (Int j = 0; j < n; j += W) store(to + j, x);
+            for_vectors(n, LAMBDA(Int j, int lanes) { store(to + j, x, lanes); });
         } else if (step != 1) {
-            ONCE for (Int j = 0; j < n; j++) to[j] = convert(from[j * step]);
+            _Pragma("GCC unroll 4") for (Int j = 0; j < n; j++) to[j] = convert(from[j * step]);
         } else if constexpr (std::is_same_v<T, float>) {
-            for_vectors(n, LAMBDA(Int j, int lanes) { store(to + j, load(from + j, lanes)); });
+            copy_row(from, n, to);
         } else {
             for (Int j = 0; j < n; j++) to[j] = convert(from[j]);
         }
@@ -179,7 +184,7 @@ void load_mask(const uint8_t *__restrict from, Int n, float factor, float *__res
 #if defined(__AVX512F__) && W == 16
     for_vectors(n, LAMBDA(Int k, int lanes) {
         const __m128i bytes = _mm_maskz_loadu_epi8((__mmask16)((1u << lanes) - 1), from + k);
-        store(to + k, (v)_mm512_maskz_mov_ps(_mm_test_epi8_mask(bytes, bytes), (__m512)all(factor)));
+        store(to + k, (v)_mm512_maskz_mov_ps(_mm_test_epi8_mask(bytes, bytes), (__m512)all(factor)), lanes);
     });
     j = n;
 #elif defined(__AVX2__) && W == 8
@@ -209,26 +214,28 @@ void store_mask(const float *__restrict from, Int n, Int step, uint8_t *__restri
 #if defined(__AVX512F__) && W == 16
     if (step == 1)
         return for_vectors(n, LAMBDA(Int j, int lanes) {
-            const __mmask16 is_set = _mm512_cmpneq_ps_mask((__m512)load(from + j), _mm512_setzero_ps());
+            const __mmask16 is_set = _mm512_cmpneq_ps_mask((__m512)load(from + j, lanes), _mm512_setzero_ps());
             _mm_mask_storeu_epi8(to + j, (__mmask16)((1u << lanes) - 1), _mm_maskz_set1_epi8(is_set, 1));
         });
 #endif
     for (Int j = 0; j < n; j++) to[j * step] = from[j] != 0;
 }
 
-void store_tile(const Slot &slot, Int offset, Int rows, Int n, const float *from) {
+void store_tile(const Slot &slot, Int offset, Int rows, Int n, const float *__restrict from) {
     const Int step = slot.stride[COLUMNS], row_step = slot.stride[ROWS];
+    const Type type = slot.type;
+    void *memory = slot.memory;
     if (row_step == n * step) n *= rows, rows = 1;
     for (Int row = 0; row < rows; row++, from += n, offset += row_step) {
-        if (slot.type == BOOL) {
-            store_mask(from, n, step, (uint8_t *)slot.memory + offset);
-        } else if (slot.type == INT64) {
-            Int *to = (Int *)slot.memory + offset;
-            ONCE for (Int j = 0; j < n; j++) to[j * step] = std::abs(from[j]) < 0x1p63f ? Int(from[j]) : INT64_MIN;
+        if (type == FLOAT32) {
+            float *to = (float *)memory + offset;
+            if (step == 1) copy_row(from, n, to);
+            else _Pragma("GCC unroll 4") for (Int j = 0; j < n; j++) to[j * step] = from[j];
+        } else if (type == BOOL) {
+            store_mask(from, n, step, (uint8_t *)memory + offset);
         } else {
-            float *to = (float *)slot.memory + offset;
-            if (step == 1) for_vectors(n, LAMBDA(Int j, int lanes) { store(to + j, load(from + j), lanes); });
-            else ONCE for (Int j = 0; j < n; j++) to[j * step] = from[j];
+            Int *to = (Int *)memory + offset;
+            ONCE for (Int j = 0; j < n; j++) to[j * step] = std::abs(from[j]) < 0x1p63f ? Int(from[j]) : INT64_MIN;
         }
     }
 }
