@@ -19,7 +19,7 @@ MIN_ROWS_PER_THREAD = 128
 MAX_CACHED_ELEMENTS = 65_536
 #: Threads divide the depth only for a result of up to so many elements, since each needs a copy of it.
 MAX_PARTIAL_ELEMENTS = 262_144
-#: A product is narrow if it fills at most half of a vector's lanes, over a depth that dwarfs a copy of the result.
+#: A product with so few columns leaves most lanes idle. From this depth on, a copy of its result costs little.
 MAX_NARROW_COLUMNS = 4
 MIN_NARROW_DEPTH = 256
 
@@ -118,7 +118,7 @@ def measure_peak_flops() -> float:
 def _lower_addmm(
     builder: Builder, results: Sequence[View], bias: View | None, a: View, b: View, *, beta: float = 1, alpha: float = 1
 ) -> None:
-    require(isinstance(alpha, int | float) and isinstance(beta, int | float) and alpha != 0)
+    require(all(isinstance(factor, int | float) for factor in (alpha, beta)) and alpha != 0)
     if bias is None or beta == 0:  # torch then ignores NaN in the bias
         bias = None
     elif beta != 1:
