@@ -20,6 +20,8 @@ OPERATORS = {
     "max of relu in place": lambda x: F.max_pool2d(x.clone().relu_(), 2),
     "max of relu, then changed": lambda x: F.max_pool2d(x.relu(), 2).sub_(1),
     "max of relu of what has changed": lambda x: F.max_pool2d(((y := x.clone()).relu(), y.neg_())[0], 2),
+    "adaptive max": lambda x: F.adaptive_max_pool2d(x, (4, 2), return_indices=True),
+    "adaptive max of relu in one dim": lambda x: F.adaptive_max_pool1d(x.flatten(2).relu(), 1),
     "average": lambda x: F.avg_pool2d(x, 2),
     "average with a divisor": lambda x: F.avg_pool2d(x, 3, 2, 1, divisor_override=5),
     "average in one dim": lambda x: F.avg_pool1d(x.flatten(2), 4, 3, 1),

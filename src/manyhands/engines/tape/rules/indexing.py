@@ -6,6 +6,7 @@ import functools
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
+from typing import Any
 
 import torch
 
@@ -196,7 +197,7 @@ def _scatter(
 
 
 def _find_extreme(
-    sign: float, builder: Builder, results: Sequence[View], x: View, dim: int, keepdim: bool = False
+    sign: float, builder: Builder, results: Sequence[View], x: View, dim: Any, keepdim: bool = False
 ) -> None:
     """Lower ``max`` or ``min`` along a dim, or ``argmax`` or ``argmin``, which have only the second result."""
     require(isinstance(dim, int) and x.shape and x.dtype == torch.float32)

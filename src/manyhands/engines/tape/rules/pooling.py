@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 
 import torch
 
+from manyhands._internal.torch_compat import operator_name
 from manyhands.engines.tape.builder import Builder, require
 from manyhands.engines.tape.ir import Kernel, Unsupported, View, channels_last
 from manyhands.engines.tape.origins import find_last_write
@@ -183,14 +184,14 @@ def _resample_backward(
     _emit_resampling(builder, gradient, dx, [axis.transpose() for axis in axes])
 
 
-def _max_pool(builder: Builder, results: Sequence[View], x: View, *options: Any) -> None:
+def _max_pool(describe: DescribeAxis, builder: Builder, results: Sequence[View], x: View, *options: Any) -> None:
     floor = -torch.inf
     relu = builder.origins.find(x, "relu")
     if relu is not None and builder.origins.are_unchanged(relu.args[:1], after=relu):
         x = relu.args[0]
         floor = 0.0
     x, y, indices = map(_as_images, (x, *results))
-    tables = [axis.to_table(builder) for axis in _describe_axes(_describe_max_pool, x, y, options)]
+    tables = [axis.to_table(builder) for axis in _describe_axes(describe, x, y, options)]
     winners = View.new(y.shape, ORDER, torch.int32)
     batch, channels, height, width = y.shape
     with builder.dense_output(y, ORDER) as out:
@@ -202,14 +203,14 @@ def _max_pool(builder: Builder, results: Sequence[View], x: View, *options: Any)
 
 
 def _max_pool_backward(builder: Builder, results: Sequence[View], gradient: View, x: View, *arguments: Any) -> None:
-    *options, indices = arguments
-    forward = builder.origins.find(indices, "max_pool2d_with_indices")
+    indices = arguments[-1]
+    forward = builder.origins.find(indices, *MAX_POOLS)
     widening = find_last_write(builder.code, indices)
     if forward is None or not isinstance(widening, Kernel):
         raise Unsupported
     dx, gradient = _as_images(results[0]), _as_images(gradient)
-    axes = _describe_axes(_describe_max_pool, dx, gradient, options)
-    require(axes == _describe_axes(_describe_max_pool, _as_images(forward.args[0]), gradient, forward.args[1:]))
+    require(x.shape == forward.args[0].shape)
+    axes = _describe_axes(MAX_POOLS[operator_name(forward.operator)], dx, gradient, forward.args[1:])
     tables = [axis.transpose().to_table(builder) for axis in axes]
     with builder.dense_output(dx, ORDER) as out:
         operands = [builder.dense(gradient, ORDER), widening.arguments[0], out]
@@ -219,8 +220,8 @@ def _max_pool_backward(builder: Builder, results: Sequence[View], gradient: View
 def _threshold_backward(builder: Builder, results: Sequence[View], gradient: View, x: View, threshold: float) -> None:
     """Mask the gradient of a pooled ReLU before it is unpooled: the winners are the pooled values."""
     origins = builder.origins
-    backward = origins.find(gradient, "max_pool2d_with_indices_backward")
-    forward = backward and origins.find(backward.args[-1], "max_pool2d_with_indices")
+    backward = origins.find(gradient, *(f"{name}_backward" for name in MAX_POOLS))
+    forward = backward and origins.find(backward.args[-1], *MAX_POOLS)
     if backward is None or forward is None:
         raise Unsupported
     incoming, pooled = backward.args[0], forward.results[0]
@@ -231,6 +232,10 @@ def _threshold_backward(builder: Builder, results: Sequence[View], gradient: Vie
     _max_pool_backward(builder, results, masked, *backward.args[1:])
 
 
+MAX_POOLS: dict[str, DescribeAxis] = {
+    "adaptive_max_pool2d": _describe_adaptive_pool,
+    "max_pool2d_with_indices": _describe_max_pool,
+}
 #: By operator: how it treats an axis, and over how many dims it runs.
 RESAMPLINGS: dict[str, tuple[DescribeAxis, int]] = {
     "adaptive_avg_pool2d": (_describe_adaptive_pool, 2),
@@ -248,7 +253,7 @@ RESAMPLINGS: dict[str, tuple[DescribeAxis, int]] = {
 RULES: dict[str, Callable[..., object]] = {
     **{name: functools.partial(_resample, *entry) for name, entry in RESAMPLINGS.items()},
     **{f"{name}_backward": functools.partial(_resample_backward, *entry) for name, entry in RESAMPLINGS.items()},
-    "max_pool2d_with_indices": _max_pool,
-    "max_pool2d_with_indices_backward": _max_pool_backward,
+    **{name: functools.partial(_max_pool, describe) for name, describe in MAX_POOLS.items()},
+    **{f"{name}_backward": _max_pool_backward for name in MAX_POOLS},
     "threshold_backward": _threshold_backward,
 }

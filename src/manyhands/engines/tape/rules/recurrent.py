@@ -76,7 +76,7 @@ class Layer:
         kernel.is_parallel = division.threads > 1
 
 
-def _lstm_layer(builder: Builder, results: Sequence[View], *arguments: Any) -> None:
+def _lstm_layer(builder: Builder, results: Sequence[Any], *arguments: Any) -> None:
     x, *parameters, h, c = tensors = arguments[:7]
     reverse, batch_sizes, mode, hidden, _, has_biases, *_ = arguments[7:]
     y, last_h, last_c, workspace = results
