@@ -256,7 +256,7 @@ def differentiates_from_outside(model, x, y, step, kept):
         (retains_graph, "backward() has arguments"),
         (recomputes, "activation checkpointing"),
         (autocasts, "differs from the recorded"),
-        (recomputes_late, "differs from the recorded"),
+        (recomputes_late, "activation checkpointing"),
         (infers_late, "differs from the recorded"),
         (maps_late, "differs from the recorded"),
         (changes_by_numpy, "NumPy or an extension changes"),

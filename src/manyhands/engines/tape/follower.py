@@ -11,7 +11,7 @@ from __future__ import annotations
 import collections
 import operator
 import weakref
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -22,6 +22,7 @@ from torch.overrides import TorchFunctionMode
 from manyhands._internal.torch_compat import (
     dispatch_mode_count,
     function_mode_count,
+    has_storage,
     is_in_backward,
     is_in_ddp_forward,
     push_function_mode,
@@ -33,7 +34,7 @@ from manyhands.engines.tape.arena import Arena
 from manyhands.engines.tape.calls import END_OF_STEP, name_of
 from manyhands.engines.tape.gradients import GradientHomes
 from manyhands.engines.tape.ir import Unrecordable, flatten
-from manyhands.engines.tape.log import DESCRIPTIONS, Log, call_or_undo_draws, is_plain_input
+from manyhands.engines.tape.log import DESCRIPTIONS, Log, call_or_undo_draws
 from manyhands.engines.tape.native_pass import NativePass
 from manyhands.engines.tape.replay import LateStart, Replay
 from manyhands.engines.tape.tape import MISS, Tape
@@ -55,10 +56,14 @@ MAX_REMEMBERED = 4096
 
 DIFFERS = "the step differs from the recorded ones"
 
+#: Calls on parameters that begin no step.
+_PASSIVE = DESCRIPTIONS | {"__set__", "detach", "requires_grad_", "data_ptr", "is_set_to", "untyped_storage"}
 _GRAD_ACCESS = (Tensor.grad.__get__, Tensor.grad.__set__)  # type: ignore[attr-defined]
+_NUMBERS_AND_NONE = frozenset({int, float, bool, type(None)})
 _is_grad_enabled = torch.is_grad_enabled
 _is_autocast_enabled = torch.is_autocast_enabled
 _is = operator.is_
+_requires_grad = operator.attrgetter("requires_grad")
 
 
 @dataclass
@@ -350,28 +355,34 @@ class Follower(TorchFunctionMode):
                 ):
                     tape.position += 1
                     return tape.values[result]
+            if (result := self._follow(tape, func, args, kwargs or {})) is not MISS:
+                return result
         return self._handle(func, args, kwargs or {})
 
     def _handle(self, func: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
-        if self._reason or not self.is_in_step or (func in _GRAD_ACCESS and type(args[0]) is nn.Parameter):
+        """Handle a call that no tape is being followed for."""
+        if self._reason or not self.is_in_step or _is_grad_access(func, args):
             return func(*args, **kwargs)
         if self._start is None:
-            if not _can_start(func, args, kwargs):
+            tensors = [x for x in flatten([*args, *kwargs.values()]) if isinstance(x, Tensor) and not x.is_nested]
+            if not _can_start(func, tensors):
                 return func(*args, **kwargs)
-            self._choose_start(func, args, kwargs)
+            self._choose_start(func, tensors)
         if self._tape is not None and (result := self._follow(self._tape, func, args, kwargs)) is not MISS:
             return result
         log = self._log
         if log is None:
             return func(*args, **kwargs)
         try:
-            return (log.run if self._is_part_of_step(args, kwargs) else log.run_other)(func, args, kwargs)
+            return (log.run if self._is_part_of_step((*args, *kwargs.values())) else log.run_other)(func, args, kwargs)
         finally:
             if log.reason:
                 self._give_up(log.reason)
 
     def _follow(self, tape: Tape, func: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
         """Return the result of a call, or `MISS` after torch has made up for the calls so far."""
+        if _is_grad_access(func, args):
+            return func(*args)
         try:
             result = tape.follow(func, args, kwargs)
         except Exception as error:  # a read has run the program; torch raises the error in its own words
@@ -379,7 +390,7 @@ class Follower(TorchFunctionMode):
             return MISS
         if result is not MISS:
             return result
-        if not self._is_part_of_step(args, kwargs):
+        if not self._is_part_of_step((*args, *kwargs.values())):
             if not tape.has_drawn:
                 return func(*args, **kwargs)
             result, is_undone = call_or_undo_draws(func, args, kwargs)
@@ -391,27 +402,31 @@ class Follower(TorchFunctionMode):
         self._give_up(DIFFERS, logs=True)
         return MISS
 
-    def _is_part_of_step(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bool:
-        tape, log = self._tape, self._log
-        for x in flatten([args, *kwargs.values()]):
-            if isinstance(x, Tensor):
-                if x.requires_grad or x.is_meta or isinstance(x, nn.Parameter):
+    def _is_part_of_step(self, arguments: Iterable[Any]) -> bool:
+        for x in arguments:
+            kind = type(x)
+            if kind in _NUMBERS_AND_NONE:
+                continue
+            if kind is Tensor or isinstance(x, Tensor):
+                if x.is_meta or x.requires_grad or kind is nn.Parameter or self._is_result(x):
                     return True
-                if (
-                    tape is not None
-                    and tape.stale_storages
-                    and is_plain_input(x)
-                    and storage_id(x) in tape.stale_storages
-                ):
+            elif isinstance(x, list | tuple):
+                if self._is_part_of_step(x):
                     return True
-                if log is not None and log.depends_on_step(x):
-                    return True
-            elif type(x) is slice and self._is_part_of_step((x.start, x.stop, x.step), {}):
+            elif kind is slice and self._is_part_of_step((x.start, x.stop, x.step)):
+                return True
+            elif kind is dict and self._is_part_of_step(x.values()):
                 return True
         return False
 
-    def _choose_start(self, func: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
-        tensors = [x for x in flatten([args, *kwargs.values()]) if isinstance(x, Tensor) and not x.is_nested]
+    def _is_result(self, x: Tensor) -> bool:
+        """Whether a real tensor without gradients gets its values from the step."""
+        if self._tape is None:
+            return self._log is not None and self._log.depends_on_step(x)
+        stale = self._tape.stale_storages
+        return bool(stale) and has_storage(x) and storage_id(x) in stale
+
+    def _choose_start(self, func: Any, tensors: Sequence[Tensor]) -> None:
         key = func, *[id(x) if type(x) is nn.Parameter else x.shape for x in tensors]
         if key not in self._starts and len(self._starts) > MAX_REMEMBERED:
             self._starts = {key: start for key, start in self._starts.items() if start.replays}
@@ -445,12 +460,14 @@ class Follower(TorchFunctionMode):
         return False
 
 
-def _can_start(func: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bool:
+def _is_grad_access(func: Any, args: Sequence[Any]) -> bool:
+    """Whether a call gets or sets a parameter's ``.grad``, as ``zero_grad`` does between forward and backward."""
+    return func in _GRAD_ACCESS and type(args[0]) is nn.Parameter
+
+
+def _can_start(func: Any, tensors: Sequence[Tensor]) -> bool:
     """Whether a call is the first that autograd would record."""
-    if not _is_grad_enabled() or not any(getattr(x, "requires_grad", False) for x in flatten([args, *kwargs.values()])):
+    if not _is_grad_enabled() or not any(map(_requires_grad, tensors)):
         return False
-    return (
-        func.__name__ not in ("__get__", "__set__", "detach", "requires_grad_")
-        and name_of(func) not in DESCRIPTIONS
-        or name_of(func) in ("T", "mT")
-    )
+    name = name_of(func)
+    return name not in _PASSIVE if getattr(func, "__name__", "") != "__get__" else name in ("T", "mT")

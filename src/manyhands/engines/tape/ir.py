@@ -10,6 +10,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
+_SEQUENCES = (list, tuple)
+
 
 class Unrecordable(Exception):
     """Torch has to compute this step; the message completes "since …"."""
@@ -193,9 +195,15 @@ def buffers_of(items: Iterable[object]) -> set[Buffer]:
 
 def flatten(tree: Any) -> list[Any]:
     """Return the leaves of nested lists and tuples."""
-    if isinstance(tree, list | tuple) and type(tree) is not torch.Size:
-        return [leaf for item in tree for leaf in flatten(item)]
-    return [tree]
+    if not isinstance(tree, _SEQUENCES) or type(tree) is torch.Size:
+        return [tree]
+    leaves = []
+    for item in tree:
+        if isinstance(item, _SEQUENCES):
+            leaves += flatten(item)
+        else:
+            leaves.append(item)
+    return leaves
 
 
 def channels_last(ndim: int) -> list[int]:

@@ -22,6 +22,7 @@ from manyhands._internal.torch_compat import (
     gradient_hooks,
     has_saved_tensors_hooks,
     is_in_transform,
+    make_layout_check,
     storage_id,
     swap_tensors,
     tensor_version,
@@ -40,13 +41,14 @@ from manyhands.engines.tape.calls import (
     iter_slots,
 )
 from manyhands.engines.tape.ir import Unrecordable, flatten
-from manyhands.engines.tape.log import FOREIGN_DRAWS, NUMBERS, Log, is_plain_input
+from manyhands.engines.tape.log import FOREIGN_DRAWS, NUMBERS, Log
 from manyhands.engines.tape.recording import Recording
 
 #: The result of a call that is not the tape's next.
 MISS = object()
 #: The value of an input that no call of this step has got yet.
 _UNBOUND = object()
+_requires_grad = operator.attrgetter("requires_grad")
 
 
 class Tape:
@@ -75,6 +77,8 @@ class Tape:
             if x.requires_grad:
                 swap_tensors(x, x.detach())
             copy_values_(x.data, self.inputs[number])
+        self._has_form = {n: make_layout_check([self.values[n]]) for n in log.copies}
+        self._expanded = {number for number, x in log.copies.items() if 0 in x.stride()}
         self._versions = {number: tensor_version(self.values[number]) for number in log.copies}
         #: The storages of the inputs that the program changes, whose values are stale until then.
         self.stale_storages = {storage_id(self.values[number]) for number in transcript.written}
@@ -130,7 +134,7 @@ class Tape:
 
     def is_current(self) -> bool:
         """Whether the parameters are as they were recorded, but for their values."""
-        if [parameter.requires_grad for parameter in self._parameters] != self._requires_grad:
+        if list(map(_requires_grad, self._parameters)) != self._requires_grad:
             return False
         return all(map(Tensor.is_set_to, self._parameters, self._aliases))
 
@@ -138,8 +142,7 @@ class Tape:
         """Return why the program cannot finish this step, or an empty string."""
         if self._count_references() != self._references:
             return "the loop keeps another result than before"
-        values = self.values
-        if any(tensor_version(values[number]) != version for number, version in self._versions.items()):
+        if list(map(tensor_version, map(self.values.__getitem__, self._versions))) != list(self._versions.values()):
             return "an input is changed in place before backward"
         return ""
 
@@ -199,10 +202,11 @@ class Tape:
         if role is Role.NUMBER:
             new[number] = x
             return type(x) in NUMBERS
-        if value is not _UNBOUND or type(x) is not Tensor or not is_plain_input(x) or Form.of(x) != form:
+        if value is not _UNBOUND or type(x) is not Tensor or not self._has_form[number](x):
             return False
-        if form.requires_grad and (gradient_hooks(x) or x.retains_grad or self._is_bound(x, number, new)):
-            return False
+        if form.requires_grad:
+            if x.is_leaf != form.is_leaf or gradient_hooks(x) or x.retains_grad or self._is_bound(x, number, new):
+                return False
         if self.transcript.written:
             storage = storage_id(x)
             if storage in self.stale_storages or (number in self.transcript.written and self._is_read(storage, new)):
@@ -221,7 +225,8 @@ class Tape:
         if number in self._numbers:
             self._numbers[number][()] = x
             return
-        copy_values_(self.inputs[number], x.detach() if x.requires_grad else x)
+        copy_ = copy_values_ if number in self._expanded else Tensor.copy_
+        copy_(self.inputs[number], x.detach() if x.requires_grad else x)
         self._versions[number] = tensor_version(x)
         if number in self.transcript.written:
             self.stale_storages.add(storage_id(x))
