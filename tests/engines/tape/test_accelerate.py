@@ -16,6 +16,7 @@ from torch.utils.flop_counter import FlopCounterMode
 import manyhands as mh
 from manyhands.engines.tape import follower, replay, rules, self_test
 from manyhands.errors import BadInput
+from manyhands.operators import kernels
 from tests.engines.tape.programs import needs_library
 
 pytestmark = needs_library
@@ -72,6 +73,19 @@ def replaced_weights(model, x, y, step, kept):
     if step == LATE:
         model[0].weight.data = model[0].weight.data * 0.5
     return plain(model, x, y, step, kept)
+
+
+def shares_memory(model, x, y, step, kept):
+    if step == LATE:
+        model.share_memory()
+    return plain(model, x, y, step, kept)
+
+
+def shuffles(model, x, y, step, kept):
+    loss = plain(model, x, y, step, kept)
+    if step == LATE:
+        kept.append(torch.empty((), dtype=torch.int64).random_())
+    return loss
 
 
 def calls_parts(model, x, y, step, kept):
@@ -147,7 +161,7 @@ def selects_nodes(model, x, y, step, kept):
     [
         *(plain, late_eval_mode, late_freezing, replaced_weights, calls_parts, calls_forward, uses_weights_first),
         *(accumulates, adds_to_a_tensor, attacks_inputs, penalizes_gradient, keeps_gradients, clips, updates_in_hook),
-        *(prints, uses_distributions, selects_nodes),
+        *(shares_memory, shuffles, prints, uses_distributions, selects_nodes),
     ],
 )
 def test_all_steps_are_native(compute):
@@ -184,7 +198,12 @@ def autocasts(model, x, y, step, kept):
 
 def recomputes_late(model, x, y, step, kept):
     hidden = model[:4](x)
-    return F.cross_entropy(model[4](checkpoint(torch.sin, hidden, use_reentrant=False) if step == LATE else hidden), y)
+    return F.cross_entropy(
+        model[4](
+            checkpoint(torch.sin, hidden, use_reentrant=False, preserve_rng_state=False) if step == LATE else hidden
+        ),
+        y,
+    )
 
 
 def infers_late(model, x, y, step, kept):
@@ -197,6 +216,26 @@ def infers_late(model, x, y, step, kept):
 def maps_late(model, x, y, step, kept):
     out = model(x)
     return F.cross_entropy(out + torch.vmap(lambda row: row * out[0])(x[:, :5]) if step == LATE else out, y)
+
+
+def forks_generator(model, x, y, step, kept):
+    loss = plain(model, x, y, step, kept)
+    if step == LATE:
+        with torch.random.fork_rng():
+            kept.append(torch.rand(2))
+    return loss
+
+
+def calls_backward_function(model, x, y, step, kept):
+    loss = plain(model, x, y, step, kept)
+    if step == LATE:
+        torch.autograd.backward([loss])
+    return plain(model, x, y, step, kept)
+
+
+def calls_extension(model, x, y, step, kept):
+    out = model(x)
+    return F.cross_entropy(out + torch.Tensor(out.detach()) if step < 2 else out, y)
 
 
 def changes_by_numpy(model, x, y, step, kept):
@@ -259,6 +298,9 @@ def differentiates_from_outside(model, x, y, step, kept):
         (recomputes_late, "activation checkpointing"),
         (infers_late, "differs from the recorded"),
         (maps_late, "differs from the recorded"),
+        (forks_generator, "the generator is seeded or drawn from"),
+        (calls_backward_function, "the step calls backward"),
+        (calls_extension, "TorchScript or an extension"),
         (changes_by_numpy, "NumPy or an extension changes"),
         (writes_for_numpy, "memory that NumPy or another process may read"),
         (lists_tensors, "the step calls tensor"),
@@ -272,6 +314,7 @@ def differentiates_from_outside(model, x, y, step, kept):
 def test_torch_computes_what_a_replay_would_not_reproduce(compute, reason):
     report = assert_as_torch(compute)
     assert any(reason in found for found in report.torch_steps), report
+    assert not kernels.is_watched()
 
 
 def test_a_step_that_begins_before_the_model_is_followed_from_zero_grad():

@@ -34,7 +34,7 @@ from manyhands.engines.tape.arena import Arena
 from manyhands.engines.tape.calls import END_OF_STEP, name_of
 from manyhands.engines.tape.gradients import GradientHomes
 from manyhands.engines.tape.ir import Unrecordable, flatten
-from manyhands.engines.tape.log import DESCRIPTIONS, Log, call_or_undo_draws
+from manyhands.engines.tape.log import DESCRIPTIONS, FOREIGN_DRAWS, Log, call_or_undo_draws
 from manyhands.engines.tape.native_pass import NativePass
 from manyhands.engines.tape.replay import LateStart, Replay
 from manyhands.engines.tape.tape import MISS, Tape
@@ -167,6 +167,12 @@ class Follower(TorchFunctionMode):
         if self._is_pushed:
             self._pop()
             self._give_up(reason)
+
+    def flush_draws(self) -> None:
+        """Bring the generator to the state that it would have in torch."""
+        step = self._tape or self._log
+        if step is not None and step.has_drawn and function_mode_count():
+            self.leave_to_torch(FOREIGN_DRAWS)
 
     def settle(self, reason: str = "no backward pass follows the forward pass") -> None:
         """End the present step without a native backward pass."""

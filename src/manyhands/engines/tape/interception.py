@@ -1,7 +1,7 @@
-"""Wraps the two calls of torch that a function mode cannot handle, as long as any follower is open.
+"""Wraps the calls of torch that a function mode cannot handle, as long as any follower is open.
 
 ``Tensor.backward`` ends a step, and a mode cannot remove itself from inside a call. No mode sees ``Function.apply``, which
-would take placeholders for leaves.
+would take placeholders for leaves, or `torch.get_rng_state` and its relatives, which would miss the step's draws.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ from typing import Any, Protocol
 import torch
 from torch import Tensor
 
+from manyhands._internal.patching import replaced
 from manyhands._internal.torch_compat import FUNCTION_APPLY, FUNCTION_APPLY_OWNER
 
 CUSTOM_FUNCTION = "the step uses a custom autograd.Function"
@@ -28,6 +29,8 @@ class StepFollower(Protocol):
     def leave_to_torch(self, reason: str) -> None: ...
 
     def settle(self, reason: str) -> None: ...
+
+    def flush_draws(self) -> None: ...
 
 
 class _State(threading.local):
@@ -55,6 +58,7 @@ def install() -> contextlib.ExitStack:
         if not _users:
             _wrappers.enter_context(_replace_attribute(Tensor, "backward", _wrap_backward(Tensor.backward)))
             _wrappers.enter_context(_replace_attribute(FUNCTION_APPLY_OWNER, "apply", classmethod(_apply)))
+            _wrappers.enter_context(replaced(torch.random, "default_generator", _WatchedGenerator()))
         _users.append(token)
     stack = contextlib.ExitStack()
     stack.callback(uninstall)
@@ -85,6 +89,15 @@ def _wrap_backward(original: Any) -> Any:
         return original(self, gradient, retain_graph, create_graph, inputs)
 
     return wrapper
+
+
+class _WatchedGenerator:
+    """The default generator, for the functions of `torch.random`."""
+
+    def __getattr__(self, name: str) -> Any:
+        if state.follower is not None:
+            state.follower.flush_draws()
+        return getattr(torch.default_generator, name)
 
 
 def _apply(cls: type, /, *args: Any, **kwargs: Any) -> Any:

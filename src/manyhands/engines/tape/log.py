@@ -13,6 +13,7 @@ import torch
 from torch import Tensor, nn
 
 from manyhands._internal.torch_compat import (
+    FOREACH_PREFIX,
     EagerDispatchMode,
     dispatch_mode_count,
     gradient_hooks,
@@ -46,6 +47,7 @@ from manyhands.engines.tape.calls import (
 from manyhands.engines.tape.ir import Unrecordable, flatten
 from manyhands.engines.tape.recorder import find_changed_arguments, has_dynamic_shape
 
+GENERATOR = torch.default_generator
 MAX_CALLS = 20_000
 #: For other dtypes there are no kernels.
 TRAINED_DTYPES = (torch.float32,)
@@ -78,17 +80,15 @@ def is_plain_input(x: Any) -> bool:
 
 
 def call_or_undo_draws(func: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> tuple[Any, bool]:
-    """Return a call's result, and whether it has drawn and the generator was put back, so that it has to be repeated.
-
-    A call that draws into one of its arguments is not undone.
-    """
-    tensors = list(filter(is_plain_input, flatten([args, *kwargs.values()])))
-    versions = list(map(tensor_version, tensors))
-    before = torch.get_rng_state()
+    """Return a call's result, and whether it has drawn and the generator was put back, so that it has to be repeated."""
+    before = GENERATOR.get_state()
     result = func(*args, **kwargs)
-    if torch.equal(before, torch.get_rng_state()) or versions != list(map(tensor_version, tensors)):
+    if torch.equal(before, GENERATOR.get_state()):
         return result, False
-    torch.set_rng_state(before)
+    name = name_of(func)
+    if kwargs.get("inplace") or (name.endswith("_") and ("dropout" in name or "rrelu" in name)):  # once is enough
+        return result, False
+    GENERATOR.set_state(before)
     return result, True
 
 
@@ -129,6 +129,11 @@ class Log(EagerDispatchMode):
         alive = ((number, reference()) for reference, number in self._tensors.values())
         return {number: x for number, x in alive if x is not None and slots[number].role is Role.RESULT}
 
+    @property
+    def has_drawn(self) -> bool:
+        """Whether the calls so far draw random numbers."""
+        return self.generator_state is not None
+
     def depends_on_step(self, x: Tensor) -> bool:
         """Whether the values of ``x`` are computed by the step."""
         number = self._find_slot(x)
@@ -158,7 +163,7 @@ class Log(EagerDispatchMode):
     ) -> Any:
         """Run a call and log it, with the result that ``replace`` makes of torch's."""
         call = self._attempt(self._begin_call, func, args, kwargs)
-        before = torch.get_rng_state()
+        before = GENERATOR.get_state()
         self._is_in_call = True
         self._has_written = self._has_selected = False
         self._operands.clear()
@@ -179,7 +184,7 @@ class Log(EagerDispatchMode):
         self.close()
         call = self._attempt(self._begin_call, END_OF_STEP, [loss], {})
         if call is not None:
-            self._attempt(self._check_generator, torch.get_rng_state())
+            self._attempt(self._check_generator, GENERATOR.get_state())
             for number in self.copies.keys() - self.transcript.written:
                 self._attempt(self._check_unchanged, number)
             for storage in self._checksums:
@@ -233,12 +238,12 @@ class Log(EagerDispatchMode):
             return self._append(call._replace(effect=Effect.READS))
         if name in DESCRIPTIONS and not has_tensors:
             return self._append(call._replace(effect=Effect.DESCRIBES, result=self._encode(result, name)))
-        if not has_tensors and not (result is None and self._has_written):
+        if not has_tensors and not (name == "__setitem__" or (name.startswith(FOREACH_PREFIX) and self._has_written)):
             raise Unrecordable(f"the step calls {name}")
         for x in flatten(arguments):
             if isinstance(x, Tensor):
                 self._check_argument(x, name, result)
-        state = torch.get_rng_state()
+        state = GENERATOR.get_state()
         if not torch.equal(state, state_before):
             self._check_generator(state_before)
             self.generator_state = state_before if self.generator_state is None else self.generator_state
@@ -355,10 +360,10 @@ class Log(EagerDispatchMode):
         kwargs = kwargs or {}
         if operator_namespace(func) not in ("aten", "prim", "profiler") and self._is_in_call:
             self.reason = self.reason or f"{func} is not one of torch's own operators"
-        if not self.reason:
-            with without_function_modes():
+        with without_function_modes():
+            if not self.reason:
                 self._watch_operator(func, args, kwargs)
-        return func(*args, **kwargs)
+            return func(*args, **kwargs)
 
     def _watch_operator(self, func: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
         self._has_selected |= has_dynamic_shape(func, args)

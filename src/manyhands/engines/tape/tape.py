@@ -41,7 +41,7 @@ from manyhands.engines.tape.calls import (
     iter_slots,
 )
 from manyhands.engines.tape.ir import Unrecordable, flatten
-from manyhands.engines.tape.log import FOREIGN_DRAWS, NUMBERS, Log
+from manyhands.engines.tape.log import FOREIGN_DRAWS, GENERATOR, NUMBERS, Log
 from manyhands.engines.tape.recording import Recording
 
 #: The result of a call that is not the tape's next.
@@ -86,9 +86,10 @@ class Tape:
         self.logged_values = self._replace_results(log)
         self._parameters = [slots[number].value for number in transcript.find_slots(Role.PARAMETER)]
         self._aliases = [parameter.detach() for parameter in self._parameters]
+        self._addresses = list(map(Tensor.data_ptr, self._parameters))
         self._requires_grad = [parameter.requires_grad for parameter in self._parameters]
         self._first_state = log.generator_state  # before the step's first draw
-        self._last_state = None if self._first_state is None else torch.get_rng_state()
+        self._last_state = None if self._first_state is None else GENERATOR.get_state()
         self._parts_run = 0
         self._reads = sum(call.effect in (Effect.READS, Effect.SELECTS) for call in transcript.calls)
         self._get_hidden: Callable[[Sequence[Any]], Sequence[Any]] = tuple
@@ -136,6 +137,8 @@ class Tape:
         """Whether the parameters are as they were recorded, but for their values."""
         if list(map(_requires_grad, self._parameters)) != self._requires_grad:
             return False
+        if list(map(Tensor.data_ptr, self._parameters)) != self._addresses:  # `share_memory_` moves a storage
+            return False
         return all(map(Tensor.is_set_to, self._parameters, self._aliases))
 
     def find_obstacle(self) -> str:
@@ -164,7 +167,7 @@ class Tape:
         elif call.effect is Effect.DRAWS:
             self._check_generator()
             if self._first_state is None:
-                self._first_state = self._last_state = torch.get_rng_state()
+                self._first_state = self._last_state = GENERATOR.get_state()
         self.position += 1
         return fill(call.result, self.values)
 
@@ -288,11 +291,11 @@ class Tape:
                 self.recording.program.run(self._parts_run - 1)
         finally:
             if self._last_state is not None:
-                self._last_state = torch.get_rng_state()
+                self._last_state = GENERATOR.get_state()
 
     def is_generator_changed(self) -> bool:
         """Whether something else than the program has seeded or drawn since the step's first draw."""
-        return self._last_state is not None and not torch.equal(self._last_state, torch.get_rng_state())
+        return self._last_state is not None and not torch.equal(self._last_state, GENERATOR.get_state())
 
     def _check_generator(self) -> None:
         if self.is_generator_changed():
@@ -304,7 +307,7 @@ class Tape:
         for number in self.transcript.written & self._versions.keys():
             copy_values_(self.inputs[number], self.values[number])
         if self._first_state is not None:
-            torch.set_rng_state(self._first_state)
+            GENERATOR.set_state(self._first_state)
             self._last_state = self._first_state
 
     def commit_inputs(self) -> None:
@@ -327,7 +330,7 @@ class Tape:
         return self._recover(logs=logs)
 
     def _recover(self, *, logs: bool) -> Log | None:
-        state = torch.get_rng_state()
+        state = GENERATOR.get_state()
         is_foreign_state = self.is_generator_changed()
         self.rewind_program()
         values = list(self.values)
@@ -351,7 +354,7 @@ class Tape:
             self._renew_placeholders(values)
             self.reset()
             if is_foreign_state:
-                torch.set_rng_state(state)
+                GENERATOR.set_state(state)
         return log
 
     def _adopt_results(self, call: Call, values: list[Any], result: Any) -> Any:
