@@ -13,6 +13,7 @@ HARMLESS = 1 / 8
 #: Functions whose loops may spill more than that, by a part of their name, with the reason.
 KNOWN = {
     "Convolution::winograd": "transforms tiles of up to 8×8 vectors, which no processor has registers for (clang)",
+    "::Winograd<": "transforms tiles of up to 9×9 vectors in two sweeps, and stores what lies between them",
 }
 
 LOOP = """

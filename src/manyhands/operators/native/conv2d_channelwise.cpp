@@ -11,6 +11,7 @@ namespace {
 template <int K, int S> struct Channelwise : Job {
     static constexpr int BLOCK = 4, PADDING = K / 2;
     static constexpr Index BLOCKS_A_SUM = 256;  // the weights' gradient is summed in two levels, for accuracy
+    static constexpr Index AHEAD = 2048;        // memory is fetched so many floats before it is needed
 
     // A row of the source, and the weights that join it with the target's row.
     struct Row {
@@ -48,13 +49,17 @@ template <int K, int S> struct Channelwise : Job {
     }
 
     template <Pass P, bool IS_INSIDE>
-    __attribute__((noinline)) void compute_block(float *to, Index width, Index left, Index row_count) const {
-        constexpr int COLUMNS = count_columns<P>();
+    __attribute__((noinline)) void compute_block(float *to, Index width, Index left, Index row_count,
+                                                 const float *ahead) const {
+        constexpr int COLUMNS = count_columns<P>(), SOURCES = count_sources<P>();
         const Index source_step = source.column, target_step = target.column, tap_step = pitch, channels = count;
         const Row *const begin = rows, *const end = rows + row_count;
         unsigned inside = 0;
         UNROLL for (int j = 0; j < COLUMNS; j++) inside |= unsigned(uint64_t(left + j) < uint64_t(source.width)) << j;
         const auto compute_vector = LAMBDA(Index c, int lanes) {
+            UNROLL for (int i = 0; i < BLOCK * W; i += LINE) __builtin_prefetch(to + AHEAD + c * BLOCK + i, 0, 2);
+            UNROLL for (int i = 0; i < SOURCES * W; i += LINE)
+                __builtin_prefetch(ahead + c * SOURCES + i, 0, 2);
             v sums[BLOCK];  // or the outputs' gradient
             UNROLL for (int i = 0; i < BLOCK; i++) {
                 if (P != WEIGHT_GRADIENT) sums[i] = load(start + c);
@@ -73,7 +78,7 @@ template <int K, int S> struct Channelwise : Job {
                         const int tap = tap_of<P>(i, j);
                         if (tap < 0 || tap >= K) continue;
                         if (P != WEIGHT_GRADIENT) sums[i] += value * w[tap];
-                        else if (IS_INSIDE || i < width) w[tap] += value * sums[i];
+                        else w[tap] += value * sums[i];
                     }
                 }
                 if (P == WEIGHT_GRADIENT) UNROLL for (int tap = 0; tap < K; tap++) store(filter + tap * tap_step, w[tap]);
@@ -90,6 +95,9 @@ template <int K, int S> struct Channelwise : Job {
         return P == INPUT_GRADIENT ? (BLOCK - 1 + PADDING) / S + PADDING / S + 1 : (BLOCK - 1) * S + K;
     }
 
+    // The new pixels of the source that a block needs, on average.
+    template <Pass P> static constexpr int count_sources() { return P == INPUT_GRADIENT ? BLOCK / S : BLOCK * S * S; }
+
     void add_to_totals() {
         for (Index i = 0; i < filters.taps * pitch; i++) totals[i] += weights[i], weights[i] = 0;
     }
@@ -98,13 +106,14 @@ template <int K, int S> struct Channelwise : Job {
         const Index all_rows = batch * target.height;
         for (Index row = all_rows * part / parts, blocks = 0; row < all_rows * (part + 1) / parts; row++) {
             const Index n = row / target.height, i = row % target.height, row_count = list_rows(n, i);
-            for (Index column = 0; column < target.width; column += BLOCK) {
+            const float *ahead = (row_count ? rows[P == INPUT_GRADIENT ? 0 : row_count - 1].source : source.data) + AHEAD;
+            for (Index column = 0; column < target.width; column += BLOCK, ahead += count_sources<P>() * source.column) {
                 float *const to = target.data + target.at(n, i, column) + first;
                 const Index left = P == INPUT_GRADIENT ? column / S - PADDING / S : column * S - PADDING;
                 const Index width = target.width - column;
                 if (left >= 0 && left + count_columns<P>() <= source.width && width >= BLOCK)
-                    compute_block<P, true>(to, width, left, row_count);
-                else compute_block<P, false>(to, width, left, row_count);
+                    compute_block<P, true>(to, width, left, row_count, ahead);
+                else compute_block<P, false>(to, width, left, row_count, ahead);
                 if (P == WEIGHT_GRADIENT && ++blocks % BLOCKS_A_SUM == 0) add_to_totals();
             }
         }
