@@ -162,12 +162,14 @@ template <bool DEPTHWISE> struct Implicit : Job {
             const Table channels = {depths + c, min(depth, sources - c)};
             float *const piece = weights + (keeps_filters ? c * stride : 0);
             if (reads_filters) filters.read(lanes, {c, channels.count}, piece);
-            if (const Index next = c + channels.count; !keeps_filters && next < sources)
-                ahead = Ahead(phases[0].pixels, filters.taps * depth, panel_width,
-                              memory_of(filters, lanes, {next, min(depth, sources - next)}));
-            for (Index tap = 0, i = 0; tap < filters.taps; i += phases[tap++].pixels)
+            const Channels following = {c + channels.count, min(depth, sources - c - channels.count)};
+            Lines next = keeps_filters || !following.count ? Span{} : memory_of(filters, lanes, following);
+            const Index lines = ceil_div(next.count(), filters.taps);
+            for (Index tap = 0, i = 0; tap < filters.taps; i += phases[tap++].pixels) {
+                next.fetch(lines);
                 multiply({panel_width, staged, {pixels + i, phases[tap].pixels}, channels, piece + tap * panel_width,
                           results, nullptr, places + i, stride}, ahead);
+            }
         }
     }
 

@@ -47,6 +47,23 @@ class Ahead {
     }
 };
 
+// Memory in runs too short for `Ahead`. It is fetched a few lines at a time, between other work.
+class Lines {
+    Span left;
+    Index done = 0;
+
+  public:
+    Lines(Span span = {}) : left(span) {}
+    Index count() const { return left.runs * (ceil_div(left.length, LINE) + 1); }
+    void fetch(Index lines) {
+        for (; lines && left.runs; lines--) {
+            __builtin_prefetch(left.data + done, 0, 2);
+            if (done < left.length) done += LINE;
+            else done = 0, left.data += left.stride, left.runs--;
+        }
+    }
+};
+
 struct Product {
     Index lanes;
     const float *a;

@@ -55,6 +55,7 @@ template <class F, bool IS_SEQUENCE = false> struct Winograd : Job {
     Matrices sources, targets, all_kernels;  // [vector][tile][W], [tile][lane] and [source channel][lane]
     Index most_tiles, *tile_offsets, *channel_offsets;
     float *staged, *weights;
+    Lines next_weights;
 
     Winograd(const Job &job, Workspace &workspace) : Job(job) {
         if (turns_filters()) y.padding = y.reach() - y.padding, x.padding = x.reach() - x.padding;
@@ -66,7 +67,7 @@ template <class F, bool IS_SEQUENCE = false> struct Winograd : Job {
         else all_kernels.take(workspace, depth * panel_width, FILTER_POINTS);
         const bool is_staged = source.channel != 1 || target.channel != 1;
         staged = workspace.take(is_staged ? window_of(largest_box(), 0).size() * panel_width : 0);
-        weights = workspace.take(SOURCES * TAPS * panel_width);
+        filters.panel_width = W, weights = workspace.take(SOURCES * TAPS * W);
         tile_offsets = workspace.take<Index>(most_tiles), channel_offsets = workspace.take<Index>(depth);
     }
 
@@ -182,41 +183,51 @@ template <class F, bool IS_SEQUENCE = false> struct Winograd : Job {
             });
     }
 
+    // Calls visit(lanes, sources, offset in the kernels) for blocks of a piece of filters that fit the first cache.
+    template <class Visit> void each_block(Channels lanes, Channels piece, Visit visit) const {
+        for (Index c = 0; c < piece.count; c += SOURCES)
+            for (Index l = 0; l < lanes.count; l += W)
+                visit(Channels{lanes.first + l, min<Index>(W, lanes.count - l)},
+                      Channels{piece.first + c, min(SOURCES, piece.count - c)}, c * panel_width + l);
+    }
+
     __attribute__((noinline)) void read_kernels(Channels lanes, Channels piece, const Matrices kernels) {
-        const Index width = panel_width, step = turns_filters() ? -width : width;
-        for (Index done = 0; done < piece.count; done += SOURCES) {
-            const Channels some = {piece.first + done, min(SOURCES, piece.count - done)};
-            filters.read(lanes, some, weights);
-            for (Index c = 0; c < some.count; c++)
-                for (Index l = 0; l < width; l += W) {
-                    const float *first = weights + (c * TAPS + (step < 0 ? TAPS - 1 : 0)) * width + l;
-                    transform_to<typename F::Filter>(LAMBDA(int i, int j) { return load(first + (i * R + j) * step); },
-                                                       kernels.at(0, (done + c) * width + l), kernels.stride);
-                }
-        }
+        const Index width = panel_width, step = turns_filters() ? -W : W;
+        Lines next = next_weights;
+        each_block(lanes, piece, LAMBDA(Channels some_lanes, Channels some, Index offset) {
+            filters.read(some_lanes, some, weights);
+            const float *first = weights + (step < 0 ? TAPS - 1 : 0) * W;
+            for (Index c = 0; c < some.count; c++, first += TAPS * W) {
+                next.fetch(TAPS / 3);
+                transform_to<typename F::Filter>(LAMBDA(int i, int j) { return load(first + (i * R + j) * step); },
+                                                 kernels.at(0, offset + c * width), kernels.stride);
+            }
+        });
+        next_weights = next;
     }
 
     __attribute__((noinline)) void add_kernels(Channels lanes, Channels piece, const Matrices kernels, bool is_first) {
-        for (Index done = 0, width = panel_width; done < piece.count; done += SOURCES) {
-            const Channels some = {piece.first + done, min(SOURCES, piece.count - done)};
-            if (!is_first) filters.read(lanes, some, weights);
-            for (Index c = 0; c < some.count; c++)
-                for (Index l = 0; l < width; l += W) {
-                    float *first = weights + c * TAPS * width + l;
-                    transform_from<typename F::FilterGradient>(kernels.at(0, (done + c) * width + l), kernels.stride,
-                                                        LAMBDA(int i, int j, v value) {
-                        float *at = first + (i * R + j) * width;
-                        store(at, value + (is_first ? v{} : load(at)));
-                    });
-                }
-            filters.write(lanes, some, weights);
-        }
+        const Index width = panel_width;
+        each_block(lanes, piece, LAMBDA(Channels some_lanes, Channels some, Index offset) {
+            if (!is_first) filters.read(some_lanes, some, weights);
+            float *first = weights;
+            for (Index c = 0; c < some.count; c++, first += TAPS * W) {
+                const auto add = LAMBDA(int i, int j, v value) {
+                    float *at = first + (i * R + j) * W;
+                    store(at, value + (is_first ? v{} : load(at)));
+                };
+                transform_from<typename F::FilterGradient>(kernels.at(0, offset + c * width), kernels.stride, add);
+            }
+            filters.write(some_lanes, some, weights);
+        });
     }
 
     void multiply_points(Index tile_count, Channels piece, const Matrices &kernels, bool is_first, Ahead &ahead) {
         const Table tiles = {tile_offsets, tile_count}, channels = {channel_offsets, piece.count};
         const bool is_narrow = W == 16 && panel_width == W && piece.count == W;
+        const Index lines = ceil_div(next_weights.count(), POINTS);
         for (int i = 0; i < POINTS; i++) {
+            next_weights.fetch(lines);
             // Several points may share one of the filters'; their gradients are added.
             const int row = F::filter_point(i / N), column = F::filter_point(i % N);
             const bool adds = !is_first || (pass == WEIGHT_GRADIENT && row * N + column != i);
@@ -246,11 +257,10 @@ template <class F, bool IS_SEQUENCE = false> struct Winograd : Job {
     }
 
     // While a piece is computed: the weights that are moved next.
-    Ahead fetch_weights(Index tile_count, Index panel, Channels piece) const {
+    Span find_next_weights(Index panel, Channels piece) const {
         Index first = piece.first + (pass == WEIGHT_GRADIENT ? 0 : piece.count);
         if (first == source.channels) first = 0, panel = panel + 1 < last_panel() ? panel + 1 : first_panel();
-        const Span next = memory_of(filters, target.panel(panel), {first, min(depth, source.channels - first)});
-        return Ahead(tile_count, POINTS * piece.count, panel_width, next);
+        return memory_of(filters, target.panel(panel), {first, min(depth, source.channels - first)});
     }
 
     void compute_panel(Index b, const Box &box, Index panel) {
@@ -263,7 +273,7 @@ template <class F, bool IS_SEQUENCE = false> struct Winograd : Job {
             const Channels piece = {c, min(depth, source.channels - c)};
             Matrices kernels = all_kernels;
             if (keeps_filters) kernels.data = kernels.at((panel - first_panel()) * FILTER_POINTS, c * panel_width);
-            else ahead = fetch_weights(tile_count, panel, piece);
+            else next_weights = find_next_weights(panel, piece);
             if (pass == WEIGHT_GRADIENT) {
                 multiply_points(tile_count, piece, kernels, is_first || !keeps_filters, ahead);
                 if (!keeps_filters || b + 1 == last_box()) add_kernels(lanes, piece, kernels, is_first || keeps_filters);
@@ -278,6 +288,12 @@ template <class F, bool IS_SEQUENCE = false> struct Winograd : Job {
     }
 
     void run() {
+        // Vectors without any channel are multiplied too. Denormal numbers there would slow some processors down.
+        if (ceil_div(target.channels, W) * W % panel_width) {
+            const Index kernels = (keeps_filters ? most_panels() : 1) * FILTER_POINTS;
+            if (pass == WEIGHT_GRADIENT) clear(targets.data, POINTS * targets.stride);
+            else clear(all_kernels.data, kernels * all_kernels.stride);
+        }
         for (Index t = 0; t < most_tiles; t++) tile_offsets[t] = t * W;
         for (Index c = 0; c < depth; c++) channel_offsets[c] = c / W * most_tiles * W + c % W;
         for (Index b = first_box(); b < last_box(); b++)
