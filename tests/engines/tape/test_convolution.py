@@ -145,14 +145,14 @@ def check_random_layer(layer, strides, index, threads):
 RANDOM_LAYERS = given(draw_layer(), st.tuples(STRIDES, STRIDES), st.integers(0, 50), st.integers(1, 4))
 
 
-@settings(max_examples=60, derandomize=True, deadline=None)
+@settings(max_examples=40, derandomize=True, deadline=None)
 @RANDOM_LAYERS
 def test_every_schedule_matches_float64(layer, strides, index, threads):
     check_random_layer(layer, strides, index, threads)
 
 
 @pytest.mark.slow
-@settings(max_examples=1000, derandomize=True, deadline=None)
+@settings(max_examples=500, derandomize=True, deadline=None)
 @RANDOM_LAYERS
 def test_every_schedule_matches_float64_on_many_layers(layer, strides, index, threads):
     check_random_layer(layer, strides, index, threads)

@@ -1,7 +1,7 @@
 """Chooses the kernel and the blocks of one pass in a recorded program, where channels are last and calls cost nothing.
 
 Every candidate gets an estimate in cycles of a core with two vector multiply-adds a cycle, and the lowest is taken. The
-choice depends on sizes alone, so that results repeat. The constants were fitted on Zen 5, with AVX-512 and AVX2.
+choice depends on sizes alone, so that results repeat. The constants were fitted on Zen 5 with AVX-512.
 """
 
 from __future__ import annotations

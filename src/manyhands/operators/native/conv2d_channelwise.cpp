@@ -81,7 +81,8 @@ template <int K, int S> struct Channelwise : Job {
                         else w[tap] += value * sums[i];
                     }
                 }
-                if (P == WEIGHT_GRADIENT) UNROLL for (int tap = 0; tap < K; tap++) store(filter + tap * tap_step, w[tap]);
+                if (P == WEIGHT_GRADIENT)
+                    UNROLL for (int tap = 0; tap < K; tap++) store(filter + tap * tap_step, w[tap]);
             }
             UNROLL for (int i = 0; i < BLOCK; i++)
                 if (P != WEIGHT_GRADIENT && (IS_INSIDE || i < width)) store(to + i * target_step + c, sums[i], lanes);
@@ -106,8 +107,9 @@ template <int K, int S> struct Channelwise : Job {
         const Index all_rows = batch * target.height;
         for (Index row = all_rows * part / parts, blocks = 0; row < all_rows * (part + 1) / parts; row++) {
             const Index n = row / target.height, i = row % target.height, row_count = list_rows(n, i);
-            const float *ahead = (row_count ? rows[P == INPUT_GRADIENT ? 0 : row_count - 1].source : source.data) + AHEAD;
-            for (Index column = 0; column < target.width; column += BLOCK, ahead += count_sources<P>() * source.column) {
+            const float *lowest = row_count ? rows[P == INPUT_GRADIENT ? 0 : row_count - 1].source : source.data;
+            for (Index column = 0; column < target.width; column += BLOCK) {
+                const float *ahead = lowest + AHEAD + column / BLOCK * count_sources<P>() * source.column;
                 float *const to = target.data + target.at(n, i, column) + first;
                 const Index left = P == INPUT_GRADIENT ? column / S - PADDING / S : column * S - PADDING;
                 const Index width = target.width - column;

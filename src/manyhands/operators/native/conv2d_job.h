@@ -130,7 +130,9 @@ static void run_share(Worker worker, const Plan &plan, const Tensors &tensors, c
 template <class Kernel> static Index run(const Plan &plan, const Tensors &tensors, char *workspace) {
     const Index jobs = plan.parts * plan.slices, each_B = count_workspace_B<Kernel>(plan);
     if (tensors.input)
-        team(jobs, [&](Member member) { run_share<Kernel>(member, plan, tensors, workspace + member.thread * each_B); });
+        team(jobs, [&](Member member) {
+            run_share<Kernel>(member, plan, tensors, workspace + member.thread * each_B);
+        });
     return jobs * each_B;
 }
 

@@ -1,5 +1,5 @@
 // The panel, the one layout in which the kernels of Conv2d compute: [position][lane], a lane being a channel. It is
-// one to four vectors wide. Tensors are never reordered as a whole: pieces that fit a cache are moved to and from panels.
+// one to four vectors wide. Tensors are never reordered as a whole, only in pieces that fit a cache.
 #pragma once
 #include <algorithm>
 

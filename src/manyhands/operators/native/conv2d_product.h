@@ -163,7 +163,8 @@ KERNEL void multiply_narrow(Index count, const float *a, const float *b, float *
                 if (TRANSPOSES) square[k] += all(a[r * W + k]) * sums[r];
                 else sums[r] += all(a[r * W + k]) * square[k];
             }
-        if (!TRANSPOSES) UNROLL for (int r = 0; r < rows; r++) store(c + r * W, sums[r] + (adds ? load(c + r * W) : v{}));
+        if (!TRANSPOSES)
+            UNROLL for (int r = 0; r < rows; r++) store(c + r * W, sums[r] + (adds ? load(c + r * W) : v{}));
         a += rows * W;
         if (TRANSPOSES) b += rows * W;
         else c += rows * W;

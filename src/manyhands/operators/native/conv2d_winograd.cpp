@@ -5,7 +5,7 @@
 // are added up. That has fewer tiles where the outputs are smaller than the inputs.
 //
 // The tiles of one box are transformed for all source channels. Then each panel of target channels is multiplied and
-// transformed back while it is in the cache. Transformed filters are four times the weights. Unless the plan keeps them,
+// transformed back while it is in the cache. Transformed filters are four times the weights. Unless a job keeps them,
 // they are computed anew for each box, a piece at a time, which takes less time than reading them from memory.
 #include "conv2d_job.h"
 #include "conv2d_transforms.h"
@@ -84,8 +84,8 @@ template <class F, bool IS_SEQUENCE = false> struct Winograd : Job {
     }
     static Box image_of(const Box &b, Index n) { return {b.image + n, b.y, b.x, 1, b.height, b.width}; }
 
-    // Calls visit(tile, row, column, lane, pixels) for each tile of image n and each vector of `lanes`. The first tile begins at the
-    // corner of `area`. Unless the channels are last, the pixels are those of a panel that is moved before or after.
+    // Calls visit(tile, row, column, lane, pixels) for each tile of image n and each vector of `lanes`. The first
+    // tile begins at the corner of `area`. Unless the channels are last, the pixels are moved through a panel.
     template <Direction D, int ROWS, int COLUMNS, class Visit>
     void each_tile(Images images, Box area, Channels lanes, const Box tiles, Index n, Visit visit) {
         const Box whole = area;
@@ -159,8 +159,8 @@ template <class F, bool IS_SEQUENCE = false> struct Winograd : Job {
             each_tile<WRITE, MY, M>(target, image_of(box, n), lanes, tiles_of(box), n,
                                     LAMBDA(Index tile, Index, Index, Index l, const Pixels<MY, M> &pixels) {
                 const v bias = load(start + l);
-                transform_from<typename F::Outputs>(from.at(0, tile * width + l), from.stride,
-                                                     LAMBDA(int i, int j, v value) { pixels.write(i, j, value + bias); });
+                const auto write = LAMBDA(int i, int j, v value) { pixels.write(i, j, value + bias); };
+                transform_from<typename F::Outputs>(from.at(0, tile * width + l), from.stride, write);
             });
     }
 
@@ -276,7 +276,8 @@ template <class F, bool IS_SEQUENCE = false> struct Winograd : Job {
             else next_weights = find_next_weights(panel, piece);
             if (pass == WEIGHT_GRADIENT) {
                 multiply_points(tile_count, piece, kernels, is_first || !keeps_filters, ahead);
-                if (!keeps_filters || b + 1 == last_box()) add_kernels(lanes, piece, kernels, is_first || keeps_filters);
+                if (!keeps_filters || b + 1 == last_box())
+                    add_kernels(lanes, piece, kernels, is_first || keeps_filters);
             } else {
                 if (is_first || !keeps_filters) read_kernels(lanes, piece, kernels);
                 multiply_points(tile_count, piece, kernels, c == 0, ahead);
