@@ -26,6 +26,10 @@ UNARY = {
         for name in ["relu6", "hardtanh", "leaky_relu", "elu", "selu", "gelu", "silu", "mish", "softplus"]
     },
     **{name: getattr(F, name) for name in ["hardswish", "hardsigmoid", "logsigmoid"]},
+    "hyperbolic": lambda x: (x.cosh(), x.sinh(), (x / 20).atanh()),
+    "tan": torch.tan,
+    "logit": lambda x: (x / 20 + 0.5).detach().logit(),
+    "fraction": lambda x: x % 1,
     "sgn": lambda x: x.detach().sgn(),
     "gelu_tanh": lambda x: F.gelu(x, approximate="tanh"),
     "celu": lambda x: F.celu(x, 0.7),
@@ -168,6 +172,7 @@ def test_operands_of_other_dtypes_are_converted():
         (lambda x: x * 3, torch.float64, "mul"),
         (lambda x: x > 1, torch.float64, "gt"),
         (lambda x: x + 255, torch.uint8, "add"),
+        (lambda x: x % 3, torch.int64, "remainder"),
         (lambda x: x & 6, torch.int64, "bitwise_and"),
         (lambda x: x.clamp(1, 3), torch.int64, "clamp"),
         (lambda x: x.div(2, rounding_mode="floor"), torch.float32, "div"),
@@ -177,6 +182,15 @@ def test_operands_of_other_dtypes_are_converted():
 )
 def test_other_dtypes_and_overloads_stay_torchs(function, dtype, name):
     assert_lowered(function, torch.arange(8, dtype=dtype), by_torch=[name])
+
+
+def test_categorical_policy_with_its_checks():
+    def compute_loss(logits, actions):
+        policy = torch.distributions.Categorical(logits=logits, validate_args=False)
+        checks = [policy.support.check(x).all() for x in (actions, actions + 0.5, actions - 1)]
+        return policy.log_prob(actions).mean() + policy.entropy().mean(), checks
+
+    assert_lowered(compute_loss, draw(10, 5), torch.arange(10) % 5)
 
 
 def test_double_backward():

@@ -48,6 +48,10 @@ def test_reduction(name):
     assert_lowered(reduce, draw(19, 5, 37).detach().permute(1, 2, 0).requires_grad_(), threads=[1])
 
 
+def test_distance_between_rows():
+    assert_lowered(F.pairwise_distance, draw(5, 7), draw(5, 7, seed=1))
+
+
 def test_reductions_of_everything():
     def reduce(x):
         return x.sum(), x.mean(), x.std(), x.max(), x.min(), x.norm(), (x > 0).all(), (x > 0).any()

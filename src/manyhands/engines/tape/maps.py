@@ -122,6 +122,8 @@ def build_sum(out: View, formula: Operand, over: View, *, factor: float = 1.0, n
     if out.dtype != torch.float32 or not over.size or len(out.shape) > len(over.shape):
         raise Unsupported
     out = out.unsqueeze(*range(len(over.shape) - len(out.shape)))
+    if out.shape == over.shape:
+        return build_assignment(out, formula if factor == 1 else Formula("mul", formula, factor))
     builder = _MapBuilder(over)
     if not out.is_dense(builder.order) or out.buffer in buffers_of(_find_views(formula)):
         result = View.new(out.shape, builder.order)
@@ -153,7 +155,7 @@ class _MapBuilder:
         self.order = sorted(space.order, key=lambda dim: space.stride[dim] != 0)
         self.steps: list[Step] = []
         self._copies: list[Instruction] = []
-        self._results: dict[int, Access] = {}
+        self._results: dict[Formula | View, Access] = {}
 
     def access(self, x: View) -> Access:
         if x.dtype not in OPERAND_DTYPES:
@@ -170,15 +172,13 @@ class _MapBuilder:
 
     def add(self, x: Any, target: Access | None = None) -> Access | float:
         """Add the steps that compute ``x``, into ``target`` if there is one; return where its value is."""
-        if not isinstance(x, Formula):
-            if target is not None:
-                return self.add(Formula("copy", x), target)
-            if not isinstance(x, View):
-                return _to_float(x)
-        if id(x) not in self._results:
-            self._results[id(x)] = self._add_view(x) if isinstance(x, View) else self._add_step(x, target)
-        # A formula that this method has made itself may be freed, and its id used again.
-        return self._results.pop(id(x)) if isinstance(x, Formula) and x.name == "copy" else self._results[id(x)]
+        if target is not None:
+            return self._add_step(x if isinstance(x, Formula) else Formula("copy", x), target)
+        if not isinstance(x, Formula | View):
+            return _to_float(x)
+        if x not in self._results:
+            self._results[x] = self._add_view(x) if isinstance(x, View) else self._add_step(x, None)
+        return self._results[x]
 
     def _add_view(self, x: View) -> Access:
         if x.dtype in (torch.float32, torch.bool) and _is_transposed(x, self.space):
@@ -190,7 +190,7 @@ class _MapBuilder:
         name = formula.name
         operands = formula.operands
         for product, other in (operands, operands[::-1]) if name == "add" else ():
-            if isinstance(product, Formula) and product.name == "mul" and id(product) not in self._results:
+            if isinstance(product, Formula) and product.name == "mul" and product not in self._results:
                 name = "fma"
                 operands = (*product.operands, other)
                 break

@@ -11,7 +11,7 @@ from typing import Any
 import torch
 
 from manyhands.engines.tape.builder import Builder, require
-from manyhands.engines.tape.ir import Formula, Operand, View
+from manyhands.engines.tape.ir import Formula, Operand, Unsupported, View
 
 #: A power with an integer exponent up to this one is a product.
 MAX_MULTIPLIED_EXPONENT = 8
@@ -109,6 +109,17 @@ def _compute_logit(x: View, eps: float | None = None) -> Formula:
     return log(x / (1 - x))
 
 
+def _compute_remainder(x: View | float, divisor: object) -> Operand:
+    if not isinstance(x, View) or divisor != 1:  # 1 is the test for integers in `torch.distributions`
+        raise Unsupported
+    return x - floor(x) if x.dtype.is_floating_point else 0
+
+
+def _compute_cosh(x: View) -> Formula:
+    root = exp(absolute(x) * 0.5)  # the exponential itself would overflow earlier than its half
+    return root * 0.5 * root + 0.5 / root / root
+
+
 def _add_exponentials(a: View, b: View) -> Formula:
     return where(equal(a, b), a + math.log(2), maximum(a, b) + log1p(exp(-absolute(a - b))))
 
@@ -176,6 +187,11 @@ ARITHMETIC: dict[str, Callable[..., Any]] = {
     "ceil": lambda x: -floor(-x),
     "trunc": _name_function("trunc"),
     "logit": _compute_logit,
+    "remainder": _compute_remainder,
+    "tan": lambda x: Formula("sin", x) / Formula("cos", x),
+    "cosh": _compute_cosh,
+    "sinh": lambda x: tanh(x) * _compute_cosh(x),
+    "atanh": lambda x: (log1p(x) - log1p(-x)) * 0.5,
     "sign": sign,
     "sgn": sign,
     "minimum": minimum,

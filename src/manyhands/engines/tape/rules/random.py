@@ -5,6 +5,7 @@ from __future__ import annotations
 import ctypes
 import functools
 from collections.abc import Callable, Sequence
+from typing import Any
 
 import torch
 
@@ -16,7 +17,7 @@ from manyhands.operators import library
 GENERATOR_STATE_B = 5056
 
 
-def draw_mask(builder: Builder, like: View, p: float) -> View:
+def draw_mask(builder: Builder, like: View, p: Any) -> View:
     """Emit the draws of ``like.bernoulli_(p)``; return them as a dense bool view with the dims in the same order."""
     require(isinstance(p, int | float) and 0 <= p <= 1 and matches_torch())
     mask = View.new(like.shape, like.order, torch.bool)

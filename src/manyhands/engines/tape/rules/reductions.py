@@ -121,13 +121,13 @@ def _lower_norm(
     builder: Builder,
     results: Sequence[View],
     x: View,
-    order: float = 2,
+    order: Any = 2,
     dims: Dims = None,
     _keep: bool = False,
     *,
     dtype: Any = None,
 ) -> None:
-    require(order > 0)
+    require(isinstance(order, int | float) and order > 0)
     out = _keep_dims(results[0], x, dims)
     if order == math.inf or out.size == x.size:  # the norm of one number does not overflow
         _reduce(builder, out, absolute(x), x, name="amax")
@@ -144,14 +144,13 @@ def _lower_logsumexp(builder: Builder, results: Sequence[View], x: View, dims: D
     builder.assign(out, log(_reduce_to_new(builder, out, exp(x - shift), x)) + shift)
 
 
-def _assign_loss(builder: Builder, out: View, terms: Operand, reduction: int, *operands: View | None) -> None:
-    """Reduce the terms of a loss, whose first operand is the prediction."""
-    require(all(x is None or x.dtype == torch.float32 for x in operands) and operands[0] and operands[0].size)
-    assert operands[0] is not None
+def _assign_loss(builder: Builder, out: View, terms: Operand, reduction: int, x: View, *others: View | None) -> None:
+    """Reduce the terms of a loss, for the prediction ``x``."""
+    require(x.size and all(view is None or view.dtype == torch.float32 for view in (x, *others)))
     if reduction == NONE:
         builder.assign(out, terms)
     else:
-        _reduce(builder, out, terms, operands[0], factor=_weigh_term(operands[0], reduction))
+        _reduce(builder, out, terms, x, factor=_weigh_term(x, reduction))
 
 
 def _weigh_term(x: View, reduction: int) -> float:
@@ -250,7 +249,7 @@ RULES: dict[str, Callable[..., object]] = {
     "min": lambda builder, results, x: _lower_amin(builder, results, x),
     **dict.fromkeys(["any", "is_any_true"], _lower_any),
     **dict.fromkeys(["all", "is_all_true"], functools.partial(_lower_any, is_all=True)),
-    "linalg_vector_norm": _lower_norm,
+    **dict.fromkeys(["linalg_vector_norm", "norm"], _lower_norm),
     "logsumexp": _lower_logsumexp,
     "mse_loss": _lower_mse,
     "mse_loss_backward": _lower_mse_backward,

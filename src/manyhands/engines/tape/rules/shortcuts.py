@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Callable, Sequence
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import torch
 
@@ -38,7 +38,7 @@ def _find_patches(
     return [patch]
 
 
-def _add_patches(builder: Builder, results: Sequence[View], a: View, b: View) -> None:
+def _add_patches(builder: Builder, results: Sequence[View], a: Any, b: Any) -> None:
     """Write the gradients of disjoint slices side by side, without padding each with zeros first."""
     out = results[0]
     require(isinstance(b, View) and out is not a and out.size >= MIN_PATCHED_ELEMENTS)
