@@ -34,7 +34,12 @@ static void run_parallel(void (*work)(void *), void *data, unsigned count, unsig
     thread_count = count;
     pthread_barrier_init(&barrier, nullptr, count);
     std::vector<std::thread> threads;
-    for (unsigned i = 0; i < count; i++) threads.emplace_back([=] { thread_number = i, work(data); });
+    for (unsigned i = 0; i < count; i++)
+        threads.emplace_back([=] {
+            thread_number = i;
+            work(data);
+            pthread_barrier_wait(&barrier);  // as OpenMP's, no thread ends while others may read its scratch
+        });
     for (std::thread &thread : threads) thread.join();
     pthread_barrier_destroy(&barrier);
 }
