@@ -21,6 +21,7 @@ theme:
 nav:
   - Manual:
       - manyhands: index.md
+      - One line: accelerate.md
       - Keep your loop: own-loop.md
       - Start: start.md
       - Strategies: strategies.md

@@ -23,7 +23,20 @@ FROM_ROOT = {
     **{name: name for name in ("CONTRIBUTING.md", "SECURITY.md", "CHANGELOG.md")},
 }
 #: Of `manyhands`, what is used most.
-FIRST = ("Task", "Plan", "train", "join", "predict", "simulate", "search", "Result", "Measurement", "Mesh", "gather")
+FIRST = (
+    "accelerate",
+    "Task",
+    "Plan",
+    "train",
+    "join",
+    "predict",
+    "simulate",
+    "search",
+    "Result",
+    "Measurement",
+    "Mesh",
+    "gather",
+)
 #: What a program may use beside it.
 MODULES = ("verbs", "data", "testing", "contract", "errors")
 

@@ -11,6 +11,7 @@ import re
 import shutil
 import subprocess
 import sys
+import weakref
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
@@ -293,6 +294,120 @@ def test_nodes_report_saved_values_and_output_shapes():
     assert compat.saved_value(x.sum(1).grad_fn, "dim") == (1,)
     assert compat.saved_value(x.sum().grad_fn, "dim", "none") == "none"
     assert compat.output_shape(x.split(3)[0].grad_fn, 1) == [2, 3]
+
+
+def test_swapped_tensors_keep_their_objects():
+    x, y = torch.ones(2), torch.empty(3, device="meta")
+    reference, view = weakref.ref(x), x[:1]
+    compat.swap_tensors(x, y)
+    assert (reference() is x, x.is_meta, y.tolist(), view.tolist()) == (True, True, [1, 1], [1])
+
+
+def test_each_view_is_one_more_user_of_a_storage():
+    x = torch.ones(2)
+    before, view = compat.count_storage_users(compat.storage_id(x)), x[1:]
+    assert compat.count_storage_users(compat.storage_id(view)) == before + 1
+
+
+def test_zeros_without_memory_are_recognized():
+    assert [compat.is_zero_tensor(x) for x in (torch._efficientzerotensor(2), torch.zeros(2))] == [True, False]
+
+
+def test_schemas_tell_library_and_written_arguments():
+    assert compat.operator_namespace(aten.add.Tensor) == "aten"
+    assert compat.written_arguments(aten.add_.Tensor, ["x", "y"], {}) == ["x"]
+    assert compat.written_arguments(aten.add.out, ["x", "y"], {"out": "z"}) == ["z"]
+    assert compat.written_arguments(aten.add.Tensor, ["x", "y"], {}) == []
+
+
+class SeenFunctions(torch.overrides.TorchFunctionMode):
+    count = 0
+
+    def __torch_function__(self, func, types, args=(), kwargs=None):
+        self.count += 1
+        return func(*args, **kwargs or {})
+
+
+class SeenOperators(compat.EagerDispatchMode):
+    count = 0
+
+    def __torch_dispatch__(self, func, types, args=(), kwargs=None):
+        self.count += 1
+        return func(*args, **kwargs or {})
+
+
+@pytest.mark.parametrize(
+    ("kind", "push", "remove"),
+    [
+        (SeenFunctions, compat.push_function_mode, compat.remove_function_mode),
+        (SeenOperators, compat.push_dispatch_mode, compat.remove_dispatch_mode),
+    ],
+)
+def test_a_mode_is_removed_from_below_another(kind, push, remove):
+    x, lower, upper = torch.ones(1), kind(), kind()
+    push(lower)
+    with upper:
+        x.neg()
+        remove(lower)
+        remove(lower)
+        x.neg()
+    x.neg()
+    assert (lower.count, upper.count) == (1, 2)
+
+
+def test_calls_escape_from_all_modes():
+    x, packed, results = torch.ones(1, 1, requires_grad=True), [], []
+
+    def compute(row):
+        with compat.without_modes():
+            results.append(x @ x)
+        return row
+
+    with SeenFunctions() as functions, compat.without_function_modes():
+        x.neg()
+    with torch.autocast("cpu"), torch.autograd.graph.saved_tensors_hooks(packed.append, ignore), torch.inference_mode():
+        with SeenOperators() as operators:
+            compute(None)
+        assert compat.has_saved_tensors_hooks()
+    torch.vmap(compute)(torch.ones(2))
+    assert (functions.count, operators.count, packed) == (0, 0, [])
+    assert [(y.dtype, y.requires_grad) for y in results] == [(torch.float32, True)] * 2
+
+
+def test_the_forward_pass_of_ddp_is_recognized():
+    assert not compat.is_in_ddp_forward()
+    with nn.parallel.DistributedDataParallel._inside_ddp_forward(mock.Mock()):
+        assert compat.is_in_ddp_forward()
+
+
+def test_a_replacement_of_apply_sees_custom_functions(monkeypatch):
+    class Double(torch.autograd.Function):
+        @staticmethod
+        def forward(ctx, x):
+            return 2 * x
+
+    def apply(cls, x):
+        return compat.FUNCTION_APPLY.__get__(None, cls)(x + 1)
+
+    monkeypatch.setattr(compat.FUNCTION_APPLY_OWNER, "apply", classmethod(apply), raising=False)
+    assert Double.apply(torch.ones(())) == 4
+
+
+def test_a_delayed_error_is_raised_by_backward():
+    y = compat.DelayedError("too late", 1)(leaf(1.0))
+    with pytest.raises(RuntimeError, match="too late"):
+        y.backward()
+
+
+def test_nodes_that_hold_tensors_are_recognized():
+    assert [compat.saves_tensors(type(y.grad_fn)) for y in (leaf(1.0).exp(), leaf(1.0).neg())] == [True, False]
+
+
+def test_both_hook_tables_are_got_at_once():
+    x = leaf(1.0)
+    assert compat.get_hook_tables(x) == (None, None)
+    x.register_post_accumulate_grad_hook(ignore)
+    assert compat.get_hook_tables(x)[1] is compat.post_accumulate_hooks(x)
 
 
 def test_backward_pass_and_its_running_node_are_reported():

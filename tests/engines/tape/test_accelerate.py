@@ -213,6 +213,20 @@ def infers_late(model, x, y, step, kept):
     return F.cross_entropy(out, y)
 
 
+def infers(model, x, y, step, kept):
+    out = model(x)
+    with torch.inference_mode():
+        kept.append(out.argmax(1))
+    return F.cross_entropy(out, y)
+
+
+def assigns_gradient(model, x, y, step, kept):
+    loss = plain(model, x, y, step, kept)
+    if step == LATE:
+        model[4].bias.grad = loss.detach().expand(5).clone()
+    return loss
+
+
 def maps_late(model, x, y, step, kept):
     out = model(x)
     return F.cross_entropy(out + torch.vmap(lambda row: row * out[0])(x[:, :5]) if step == LATE else out, y)
@@ -297,6 +311,8 @@ def differentiates_from_outside(model, x, y, step, kept):
         (autocasts, "differs from the recorded"),
         (recomputes_late, "activation checkpointing"),
         (infers_late, "differs from the recorded"),
+        (infers, "inference mode"),
+        (assigns_gradient, "sets an attribute"),
         (maps_late, "differs from the recorded"),
         (forks_generator, "the generator is seeded or drawn from"),
         (calls_backward_function, "the step calls backward"),
@@ -335,6 +351,31 @@ def test_a_loop_that_cannot_be_recorded_is_logged_ever_more_rarely(monkeypatch):
     monkeypatch.setattr(follower, "Log", lambda: logs.append(None) or log_class())
     train(lists_tensors, accelerates=True, steps=100)
     assert 3 < len(logs) < 12
+
+
+def test_the_programs_that_were_not_used_for_longest_make_room(monkeypatch):
+    def compute(model, x, y, step, kept):
+        return F.cross_entropy(model(x).clamp(max=1 + step // 4), y)
+
+    monkeypatch.setattr(follower, "MAX_PROGRAMS", 2)
+    assert assert_as_torch(compute, steps=24).programs == 6
+
+
+@pytest.mark.parametrize("method", ["__init__", "run_forward", "_compare"])
+def test_a_loop_goes_on_after_an_interrupt_in_backward(monkeypatch, method):
+    def interrupt(*args, **kwargs):
+        raise KeyboardInterrupt
+
+    model = build_model()
+    with mh.accelerate(model) as acceleration:
+        loss = model(torch.randn(4, 9)).square().mean()
+        with monkeypatch.context() as patch:
+            patch.setattr(replay.Replay, method, interrupt)
+            with pytest.raises(KeyboardInterrupt):
+                loss.backward()
+        assert loss.item() > 0
+        model(torch.randn(4, 9)).square().mean().backward()
+    assert acceleration.report().native_steps == 1
 
 
 def test_a_second_backward_pass_raises_as_in_torch():

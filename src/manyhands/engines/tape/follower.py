@@ -129,23 +129,23 @@ class Follower(TorchFunctionMode):
         self._replay: Replay | None = None
         self._tape: Tape | None = None  # of the replay
         self._log: Log | None = None
+        self._open_logs: list[Log] = []  # given up, but still on the stack of dispatch modes
         self._reason = ""  # why torch computes the rest of this step
         self._uninstall = weakref.finalize(self, interception.install().close)
 
     def close(self) -> None:
         """End the present step in torch, and free the programs."""
         self.settle()
+        self._close_logs()
         self._uninstall()
         self._discard_programs()
-
-    def iter_replays(self) -> list[Replay]:
-        """Return all programs."""
-        return [replay for start in self._starts.values() for replay in start.replays]
 
     # -- steps -----------------------------------------------------------------------------------------------------
 
     def begin(self) -> None:
         """Follow this thread's calls from here on, unless a step has begun already."""
+        if self._open_logs:
+            self._close_logs()
         if self.is_in_step:
             if self._reason and self._is_pushed:
                 self._pop()
@@ -191,16 +191,18 @@ class Follower(TorchFunctionMode):
             if self._is_pushed:
                 self._pop()
             native = None if self._reason else self._prepare_pass(loss)
-            if native is None:
-                return False
-            try:
+            if native is not None:
                 self._run_pass(native)
-            finally:
-                self._give_up("the step has raised an error")
-            return True
+            return native is not None
+        except KeyboardInterrupt:  # it may have come at any point of a program's bookkeeping
+            self._discard_programs()
+            raise
         finally:
-            self._is_in_backward = False
-            self._end_step()
+            try:
+                self._give_up("the step has raised an error")
+            finally:
+                self._is_in_backward = False
+                self._end_step()
 
     def _prepare_pass(self, loss: Tensor) -> NativePass | None:
         if function_mode_count() or dispatch_mode_count() > (self._log is not None):
@@ -249,6 +251,7 @@ class Follower(TorchFunctionMode):
             start.debt += 1
         del log
         self.statistics.recordings += 1
+        self._make_room()
         try:
             self._replay = Replay(tape, self.homes, self._arena, keeps_graph=self._keeps_graph)
         except Unrecordable as error:
@@ -272,9 +275,17 @@ class Follower(TorchFunctionMode):
             and not is_known_start
         ):
             return RARE
-        replays = self.iter_replays()
-        inputs_B = sum(x.nbytes for replay in replays for x in replay.tape.inputs.values())
-        return "the steps have too many forms" if len(replays) >= MAX_PROGRAMS or inputs_B > MAX_INPUTS_B else ""
+        del self._sightings[key]
+        return ""
+
+    def _make_room(self) -> None:
+        """Drop the programs that were not used for the longest time, until one more fits."""
+        programs = [(replay, start) for start in self._starts.values() for replay in start.replays]
+        programs.sort(key=lambda pair: -pair[0].last_step)
+        while len(programs) >= MAX_PROGRAMS or sum(replay.inputs_B for replay, _ in programs) > MAX_INPUTS_B:
+            replay, start = programs.pop()
+            start.replays.remove(replay)
+            start.sightings = 0
 
     def _check_log(self, log: Log) -> str:
         """Reject what only the real graph shows."""
@@ -291,6 +302,7 @@ class Follower(TorchFunctionMode):
         self._replay = self._tape = None
         self.newest = replay
         self.statistics.native_steps += 1
+        replay.last_step = self.statistics.native_steps
         start.debt = max(start.debt - 1, 0.0) if replay.uses > 1 else start.debt
         if replay.flaw:
             self._drop(replay, start)
@@ -309,12 +321,19 @@ class Follower(TorchFunctionMode):
         self._tape = self._log = self._replay = None
         self._reason = reason
         if log is not None:
-            log.close()
+            log.reason = log.reason or reason
+            self._open_logs.append(log)
+            self._close_logs()
         if replay is not None and replay.flaw and start is not None:
             self._drop(replay, start)
         if tape is not None:
             self._log = tape.recover(logs=logs and start is not None and not start.skips)
             self._reason = reason if self._log is None else ""
+
+    def _close_logs(self) -> None:
+        # Leaving inference mode restores the dispatcher's state, and with it the keys of a mode that is gone.
+        while self._open_logs and not torch.is_inference_mode_enabled():
+            self._open_logs.pop().close()
 
     def _pop(self) -> None:
         if remove_function_mode(self):
@@ -322,6 +341,7 @@ class Follower(TorchFunctionMode):
 
     def _end_step(self) -> None:
         start, reason = self._start, self._reason
+        self._close_logs()
         self.is_in_step = self.homes.are_zero = False
         interception.state.follower = self._start = None
         self._reason = ""
@@ -367,7 +387,7 @@ class Follower(TorchFunctionMode):
 
     def _handle(self, func: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
         """Handle a call that no tape is being followed for."""
-        if self._reason or not self.is_in_step or _is_grad_access(func, args):
+        if self._reason or not self.is_in_step or (func in _GRAD_ACCESS and self._is_outside_gradient(args)):
             return func(*args, **kwargs)
         if self._start is None:
             tensors = [x for x in flatten([*args, *kwargs.values()]) if isinstance(x, Tensor) and not x.is_nested]
@@ -387,7 +407,7 @@ class Follower(TorchFunctionMode):
 
     def _follow(self, tape: Tape, func: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
         """Return the result of a call, or `MISS` after torch has made up for the calls so far."""
-        if _is_grad_access(func, args):
+        if func in _GRAD_ACCESS and self._is_outside_gradient(args):
             return func(*args)
         try:
             result = tape.follow(func, args, kwargs)
@@ -424,6 +444,12 @@ class Follower(TorchFunctionMode):
             elif kind is dict and self._is_part_of_step(x.values()):
                 return True
         return False
+
+    def _is_outside_gradient(self, args: Sequence[Any]) -> bool:
+        """Whether a leaf's ``.grad`` is got or set apart from the step, as by ``zero_grad`` before backward."""
+        x = args[0]
+        is_leaf = type(x) is nn.Parameter or (x.is_leaf and not x.is_meta and not self._is_result(x))
+        return is_leaf and not self._is_part_of_step(args[1:])
 
     def _is_result(self, x: Tensor) -> bool:
         """Whether a real tensor without gradients gets its values from the step."""
@@ -464,11 +490,6 @@ class Follower(TorchFunctionMode):
                 self._replay, self._tape = replay, replay.tape
                 return True
         return False
-
-
-def _is_grad_access(func: Any, args: Sequence[Any]) -> bool:
-    """Whether a call gets or sets a parameter's ``.grad``, as ``zero_grad`` does between forward and backward."""
-    return func in _GRAD_ACCESS and type(args[0]) is nn.Parameter
 
 
 def _can_start(func: Any, tensors: Sequence[Tensor]) -> bool:

@@ -33,6 +33,9 @@ class Replay:
     def __init__(self, tape: Tape, homes: GradientHomes, arena: Arena, *, keeps_graph: bool) -> None:
         self.tape = tape
         self.uses = 0
+        #: The number of the follower's last native step that it has computed.
+        self.last_step = 0
+        self.inputs_B = sum(x.nbytes for x in tape.inputs.values())
         #: Why it should not be used again.
         self.flaw = ""
         transcript = tape.transcript

@@ -13,6 +13,7 @@ import weakref
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
+import numpy as np
 import torch
 from torch import Tensor
 
@@ -242,7 +243,10 @@ class Tape:
         if len(call.arguments) == 1 and call.func in (Tensor.__bool__, Tensor.item):
             return call.func(*tensors.values())
         values = {n: tensors[n].clone() if n in tensors else self.values[n] for n in iter_slots(call.arguments)}
-        return call.play(values)
+        result = call.play(values)
+        if isinstance(result, np.ndarray) and result.ndim:  # a change would not reach the step
+            result.flags.writeable = False
+        return result
 
     @property
     def has_drawn(self) -> bool:
