@@ -233,9 +233,8 @@ class LossReader:
         line, reading, count = loss.site.line, loss.reading, len(loss.numbers)
         bits = [struct.pack(f"{count}d", *own[:count]) for own in numbers]  # as bits, NaN equals NaN
         key = (loss.message[0], bits, list(samples), len(self.lengths), all(reading.nodes))
-        earlier_key, weighing = self._weighings.get(line, (None, UNWEIGHTED))
-        if key == earlier_key:
-            return weighing
+        if line in self._weighings and key == self._weighings[line][0]:
+            return self._weighings[line][1]
         table = list(zip(*(_unpack(reading.terms, own) for own in numbers), strict=True))
         history = self._find_history(line, tuple(map(_key, reading.terms)))
         before = history.copy()

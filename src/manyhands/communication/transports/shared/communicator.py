@@ -261,7 +261,7 @@ class SharedCommunicator(Communicator):
     def _reduce_everywhere(self, parts: Sequence[Tensor], factors: list[float] | None) -> None:
         own_slice = parts[self.rank]
         if own_slice.nbytes > 2 * BLOCK_B and own_slice.nbytes > 2 * (block_B := BLOCK_B * torch.get_num_threads()):
-            for block in zip(*(part.split(block_B // part.element_size()) for part in parts), strict=True):
+            for block in zip(*(torch.split(part, block_B // part.element_size()) for part in parts), strict=True):
                 self._reduce_everywhere(block, factors)
             return
         reduce_into(own_slice, parts, factors)
