@@ -45,7 +45,7 @@ def run_random_operators(seed, *inputs):
         def part(x, dim=dims[0], length=length):
             return x.expand(shape).narrow(dim, rng.randint(0, shape[dim] - length), length)
 
-        match rng.randrange(12):
+        match rng.randrange(15):
             case 0:
                 y = a + b
             case 1:
@@ -73,6 +73,12 @@ def run_random_operators(seed, *inputs):
             case 10:
                 y = target
                 part(y).fill_(1)
+            case 11:
+                y = target.mul_(a.clamp(-1, 1)).add_(b.clamp(-2, 2)).relu_()
+            case 12:
+                y = torch.ops.aten.threshold_backward(a + b, target, 0)
+            case 13:
+                y = target.copy_(a.clone())
             case _:
                 y = torch.cat([part(a), b.expand(shape)], dims[0]).narrow(dims[0], 1, shape[dims[0]])
         values.append(y)
