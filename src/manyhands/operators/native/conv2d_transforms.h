@@ -84,7 +84,12 @@ template <int SIZE, int N, bool SCALED> struct Combine {
             to[i] = i == 0 ? f.zero * m[0] : i == SIZE - 1 ? m[N - 1] : all(-0.f);  // the compiler drops −0 + x
             UNROLL for (int pair = 0; pair < N / 2 - 1; pair++) {
                 const v plus = m[2 * pair + 1], minus = m[2 * pair + 2];
-                to[i] += f.of[pair][i] * (i % 2 ? plus - minus : plus + minus);
+                v term = f.of[pair][i] * (i % 2 ? plus - minus : plus + minus);
+                // Of two products only one is fused with the sum. Fix which, since stored runs repeat its rounding.
+                if (!SCALED && pair == 1 && i && i < SIZE - 1) {
+                    HOLD(term);
+                }
+                to[i] += term;
             }
         }
     }
