@@ -102,7 +102,7 @@ $(LOWEST)/.stamp: pyproject.toml constraints.txt tests/systems/lowest.py
 	@touch $@
 
 .venv/.trainers: .venv/.stamp
-	$(INSTALL) -e ".[lightning,transformers,ray]"
+	$(INSTALL) -e ".[lightning,transformers,ray,test-trainers]"
 	@touch $@
 
 .venv/.triton: .venv/.stamp

@@ -94,6 +94,14 @@ def test_the_diff_of_the_port_is_current():
 
 
 @pytest.mark.slow
+def test_the_accelerated_script_learns_in_native_steps(run):
+    output = run(COMMANDS["accelerate.py"])
+    assert 0.94 < parse_last("test accuracy", output) <= 1
+    native, steps = map(int, re.search(r"^steps: (\d+) of (\d+) native", output, re.MULTILINE).groups())
+    assert 0.9 * steps < native <= steps == 230
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("command", [COMMANDS["image_classifier.py"], "python image_classifier.py"])
 def test_the_image_classifier_learns(run, command):
     assert 0.94 < parse_last("test accuracy", run(command)) <= 1
