@@ -355,6 +355,12 @@ def test_a_mode_is_removed_from_below_another(kind, push, remove):
     assert (lower.count, upper.count) == (1, 2)
 
 
+def test_an_eager_dispatch_mode_is_not_wrapped_for_the_compiler():
+    bases = compat.EagerDispatchMode, compat.TorchDispatchMode
+    modes = [type("Mode", (base,), {"__torch_dispatch__": ignore}) for base in bases]
+    assert [mode.__torch_dispatch__ is ignore for mode in modes] == [True, False]
+
+
 def test_calls_escape_from_all_modes():
     x, packed, results = torch.ones(1, 1, requires_grad=True), [], []
 

@@ -253,7 +253,7 @@ def read_recorded_loss(worker):
         is_reused = reader.read(site, call, (5,)) is first
         changed[name].data.mul_(2)
         second = reader.read(site, call, (5,))
-        fresh = reader.read(site, call._replace(is_recorded=False), (5,))
+        fresh = reader.read(site, call._replace(recorded=None), (5,))
         results[name] = [is_reused, repr(second.message) == repr(fresh.message) != repr(first.message)]
     return results
 

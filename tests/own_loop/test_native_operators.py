@@ -11,9 +11,9 @@ from torch.nn.utils import parametrizations, prune
 from torch.utils.checkpoint import checkpoint
 from torch.utils.data import DataLoader, TensorDataset
 
+from manyhands.engines.native_operators import native_operators
 from manyhands.operators import library
 from manyhands.operators.layer_calls import LayerCall
-from manyhands.engines.native_operators import native_operators
 from tests.own_loop.running import (
     assert_all_equal,
     count_native_nodes,

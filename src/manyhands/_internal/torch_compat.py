@@ -186,7 +186,8 @@ def without_modes() -> Iterator[None]:
     """Inside, torch computes as if no mode, transform, autocast or hook for saved tensors enclosed the caller."""
     autograd = torch._C._autograd
     hooks = []
-    while (top := autograd._top_saved_tensors_default_hooks(True)) is not None:
+    top: Any
+    while top := autograd._top_saved_tensors_default_hooks(True):
         hooks.append(top)
         autograd._pop_saved_tensors_default_hooks()
     try:
@@ -208,8 +209,14 @@ def is_in_ddp_forward() -> bool:
     return nn.parallel.DistributedDataParallel._active_ddp_module is not None
 
 
-class EagerDispatchMode(TorchDispatchMode):
+class EagerDispatchMode(TorchDispatchMode):  # type: ignore[no-untyped-call]
     """A dispatch mode for code that is never compiled. Unlike its base, it does not load the compiler."""
+
+    def __init__(self) -> None:
+        super().__init__()  # type: ignore[no-untyped-call]
+
+    def __init_subclass__(cls) -> None:
+        super().__init_subclass__()  # type: ignore[no-untyped-call]
 
     @classmethod
     def _should_skip_dynamo(cls) -> bool:
@@ -251,7 +258,7 @@ FUNCTION_APPLY_OWNER: type = (
     else torch.autograd.function._SingleLevelFunction
 )
 #: ``DelayedError(message, n)(*tensors)`` returns the n tensors with a history that raises in backward.
-DelayedError: Any = torch._C._functions.DelayedError  # type: ignore[attr-defined]
+DelayedError: Any = torch._C._functions.DelayedError
 #: Returns the tables of both kinds of hooks of a tensor; each may be None.
 get_hook_tables = operator.attrgetter("_backward_hooks", "_post_accumulate_grad_hooks")
 

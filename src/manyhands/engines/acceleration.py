@@ -124,7 +124,7 @@ class Acceleration:
         )
 
     def profile(self) -> list[tuple[Instruction, float]]:
-        """Return the instructions of the last native step's program with their times in seconds; overwrites ``.grad``."""
+        """Time each instruction of the last native step's program, in seconds. This overwrites ``.grad``."""
         if self._follower is None or self._follower.newest is None:
             return []
         with torch.random.fork_rng(devices=[]):

@@ -14,7 +14,7 @@ from torch.utils.checkpoint import checkpoint
 from torch.utils.flop_counter import FlopCounterMode
 
 import manyhands as mh
-from manyhands.engines.tape import follower, replay, rules, self_test
+from manyhands.engines.tape import follower, replay, rules, self_test, store
 from manyhands.errors import BadInput
 from manyhands.operators import kernels
 from tests.engines.tape.programs import needs_library
@@ -282,6 +282,14 @@ def changes_weights(model, x, y, step, kept):
     return F.cross_entropy(model[4](hidden), y)
 
 
+def changes_weights_by_alias(model, x, y, step, kept):
+    alias = model[4].bias.data
+    loss = plain(model, x, y, step, kept)
+    if step == LATE:
+        alias.add_(1)
+    return loss
+
+
 def has_bad_target(model, x, y, step, kept):
     if step == LATE:
         with pytest.raises(IndexError, match="out of bounds"):
@@ -322,6 +330,7 @@ def differentiates_from_outside(model, x, y, step, kept):
         (lists_tensors, "the step calls tensor"),
         (selects_by_values, "the shape of the result of index changes"),
         (changes_weights, "changes a parameter"),
+        (changes_weights_by_alias, "changes a parameter"),
         (has_bad_target, "out of range"),
         (counts_flops, "watches the step"),
         (differentiates_from_outside, "computed before the model is called"),
@@ -342,8 +351,8 @@ def test_each_frequent_length_gets_a_program():
         return plain(model, x[: 8 + step % 6], y[: 8 + step % 6], step, kept)
 
     report = assert_as_torch(compute, steps=24)
-    rare_steps = (6 - follower.FREE_RECORDINGS) * (follower.MIN_SIGHTINGS - 1)
-    assert (report.programs, report.torch_steps) == (6, {follower.RARE: rare_steps})
+    rare_steps = (6 - store.FREE_RECORDINGS) * (store.MIN_SIGHTINGS - 1)
+    assert (report.programs, report.torch_steps) == (6, {store.RARE: rare_steps})
 
 
 def test_a_loop_that_cannot_be_recorded_is_logged_ever_more_rarely(monkeypatch):
@@ -357,7 +366,7 @@ def test_the_programs_that_were_not_used_for_longest_make_room(monkeypatch):
     def compute(model, x, y, step, kept):
         return F.cross_entropy(model(x).clamp(max=1 + step // 4), y)
 
-    monkeypatch.setattr(follower, "MAX_PROGRAMS", 2)
+    monkeypatch.setattr(store, "MAX_PROGRAMS", 2)
     assert assert_as_torch(compute, steps=24).programs == 6
 
 

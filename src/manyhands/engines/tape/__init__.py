@@ -1,9 +1,13 @@
 """Records a training step of any model once, and replays it as a native program while the user's Python still runs.
 
-follower    the function mode between a model's call and ``backward()``; decides what to do with each step
-log         notes the torch calls of a step that torch computes
-recorder    plays those calls again, with backward, and notes the ATen operators
-rules       lower each operator to `ir` instructions through a `builder`; others stay torch's
-program     removes, fuses and encodes instructions, with buffers in an `arena`
-tape        compares a later step's calls with the log, returns placeholders, and runs the program
+In the order in which a step meets them:
+
+    follower    the function mode between a model's call and ``backward()``
+    store       keeps the programs, and decides which steps are worth recording
+    log         notes the torch calls of a step that torch computes
+    recording   plays those calls again, with backward, under the `recorder` of ATen's operators
+    rules       lower each operator to `ir` instructions through a `builder`; others stay torch's
+    program     runs the `passes` and encodes the instructions, with buffers in an `arena`
+    tape        compares a later step's calls with the log, and returns placeholders
+    replay      finishes such a step with the program, has it `check`ed, and hands out `gradients` and `outputs`
 """

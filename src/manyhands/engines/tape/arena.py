@@ -22,7 +22,7 @@ class Arena:
 
     def __init__(self) -> None:
         self._blocks: list[mmap.mmap] = []
-        self._storage = torch.UntypedStorage()
+        self._storage = torch.empty(0, device="cpu").untyped_storage()
 
     def place(self, code: Sequence[Instruction], kept: Collection[Buffer], inputs: Collection[Buffer] = ()) -> int:
         """Give each buffer without a storage the lowest place that is free while it lives; return the bytes used.

@@ -28,8 +28,9 @@ NEGLIGIBLE_VALUE = 1e-5
 DISCONTINUOUS = frozenset({
     "threshold_backward", "hardtanh_backward", "leaky_relu_backward", "hardswish_backward", "hardsigmoid_backward",
     "prelu_kernel_backward", "elu_backward", "max_pool2d_with_indices_backward", "max_pool3d_with_indices_backward",
-    "adaptive_max_pool2d_backward", "lt", "le", "gt", "ge", "eq", "ne", "sign", "sgn", "floor", "ceil", "round", "trunc",
-    "argmax", "argmin", "max", "min", "topk", "sort", "median", "multinomial", "bucketize", "searchsorted", "remainder",
+    "adaptive_max_pool2d_backward", "lt", "le", "gt", "ge", "eq", "ne", "sign", "sgn", "floor", "ceil", "round",
+    "trunc", "argmax", "argmin", "max", "min", "topk", "sort", "median", "multinomial", "bucketize", "searchsorted",
+    "remainder",
 })  # fmt: skip
 
 
@@ -73,6 +74,7 @@ def compute_by_torch(transcript: Transcript, given: Mapping[int, Any], factor: f
 
 def differentiate(loss: Tensor, leaves: Mapping[int, Tensor], factor: Tensor, *, retain: bool) -> dict[int, Tensor]:
     """Return the gradients of those ``leaves`` on which the loss depends."""
+    found: Sequence[Tensor | None]
     found = torch.autograd.grad(loss, list(leaves.values()), factor, retain_graph=retain, allow_unused=True)
     return {number: g for number, g in zip(leaves, found, strict=True) if g is not None}
 

@@ -2,17 +2,13 @@
 
 The user's Python runs in every step, so branches, hooks, counters and annealed weights need no analysis. Calls that
 involve neither a parameter nor a result of the step, such as slicing a batch, are torch's; their results are inputs.
-
-Which steps are recorded depends on counts alone, not on times, so a run repeats bit for bit.
 """
 
 from __future__ import annotations
 
-import collections
 import operator
 import weakref
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
 from typing import Any
 
 import torch
@@ -30,65 +26,27 @@ from manyhands._internal.torch_compat import (
     storage_id,
 )
 from manyhands.engines.tape import interception
-from manyhands.engines.tape.arena import Arena
 from manyhands.engines.tape.calls import END_OF_STEP, name_of
-from manyhands.engines.tape.gradients import GradientHomes
+from manyhands.engines.tape.gradients import GRAD, GradientHomes
 from manyhands.engines.tape.ir import Unrecordable, flatten
 from manyhands.engines.tape.log import DESCRIPTIONS, FOREIGN_DRAWS, Log, call_or_undo_draws
 from manyhands.engines.tape.native_pass import NativePass
 from manyhands.engines.tape.replay import LateStart, Replay
+from manyhands.engines.tape.store import RARE, ProgramStore, Start
 from manyhands.engines.tape.tape import MISS, Tape
 from manyhands.operators import kernels
 
-#: So many kinds of step are recorded at first sight; further ones when they have come `MIN_SIGHTINGS` times.
-FREE_RECORDINGS = 4
-MIN_SIGHTINGS = 3
-#: Limits of all programs together. They share their arena, but each has a copy of its inputs.
-MAX_PROGRAMS = 256
-MAX_INPUTS_B = 2**28
-#: After more steps than this in torch, each further one doubles the number of steps that are not even logged.
-MAX_DEBT = 3
-MAX_SKIPPED_STEPS = 4096
-#: A step that is only logged to count its form costs less, and may pay later.
-RARE, RARE_DEBT = "a step of this form is rare", 1 / 8
-#: The memory of first calls and of sightings is cleared at this size.
-MAX_REMEMBERED = 4096
-
 DIFFERS = "the step differs from the recorded ones"
+NO_BACKWARD = "no backward pass follows the forward pass"
 
 #: Calls on parameters that begin no step.
 _PASSIVE = DESCRIPTIONS | {"__set__", "detach", "requires_grad_", "data_ptr", "is_set_to", "untyped_storage"}
-_GRAD_ACCESS = (Tensor.grad.__get__, Tensor.grad.__set__)  # type: ignore[attr-defined]
+_GRAD_ACCESS = (GRAD.__get__, GRAD.__set__)
 _NUMBERS_AND_NONE = frozenset({int, float, bool, type(None)})
 _is_grad_enabled = torch.is_grad_enabled
 _is_autocast_enabled = torch.is_autocast_enabled
 _is = operator.is_
 _requires_grad = operator.attrgetter("requires_grad")
-
-
-@dataclass
-class Start:
-    """What is known of the steps that begin with the same call."""
-
-    replays: list[Replay] = field(default_factory=list)  # the last used one first
-    sightings: int = 0
-    debt: float = 0.0
-    skips: int = 0
-    reason: str = ""  # of the last step that torch has finished
-
-
-@dataclass
-class Statistics:
-    """How the backward passes so far were computed."""
-
-    native_steps: int = 0
-    recordings: int = 0
-    #: The recordings that have become programs, their operators, and those of them that stay torch's.
-    programs: int = 0
-    operators: int = 0
-    torch_operators: collections.Counter[str] = field(default_factory=collections.Counter)
-    #: The steps that torch has computed, by their reason.
-    torch_steps: collections.Counter[str] = field(default_factory=collections.Counter)
 
 
 class Follower(TorchFunctionMode):
@@ -109,7 +67,8 @@ class Follower(TorchFunctionMode):
     ) -> None:
         super().__init__()
         self.homes = homes or GradientHomes()
-        self.statistics = Statistics()
+        self._store = ProgramStore(self.homes, keeps_graph=keeps_graph)
+        self.statistics = self._store.statistics
         #: Whether steps have to be followed from before the model's call.
         self.starts_early = False
         #: The program of the last native step.
@@ -119,9 +78,6 @@ class Follower(TorchFunctionMode):
         self._run_pass = run_pass
         self._keeps_graph = keeps_graph
         self._on_reason = on_reason
-        self._arena = Arena()
-        self._starts: dict[tuple[Any, ...], Start] = {}
-        self._sightings: collections.Counter[int] = collections.Counter()
         #: Whether a step has begun and not ended.
         self.is_in_step = False
         self._is_pushed = self._is_in_backward = False
@@ -174,7 +130,7 @@ class Follower(TorchFunctionMode):
         if step is not None and step.has_drawn and function_mode_count():
             self.leave_to_torch(FOREIGN_DRAWS)
 
-    def settle(self, reason: str = "no backward pass follows the forward pass") -> None:
+    def settle(self, reason: str = NO_BACKWARD) -> None:
         """End the present step without a native backward pass."""
         if self.is_in_step and interception.state.follower is self and not self._is_in_backward:
             try:
@@ -241,51 +197,19 @@ class Follower(TorchFunctionMode):
         assert log is not None
         assert start is not None
         log.finish(loss)
-        if reason := log.reason or self._check_budget(log) or self._check_log(log):
+        if reason := log.reason or self._check_log(log):
             return self._give_up(reason)
+        if not self._store.is_worth_recording(start, log.transcript):
+            return self._give_up(RARE)
         self._log = None
-        self._tape = tape = Tape(log)
-        for old in [replay for replay in start.replays if replay.tape.transcript.keys == tape.transcript.keys]:
-            tape.transcript.kept |= old.tape.transcript.kept
-            start.replays.remove(old)
-            start.debt += 1
+        self._tape = Tape(log)
         del log
-        self.statistics.recordings += 1
-        self._make_room()
         try:
-            self._replay = Replay(tape, self.homes, self._arena, keeps_graph=self._keeps_graph)
+            self._replay = self._store.record(start, self._tape)
         except Unrecordable as error:
             self.starts_early |= isinstance(error, LateStart)
-            return self._give_up(str(error))
-        start.replays.insert(0, self._replay)
-        self.statistics.programs += 1
-        self.statistics.operators += self._replay.recording.operator_count
-        self.statistics.torch_operators += self._replay.recording.program.count_torch_calls()
+            self._give_up(str(error))
         return None
-
-    def _check_budget(self, log: Log) -> str:
-        if len(self._sightings) > MAX_REMEMBERED:
-            self._sightings.clear()
-        self._sightings[key := hash(tuple(log.transcript.keys))] += 1
-        assert self._start is not None
-        is_known_start = not self._start.replays and self._start.sightings == MIN_SIGHTINGS and not self._start.debt
-        if (
-            self.statistics.recordings >= FREE_RECORDINGS
-            and self._sightings[key] < MIN_SIGHTINGS
-            and not is_known_start
-        ):
-            return RARE
-        del self._sightings[key]
-        return ""
-
-    def _make_room(self) -> None:
-        """Drop the programs that were not used for the longest time, until one more fits."""
-        programs = [(replay, start) for start in self._starts.values() for replay in start.replays]
-        programs.sort(key=lambda pair: -pair[0].last_step)
-        while len(programs) >= MAX_PROGRAMS or sum(replay.inputs_B for replay, _ in programs) > MAX_INPUTS_B:
-            replay, start = programs.pop()
-            start.replays.remove(replay)
-            start.sightings = 0
 
     def _check_log(self, log: Log) -> str:
         """Reject what only the real graph shows."""
@@ -301,17 +225,9 @@ class Follower(TorchFunctionMode):
         assert start is not None
         self._replay = self._tape = None
         self.newest = replay
-        self.statistics.native_steps += 1
-        replay.last_step = self.statistics.native_steps
-        start.debt = max(start.debt - 1, 0.0) if replay.uses > 1 else start.debt
+        self._store.count_native_step(start, replay)
         if replay.flaw:
-            self._drop(replay, start)
-
-    def _drop(self, replay: Replay, start: Start) -> None:
-        start.replays.remove(replay)
-        start.reason = replay.flaw
-        start.debt += MAX_DEBT
-        start.skips = MAX_SKIPPED_STEPS
+            self._store.drop(start, replay)
 
     def _give_up(self, reason: str, *, logs: bool = False) -> None:
         """Leave the tape or the log. With ``logs``, torch's calls are logged, so that this kind of step gets a tape."""
@@ -325,7 +241,7 @@ class Follower(TorchFunctionMode):
             self._open_logs.append(log)
             self._close_logs()
         if replay is not None and replay.flaw and start is not None:
-            self._drop(replay, start)
+            self._store.drop(start, replay)
         if tape is not None:
             self._log = tape.recover(logs=logs and start is not None and not start.skips)
             self._reason = reason if self._log is None else ""
@@ -345,25 +261,14 @@ class Follower(TorchFunctionMode):
         self.is_in_step = self.homes.are_zero = False
         interception.state.follower = self._start = None
         self._reason = ""
-        if not reason or (start is None and reason.startswith("no backward")):
-            return
-        if reason not in self.statistics.torch_steps:
-            self._on_reason(reason)
-        self.statistics.torch_steps[reason] += 1
-        if start is not None and start.skips:
-            start.skips -= 1
-        elif start is not None and (start.replays or start.sightings >= MIN_SIGHTINGS):
-            start.reason = reason
-            start.debt += RARE_DEBT if reason == RARE else 1
-            if start.debt > MAX_DEBT:
-                start.skips = int(min(2 ** (start.debt - MAX_DEBT), MAX_SKIPPED_STEPS))
+        if reason and (start is not None or reason != NO_BACKWARD):
+            if reason not in self.statistics.torch_steps:
+                self._on_reason(reason)
+            self._store.count_torch_step(start, reason)
 
     def _discard_programs(self) -> None:
-        for start in self._starts.values():
-            start.replays.clear()
         self.newest = None
-        self.homes.clear()
-        self._arena = Arena()
+        self._store.clear()
 
     # -- calls -----------------------------------------------------------------------------------------------------
 
@@ -433,46 +338,37 @@ class Follower(TorchFunctionMode):
             kind = type(x)
             if kind in _NUMBERS_AND_NONE:
                 continue
-            if kind is Tensor or isinstance(x, Tensor):
-                if x.is_meta or x.requires_grad or kind is nn.Parameter or self._is_result(x):
+            if isinstance(x, Tensor):
+                if x.is_meta or x.requires_grad or kind is nn.Parameter or self._is_shared_with_step(x):
                     return True
-            elif isinstance(x, list | tuple):
-                if self._is_part_of_step(x):
-                    return True
-            elif kind is slice and self._is_part_of_step((x.start, x.stop, x.step)):
-                return True
-            elif kind is dict and self._is_part_of_step(x.values()):
+            elif self._is_part_of_step(_list_parts(x)):
                 return True
         return False
 
     def _is_outside_gradient(self, args: Sequence[Any]) -> bool:
         """Whether a leaf's ``.grad`` is got or set apart from the step, as by ``zero_grad`` before backward."""
         x = args[0]
-        is_leaf = type(x) is nn.Parameter or (x.is_leaf and not x.is_meta and not self._is_result(x))
+        is_leaf = type(x) is nn.Parameter or (x.is_leaf and not x.is_meta and not self._is_shared_with_step(x))
         return is_leaf and not self._is_part_of_step(args[1:])
 
-    def _is_result(self, x: Tensor) -> bool:
-        """Whether a real tensor without gradients gets its values from the step."""
+    def _is_shared_with_step(self, x: Tensor) -> bool:
+        """Whether a real tensor without gradients is a result of the step, or has memory that the program uses."""
         if self._tape is None:
-            return self._log is not None and self._log.depends_on_step(x)
-        stale = self._tape.stale_storages
-        return bool(stale) and has_storage(x) and storage_id(x) in stale
+            return self._log is not None and self._log.is_shared_with_step(x)
+        if not has_storage(x):
+            return False
+        storage = storage_id(x)
+        return storage in self._tape.parameter_storages or storage in self._tape.stale_storages
 
     def _choose_start(self, func: Any, tensors: Sequence[Tensor]) -> None:
         key = func, *[id(x) if type(x) is nn.Parameter else x.shape for x in tensors]
-        if key not in self._starts and len(self._starts) > MAX_REMEMBERED:
-            self._starts = {key: start for key, start in self._starts.items() if start.replays}
-        self._start = start = self._starts.get(key) or self._starts.setdefault(key, Start())
-        start.sightings += 1
-        if start.replays and not start.replays[0].is_current():
-            start.debt += 1
-            self._discard_programs()
+        self._start = start = self._store.find_start(key)
         if start.skips:
             self._reason = start.reason
         elif start.replays:
             self._replay = start.replays[0]
             self._tape = self._replay.tape
-        elif self.statistics.recordings < FREE_RECORDINGS > len(self._starts) - 1 or start.sightings >= MIN_SIGHTINGS:
+        elif self._store.is_worth_logging(start):
             self._log = Log()
         else:
             self._reason = RARE
@@ -490,6 +386,15 @@ class Follower(TorchFunctionMode):
                 self._replay, self._tape = replay, replay.tape
                 return True
         return False
+
+
+def _list_parts(argument: Any) -> Iterable[Any]:
+    """Return what a container among the arguments of a call holds."""
+    if isinstance(argument, list | tuple):
+        return argument
+    if isinstance(argument, slice):
+        return argument.start, argument.stop, argument.step
+    return argument.values() if isinstance(argument, dict) else ()
 
 
 def _can_start(func: Any, tensors: Sequence[Tensor]) -> bool:

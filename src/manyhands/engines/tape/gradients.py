@@ -21,21 +21,22 @@ from manyhands._internal.torch_compat import (
     storage_id,
 )
 
-_get_grad = Tensor.grad.__get__  # type: ignore[attr-defined]
-_set_grad = Tensor.grad.__set__  # type: ignore[attr-defined]
+#: The accessors of `Tensor.grad`.
+GRAD: Any = Tensor.grad
+_get_grad, _set_grad = GRAD.__get__, GRAD.__set__
 
 
 class GradientHomes:
     """One tensor for each parameter's gradient, which all programs write, and which becomes its ``.grad``.
 
-    ``find_view`` may return that tensor, if it is part of a flat buffer. Others are allocated here. Autograd makes a new
-    tensor in each step, so these are lent only as long as the loop keeps none beyond ``zero_grad``.
+    ``find_view`` may return that tensor, if it is part of a flat buffer. Others are allocated here. Autograd makes a
+    new tensor in each step, so these are lent only as long as the loop keeps none beyond ``zero_grad``.
     """
 
     def __init__(self, find_view: Callable[[nn.Parameter], Tensor | None] = lambda _: None) -> None:
         self._find_view = find_view
         self._own: dict[Tensor, Tensor] = {}
-        #: For each tensor that is allocated here, the alias that the loop gets. Its storage counts only the loop's views.
+        #: For each tensor that is allocated here, the alias that the loop gets views of; its storage counts them.
         self.loans: dict[Tensor, Tensor] = {}
         #: Whether the loop gets copies instead.
         self.copies = False

@@ -33,7 +33,7 @@ def iter_nodes(roots: Iterable[Tensor]) -> Iterator[Any]:
 
 def check_graph(loss: Tensor, kept: Sequence[Tensor]) -> None:
     """Reject a step after which torch could differentiate a kept tensor again, since a replay leaves it no history."""
-    freed = {node for node in iter_nodes([loss]) if saves_tensors(type(node))}
+    freed = {node for node in iter_nodes([loss]) if saves_tensors(node.__class__)}
     for x in kept:
         if x.requires_grad and x is not loss and freed.isdisjoint(iter_nodes([x])):
             raise Unrecordable("the loop keeps a tensor for another backward pass, or to read its gradient")

@@ -1,7 +1,7 @@
 """Wraps the calls of torch that a function mode cannot handle, as long as any follower is open.
 
-``Tensor.backward`` ends a step, and a mode cannot remove itself from inside a call. No mode sees ``Function.apply``, which
-would take placeholders for leaves, or `torch.get_rng_state` and its relatives, which would miss the step's draws.
+``Tensor.backward`` ends a step, and a mode cannot remove itself from inside a call. No mode sees ``Function.apply``,
+which would take placeholders for leaves, or `torch.get_rng_state` and its relatives, which would miss deferred draws.
 """
 
 from __future__ import annotations
@@ -24,13 +24,17 @@ CUSTOM_FUNCTION = "the step uses a custom autograd.Function"
 class StepFollower(Protocol):
     """What the wrappers need of a `Follower`."""
 
-    def backward(self, loss: Tensor) -> bool: ...
+    def backward(self, loss: Tensor) -> bool:
+        """End the step with ``loss.backward()``; return False if torch has to do that."""
 
-    def leave_to_torch(self, reason: str) -> None: ...
+    def leave_to_torch(self, reason: str) -> None:
+        """Let torch compute the step."""
 
-    def settle(self, reason: str) -> None: ...
+    def settle(self, reason: str) -> None:
+        """End the step without a native backward pass."""
 
-    def flush_draws(self) -> None: ...
+    def flush_draws(self) -> None:
+        """Bring the generator to the state that it would have in torch."""
 
 
 class _State(threading.local):

@@ -79,8 +79,13 @@ def is_plain_input(x: Any) -> bool:
     return is_dense and has_storage(x) and not x.is_inference()
 
 
+def is_observed(x: Tensor) -> bool:
+    """Whether ``x`` has a hook for its gradient, or retains that."""
+    return bool(gradient_hooks(x)) or x.retains_grad
+
+
 def call_or_undo_draws(func: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> tuple[Any, bool]:
-    """Return a call's result, and whether it has drawn and the generator was put back, so that it has to be repeated."""
+    """Return a call's result, and whether its draws were undone, so that it has to be repeated."""
     before = GENERATOR.get_state()
     result = func(*args, **kwargs)
     if torch.equal(before, GENERATOR.get_state()):
@@ -111,6 +116,7 @@ class Log(EagerDispatchMode):
         self._tensors: dict[int, tuple[weakref.ref[Tensor], int]] = {}  # by id, with their slots
         self._storages: dict[int, tuple[weakref.ref[Any], int, int]] = {}  # with their first slots and its offset
         self._versions: dict[int, int] = {}
+        self._parameter_storages: set[int] = set()
         self._written: set[int] = set()  # the storages of inputs
         # Results without gradients may be changed by other means than operators.
         self._checksums: dict[int, tuple[weakref.ref[Tensor], str]] = {}
@@ -140,6 +146,10 @@ class Log(EagerDispatchMode):
         if number is not None and self.transcript.slots[number].role is Role.RESULT:
             return True
         return bool(self._written) and is_plain_input(x) and storage_id(x) in self._written
+
+    def is_shared_with_step(self, x: Tensor) -> bool:
+        """Whether ``x`` depends on the step, or shares memory with one of its parameters."""
+        return self.depends_on_step(x) or (is_plain_input(x) and storage_id(x) in self._parameter_storages)
 
     def differentiates_by_parameters(self) -> bool:
         """Whether the step calls `torch.autograd.grad` on parameters."""
@@ -326,8 +336,9 @@ class Log(EagerDispatchMode):
         if base is None:
             self._add_storage(x, number)
         if type(x) is nn.Parameter:
+            self._parameter_storages.add(storage_id(x))
             return self._add_slot(Slot(Role.PARAMETER, x, number), x)
-        if gradient_hooks(x) or x.retains_grad:
+        if is_observed(x):
             raise Unrecordable("an input has a hook, or retains its gradient")
         form = Form.of(x)
         self.copies[number] = copy_values_(form.allocate(), x.detach())

@@ -1,4 +1,4 @@
-"""Records the ATen operators of forward and backward on real tensors. Views vanish: a value is strides over a buffer."""
+"""Records ATen's operators while they run on real tensors. Views vanish: a value is strides over a buffer."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ class Recorder(EagerDispatchMode):
         if x.is_conj() or x.is_neg() or is_zero_tensor(x):
             raise Unrecordable("a tensor is conjugated lazily")
         storage = x.untyped_storage()
-        key = StorageWeakRef(storage)
+        key = StorageWeakRef(storage)  # type: ignore[no-untyped-call]
         if key not in self._buffers:
             self._buffers[key] = Buffer(storage.nbytes(), None if is_new else storage)
         return View.of(x, self._buffers[key])

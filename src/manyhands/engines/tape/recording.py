@@ -1,4 +1,4 @@
-"""Makes a program of a transcript: plays its calls again under the recorder, with backward, and lowers the operators."""
+"""Makes a program of a transcript: plays its calls under the recorder, with backward, and lowers the operators."""
 
 from __future__ import annotations
 

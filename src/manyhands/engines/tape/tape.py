@@ -11,7 +11,7 @@ import operator
 import sys
 import weakref
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 import torch
@@ -20,7 +20,6 @@ from torch import Tensor
 from manyhands._internal.torch_compat import (
     dispatch_mode_count,
     function_mode_count,
-    gradient_hooks,
     has_saved_tensors_hooks,
     is_in_transform,
     make_layout_check,
@@ -42,7 +41,7 @@ from manyhands.engines.tape.calls import (
     iter_slots,
 )
 from manyhands.engines.tape.ir import Unrecordable, flatten
-from manyhands.engines.tape.log import FOREIGN_DRAWS, GENERATOR, NUMBERS, Log
+from manyhands.engines.tape.log import FOREIGN_DRAWS, GENERATOR, NUMBERS, Log, is_observed
 from manyhands.engines.tape.recording import Recording
 
 #: The result of a call that is not the tape's next.
@@ -62,7 +61,7 @@ class Tape:
         slots = transcript.slots
         #: The present value of each slot, and a last one that equals no argument.
         self.values: list[Any] = [slot.value if slot.role is Role.CONSTANT else None for slot in slots] + [_UNBOUND]
-        #: For each call: the function, its keywords, gradient mode, the arguments' getter, and the slot of a plain result.
+        #: For each call: function, keywords, gradient mode, the arguments' number and getter, and a plain result.
         self.expected = [self._plan(call) for call in transcript.calls]
         self.position = len(transcript.calls)
         #: The tensors from which the program reads inputs and numbers.
@@ -87,6 +86,7 @@ class Tape:
         self.logged_values = self._replace_results(log)
         self._parameters = [slots[number].value for number in transcript.find_slots(Role.PARAMETER)]
         self._aliases = [parameter.detach() for parameter in self._parameters]
+        self.parameter_storages = frozenset(map(storage_id, self._parameters))
         self._addresses = list(map(Tensor.data_ptr, self._parameters))
         self._requires_grad = [parameter.requires_grad for parameter in self._parameters]
         self._first_state = log.generator_state  # before the step's first draw
@@ -118,10 +118,10 @@ class Tape:
             alive[number] = weakref.ref(x)
             del x
         for number in self.transcript.find_slots(Role.RESULT):
-            x = alive[number]() if number in alive else None
-            if x is not None:
+            held = alive[number]() if number in alive else None
+            if held is not None:
                 self.transcript.kept[number] = forms[number]
-            self.values[number] = _make_placeholder(self.transcript.slots[number].value) if x is None else x
+            self.values[number] = _make_placeholder(self.transcript.slots[number].value) if held is None else held
         return {number: logged[number] for number in self.transcript.kept}
 
     def attach(self, recording: Recording) -> None:
@@ -193,7 +193,7 @@ class Tape:
             return False
         for x, pattern in zip(given, patterns, strict=True):
             if isinstance(pattern, Nested):
-                if type(x) is not pattern.kind or not self._match_all(x, pattern.items, values, new):
+                if type(x) is not pattern.kind or not self._match_all(cast(Any, x), pattern.items, values, new):
                     return False
             elif x is not values[pattern] and not self._match_slot(x, pattern, values[pattern], new):
                 return False
@@ -208,9 +208,8 @@ class Tape:
             return type(x) in NUMBERS
         if value is not _UNBOUND or type(x) is not Tensor or not self._has_form[number](x):
             return False
-        if form.requires_grad:
-            if x.is_leaf != form.is_leaf or gradient_hooks(x) or x.retains_grad or self._is_bound(x, number, new):
-                return False
+        if form.requires_grad and (x.is_leaf != form.is_leaf or is_observed(x) or self._is_bound(x, number, new)):
+            return False
         if self.transcript.written:
             storage = storage_id(x)
             if storage in self.stale_storages or (number in self.transcript.written and self._is_read(storage, new)):

@@ -1,8 +1,8 @@
-"""Rules that lower one ATen operator to instructions. An operator without a rule, or that its rule rejects, stays torch's.
+"""Rules that lower one ATen operator to instructions. An operator that no rule takes stays torch's.
 
-A rule is ``rule(builder, results, *args, **kwargs)``: it gets the operator's arguments with views for tensors, and has to
-fill the views ``results``, whose strides are given. An in-place operator has the rule of its plain form, with its first
-argument as the result. A call that does not fit the rule's signature is another overload, and is left to torch.
+A rule is ``rule(builder, results, *args, **kwargs)``: it gets the operator's arguments with views for tensors, and has
+to fill the views ``results``, whose strides are given. An in-place operator has the rule of its plain form, with its
+first argument as the result. A call that does not fit the rule's signature is another overload, and is left to torch.
 
 Each module has a table ``RULES``, by the operator's name without a leading underscore. A new rule is a line there and a
 row in that module's test.
