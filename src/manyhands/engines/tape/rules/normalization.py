@@ -152,7 +152,7 @@ def _batch_norm_backward(
     rows = x.size // channels
     order = channels_last(len(x.shape))
     if training and _has_channels_last(x):
-        require(all(vector is not None and vector.is_dense() for vector in (mean, scale)))
+        require(mean.is_dense() and scale.is_dense())
         clamp = _find_clamp(builder.origins, gradient, x, mean) or Clamp(builder.dense(gradient, order))
         affine = [vector and builder.dense(vector) for vector in (weight, clamp.bias)]
         dense = dx if dx is None or dx.is_dense(order) else View.new(x.shape, order)
