@@ -67,9 +67,10 @@ def test_threads_do_not_change_results(name):
         torch.set_num_threads(before)
 
 
-def test_fused_optimizer_gets_the_default_step():
-    expected, _ = train(optim.AdamW, native=False)
+def test_fused_optimizer_gets_the_default_step_with_correctly_rounded_roots(monkeypatch):
     actual, _ = train(functools.partial(optim.AdamW, fused=True), native=True)
+    monkeypatch.setattr(torch.Tensor, "sqrt", lambda x: torch.sqrt(x.double()).float())
+    expected, _ = train(optim.AdamW, native=False)
     torch.testing.assert_close(actual, expected, rtol=0, atol=0)
 
 

@@ -52,13 +52,26 @@ def outside_compiler(function: Callable[P, R]) -> Callable[P, R]:
 
 def around_call(module: nn.Module, handle: Callable[..., Any]) -> contextlib.AbstractContextManager[None]:
     """Inside, ``module(…)`` is ``handle(call, …)``, where ``call`` does what the module did before."""
-    call = call_override(module) or plain_call(module)
-    return replaced(module, CALL_OVERRIDE, _CallWrapper(call, handle))
+    return _override_call(module, _CallWrapper(call_override(module) or plain_call(module), handle))
 
 
 def before_call(module: nn.Module, notify: Callable[[], None]) -> contextlib.AbstractContextManager[None]:
     """Inside, ``module(…)`` calls ``notify()`` first."""
-    return replaced(module, CALL_OVERRIDE, _CallNotifier(call_override(module) or plain_call(module), notify))
+    return _override_call(module, _CallNotifier(call_override(module) or plain_call(module), notify))
+
+
+@contextlib.contextmanager
+def _override_call(module: nn.Module, wrapper: _CallWrapper) -> Iterator[None]:
+    def get_state() -> dict[str, Any]:
+        state = type(module).__getstate__(module)  # type: ignore[no-untyped-call]
+        return {name: value for name, value in state.items() if name not in (CALL_OVERRIDE, "__getstate__")}
+
+    with contextlib.ExitStack() as stack:
+        stack.enter_context(replaced(module, CALL_OVERRIDE, wrapper))
+        # These pickle the slot, which `torch.load` would reject as an unknown global.
+        if type(module) in (nn.LSTM, nn.GRU, nn.RNN):
+            stack.enter_context(replaced(module, "__getstate__", get_state))
+        yield
 
 
 class _CallWrapper:

@@ -81,6 +81,12 @@ def shares_memory(model, x, y, step, kept):
     return plain(model, x, y, step, kept)
 
 
+def shares_gradients(model, x, y, step, kept):
+    plain(model, x, y, step, kept).backward()
+    if step == LATE:
+        model.share_memory()
+
+
 def shuffles(model, x, y, step, kept):
     loss = plain(model, x, y, step, kept)
     if step == LATE:
@@ -161,7 +167,7 @@ def selects_nodes(model, x, y, step, kept):
     [
         *(plain, late_eval_mode, late_freezing, replaced_weights, calls_parts, calls_forward, uses_weights_first),
         *(accumulates, adds_to_a_tensor, attacks_inputs, penalizes_gradient, keeps_gradients, clips, updates_in_hook),
-        *(shares_memory, shuffles, prints, uses_distributions, selects_nodes),
+        *(shares_memory, shares_gradients, shuffles, prints, uses_distributions, selects_nodes),
     ],
 )
 def test_all_steps_are_native(compute):
@@ -481,6 +487,24 @@ def test_an_accelerated_model_is_copied_and_saved_as_a_plain_one():
         for other in (copy.deepcopy(model), torch.load(io.BytesIO(file.getvalue()), weights_only=False)):
             other(torch.randn(4, 9)).sum().backward()
     assert acceleration.report().native_steps == 1
+
+
+def test_a_saved_recurrent_layer_names_only_torchs_classes():
+    model = nn.LSTM(3, 4)
+    with mh.accelerate(model):
+        torch.save(model, file := io.BytesIO())
+    with torch.serialization.safe_globals([nn.LSTM]):
+        assert torch.equal(torch.load(io.BytesIO(file.getvalue())).bias_hh_l0, model.bias_hh_l0)
+
+
+def test_episodes_of_ever_other_lengths_are_soon_left_alone(monkeypatch):
+    def compute(model, x, y, step, kept):
+        return sum(model[0](x).tanh().mean() for _ in range(1 + step))
+
+    logs, finish = [], follower.Log.finish
+    monkeypatch.setattr(follower.Log, "finish", lambda *args: logs.append(None) or finish(*args))
+    assert assert_as_torch(compute, steps=30).programs == store.MAX_UNUSED
+    assert len(logs) < 10
 
 
 def test_other_threads_are_left_alone():

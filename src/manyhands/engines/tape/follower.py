@@ -306,6 +306,9 @@ class Follower(TorchFunctionMode):
             return func(*args, **kwargs)
         try:
             return (log.run if self._is_part_of_step((*args, *kwargs.values())) else log.run_other)(func, args, kwargs)
+        except KeyboardInterrupt:
+            log.reason = "the step was interrupted"
+            raise
         finally:
             if log.reason:
                 self._give_up(log.reason)

@@ -70,10 +70,10 @@ class Delivery:
         self.parameters: list[nn.Parameter] = [values[number] for number in numbers]
         self._homes = homes
         self._targets = [gradients[number] for number in numbers]
-        self._addresses = list(map(Tensor.data_ptr, self._targets))
         self._inputs = {n: g for n, g in gradients.items() if not isinstance(values[n], nn.Parameter)}
         self._borrowers = [p for p, home in zip(self.parameters, self._targets, strict=True) if home in homes.loans]
         self._loans = [homes.loans[home] for home in self._targets if home in homes.loans]
+        self._addresses = list(map(Tensor.data_ptr, self._targets + self._loans))
         self._storages = [loan.untyped_storage() for loan in self._loans]
         self._storage_ids = list(map(storage_id, self._loans))
         self._earlier: list[tuple[Tensor, Tensor]] = []
@@ -86,7 +86,7 @@ class Delivery:
 
     def is_current(self) -> bool:
         """Whether the homes still lie where the program writes."""
-        return list(map(Tensor.data_ptr, self._targets)) == self._addresses
+        return list(map(Tensor.data_ptr, self._targets + self._loans)) == self._addresses
 
     def is_borrowed(self) -> bool:
         """Whether the loop holds an earlier gradient, which the program would overwrite."""

@@ -28,7 +28,7 @@ MIN_PARALLEL_WORK = 24_576
 SLOW_STEP_WORK = 6
 SLOW_STEPS = frozenset(
     {"exp", "expm1", "log", "log1p", "pow", "sin", "cos", "erf", "sigmoid", "tanh"}
-    | {name + suffix for name in ("silu", "gelu", "gelu_tanh") for suffix in ("", "_backward")}
+    | {"silu", "gelu", "gelu_tanh", "silu_backward", "gelu_backward", "gelu_tanh_backward"}
 )
 
 NO_STRIDES = (0,) * MAX_DIMS

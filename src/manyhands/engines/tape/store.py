@@ -19,6 +19,8 @@ from manyhands.engines.tape.tape import Tape
 #: So many forms of step are recorded at first sight; further ones when they have come `MIN_SIGHTINGS` times.
 FREE_RECORDINGS = 4
 MIN_SIGHTINGS = 3
+#: That ends sooner if so many programs with the same first call were used only once.
+MAX_UNUSED = 2
 #: Limits of all programs together. They share their arena, but each has a copy of its inputs.
 MAX_PROGRAMS = 256
 MAX_INPUTS_B = 2**28
@@ -94,9 +96,13 @@ class ProgramStore:
         key = hash(tuple(transcript.keys))
         self._sightings[key] += 1
         is_first_log = start.sightings == MIN_SIGHTINGS and not start.replays and not start.debt
-        if self.statistics.recordings < FREE_RECORDINGS or is_first_log or self._sightings[key] >= MIN_SIGHTINGS:
+        unused = sum(replay.uses <= 1 for replay in start.replays)
+        is_free = self.statistics.recordings < FREE_RECORDINGS and unused < MAX_UNUSED
+        if is_free or is_first_log or self._sightings[key] >= MIN_SIGHTINGS:
             del self._sightings[key]
             return True
+        if all(len(replay.tape.transcript.calls) != len(transcript.calls) for replay in start.replays):
+            start.debt += 1  # not just shapes vary, but the calls, as with the length of an episode
         return False
 
     def record(self, start: Start, tape: Tape) -> Replay:
