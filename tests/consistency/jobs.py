@@ -21,6 +21,7 @@ from manyhands.communication.topology import Mesh
 from manyhands.consistency import buffers as buffer_policy
 from manyhands.contract import Batch
 from manyhands.engines import engines
+from manyhands.engines.native import end_native
 from manyhands.errors import NonFiniteLoss
 from manyhands.models.losses import CrossEntropy, SquaredError
 from manyhands.partition.replica import DataReplica
@@ -449,6 +450,8 @@ def train(comm: Communicator, strategy_text: str, spec: dict[str, Any]) -> dict[
     result["strides"] = [[list(p.stride()), list(p.grad.stride())] for p in model.parameters() if p.grad is not None]
     result["tied"] = len({p.data_ptr() for p in model.parameters()})
     result["engine"] = replica._engine is not None and replica._engine.agreed
+    result["recorded"] = 0 if replica._follower is None else replica._follower.statistics.native_steps
+    end_native(model)
     result["state"] = sum(s.values.numel() for s in replica.optimizer_state() if s.lo >= 0)
     comm.barrier()  # nobody starts on common memory again while a peer still reads it
     return result

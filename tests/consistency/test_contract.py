@@ -106,10 +106,13 @@ def plain(spec: dict) -> dict:
 SERVED = ("asynchronous", "backup_workers", "downpour")
 
 
-def assert_joined(text: str, on: str, size: int, spec: dict, *, tolerance: float = JOINED) -> None:
-    """Promise 1 where the strategy makes it, promises 2 and 3 in any case."""
+def assert_joined(
+    text: str, on: str, size: int, spec: dict, *, tolerance: float = JOINED, reference: dict | None = None
+) -> None:
+    """Promise 1 where the strategy makes it, promises 2 and 3 in any case. ``reference`` changes the plain run."""
     results = run(text, on, size, spec)
     if strategy_from(text).exact(setting(on, size, spec)):
+        spec = spec | (reference or {})
         if text.partition("(")[0] in SERVED:
             spec = {**spec, "goes on with zero": True}
         for step, (mine, theirs) in enumerate(
@@ -631,6 +634,33 @@ def test_on_the_native_engine_one_worker_is_plain_sgd_on_it_bit_for_bit(text, na
 def test_on_the_native_engine_three_workers_are_one_on_the_joined_batch(text, name, on):
     assert_joined(text, on, 3, NATIVE[name], tolerance=JOINED_NATIVE)
     assert run(text, on, 3, NATIVE[name])[0]["engine"]
+
+
+#: Models that are no chain. Batch sizes repeat, so that programs are replayed as well as recorded.
+RECORDED = {
+    name: problem(model, optimizer, loss, dtype="float32", engine="native", batches=(8, 8, 8, 5, 5, 8), **options)
+    for name, (model, optimizer, loss, options) in {
+        "tied, clip": ("tied", "momentum", "mean", {"clip": 0.05, "shares": "uneven"}),
+        "used later": ("used_later", "decay", "mean", {"clip": 0.05}),
+        "routed": ("routed", "momentum", "mean", {}),
+        "table": ("routed_table", "decay", "mean", {}),
+        "own loss": ("own_loss", "sgd", "own", {}),
+        "micro": ("conv", "momentum", "weighted", {"micro_batches": 2}),
+    }.items()
+}
+
+
+def recorded(text: str):
+    chosen = list(RECORDED)[CHOSEN.index(text) % len(RECORDED)] if text in CHOSEN else None
+    return [pytest.param(text, name, marks=() if name == chosen else pytest.mark.slow) for name in RECORDED]
+
+
+@on_native
+@pytest.mark.parametrize("on", ["simulated", *(pytest.param(on, marks=pytest.mark.slow) for on in ("threads", "gloo"))])
+@pytest.mark.parametrize(("text", "name"), [cell for text in STRATEGIES for cell in recorded(text)])
+def test_on_the_recorded_step_workers_keep_their_promises(text, name, on):
+    assert_joined(text, on, 2, RECORDED[name], tolerance=JOINED_NATIVE, reference={"engine": "eager"})
+    assert run(text, on, 2, RECORDED[name])[0]["recorded"]
 
 
 # -- the full matrix ---------------------------------------------------------------------------------------------------

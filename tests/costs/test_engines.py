@@ -1,19 +1,24 @@
-"""The rule of ``engine=auto``: native where it is expected to be faster, and nothing of the user's is touched."""
+"""The rule of ``engine=auto``: native for every float32 model, and nothing of the user's is touched."""
 
 import dataclasses
 import logging
 import random
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
 import torch
 from torch import nn
 
-from manyhands import verbs
+from manyhands import cluster, verbs
 from manyhands.costs import engine_choice
 from manyhands.costs.engine_choice import NO_LIBRARY, Choice
+from manyhands.costs.given import Given
+from manyhands.costs.prediction import computed
 from manyhands.errors import BadInput
 from manyhands.operators import library
+from manyhands.own_loop import step_times
+from manyhands.own_loop.advice.stopwatch import Stopwatch
 from manyhands.plan import Plan
 from manyhands.task import Task
 from manyhands.testing import run_ranks
@@ -68,52 +73,69 @@ def build_perceptron(width: int, *between: nn.Module) -> nn.Module:
     return nn.Sequential(nn.Flatten(), *layers)
 
 
-def build_convolutional(middle: nn.Module, channels: int = 16) -> nn.Module:
-    first = nn.Conv2d(1, channels, 3, padding=1)
-    return nn.Sequential(first, nn.ReLU(), middle, nn.ReLU(), nn.Flatten(), nn.Linear(64 * channels, 10))
-
-
 MODELS = {
-    "narrow perceptron": lambda: build_perceptron(16),
-    "wide perceptron": lambda: build_perceptron(1024),
-    "partly native perceptron": lambda: build_perceptron(256, nn.LayerNorm(256)),
-    "convolutional chain": lambda: build_convolutional(nn.Conv2d(16, 16, 3, padding=1)),
-    "residual convolutions": lambda: build_convolutional(Residual(nn.Conv2d(64, 64, 3, padding=1)), 64),
-    "residual linear layer": lambda: nn.Sequential(nn.Flatten(), Residual(nn.Linear(64, 64))),
+    "perceptron": lambda: build_perceptron(16),
+    "layer norm": lambda: build_perceptron(16, nn.LayerNorm(16)),
+    "residual": lambda: nn.Sequential(nn.Flatten(), Residual(nn.Linear(64, 64))),
     "recurrent": Reader,
     "user's forward": lambda: nn.Sequential(nn.Flatten(), Decaying(64, 10)),
 }
 
 
 @needs_library
-@pytest.mark.parametrize(
-    ("model", "batch_size", "threads", "engine"),
-    [
-        ("narrow perceptron", 100, 1, "native"),
-        ("narrow perceptron", 100, 16, "native"),
-        ("wide perceptron", 16, 1, "native"),
-        ("wide perceptron", 32, 2, "eager"),
-        ("wide perceptron", 500, 1, "eager"),
-        ("partly native perceptron", 100, 1, "eager"),
-        ("convolutional chain", 500, 2, "native"),
-        ("convolutional chain", 500, 16, "eager"),
-        ("residual convolutions", 100, 2, "native"),
-        ("residual linear layer", 100, 1, "eager"),
-        ("user's forward", 100, 1, "eager"),
-        ("recurrent", 100, 16, "native"),
-    ],
-)
-def test_auto_follows_the_model_the_batch_and_the_threads(model, batch_size, threads, engine):
-    task = Task(model=MODELS[model](), data="digits", batch_size=batch_size)
-    plan = dataclasses.replace(resolved(task, Plan(workers=1)).plan, threads=threads)
-    assert engine_choice.choose(task, plan, *built(task, None)) == Choice(engine)
+@pytest.mark.parametrize("model", MODELS)
+def test_auto_is_native_for_any_float32_model(model):
+    assert decided(Task(model=MODELS[model](), data="digits"), Plan(workers=1)).plan.engine == "native"
 
 
 @needs_library
-def test_auto_counts_the_samples_of_one_pass():
-    task = Task(model=MODELS["wide perceptron"](), data="digits", batch_size=128)
-    assert decided(task, Plan(workers=1, threads=1)).plan.engine == "eager"
-    assert decided(task, Plan(workers=2, threads=1, micro_batches=4)).plan.engine == "native"
+@pytest.mark.filterwarnings("ignore:.*deprecated")
+def test_auto_is_eager_for_other_dtypes_and_compiled_modules():
+    assert engine_choice.choose(build_perceptron(4).double()) == Choice("eager")
+    assert engine_choice.choose(nn.Sequential(torch.jit.script(build_perceptron(4)))) == Choice("eager")
+
+
+@needs_library
+def test_the_gain_of_a_chain_counts_the_samples_of_one_pass():
+    def find_gain(model, **plan):
+        task = Task(model=model, data="digits", batch_size=1024)
+        return engine_choice.find_chain_gain(task, resolved(task, Plan(threads=1, **plan)).plan, *built(task, None))
+
+    assert 1 < find_gain(build_perceptron(64), workers=1) < find_gain(build_perceptron(64), workers=2, micro_batches=4)
+    assert find_gain(MODELS["residual"](), workers=1) == 1
+
+
+@needs_library
+@pytest.mark.parametrize(("model", "is_chain"), [("residual", False), ("perceptron", True)])
+def test_a_step_from_tables_of_operators_has_the_engines_gain(model, is_chain, monkeypatch):
+    priced = SimpleNamespace(compute_s=1.0, seconds={"update": 0.25}, error_s=0.0, total_s=1.25)
+    monkeypatch.setattr(computed, "_nearest_rows", lambda *_: ((), 1, 1))
+    monkeypatch.setattr(computed.operators, "price", lambda *_, **__: priced)
+    task = Task(model=MODELS[model](), data="digits")
+    given = Given(task, cluster.load("dgx_a100"), *built(task, None), False, None)
+    eager, native = (
+        computed.computing(given, resolved(task, Plan(workers=1, engine=name)).plan, compute="operators", fresh=False)
+        for name in ("eager", "native")
+    )
+    gain = eager.cost.compute_s / native.cost.compute_s
+    assert gain > computed.RECORDED_GAIN if is_chain else gain == pytest.approx(computed.RECORDED_GAIN)
+    assert (native.cost.update_s, native.spread) == (0.25, computed.GAIN_ERROR)
+    assert f"{gain:.1f} times as fast as eager" in native.notes[0]
+
+
+def test_advise_leaves_out_the_steps_that_torch_checks(monkeypatch):
+    now_s = 0.0
+    monkeypatch.setattr(step_times, "time", SimpleNamespace(perf_counter=lambda: now_s))
+    watch = Stopwatch(lambda: None)
+    watch._input_hook = SimpleNamespace(remove=lambda: None)
+    watch._optimizer = torch.optim.SGD(nn.Linear(1, 1).parameters())
+    while not watch.has_enough_steps:
+        is_checked = watch.steps + 1 in (1, 2, 4, 8)
+        watch._note_check(lambda _: None, SimpleNamespace(was_checked=is_checked))
+        now_s += 5.0 if is_checked else 1.0
+        watch.end_step()
+    assert watch.steps == 9
+    assert list(map(sum, watch.timing().stretches_s)) == [1.0] * 4
 
 
 @pytest.mark.parametrize("length", [{"steps": 1}, {}, {"epochs": 1000}])
@@ -159,7 +181,8 @@ def test_the_choice_leaves_the_model_and_all_generators_as_they_were():
     before = {name: x.clone() for name, x in model.state_dict().items()}
     calls, threads = model.calls, torch.get_num_threads()
     states = torch.get_rng_state(), random.getstate(), np.random.get_state()[1].copy()
-    engine_choice.choose(task, plan, model, splits)
+    engine_choice.choose(model)
+    engine_choice.find_chain_gain(task, plan, model, splits)
     assert torch.equal(states[0], torch.get_rng_state())
     assert states[1] == random.getstate()
     assert (states[2] == np.random.get_state()[1]).all()
@@ -192,6 +215,8 @@ def test_only_graphs_skip_a_users_model_or_loss():
     assert engine_choice.skips_user_code("graph", SMALL, own)
     assert engine_choice.skips_user_code("graph", dataclasses.replace(SMALL, loss=lambda y, _: y.sum()), plain)
     assert not engine_choice.skips_user_code("native", SMALL, own)
+    plain.register_forward_hook(lambda *_: None)
+    assert engine_choice.skips_user_code("graph", SMALL, plain)
 
 
 class Failing(torch.nn.Linear):
@@ -205,8 +230,7 @@ def test_a_model_that_fails_is_left_for_a_worker_to_tell():
     model = Failing(64, 10)
     task = Task(model=model, data="digits", epochs=20)
     _, splits = built(task, None)
-    plan = resolved(task, Plan(workers=1)).plan
-    assert engine_choice.choose(task, plan, model, splits).engine == "eager"
+    assert engine_choice.choose(model).engine == FASTEST
     assert "ValueError: not today" in engine_choice.refusal("tests.costs.standins:Calling", task, model, splits)
 
 
@@ -225,7 +249,7 @@ def test_hooks_are_not_called_by_the_choice():
     task = Task(model=model, data="digits", epochs=20)
     _, splits = built(task, None)
     called.clear()
-    assert engine_choice.choose(task, resolved(task, Plan(workers=1)).plan, model, splits).engine == "eager"
+    assert with_engine(task, resolved(task, Plan(workers=1)), model, splits).plan.engine == FASTEST
     assert not called
 
 

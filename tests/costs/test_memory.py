@@ -45,6 +45,21 @@ def test_the_parts_of_a_perceptron_are_those_of_paper_and_pencil() -> None:
     assert of(workers=1, transport="shared").largest.optimizer_B == 0
 
 
+@pytest.mark.parametrize(("batch_size", "arenas"), [(32, 2), (1024, 1)])
+def test_the_native_engine_adds_checked_gradients_and_a_small_arena(batch_size: int, arenas: int) -> None:
+    """An arena beyond 16 MB is released while torch computes."""
+    model = nn.Sequential(nn.Flatten(), nn.Linear(64, 4096), nn.LayerNorm(4096), nn.Linear(4096, 10))
+    task = mh.Task(model=model, data="digits", batch_size=batch_size)
+    model, splits = verbs.built(task, None)
+    plans = (verbs.resolved(task, mh.Plan(workers=1, engine=engine)).plan for engine in ("eager", "native"))
+    eager, native = (
+        footprint(task, plan, model, splits, measured=NO_PROCESS, data=NO_DATA, evaluate="never").largest
+        for plan in plans
+    )
+    assert native.temporaries_B == eager.temporaries_B + eager.gradients_B
+    assert native.activations_B == pytest.approx(arenas * eager.activations_B, rel=0.01)  # the batch is there once
+
+
 def test_what_stands_between_forward_and_backward_is_what_backward_reads() -> None:
     n = 32
     model = nn.Sequential(nn.Linear(100, 50), nn.ReLU(), nn.Linear(50, 10))

@@ -290,13 +290,23 @@ def test_steps_whose_times_are_not_kept_count_as_steps_that_exchange():
         splits=SimpleNamespace(train=rows),
         fetchers=0,
         sampler=SimpleNamespace(batches=lambda **_: itertools.repeat(share)),
-        replica=SimpleNamespace(compute_s=0.0, update_s=0.0, updated=0),
+        replica=SimpleNamespace(compute_s=0.0, update_s=0.0, updated=0, checked_passes=0),
     )
     steps = profiles.Steps(run, mirror, None, lambda *_: mirror.all_reduce(torch.zeros(10)).wait())
     steps.take(0.0, skipped=2)
     told = steps.record()
     assert len(told["rows"]) == profiles.FEWEST_STEPS - 2
     assert [times for *_, times in told["exchanges"]] == [1.0]
+
+    def step(*_):
+        is_checked = next(numbers) in (1, 2, 4, 8)
+        run.replica.checked_passes += is_checked
+        run.replica.compute_s += 5.0 if is_checked else 1.0
+
+    numbers = itertools.count(1)
+    steps = profiles.Steps(run, mirror, None, step)
+    steps.take(0.0)
+    assert steps.record()["rows"][:, 0].tolist() == [1.0] * 4, "nor are those of the native engine's checks"
 
 
 # -- put together ------------------------------------------------------------------------------------------------------

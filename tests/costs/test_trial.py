@@ -13,7 +13,9 @@ from manyhands.communication import futex
 from manyhands.contract import Spread
 from manyhands.costs import calibration
 from manyhands.costs.prediction.extrapolation import ShortRun, error_of
+from manyhands.operators import library
 from manyhands.training import environment, short_run
+from manyhands.training.cost import Cost
 from manyhands.verbs import deciding, trial
 from validation import trials, unseen
 
@@ -38,6 +40,21 @@ def test_the_step_is_the_median_and_the_whole_run_follows_the_mean(monkeypatch):
     guess = mh.predict(TASK, ALONE, memory=False)
     assert (guess.step_s, guess.summary.wall_s, guess.runs, guess.busy, guess.notes) == (1, 2000, 3, False, ())
     assert guess.summary.train_loss is guess.summary.test_accuracy is None
+
+
+@pytest.mark.skipif(library.load() is None, reason=library.missing())
+def test_a_short_run_leaves_out_the_steps_that_torch_checks(monkeypatch):
+    took, costs = Cost.took, []
+
+    def take_fixed_time(cost, run, _):
+        costs.append(cost)
+        took(cost, run, 0.004 if len(cost.times) + 1 in (1, 2, 4, 8) else 0.001)
+
+    monkeypatch.setattr(Cost, "took", take_fixed_time)
+    model = torch.nn.Sequential(torch.nn.Flatten(), torch.nn.LayerNorm(64), torch.nn.Linear(64, 10))
+    guess = mh.predict(dataclasses.replace(TASK, model=model), mh.Plan(workers=1, threads=1), memory=False)
+    assert (guess.plan.engine, costs[-1].checked) == ("native", {7})
+    assert guess.summary.wall_s == pytest.approx(1000 * 0.001)
 
 
 def test_runs_that_disagree_give_a_range_and_say_so(monkeypatch):

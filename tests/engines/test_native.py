@@ -1,4 +1,4 @@
-"""The native engine as a worker uses it: gradients are torch's up to rounding, or torch's own with one note why."""
+"""The native engine as a worker uses it: gradients are torch's up to rounding, by a chain or by the recorded step."""
 
 import logging
 from functools import partial
@@ -12,7 +12,10 @@ from torch.nn.utils import parametrizations
 import manyhands as mh
 from manyhands.communication.transports.single import SingleCommunicator
 from manyhands.contract import Batch
-from manyhands.engines.native import Native, NativeStep
+from manyhands.engines import native as native_engine
+from manyhands.engines.lowering import lower
+from manyhands.engines.native import Native, NativeStep, end_native
+from manyhands.engines.speedup import estimate_chain_gain
 from manyhands.models import factory, losses
 from manyhands.models.losses import CrossEntropy, SquaredError
 from manyhands.operators import library
@@ -56,6 +59,8 @@ class Run:
             if between is not None:
                 between(self.model)
         self.generator = torch.get_rng_state()
+        self.recorded = 0 if self.replica._follower is None else self.replica._follower.statistics.native_steps
+        end_native(self.model)
 
 
 def both(make, **options):
@@ -135,7 +140,8 @@ def test_buffers_follow_the_batches_as_torchs_do(micro_batches):
         assert torch.allclose(mine, theirs, rtol=1e-4, atol=1e-6)
 
 
-def test_pytorchs_example_for_mnist():
+def test_pytorchs_example_for_mnist(monkeypatch):
+    monkeypatch.setattr(native_engine, "estimate_chain_gain", lambda *_: 2.0)  # its large layer would be recorded
     batches = [batch(samples, (1, 28, 28), seed, classes=10) for seed, samples in enumerate((3, 3, 2))]
     both(lambda: fx.symbolic_trace(Mnist()), loss=F.nll_loss, batches=batches)
 
@@ -180,7 +186,7 @@ def test_a_batch_of_another_kind_is_torchs():
     assert run.losses == pytest.approx(expected.losses, rel=1e-5)
 
 
-# -- what it leaves to torch -------------------------------------------------------------------------------------------
+# -- what is no chain --------------------------------------------------------------------------------------------------
 
 
 class Around(nn.Module):
@@ -252,32 +258,36 @@ REFUSED = {
 }
 
 
-def assert_torchs(make, reason, caplog, **options):
-    """The very bits of torch, or nearly those where the note says that parts of a sequence are native; one note."""
+#: A backward hook wraps its module in custom autograd functions.
+CUSTOM_FUNCTION = REFUSED["gradient hook"][0]
+
+
+def assert_no_chain(make, reason, caplog, *, recorded=True, **options):
+    """Assert torch's results up to rounding, and one note with the ``reason`` unless that is None."""
     eager = Run(make, "eager", **options)
     caplog.clear()
-    with caplog.at_level(logging.INFO, "manyhands.partition.checked"):
+    with caplog.at_level(logging.DEBUG, "manyhands.partition.checked"):
         native = Run(make, "native", **options)
-    (note,) = (r.getMessage() for r in caplog.records if r.name == "manyhands.partition.checked")
-    off = 1e-4 if "of its modules are native" in note else 0
-    assert native.losses == pytest.approx(eager.losses, rel=off, abs=0)
+    assert not any(native.agreed)
+    assert bool(native.recorded) == recorded
+    assert native.losses == pytest.approx(eager.losses, rel=1e-5)
     for mine, theirs in zip(native.gradients, eager.gradients, strict=True):
-        assert float((mine - theirs).norm()) <= off * float(theirs.norm())
+        assert float((mine - theirs).norm()) <= 1e-4 * float(theirs.norm())
     assert torch.equal(native.generator, eager.generator)
-    for a, b in zip(native.model.buffers(), eager.model.buffers(), strict=True):
-        assert torch.allclose(a, b, rtol=off, atol=off)
-    assert note.startswith("engine=native: torch computes this model, since ")
-    assert reason in note
+    torch.testing.assert_close(native.model.state_dict(), eager.model.state_dict(), rtol=1e-4, atol=1e-6)
+    notes = [r.getMessage() for r in caplog.records if r.name == "manyhands.partition.checked"]
+    assert [reason in note for note in notes] == [True] * (reason is not None)
+    return eager, native
 
 
 @pytest.mark.parametrize(("make", "reason"), REFUSED.values(), ids=REFUSED)
-def test_a_model_that_is_no_chain_stays_with_torch_and_one_note_says_why(make, reason, caplog):
-    assert_torchs(make, reason, caplog)
+def test_a_model_that_is_no_chain_is_recorded_and_one_note_says_why(make, reason, caplog):
+    assert_no_chain(make, reason, caplog, recorded=make is not CUSTOM_FUNCTION)
 
 
 def test_a_model_in_float64_stays_with_torch(caplog):
     wide = [Batch(one.inputs.double(), one.target, one.count) for one in BATCHES]
-    assert_torchs(lambda: mlp().double(), "not one float32 tensor", caplog, batches=wide)
+    assert_no_chain(lambda: mlp().double(), "not one float32 tensor", caplog, batches=wide, recorded=False)
 
 
 @pytest.mark.parametrize(
@@ -289,13 +299,13 @@ def test_a_model_in_float64_stays_with_torch(caplog):
     ],
     ids=named,
 )
-def test_a_loss_with_options_stays_with_torch(loss, caplog):
-    assert_torchs(mlp, "has no native version", caplog, loss=loss)
+def test_a_loss_with_options_is_recorded(loss, caplog):
+    assert_no_chain(mlp, "has no native version", caplog, loss=loss)
 
 
-def test_batches_that_it_never_takes_stay_with_torch(caplog):
+def test_batches_that_it_never_takes_are_recorded(caplog):
     probabilities = [Batch(b.inputs, F.one_hot(b.target, CLASSES).float(), b.count) for b in BATCHES]
-    assert_torchs(mlp, "it does not take these batches", caplog, batches=probabilities)
+    assert_no_chain(mlp, None, caplog, batches=probabilities)
 
 
 def test_an_ignored_label_is_torchs_and_the_next_batch_is_native_again():
@@ -304,22 +314,22 @@ def test_an_ignored_label_is_torchs_and_the_next_batch_is_native_again():
     both(mlp, batches=[*BATCHES, ignored, *BATCHES], loss=nn.CrossEntropyLoss())
 
 
-def test_a_convolution_that_is_too_large_stays_with_torch(caplog):
+def test_a_convolution_that_is_too_large_is_recorded(caplog):
     def make():
         return nn.Sequential(nn.Conv2d(400, 2, 21, padding=10), nn.Flatten(), nn.Linear(8, CLASSES))
 
     batches = [batch(2, (400, 2, 2), seed) for seed in range(2)]
-    assert_torchs(make, "larger than the native kernels take", caplog, batches=batches)
+    assert_no_chain(make, "larger than the native kernels take", caplog, batches=batches)
 
 
-@pytest.mark.parametrize("between", [(), (nn.Softmax(1),)], ids=["whole", "in parts"])
+@pytest.mark.parametrize("between", [(), (nn.Softmax(1),)], ids=["chain", "recorded"])
 def test_one_sample_is_not_normalised(between):
     """As by torch: there is nothing to compare it with."""
     with pytest.raises(ValueError, match="more than 1 value per channel"):
         Run(lambda: mlp(nn.BatchNorm1d(32), *between), "native", [BATCHES[0], batch(1)])
 
 
-def test_runs_of_a_sequence_are_native_where_the_rest_is_not(caplog):
+def test_a_sequence_with_other_layers_is_recorded(caplog):
     def make():
         return nn.Sequential(
             *(nn.Conv2d(3, 8, 3), nn.ReLU(), nn.GroupNorm(2, 8), nn.Dropout(0.2), nn.Conv2d(8, 9, 1), nn.Tanh()),
@@ -328,8 +338,7 @@ def test_runs_of_a_sequence_are_native_where_the_rest_is_not(caplog):
 
     batches = [batch(samples, (3, 6, 6), seed) for seed, samples in enumerate((9, 9, 1, 5))]
     for micro_batches in (1, 2):
-        assert_torchs(make, "group_norm is not among", caplog, batches=batches, micro_batches=micro_batches)
-        assert "modules are native all the same" in caplog.text
+        assert_no_chain(make, "group_norm is not among", caplog, batches=batches, micro_batches=micro_batches)
 
 
 @pytest.mark.parametrize("register", ["register_forward_hook", "register_forward_pre_hook"])
@@ -356,7 +365,120 @@ def test_a_program_that_disagrees_with_torch_is_given_up(caplog, monkeypatch):
         return right(self, inputs.flip(1), target, **options)
 
     monkeypatch.setattr(NativeStep, "__call__", wrong)
-    assert_torchs(mlp, "its gradients differ from torch's", caplog)
+    assert_no_chain(mlp, "its gradients differ from torch's", caplog)
+
+
+@pytest.mark.parametrize(("samples", "threads", "is_chain"), [(9, 1, True), (9, 16, True), (20000, 16, False)])
+def test_a_chain_takes_only_the_batches_on_which_it_is_faster(samples, threads, is_chain, monkeypatch):
+    monkeypatch.setattr(
+        native_engine, "estimate_chain_gain", lambda layers, n, _: estimate_chain_gain(layers, n, threads)
+    )
+    run = Run(mlp, "native", [batch(samples)] * 2)
+    assert (run.agreed, run.recorded) == ([is_chain] * 2, 0 if is_chain else 2)
+
+
+def test_a_batch_has_the_same_program_whichever_comes_first(monkeypatch):
+    """A resumed run may begin with the short last batch of an epoch."""
+    monkeypatch.setattr(native_engine, "estimate_chain_gain", lambda layers, samples, threads: 5 / samples)
+    forward, backward = (Run(mlp, "native", order, lr=0.0) for order in (BATCHES, BATCHES[::-1]))
+    assert forward.recorded == backward.recorded == 3
+    assert all(map(torch.equal, forward.gradients, backward.gradients[::-1]))
+
+
+@pytest.mark.parametrize(
+    ("name", "samples", "threads", "is_chain"),
+    [
+        ("perceptron", 100, 1, True),
+        ("perceptron(hidden=(1024, 1024))", 64, 1, False),
+        ("cnn", 50, 1, True),
+        ("cnn(batch_norm=True)", 50, 1, True),
+        ("cnn", 50, 8, False),
+    ],
+)
+def test_the_rule_prefers_a_chain_for_small_layers_on_few_threads(name, samples, threads, is_chain):
+    layers = lower(factory.build(name, inputs=(1, 28, 28), classes=10), torch.zeros(2, 1, 28, 28)).layers
+    assert (estimate_chain_gain(layers, samples, threads) > 1) == is_chain
+
+
+# -- the recorded step in a replica ------------------------------------------------------------------------------------
+
+
+def residual():
+    return Around(lambda m, x: x + torch.tanh(m.body(x)))
+
+
+def test_after_a_recorded_step_no_hook_is_registered_and_no_gradient_is_set_to_zero(monkeypatch):
+    def forbid(model):
+        monkeypatch.setattr(torch.Tensor, "register_post_accumulate_grad_hook", pytest.fail)
+        monkeypatch.setattr("manyhands.partition.replica._clear", pytest.fail)
+
+    assert Run(residual, "native", between=forbid).recorded == len(BATCHES)
+
+
+def test_a_buffer_that_appears_between_two_checks_is_found():
+    def remember(module, x):
+        module.passes = getattr(module, "passes", 0) + 1
+        if module.passes == 6:
+            module.register_buffer("late", torch.ones(()))
+        return module.body(x)
+
+    run = Run(partial(Around, remember), "native", BATCHES[:1] * 6)
+    assert (run.recorded, [place.name for place in run.replica.places]) == (6, ["late"])
+
+
+@pytest.mark.parametrize("micro_batches", [1, 2])
+def test_a_step_that_falls_back_to_torch_leaves_no_stale_gradient(micro_batches, caplog):
+    class Reverse(torch.autograd.Function):
+        forward = staticmethod(lambda ctx, x: x.clone())
+        backward = staticmethod(lambda ctx, gradient: -gradient)
+
+    def vary(module, x):
+        module.passes = passes = getattr(module, "passes", 0) + 1
+        return x if passes % 5 == 3 else Reverse.apply(module.body(x)) if passes % 5 == 0 else module.body(x)
+
+    assert_no_chain(partial(Around, vary), OWN_FORWARD, caplog, batches=BATCHES * 3, micro_batches=micro_batches)
+
+
+@pytest.mark.parametrize("micro_batches", [1, 3])
+def test_a_recorded_loss_may_count_for_itself(micro_batches, caplog):
+    def loss(outputs, target):
+        return F.cross_entropy(outputs, target, reduction="sum", ignore_index=0), (target != 0).sum()
+
+    _, native = assert_no_chain(residual, OWN_FORWARD, caplog, loss=loss, micro_batches=micro_batches)
+    assert native.recorded == micro_batches * len(BATCHES)
+
+
+def test_a_recorded_loss_may_name_its_terms(caplog):
+    def loss(outputs, target):
+        fit, size = F.cross_entropy(outputs, target), outputs.square().mean()
+        return {"fit": fit, "size": 0.1 * size}
+
+    torch.manual_seed(0)
+    data = torch.randn(40, INPUTS), torch.arange(40) % CLASSES
+    task = mh.Task(residual, (data, data), loss=loss, batch_size=8, epochs=2)
+    with caplog.at_level(logging.INFO, "manyhands.engines.native"):
+        native, eager = (mh.train(task, mh.Plan(workers=1, engine=name), progress=False) for name in ("auto", "eager"))
+    assert "torch computes a step" not in caplog.text
+    assert native.plan.engine == "native"
+    for mine, theirs in zip(native.history, eager.history, strict=True):
+        assert mine["terms"] == pytest.approx(theirs["terms"], rel=1e-5)
+
+
+@pytest.mark.parametrize("sparse", [False, True])
+def test_a_table_with_sparse_gradients_learns_what_it_does_in_torch(sparse):
+    def make():
+        return nn.Sequential(nn.EmbeddingBag(50, 8, sparse=True), nn.Linear(8, CLASSES))
+
+    batches = [Batch((one.inputs.abs() * 10).long().clamp(max=49), one.target, one.count) for one in BATCHES * 2]
+    native, eager = (Run(make, engine, batches, sparse=sparse).model.state_dict() for engine in ("native", "eager"))
+    torch.testing.assert_close(native, eager, rtol=1e-4, atol=1e-6)
+
+
+@pytest.mark.filterwarnings("ignore:.*deprecated")
+def test_a_scripted_model_is_not_recorded(caplog):
+    run = Run(lambda: nn.Sequential(torch.jit.script(mlp())), "native")
+    assert run.losses == Run(mlp, "eager").losses
+    assert "a module is compiled" in caplog.text
 
 
 def test_a_native_part_may_begin_with_a_module_that_overwrites_its_inputs():

@@ -2,6 +2,7 @@
 
 import contextlib
 import functools
+import logging
 import random
 
 import pytest
@@ -11,15 +12,13 @@ from torch.nn import functional as F
 from torch.nn.utils import parametrize
 from torch.overrides import TorchFunctionMode
 
-from manyhands._internal.patching import around_call
+import manyhands as mh
 from manyhands.engines.chain_function import Run as ChainRun
 from manyhands.engines.lowering import lower
 from manyhands.engines.native import Native
+from manyhands.engines.native_operators import native_operators
 from manyhands.models.cnn import ChannelsLast
 from manyhands.operators import library
-from manyhands.operators.chain import Chain
-from manyhands.own_loop.native_forward import NativeForward
-from manyhands.engines.native_operators import native_operators
 from tests.engines.test_native import CLASSES, Run, batch, both
 from tests.own_loop.running import count_native_nodes
 
@@ -110,16 +109,14 @@ def train_in_loop(change, step, *, native):
     model = build_chain()
     optimizer = torch.optim.SGD(model.parameters(), 0.5)
     with pytest.MonkeyPatch.context() as patch, contextlib.ExitStack() as stack:
-        if native:
-            stack.enter_context(native_operators(model))
-            stack.enter_context(around_call(model, NativeForward(model, lambda reason: None)))
+        acceleration = stack.enter_context(mh.accelerate(model, optimizer)) if native else None
         for k, one in enumerate(BATCHES):
             if k == step:
                 change(model, patch, stack)
             optimizer.zero_grad()
             loss = F.cross_entropy(model(one.inputs), one.target)
-            assert k >= step or count_native_nodes(loss) == native
             loss.backward()
+            assert k >= step or acceleration is None or acceleration.report().native_steps == k + 1
             optimizer.step()
     return model.state_dict()
 
@@ -131,7 +128,7 @@ def test_a_users_loop_learns_what_torch_learns(change, step):
     torch.testing.assert_close(native, eager, rtol=1e-4, atol=1e-5)  # float32 sums in another order
 
 
-@pytest.mark.parametrize("last", [(), (nn.Softplus(),)], ids=["whole", "in parts"])
+@pytest.mark.parametrize("last", [(), (nn.Softplus(),)], ids=["chain", "recorded"])
 @pytest.mark.parametrize("change", [name for name in CHANGES if name != "strides"])
 def test_a_worker_follows_a_change_between_steps(change, last):
     def train(engine):
@@ -176,14 +173,14 @@ class Repeated(nn.Linear):
 
 
 @pytest.mark.parametrize("layer", [Clipped, Repeated])
-def test_a_users_layer_runs_once_in_each_step_behind_a_native_run(layer, monkeypatch):
-    results, passes, backward = [], [], Chain.backward
-    monkeypatch.setattr(Chain, "backward", lambda *args: passes.append(len(args[1])) or backward(*args))
+def test_a_users_layer_runs_once_in_each_step(layer):
+    runs = []
     for engine in ("native", "eager"):
         random.seed(0)
-        results.append(Run(lambda: build_chain(layer(CLASSES, CLASSES)), engine, BATCHES).model.state_dict())
-    torch.testing.assert_close(*results, rtol=1e-4, atol=1e-5)
-    assert passes.count(6) == len(BATCHES)
+        runs.append(Run(lambda: build_chain(layer(CLASSES, CLASSES)), engine, BATCHES))
+    native, eager = runs
+    torch.testing.assert_close(native.model.state_dict(), eager.model.state_dict(), rtol=1e-4, atol=1e-5)
+    assert native.recorded or layer is Clipped  # torch computes a step that changes parameters
 
 
 def test_a_subclass_that_only_builds_its_layers_is_a_chain():
@@ -207,7 +204,9 @@ def test_hooks_of_a_loss_are_called():
     assert native.losses == pytest.approx(eager.losses, rel=1e-5)
 
 
-def test_a_setting_of_the_loss_that_changes_is_followed_with_one_warning(caplog):
+def test_a_setting_of_the_loss_that_changes_is_followed_with_one_note(caplog):
+    caplog.set_level(logging.INFO, "manyhands.engines.native")
+
     def train(engine):
         loss = nn.CrossEntropyLoss()
         return Run(build_chain, engine, BATCHES, loss, between=lambda _: setattr(loss, "label_smoothing", 0.5)).losses
@@ -260,7 +259,7 @@ def test_a_function_mode_sees_the_layers():
             return func(*args, **(kwargs or {}))
 
     model, seen = build_chain(), []
-    with around_call(model, NativeForward(model, pytest.fail)), Recorder():
+    with mh.accelerate(model, torch.optim.SGD(model.parameters())), Recorder():
         model(BATCHES[0].inputs)
     assert seen.count(F.linear) == 1
 
@@ -301,5 +300,5 @@ def test_transforms_give_torchs_results(derivative):
     torch.manual_seed(0)
     model, x = nn.Sequential(nn.Linear(3, 4), nn.Tanh(), nn.Linear(4, 2)), torch.randn(2, 3)
     expected = derivative(lambda x: model(x).square().sum(), x.clone())
-    with around_call(model, NativeForward(model, pytest.fail)):
+    with mh.accelerate(model, torch.optim.SGD(model.parameters())):
         torch.testing.assert_close(derivative(lambda x: model(x).square().sum(), x.clone()), expected)

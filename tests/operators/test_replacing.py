@@ -9,8 +9,11 @@ from torch import nn
 from torch.nn.utils import prune
 
 import manyhands as mh
+from manyhands._internal.torch_compat import call_override
 from manyhands.engines.lowering import lower
+from manyhands.engines.native_operators import _OperatorCall
 from manyhands.engines.single_operators import use_operators
+from manyhands.engines.tape import self_test
 from manyhands.errors import BadInput
 from manyhands.operators import library, linear
 from manyhands.operators.layer_calls import LayerCall
@@ -101,13 +104,30 @@ def trained(model, **plan):
     return mh.train(task, mh.Plan(**plan)).model
 
 
+@pytest.fixture
+def taken(monkeypatch):
+    """For each call of a layer outside a recorded step, whether the native engine gave it to an operator."""
+    torch.manual_seed(0)
+    answers, takes = [], _OperatorCall._takes
+    monkeypatch.setattr(_OperatorCall, "_takes", lambda *args: answers.append(takes(*args)) or answers[-1])
+    return answers
+
+
+def forbid_recording(monkeypatch):
+    monkeypatch.setattr(self_test, "find_obstacle", lambda: "the test forbids it")
+
+
+@pytest.mark.parametrize("records", [False, True])
 @pytest.mark.parametrize("factory", MODELS)
-def test_the_native_engine_uses_operators_where_there_is_no_chain(factory, used):
+def test_the_native_engine_uses_operators_in_steps_that_are_not_recorded(factory, records, taken, monkeypatch):
+    if not records:
+        forbid_recording(monkeypatch)
     model = factory()
     eager = trained(copy.deepcopy(model), engine="eager", workers=1)
-    assert not used
+    assert not taken
     native = trained(model, engine="native", workers=1, threads=1)
-    assert set(used) - {"torch"}
+    assert records or any(taken)
+    assert not any(map(call_override, (*model.modules(), *native.modules())))
     torch.testing.assert_close(native.state_dict(), eager.state_dict())
     assert not any(isinstance(m, Operator) or m._forward_pre_hooks for m in (*model.modules(), *native.modules()))
 
@@ -151,10 +171,11 @@ class OwnLoss(Residual):
         return nn.functional.cross_entropy(self.last(self.inner(self.first(x)).mean((2, 3))), target)
 
 
-def test_a_model_that_returns_its_loss_gets_operators(used):
+def test_a_model_that_returns_its_loss_gets_operators(taken, monkeypatch):
+    forbid_recording(monkeypatch)
     task = mh.Task(model=OwnLoss, data=(images(), torch.arange(16) % 10), loss=None, batch_size=16, steps=3)
     states = [mh.train(task, mh.Plan(workers=1, threads=1, engine=engine)).state for engine in ("native", "eager")]
-    assert set(used) - {"torch"}
+    assert any(taken)
     torch.testing.assert_close(*states)
 
 
@@ -172,7 +193,8 @@ def test_the_engine_drops_an_algorithm_that_disagrees_with_torch(monkeypatch):
     assert model.cells.algorithm == "torch"
 
 
-def test_an_operator_that_an_own_loop_asks_for_stays_when_the_loop_ends():
+def test_an_operator_that_an_own_loop_asks_for_stays_when_the_loop_ends(monkeypatch):
+    forbid_recording(monkeypatch)
     model = RowReader()
     with mh.join(mh.Plan(engine="native")) as worker:
         worker.prepare(model, torch.optim.SGD(model.parameters(), lr=0.1))

@@ -5,6 +5,7 @@ import functools
 import itertools
 import json
 import logging
+import math
 from pathlib import Path
 
 import pytest
@@ -145,6 +146,37 @@ def test_a_resume_on_the_native_engine_is_exact(tmp_path, model, workers, transp
     assert same_bits(run(task(**what), out=tmp_path, resume=True, engine="native"), whole)
     eager = run(task(**what), engine="eager")
     assert 0 < difference(eager, whole) < 1e-3, "another program, the same numbers up to rounding"
+
+
+class Residual(torch.nn.Module):
+    """A residual block with BatchNorm and dropout, which is no chain."""
+
+    def __init__(self, inputs: tuple[int, ...], classes: int) -> None:
+        super().__init__()
+        nn = torch.nn
+        self.stem = nn.Sequential(nn.Flatten(), nn.Linear(math.prod(inputs), 32), nn.Unflatten(1, (2, 4, 4)))
+        self.block = nn.Sequential(
+            nn.Conv2d(2, 2, 3, padding=1, bias=False), nn.BatchNorm2d(2), nn.ReLU(), nn.Dropout()
+        )
+        self.head = nn.Linear(32, classes)
+
+    def forward(self, x: torch.Tensor) -> torch.Tensor:
+        x = self.stem(x)
+        return self.head((x + self.block(x)).flatten(1))
+
+
+@pytest.mark.skipif(library.load() is None, reason=library.missing())
+@pytest.mark.parametrize(("workers", "transport"), [(1, "single"), pytest.param(2, "shared", marks=pytest.mark.slow)])
+def test_a_resume_on_the_recorded_step_is_exact(tmp_path, workers, transport):
+    """Step 7 is the short last batch of an epoch, so the second part begins with it."""
+    run = functools.partial(train, workers=workers, transport=transport)
+    what = {"model": f"{__name__}:Residual", "data": f"{__name__}:narrow", "optimizer": "adam(lr=0.01)", "clip": 0.5}
+    whole = run(task(**what))
+    for stop in (6, 10, STEPS):
+        resumed = run(task(steps=stop, **what), out=tmp_path, resume=stop > 6)
+    assert resumed.plan.engine == "native"
+    assert same_bits(resumed, whole)
+    assert 0 < difference(run(task(**what), engine="eager"), whole) < 1e-3, "the same numbers up to rounding"
 
 
 def test_auto_resumes_on_the_engine_that_the_run_began_with(tmp_path):

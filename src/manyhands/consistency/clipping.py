@@ -87,9 +87,12 @@ def global_norm(replica: Replica, comm: Communicator, bounds: Sequence[tuple[int
 
 
 def _scale(replica: Replica, bounds: Sequence[tuple[int, int]], norm: Tensor) -> bool:
-    if not math.isfinite(norm.item()):
+    assert replica.clip is not None
+    value = norm.item()
+    if not math.isfinite(value):
         return False
-    scale_to_limit_(replica, bounds, norm)
+    if 1.02 * (value + 1e-6) > replica.clip:  # otherwise the factor is 1, however any dtype rounds it
+        scale_to_limit_(replica, bounds, norm)
     return True
 
 

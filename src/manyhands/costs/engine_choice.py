@@ -1,15 +1,14 @@
 """Chooses the engine for ``engine=auto``, and checks an engine that was requested.
 
-The choice follows a rule: native if `engines.speedup` expects it to be faster for a worker's samples and threads,
-otherwise eager. Nothing is timed and the length of the run plays no part, so the same command always learns the same
-bits. ``compiled`` and ``graph`` are never chosen.
+The choice follows a rule: native for every float32 model that the user has not compiled, otherwise eager. Nothing is
+timed and the model is not called, so the same command always learns the same bits. ``compiled`` and ``graph`` are never
+chosen.
 """
 
 from __future__ import annotations
 
 import contextlib
 import copy
-import logging
 from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any
@@ -20,7 +19,9 @@ from torch import nn
 from manyhands.data import Splits, random_state
 from manyhands.engines import engines
 from manyhands.engines.lowering import has_hooks
-from manyhands.engines.speedup import is_native_faster
+from manyhands.engines.native import Native, has_compiled_module, lower_step
+from manyhands.engines.speedup import estimate_chain_gain
+from manyhands.engines.torch_functions import Unfit
 from manyhands.errors import BadInput, ManyhandsError
 from manyhands.models import losses
 from manyhands.models.loss_terms import UsersLoss
@@ -29,9 +30,6 @@ from manyhands.operators.user_code import find_user_method
 from manyhands.plan import Decided, Plan
 from manyhands.plan.engines import EAGER
 from manyhands.task import Task, described
-from manyhands.training.quiet import without_warnings
-
-log = logging.getLogger(__name__)
 
 #: The start of the note that says why ``auto`` cannot use the native engine on this machine.
 NO_LIBRARY = "engine=auto uses eager, since there is no native library"
@@ -77,22 +75,21 @@ def check(task: Task, plan: Plan, model: nn.Module, splits: Splits) -> None:
         )
 
 
-def choose(task: Task, plan: Decided, model: nn.Module, splits: Splits) -> Choice:
-    """Choose the engine for ``plan``, of which all else is decided. ``model`` is not changed."""
+def choose(model: nn.Module) -> Choice:
+    """Choose the engine for a plan that allows the native one."""
     if library.load() is None:
         return Choice(note=f"{NO_LIBRARY}: {library.missing()}")
-    if is_hooked(model) or (copied := _copy_of(model)) is None:  # the probe would call hooks, or change the model
-        return Choice()
-    samples = count_pass_samples(task, plan, splits)
-    try:
-        with without_warnings(), _probe_context():
-            inputs, target = _fetch_samples(splits)
-            loss = losses.build(task.loss)
-            faster = is_native_faster(copied.train(), loss, inputs, target, samples=samples, threads=plan.threads or 1)
-    except Exception as e:  # the model may reject so small a batch; the run reports a real fault
-        log.debug("engine=auto uses eager, since the model fails on two samples (%s: %s)", type(e).__name__, e)
-        return Choice()
-    return Choice("native" if faster else EAGER)
+    return Choice(EAGER if Native().refusal(model, None) or has_compiled_module(model) else Native.name)
+
+
+def find_chain_gain(task: Task, plan: Decided, model: nn.Module, splits: Splits) -> float:
+    """Estimate how much faster the native engine is than its recorded step; 1 unless the model is a faster chain."""
+    with _probe_context():
+        try:
+            lowered, _ = lower_step(model, losses.build(task.loss), _fetch_samples(splits)[0])
+        except Unfit:
+            return 1.0
+    return max(estimate_chain_gain(lowered.layers, count_pass_samples(task, plan, splits), plan.threads or 1), 1.0)
 
 
 def count_pass_samples(task: Task, plan: Decided, splits: Splits) -> int:
@@ -102,16 +99,12 @@ def count_pass_samples(task: Task, plan: Decided, splits: Splits) -> int:
     return -(-batch_size // (replicas * plan.micro_batches))
 
 
-def is_hooked(model: nn.Module) -> bool:
-    """Whether a module of ``model`` has a hook, which only torch's own passes call."""
-    return any(map(has_hooks, model.modules()))
-
-
 def skips_user_code(engine: str, task: Task, model: nn.Module) -> bool:
     """Return whether ``engine`` would skip Python of the user's, which is allowed only if a plan names the engine."""
     if engine != "graph":
         return False
-    return any(map(find_user_method, model.modules())) or isinstance(losses.build(task.loss), UsersLoss)
+    is_users = any(find_user_method(module) or has_hooks(module) for module in model.modules())
+    return is_users or isinstance(losses.build(task.loss), UsersLoss)
 
 
 def _fetch_samples(splits: Splits) -> tuple[Any, Any]:

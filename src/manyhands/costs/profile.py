@@ -231,7 +231,10 @@ class Steps:
             self._handover.clear()
 
     def take(self, seconds: float, *, skipped: int = 0) -> None:
-        """Run steps for ``seconds``, at least `FEWEST_STEPS`; the times of the first ``skipped`` are discarded."""
+        """Run steps for ``seconds``, at least `FEWEST_STEPS`; the times of the first ``skipped`` are discarded.
+
+        So are those of steps in which the native engine records or checks its program: a long run has few of them.
+        """
         run, replica, cut, spent = self._run, self._run.replica, self._mirror.spent_cut, self._mirror.spent
         clock, device = time.perf_counter, device_of(run.plan, run.comm)
         separate = not run.plan.strategy.updates_within  # otherwise the actions include it
@@ -239,6 +242,7 @@ class Steps:
         while steps < FEWEST_STEPS or (clock() < deadline and steps < MOST_STEPS):
             steps += 1
             before = self._computed_s, replica.update_s, cut.here_s + spent.here_s
+            checked_passes = replica.checked_passes
             began = clock()
             share, inputs, target = next(self._batches)
             inputs, target = to_device((inputs, target), device)
@@ -247,10 +251,11 @@ class Steps:
             compute_s, update_s = self._computed_s - before[0], replica.update_s - before[1] if separate else 0.0
             mirrored_s = cut.here_s + spent.here_s - before[2]
             rest_s = max(step_s - compute_s - update_s - mirrored_s, 0.0)
-            self._rows.append((compute_s, update_s, rest_s))
+            is_last_chance = steps >= FEWEST_STEPS - 1 and len(self._rows) - rows_before < 2  # a profile has two halves
+            if steps > skipped and (replica.checked_passes == checked_passes or is_last_chance):
+                self._rows.append((compute_s, update_s, rest_s))
             self._samples = max(self._samples, len(share.indices))
         self._steps_run += steps
-        del self._rows[rows_before : rows_before + skipped]
 
     @property
     def _computed_s(self) -> float:

@@ -38,7 +38,7 @@ from manyhands.training.conclusion import versions
 #: How long a measurement is valid: other load on the host changes.
 FRESH_S = 24 * 3600.0
 #: Version of a profile's fields; raise it when a field changes its meaning.
-MEANING = 4
+MEANING = 5
 #: The parts of a task that are either text or live objects.
 _PARTS = ("model", "data", "loss", "optimizer", "schedule")
 #: Fields of a task that do not change what a step costs. All others are part of the key.

@@ -140,7 +140,7 @@ class _Record(TorchFunctionMode):
             if layer.kind == "flatten" and result.shape != (len(args[0]), args[0][0].numel()):
                 raise Unfit(f"{name} does not make one vector of each sample")
             if layer.kind != "flatten" or args[0].dim() > 2:
-                self.layers.append(layer)
+                self.layers.append(dataclasses.replace(layer, outputs=result.shape[1:].numel()))
         if result is not self.newest:
             self._older.append(self.newest)
             self.newest = result
@@ -169,9 +169,9 @@ def _fuse(layers: list[Layer]) -> list[Layer]:
     for layer in layers[1:]:
         last = joined[-1]
         if layer.kind == "relu" and last.kind in ("linear", "convolution") and not last.options[-1]:
-            joined[-1] = Layer(last.kind, (*last.options[:-1], 1), last.weight, last.bias)
+            joined[-1] = dataclasses.replace(last, options=(*last.options[:-1], 1))
         elif last.kind == "convolution" and layer.options == (2, 2, 2, 2, 0, 0, 0) and last.options[7] == 1:
-            joined[-1] = Layer(last.kind, (*last.options[:7], 2, last.options[8]), last.weight, last.bias)
+            joined[-1] = dataclasses.replace(last, options=(*last.options[:7], 2, last.options[8]))
         else:
             joined.append(layer)
     return joined

@@ -4,13 +4,14 @@ For small and medium networks on a CPU, PyTorch spends most of its time on Pytho
 caches. Any model's step is recorded and replayed (`tape`). A plain chain of torch's own layers has a program that needs
 no Python at all, and skips the gradients that are zero behind ReLU and pooling, so it gets that where it is faster.
 
-Gradients are those of ``eager`` up to rounding, and the same on every run on one machine. Where two numbers of a pooling
-window are equal but for rounding, a gradient may go to the other one, as between torch's own engines. In steps that
-cannot be recorded, single layers are native (`single_operators`).
+Gradients are those of ``eager`` up to rounding, and the same on every run on one machine. Where two numbers of a
+pooling window are equal but for rounding, a gradient may go to the other one, as between torch's own engines. In steps
+that cannot be recorded, single layers are native (`native_operators`).
 """
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import math
 import weakref
@@ -20,13 +21,17 @@ from typing import Any, ClassVar
 import torch
 from torch import Tensor, nn
 
+from manyhands._internal.torch_compat import is_compiled_wrapper
 from manyhands.engines.engine import Engine, Program, Remark
-from manyhands.engines.lowering import has_gradient_hooks, lower
+from manyhands.engines.lowering import Lowered, has_gradient_hooks, lower
 from manyhands.engines.native_loss import NativeLoss, list_loss_modules, native_loss
-from manyhands.engines.native_outputs import NativeOutputs
-from manyhands.engines.single_operators import end_operators, use_operators
+from manyhands.engines.native_operators import native_operators
+from manyhands.engines.native_outputs import GROUP, NativeOutputs
+from manyhands.engines.single_operators import end_operators
 from manyhands.engines.snapshot import Snapshot
+from manyhands.engines.speedup import estimate_chain_gain
 from manyhands.engines.tape import self_test
+from manyhands.engines.tape.attachment import is_compiled_in_place
 from manyhands.engines.tape.follower import Follower
 from manyhands.engines.tape.gradients import GradientHomes
 from manyhands.engines.torch_functions import Unfit
@@ -38,7 +43,8 @@ log = logging.getLogger(__name__)
 #: The library adds losses in float64, and torch refuses to round a larger number to float32.
 LARGEST = torch.finfo(torch.float32).max
 
-_FOLLOWERS: weakref.WeakKeyDictionary[nn.Module, Follower] = weakref.WeakKeyDictionary()
+#: For each started model, what `end_native` undoes.
+_CLEANUPS: weakref.WeakKeyDictionary[nn.Module, contextlib.ExitStack] = weakref.WeakKeyDictionary()
 
 
 class Native(Engine):
@@ -57,20 +63,41 @@ class Native(Engine):
         """Return the program for ``model``; its layers are read at the first batch. `end_native` undoes this."""
         if library.load() is None:
             return Program(model)
-        evaluated, follower = NativeOutputs(model), None
-        if obstacle := self_test.find_obstacle():
+        end_native(model)
+        cleanup = _CLEANUPS[model] = contextlib.ExitStack()
+        evaluated = NativeOutputs(model)
+        step = NativeStep(model, loss, evaluated, cleanup)
+        if obstacle := "a module is compiled" if has_compiled_module(model) else self_test.find_obstacle():
             log.warning("engine=native: steps are not recorded, since %s", obstacle)
-        else:
-            views = {p: p.grad for p in model.parameters()}
-            follower = _FOLLOWERS[model] = Follower(GradientHomes(views.get), on_reason=_log_reason)
-        return Program(model, NativeStep(model, loss, evaluated), evaluated, follower=follower)
+            return Program(model, step, evaluated)
+        views = {p: p.grad for p in model.parameters()}
+        follower = Follower(GradientHomes(views.get), on_reason=_log_reason)
+        cleanup.callback(follower.close)
+        return Program(model, step, evaluated, follower=follower)
 
 
 def end_native(model: nn.Module) -> None:
     """Undo `Native.start`, and free the recorded programs."""
     end_operators(model)
-    if (follower := _FOLLOWERS.pop(model, None)) is not None:
-        follower.close()
+    if (cleanup := _CLEANUPS.pop(model, None)) is not None:
+        cleanup.close()
+
+
+def has_compiled_module(model: nn.Module) -> bool:
+    """Return whether `torch.compile` or TorchScript runs a part of ``model``, whose calls cannot be recorded."""
+    return any(
+        is_compiled_wrapper(module) or is_compiled_in_place(module) or isinstance(module, torch.jit.ScriptModule)
+        for module in model.modules()
+    )
+
+
+def lower_step(model: nn.Module, loss: Any, inputs: Any) -> tuple[Lowered, NativeLoss]:
+    """Translate a model and its loss into a chain, with some samples ``inputs``. Raises `Unfit`."""
+    try:
+        lowered = lower(model, inputs)
+        return lowered, native_loss(loss, logarithms=lowered.logarithms)
+    except (TypeError, ValueError) as error:
+        raise Unfit(str(error)) from error
 
 
 def _log_reason(reason: str) -> None:
@@ -78,13 +105,15 @@ def _log_reason(reason: str) -> None:
 
 
 class NativeStep:
-    """Forward, loss and backward of ``model`` in one call of the library."""
+    """Forward, loss and backward of ``model`` in one call of the library, for batches on which that is fastest."""
 
-    def __init__(self, model: nn.Module, loss: Any, evaluated: NativeOutputs) -> None:
+    def __init__(self, model: nn.Module, loss: Any, evaluated: NativeOutputs, cleanup: contextlib.ExitStack) -> None:
         self.written: frozenset[int] = frozenset()
         self.draws = False
         self.changes: Sequence[Tensor] = ()
         self._model, self._loss, self._evaluated = model, loss, evaluated
+        self._cleanup = cleanup
+        self._layers: Sequence[Layer] = ()
         self._chain: Chain | None = None
         self._shape: tuple[int, ...] = ()
         self._kind: tuple[Any, ...] = ()  # shapes and dtypes of the newest batch
@@ -99,14 +128,15 @@ class NativeStep:
     def prepare(self, inputs: Any) -> str:
         """Read the model's layers; returns why they are no chain, or an empty string."""
         try:
-            lowered = lower(self._model, inputs)
-            self._rule = native_loss(self._loss, logarithms=lowered.logarithms)
+            lowered, self._rule = lower_step(self._model, self._loss, inputs)
             self._chain = Chain(lowered.layers, lowered.shape)
-        except (Unfit, TypeError, ValueError) as e:
-            use_operators(self._model)
+        except (Unfit, ValueError) as e:
+            self._cleanup.enter_context(native_operators(self._model))
             return Remark(f"it is no plain chain of layers: {e}")
         self._shape, self._outputs = tuple(inputs.shape[1:]), lowered.outputs[0]
-        self._evaluated.prepare(lowered, self._shape)
+        self._layers = lowered.layers
+        if self._is_faster(GROUP):
+            self._evaluated.prepare(lowered, self._shape)
         self._dropouts = [layer for layer in lowered.layers if layer.kind == "dropout"]
         self.draws = bool(self._dropouts)
         self._fewest_samples = 1 + any(layer.kind == "batch_normalisation" for layer in lowered.layers)
@@ -146,8 +176,11 @@ class NativeStep:
         loss = total * weight
         return None if total < 0 else torch.scalar_tensor(math.inf if loss > LARGEST else loss)
 
+    def _is_faster(self, samples: int) -> bool:
+        return estimate_chain_gain(self._layers, samples, torch.get_num_threads()) > 1
+
     def _takes(self, inputs: Tensor, target: Tensor) -> bool:
         samples, shape = len(inputs), tuple(inputs.shape[1:])
         fits = shape == self._shape and inputs.dtype is torch.float32 and inputs.is_cpu and target.is_cpu
-        fits = fits and samples >= self._fewest_samples
+        fits = fits and samples >= self._fewest_samples and self._is_faster(samples)
         return self._chain is not None and fits and self._rule.takes(target, samples, self._outputs)

@@ -1,4 +1,4 @@
-"""Lets `operators` compute the layers that no native chain covers, in a model of any structure.
+"""Lets `operators` compute the layers of a pipeline stage that no native chain covers.
 
 Each takes its algorithm by rule, so a run repeats bit for bit. The first time that a layer is called for training, its
 algorithm is compared with torch's on those inputs.
@@ -14,20 +14,12 @@ import torch
 from torch import nn
 
 from manyhands._internal.torch_compat import remove_forward_pre_hook
-from manyhands.operators.kernels import is_plain, is_watched
+from manyhands.operators.kernels import is_watched
 from manyhands.operators.layer_calls import LayerCall, by_position
 from manyhands.operators.operator import TORCH, Operator
 from manyhands.operators.swapping import make_operator, replaceable, restore
 
 log = logging.getLogger(__name__)
-
-
-def has_layers_that_gain(model: nn.Module) -> bool:
-    """Whether operators are worth a try. Linear layers do not count: outside a chain they gain only at a few sizes."""
-    return any(
-        not isinstance(layer, nn.Linear) and all(map(is_plain, layer.parameters()))
-        for layer in replaceable(model).values()
-    )
 
 
 def use_operators(model: nn.Module, covered: Collection[nn.Module] = ()) -> None:

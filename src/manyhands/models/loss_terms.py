@@ -50,7 +50,8 @@ class Terms:
             )
         if self.keeps and torch.is_grad_enabled():
             self._keep(terms, count, target)
-        total = torch.as_tensor(sum(terms.values()))
+        total = sum(terms.values())
+        total = total if isinstance(total, Tensor) else torch.as_tensor(total)
         return (total, *count) if count else total
 
     def _keep(self, terms: Mapping[str, Any], count: list[Any], target: Any) -> None:

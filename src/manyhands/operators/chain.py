@@ -53,6 +53,7 @@ class Layer:
     # Of a batch normalisation: running mean, running variance and number of batches (all or none), momentum and ε.
     running: tuple[Tensor, ...] = ()
     numbers: tuple[float, float] = (0.0, 0.0)
+    outputs: int = 0  # of a sample, before any pooling that is fused into the layer
 
 
 class _Spec(ctypes.Structure):

@@ -38,6 +38,7 @@ class CheckedStep:
         #: Whether the present pass has to be torch's own.
         self.is_comparing = False
         self._covers = False  # whether the step writes all gradients, so that none has to be set to zero before
+        self._is_prepared = False
         self._tries = 0
 
     def __call__(self, batch: Batch, micro_batches: int, shares: int) -> tuple[Tensor, float] | None:
@@ -74,19 +75,25 @@ class CheckedStep:
             total = total + loss * share
         return total, 1.0 if self._sums else float(n)
 
-    def check(self, batch: Batch, micro_batches: int, shares: int, by_torch: Passes) -> tuple[Tensor, float]:
-        """Compute a batch both ways. Use the engine's gradients if they agree with torch's, otherwise torch's."""
-        why = self._step.prepare(batch.inputs) if not self._tries else ""
+    def check(self, batch: Batch, micro_batches: int, shares: int, by_torch: Passes) -> tuple[Tensor, float] | None:
+        """Compute a batch both ways. Use the engine's gradients if they agree with torch's, otherwise torch's.
+
+        Returns None for a batch that the step does not take, as a call does: a resumed run must treat it alike.
+        """
+        why = "" if self._is_prepared else self._step.prepare(batch.inputs)
+        self._is_prepared = True
         if why:
             if isinstance(why, Remark):
                 self._give_up(f"the model's step is recorded, since {why}", logging.DEBUG)
             else:
                 self._give_up(f"torch computes this model, since {why}")
-            return by_torch()
+            return None
         self._covers = all(id(p) in self._step.written for p in self._parameters)
-        self._tries += 1
         generator, buffers = torch.get_rng_state(), [buffer.clone() for buffer in self._step.changes]
         result = self(batch, micro_batches, shares)
+        if result is None:
+            return None
+        self._tries += 1
         gradients = [None if p.grad is None else p.grad.clone() for p in self._parameters]
         changed = [buffer.clone() for buffer in self._step.changes]
         torch.set_rng_state(generator)
@@ -97,10 +104,9 @@ class CheckedStep:
             loss, count = by_torch()
         finally:
             self.is_comparing = False
-        if result is None or not self._alike(gradients, result[0], loss):
+        if not self._alike(gradients, result[0], loss):
             if self._tries == TRIES:
-                why = "it does not take these batches" if result is None else "its gradients differ from torch's"
-                self._give_up(f"torch computes this model, since {why}")
+                self._give_up("torch computes this model, since its gradients differ from torch's")
             return loss, count
         self.agreed = True
         for parameter, gradient in zip(self._parameters, gradients, strict=True):

@@ -5,6 +5,7 @@ Code that replaces a parameter's ``.grad`` is refused, because only the original
 check all parameters; each later step checks one, in turn.
 
 Unused parameters are watched for only until all have been reached, so a model that uses all pays in its first step.
+After a recorded step, the next needs no hooks for that: it starts without gradients, and unused ones stay None.
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch import Tensor, nn
 
+from manyhands._internal.torch_compat import own_buffers
 from manyhands.communication.communicator import Communicator
 from manyhands.communication.compression.compressor import Compressor
 from manyhands.communication.compression.layout import Layout
@@ -48,6 +50,9 @@ log = logging.getLogger(__name__)
 
 #: Called with the loss and its count right before the backward pass that makes gradients final.
 LastPass = Callable[[Tensor, float], None]
+
+#: Beyond this size, the calls for single parameters cost little, and one float32 sum loses accuracy.
+MAX_FLAT_NORM_ELEMENTS = 2**20
 
 _NOTHING = contextlib.nullcontext()
 
@@ -125,10 +130,18 @@ class DataReplica(FlatModel):
         # A gradient that is sent during backward, or added to by further passes, must be in its vector at once.
         one_pass = type(self) is DataReplica and comm.size == micro_batches == 1 and engine == "eager"
         collects = one_pass and not self._tables and self._format is None and self.pieces[0].flat.is_cuda
-        self._collected = [(p, grad) for p, grad in self._views if collects and grad is not None]
+        self._dense_views = [(p, grad) for p, grad in self._views if grad is not None]
+        self._always_collects = collects
         self._callable_model: Callable[..., Any] = model
         self._engine: CheckedStep | None = None
         self._follower: Follower | None = None
+        is_small = sum(piece.flat.numel() for piece in self.pieces) <= MAX_FLAT_NORM_ELEMENTS
+        self._is_small_native = engine == "native" and is_small and not self._tables
+        self._is_collecting = False
+        self._buffer_tables: list[Mapping[str, Any]] = []
+        self._searched_at = (0, 0)  # checked passes and buffers at the last search for buffers
+        self._was_recorded = False  # whether all passes of the last step were
+        self._are_all_used = False  # whether the spans and `_in_use` say so
         if engine != "eager":
             self._start(engine)
 
@@ -190,28 +203,48 @@ class DataReplica(FlatModel):
         return self._announcer
 
     def _by_torch(self, batch: Batch, ready: Ready | None) -> tuple[Tensor, float]:
-        collects = bool(self._collected) and ready is None and not self.watching
+        follower = self._follower
+        replays = self._was_recorded and ready is None and not self._tables
+        collects = self._is_collecting = replays or (self._always_collects and ready is None and not self.watching)
         for piece in self.pieces:
-            if not piece.width and not collects:
+            if collects:
+                piece.entries = None
+            elif not piece.width:
                 _clear(piece)
         for parameter in self._left_out:
             parameter.grad = None
         announcer = None if ready is None else self.announcing(ready)
-        watching = self._watch() if self.watching else views.collecting(self._collected) if collects else _NOTHING
+        watching = self._collect() if collects else self._watch() if self.watching else _NOTHING
+        native_before = 0 if follower is None else follower.statistics.native_steps
         with watching, self._whole, _NOTHING if self._format is None else self._format.training():
-            if self._follower is not None:
-                self._follower.homes.are_zero = not self._tables
+            if follower is not None:
+                follower.homes.are_zero = not self._tables
             try:
                 loss, count = self._passes(batch, _ignore if announcer is None else announcer.last_pass)
             finally:
-                if self._follower is not None:
-                    self._follower.settle()
+                if follower is not None:
+                    follower.settle()
+                    self._was_recorded = follower.statistics.native_steps - native_before == self._passes_for(batch)
             self._homes.bring_back()
             if announcer is not None:
                 announcer.finish(loss, count)
         for i in self._tables:
             take_gradient(self.pieces[i], self.spans[i][0].parameter)
         return loss, count
+
+    @property
+    def checked_passes(self) -> int:
+        """The number of recorded passes so far that torch has repeated as a check, which takes several times longer."""
+        return 0 if self._follower is None else self._follower.statistics.checks
+
+    def norm(self, bounds: Sequence[tuple[int, int]]) -> Tensor:
+        """See `contract.Replica.norm`. For a small recorded model it is one call a piece, not one a parameter."""
+        # The choice must be the same on all ranks and after a resume, since it changes the rounding.
+        if not (self._is_small_native and self._may_vary) or any(s.unused for group in self.spans for s in group):
+            return super().norm(bounds)
+        parts = [piece.grad[lo:hi] for piece, (lo, hi) in zip(self.pieces, bounds, strict=True)]
+        norm: Tensor = torch.linalg.vector_norm(parts[0] if len(parts) == 1 else torch.cat(parts))
+        return norm
 
     def _passes(self, batch: Batch, last_pass: LastPass) -> tuple[Tensor, float]:
         if batch.count == 0:
@@ -282,9 +315,10 @@ class DataReplica(FlatModel):
         if counts_itself:
             count = self._whole.count(count)
             for i, piece in enumerate(self.pieces):
-                grad = self.spans[i][0].parameter.grad if piece.width else piece.grad
-                if grad is not None:  # None: the batch has used no row of this table
-                    grad.div_(count or 1.0)
+                is_scattered = piece.width or self._is_collecting
+                for grad in [s.parameter.grad for s in self.spans[i]] if is_scattered else [piece.grad]:
+                    if grad is not None:  # None: the batch has not used this parameter
+                        grad.div_(count or 1.0)
             loss = loss / (count or 1.0)
         return loss, count
 
@@ -326,11 +360,35 @@ class DataReplica(FlatModel):
     # -- which parameters the loss depends on ------------------------------------------------------------------------
 
     @contextlib.contextmanager
+    def _collect(self) -> Iterator[None]:
+        """Start the passes without gradients, so that none is set to zero first; replaces `_watch`."""
+        with views.collecting(self._dense_views) as unused:
+            yield
+        if not self.watching:
+            return
+        if unused or not self._are_all_used:
+            if self._watches_every_step:
+                self._in_use.clear()
+            missing = set(map(id, unused))
+            for s in itertools.chain.from_iterable(self.spans):
+                if id(s.parameter) not in missing:
+                    self._in_use.add(s.name)
+                s.unused = s.name not in self._in_use
+            self._are_all_used = False
+        # Searching all modules would take a twentieth of a small step. New modules make the follower record and check.
+        state = self.checked_passes, sum(map(len, self._buffer_tables))
+        if state != self._searched_at or not self._was_recorded:
+            self._buffer_tables = list(map(own_buffers, self.model.modules()))
+            self._searched_at = self.checked_passes, sum(map(len, self._buffer_tables))
+            self.places = buffers_of(self.model)
+
+    @contextlib.contextmanager
     def _watch(self) -> Iterator[None]:
         """Find parameters that no backward pass has reached so far, and gradients that were replaced.
 
         Runs in every step as long as there are unused parameters, or after `watch_every_step`.
         """
+        self._are_all_used = False
         if self._watches_every_step:
             self._in_use.clear()
         watch: Callable[[Span], Any] = lambda s: s.parameter.register_post_accumulate_grad_hook(  # type: ignore[no-untyped-call]  # noqa: E731
@@ -368,11 +426,15 @@ class DataReplica(FlatModel):
         )
 
     def reached(self) -> dict[int, Tensor]:
+        if self._are_all_used:
+            return {i: torch.ones(len(self.spans[i])) for i in sorted(self._unsettled)}
         return {
             i: torch.tensor([float(s.name in self._in_use) for s in self.spans[i]]) for i in sorted(self._unsettled)
         }
 
     def settle(self, reached: Mapping[int, Tensor]) -> None:
+        if self._are_all_used and all(all(counts.tolist()) for counts in reached.values()):
+            return
         unused = []
         for i, counts in reached.items():
             self.set_used(i, counts.tolist())
@@ -382,6 +444,7 @@ class DataReplica(FlatModel):
                 self._unsettled.discard(i)
             unused += names
         self.watching = bool(self._unsettled)
+        self._are_all_used = self._was_recorded and self._watches_every_step and not unused
         if unused and not self._warned and self._comm.rank == 0:
             log.warning("parameters are not updated while no worker's loss depends on them: %s", ", ".join(unused))
         self._warned = True
@@ -391,6 +454,7 @@ class DataReplica(FlatModel):
     def load_optimizer_state(self, state: Sequence[StateSlice]) -> None:
         super().load_optimizer_state(state)
         if state:
+            self._are_all_used = False
             self.watching, self._unsettled = True, set(range(len(self.pieces)))
             self._in_use = {s.parameter for s in state}
 

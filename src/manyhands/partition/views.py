@@ -43,24 +43,30 @@ class Homes:
 
 
 @contextlib.contextmanager
-def collecting(grads: Sequence[View]) -> Iterator[None]:
+def collecting(grads: Sequence[View]) -> Iterator[list[Tensor]]:
     """Let a backward pass inside put gradients where it likes; afterwards copy all into their views at once.
 
-    Adding each into a view that was set to zero takes a kernel for each parameter, which a GPU's small steps feel.
+    Adding each into a view that was set to zero takes a kernel for each parameter, which a GPU's small steps feel. A
+    recorded step writes into the views itself. Yields a list that afterwards holds the parameters without a gradient.
     """
     for parameter, _ in grads:
         parameter.grad = None
+    unused: list[Tensor] = []
     try:
-        yield
+        yield unused
         views, values = list[Tensor](), list[Tensor]()
         for parameter, view in grads:
-            if parameter.grad is None:
+            grad = parameter.grad
+            if grad is view:
+                continue
+            if grad is None:
                 view.zero_()
-            elif parameter.grad.is_sparse:
-                view.zero_().add_(parameter.grad)
+                unused.append(parameter)
+            elif grad.is_sparse:
+                view.zero_().add_(grad)
             else:
                 views.append(view)
-                values.append(parameter.grad)
+                values.append(grad)
         if views:
             foreach_copy_(views, values)
     finally:

@@ -38,6 +38,10 @@ class Cost:
     compressed_before: Meter = field(default_factory=Meter)
     compressed_logged: Meter = field(default_factory=Meter)
     logged_step: int = 0
+    #: In a short run, the indices of the steps that torch has repeated as a check. A long run has few more of them.
+    checked: set[int] = field(default_factory=set)
+    checked_passes: int = 0
+    parts_so_far: tuple[float, ...] = ()
 
     @classmethod
     def begun(cls, run: Run) -> Cost:
@@ -56,13 +60,26 @@ class Cost:
                 busy_s = _busy_s(run)
                 self.idle.append(1 - (busy_s - self.busy_before_s) / step_s)
                 self.busy_before_s = busy_s
+            if run.options.short_s is not None:
+                self._leave_out_check(run)
             if len(self.times) == self.warm_up and run.cursor.step + 1 != run.task.steps:  # else no step would count
                 self.end_warm_up(run)
+
+    def _leave_out_check(self, run: Run) -> None:
+        parts = _part_times_s(run)
+        is_after_first_timed = self.parts_from > 0 and len(self.times) > self.parts_from + 1  # one has to count
+        if run.replica.checked_passes != self.checked_passes and is_after_first_timed:
+            self.checked.add(len(self.times) - 1)
+            spent = (now - then for now, then in zip(parts, self.parts_so_far, strict=True))
+            self.parts_before = tuple(x + s for x, s in zip(self.parts_before, spent, strict=True))
+        self.checked_passes = run.replica.checked_passes
+        self.parts_so_far = parts
 
     def end_warm_up(self, run: Run) -> None:
         """Count times and their parts from the next step on."""
         self.parts_before = _part_times_s(run)
         self.warm_up = self.parts_from = len(self.times)
+        self.checked.clear()
 
     @contextlib.contextmanager
     def aside(self, run: Run) -> Iterator[None]:
@@ -73,6 +90,7 @@ class Cost:
         spent = (now - then for now, then in zip(_part_times_s(run), before, strict=True))
         self.parts_before = tuple(x + s for x, s in zip(self.parts_before, spent, strict=True))
         self.busy_before_s = _busy_s(run)
+        self.parts_so_far = _part_times_s(run)
 
     def compressing(self, run: Run) -> dict[str, float]:
         """Return the cost of compression since the last call, with error and kept mass if they were measured since."""
@@ -87,8 +105,8 @@ class Cost:
         sent_B = _sent_B(run) - self.sent_before_B
         return {
             "samples_per_s": self.seen / trained_s if steps else 0.0,
-            "step_s": Spread.of(self.times[self.parts_from :] or self.times),
-            "step_parts_s": _parts(run, self.parts_before, max(steps - self.parts_from, 1)),
+            "step_s": Spread.of(self._list_steady_s()),
+            "step_parts_s": _parts(run, self.parts_before, max(steps - self.parts_from - len(self.checked), 1)),
             "sent_B_per_step": sent_B / steps if steps else 0.0,
             "moved_B_per_step": self.moved_B / steps if steps and run.comm.counts_moved else None,
             "wall_s": wall_s,
@@ -99,7 +117,11 @@ class Cost:
     @property
     def mean_s(self) -> float:
         """The mean step after the warm-up."""
-        return statistics.fmean(self.times[self.parts_from :] or self.times or [0.0])
+        return statistics.fmean(self._list_steady_s() or [0.0])
+
+    def _list_steady_s(self) -> list[float]:
+        times = enumerate(self.times[self.parts_from :], self.parts_from)
+        return [seconds for index, seconds in times if index not in self.checked] or self.times
 
     def _bubble(self) -> list[float]:
         """Return this rank's idle share of a step; an empty list without a pipeline."""

@@ -282,7 +282,7 @@ def with_engine(
     def choose() -> list[str]:
         earlier = chosen_before(resumed, "engine", str, EAGER)  # runs from before there were engines used eager
         if earlier is None:
-            choice = engine_choice.choose(task, plan, model, splits)
+            choice = engine_choice.choose(model)
             return [choice.engine, choice.note]
         refusal = "" if earlier == EAGER else engine_choice.refusal(earlier, task, model, splits)
         if refusal:

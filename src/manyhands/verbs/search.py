@@ -192,11 +192,10 @@ def _announcing(work: Iterable[None], answer: Callable[[], Ranking], tell: Calla
 
 def _decider(given: Given, notes: list[str], *, by_runs: bool, runs: bool) -> Callable[[Plan], Resolved]:
     """A function that decides a plan as `train` would; ``by_runs``: but for its engine. ``runs``: it may be run."""
-    from manyhands.costs.engine_choice import choose, count_pass_samples
+    from manyhands.costs.engine_choice import choose
 
     task = given.task
     facts_for = functools.cache(lambda nodes: facts(task, nodes=nodes))
-    engines: dict[tuple[int, int], str] = {}  # by threads and samples, since each choice calls the model
 
     def decide(asked: Plan) -> Resolved:
         resolved = resolve(asked, facts_for(None if given.here else given.cluster.nodes_for(asked.workers or 1)))
@@ -204,13 +203,10 @@ def _decider(given: Given, notes: list[str], *, by_runs: bool, runs: bool) -> Ca
             resolved = with_fetchers(resolved, task, given.splits)
         if by_runs or resolved.plan.engine != AUTO:
             return resolved
-        key = resolved.plan.threads, count_pass_samples(task, resolved.plan, given.splits)
-        if key not in engines:
-            choice = choose(task, resolved.plan, given.model, given.splits)
-            engines[key] = choice.engine
-            if choice.note and choice.note not in notes:
-                notes.append(choice.note)
-        return dataclasses.replace(resolved, plan=dataclasses.replace(resolved.plan, engine=engines[key]))
+        choice = choose(given.model)
+        if choice.note and choice.note not in notes:
+            notes.append(choice.note)
+        return dataclasses.replace(resolved, plan=dataclasses.replace(resolved.plan, engine=choice.engine))
 
     return decide
 

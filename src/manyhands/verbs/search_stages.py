@@ -189,8 +189,6 @@ class Stages:
         """The engines that can compute by ``plan``, the likely fastest first."""
         if not self._any_engine:
             return [plan.engine]
-        if engine_choice.is_hooked(self._given.model):
-            return [EAGER]
         given, possible = self._given, [name for name in ENGINES if not problems_of(name, plan, plan.mesh, plan.device)]
         possible = [name for name in possible if not engine_choice.skips_user_code(name, given.task, given.model)]
         for name in possible:

@@ -17,16 +17,19 @@ There are two totals. ``tensors_B`` is what a device's memory must hold. ``resid
 Not included: memory of NumPy (compressors), of checkpoints while they are written, and of messages in an AMPNet graph.
 A network that a scheme cuts along the data axis is treated as if it were whole.
 
-Every engine is assumed to need what ``eager`` does. For ``native`` this is right at the peak, since torch computes its
-first batch, too; later steps need less. Memory of the compiler of ``compiled`` is not included, nor is what
-``graph`` keeps allocated.
+The ``native`` engine peaks in the steps that torch repeats as a check, with a second copy of the gradients among the
+temporaries. The arena of a recorded step, assumed as large as torch's activations, lies outside malloc's heap. A small
+one adds to the activations; a large one is released while torch checks, and adds only to updates and evaluations.
+
+Other engines are assumed to need what ``eager`` does: the memory of the compiler of ``compiled`` is not included, nor
+is what ``graph`` keeps allocated.
 """
 
 from __future__ import annotations
 
 import functools
 import weakref
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 import torch
@@ -36,14 +39,16 @@ from manyhands.communication import transport_named
 from manyhands.communication.topology import shares
 from manyhands.communication.transports.shared.communicator import STAGING_B
 from manyhands.contract import Strategy
+from manyhands.costs.engine_choice import find_chain_gain
 from manyhands.costs.fingerprints import fingerprint_data, fingerprint_model
 from manyhands.costs.memory import copies
 from manyhands.costs.memory.liveness import Pass, passes, peak_B, tree_B
 from manyhands.costs.memory.parts import Footprint, Memory
 from manyhands.costs.memory.process import LARGE_B, Loaded, Process, loaded, process
-from manyhands.costs.memory.timeline import Held, replay_run
+from manyhands.costs.memory.timeline import Held, Replay, replay_run
 from manyhands.data import Splits
 from manyhands.data.dataset import Arrays, tensors
+from manyhands.engines.tape.replay import MAX_IDLE_ARENA_B
 from manyhands.models import losses, optimizers
 from manyhands.models.update_rules import vector_rule_of
 from manyhands.partition.lone_rank import LoneRank
@@ -148,7 +153,7 @@ class _Workers:
 
     def footprint(self, part: Part, traced: Traced, process_B: int, started_B: int, data: Loaded) -> Footprint:
         """The memory of one worker at its peak."""
-        replay = replay_run(self._held(part, traced))
+        replay = self._replay(part, traced)
         mapped_B = self._mapped_B(part, traced)
         permanent_B = part.parameters_B + part.gradients_B + self._permanent_B()
         tuned = self.plan.allocator == "tuned"
@@ -174,6 +179,20 @@ class _Workers:
             resident_B=phases[phase],
             phase=phase,
         )
+
+    def _replay(self, part: Part, traced: Traced) -> Replay:
+        """Simulate the memory of a worker's run on the plan's engine."""
+        held = self._held(part, traced)
+        if self.plan.engine != "native" or self.pipelined:
+            return replay_run(held)
+        checking = replay_run(replace(held, checked_B=part.gradients_B))
+        if find_chain_gain(self.task, self.plan, self.model, self.splits) > 1:
+            return checking
+        arena_B = peak_B((*traced.learning[0].forward, *traced.learning[0].backward))
+        if arena_B <= MAX_IDLE_ARENA_B:
+            return checking.with_mapping(arena_B)
+        replaying = replay_run(replace(held, actions=(), checked_B=part.gradients_B)).with_mapping(arena_B)
+        return max(checking, replaying, key=lambda replay: replay.reached_B)
 
     def _held(self, part: Part, traced: Traced) -> Held:
         plan, strategy, schedule = self.plan, self.strategy, self.schedule

@@ -47,6 +47,7 @@ class Held:
     carried_B: int = 0  # allocated by the transport for that
     answers: Sequence[Blocks] = ()  # an evaluation: a chunk through each stage on this worker
     chunk_B: int = 0
+    checked_B: int = 0  # gradients beside the flat ones, in a step in which torch checks the native engine
 
 
 @dataclass
@@ -56,6 +57,11 @@ class Replay:
     live_B: int = 0
     parts_B: dict[str, int] = field(default_factory=dict)
     reached_B: int = 0
+
+    def with_mapping(self, size_B: int) -> Replay:
+        """Return this with activations that stay mapped outside the heap."""
+        parts_B = self.parts_B | {"activations": self.parts_B.get("activations", 0) + size_B}
+        return Replay(self.live_B + size_B, parts_B, self.reached_B + size_B)
 
 
 def replay_run(held: Held) -> Replay:
@@ -102,6 +108,7 @@ def _step(held: Held, k: int) -> Iterable[Event]:
     if k:
         yield ("activations", "batch", k - 1), -held.batch_B
     yield ("buffers", "unit", k), held.gathered_B
+    yield ("temporaries", "checked", k), held.checked_B
     frames: list[Event] = []
     last = max((a.micro_batch for a in held.actions), default=0)
     immediate = {a[1:] for a, b in itertools.pairwise(held.actions) if a.kind == "F" and b == a._replace(kind="B")}
@@ -109,6 +116,7 @@ def _step(held: Held, k: int) -> Iterable[Event]:
         framed = held.framed and action.kind == "B" and action.micro_batch == last
         recompute = held.recompute and action[1:] not in immediate
         yield from _action(held, action, k, again=recompute, frames=frames if framed else None)
+    yield ("temporaries", "checked", k), -held.checked_B
     yield from _briefly(("buffers", "taken", k), held.taken_B)
     yield from ((block, -size) for block, size in frames)
     yield ("buffers", "unit", k), -held.gathered_B

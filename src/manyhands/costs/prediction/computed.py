@@ -23,6 +23,7 @@ from manyhands.cluster import Cluster
 from manyhands.cluster.measured import Curve, OperatorTime
 from manyhands.communication.transports.events import Operation
 from manyhands.costs import operations, operators, specification
+from manyhands.costs.engine_choice import find_chain_gain
 from manyhands.costs.given import Given
 from manyhands.costs.lone_stage import END
 from manyhands.costs.operators import optimizer_step
@@ -47,6 +48,9 @@ Source = Literal["measured", "operators", "roofline"]
 SOURCES: tuple[Source, ...] = ("measured", "operators", "roofline")
 #: Seconds that fetching of samples is measured.
 FETCH_S = 0.02
+#: Torch's time for forward and backward over the recorded step's, and the relative error of that for one model.
+#: Nine families of models gain 1.2 to 4.3 on one x86-64 core with AVX-512.
+RECORDED_GAIN, GAIN_ERROR = 2.5, 0.5
 
 
 @dataclass(frozen=True)
@@ -157,7 +161,15 @@ def _calculate(given: Given, plan: Decided, compute: Source) -> Computed:
             points.append((float(samples), specification.step_s(step, cluster.device)))
             update = operations.update(step.parameter_B, state=optimizer_step.states(optimizer))
             update_s = specification.operator_s(update, cluster.device)
-    if plan.engine not in (AUTO, EAGER):
+    if plan.engine == "native" and compute == "operators":
+        gain = RECORDED_GAIN * find_chain_gain(task, plan, model, splits)
+        points = [(samples, seconds / gain) for samples, seconds in points]
+        spread = math.hypot(spread, GAIN_ERROR)
+        notes.append(
+            f"compute=operators assumes that engine=native is {gain:.1f} times as fast as eager; "
+            "compute=measured times it"
+        )
+    elif plan.engine not in (AUTO, EAGER):
         notes.append(f"compute={compute} prices engine=eager, not engine={plan.engine}; use compute=measured")
     elif any(isinstance(module, Operator) for module in model.modules()):
         notes.append(f"compute={compute} prices torch's algorithms, not those of mh.operators; use compute=measured")

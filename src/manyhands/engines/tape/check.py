@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from manyhands._internal.torch_compat import gradient_hooks, operator_name
+from manyhands._internal.torch_compat import gradient_hooks, operator_name, run_engine
 from manyhands.engines.tape.calls import Effect, Role, Transcript, copy_values_, iter_results
 from manyhands.engines.tape.ir import Buffer, Instruction, TorchCall
 
@@ -75,7 +75,11 @@ def compute_by_torch(transcript: Transcript, given: Mapping[int, Any], factor: f
 def differentiate(loss: Tensor, leaves: Mapping[int, Tensor], factor: Tensor, *, retain: bool) -> dict[int, Tensor]:
     """Return the gradients of those ``leaves`` on which the loss depends."""
     found: Sequence[Tensor | None]
-    found = torch.autograd.grad(loss, list(leaves.values()), factor, retain_graph=retain, allow_unused=True)
+    inputs = tuple(leaves.values())
+    if run_engine is None or not inputs:
+        found = torch.autograd.grad(loss, inputs, factor, retain_graph=retain, allow_unused=True)
+    else:  # the public function imports SymPy to compare shapes, which takes 35 MB
+        found = run_engine((loss,), (factor,), retain, False, inputs, allow_unreachable=True, accumulate_grad=False)
     return {number: g for number, g in zip(leaves, found, strict=True) if g is not None}
 
 

@@ -36,6 +36,8 @@ class Replay:
         #: The number of the follower's last native step that it has computed.
         self.last_step = 0
         self.inputs_B = sum(x.nbytes for x in tape.inputs.values())
+        #: Whether torch has repeated the last step.
+        self.was_checked = False
         #: Why it should not be used again.
         self.flaw = ""
         transcript = tape.transcript
@@ -116,6 +118,7 @@ class Replay:
         if expected is None:
             self._native_s = min(self._native_s, self._forward_s + clock() - began)
         self.uses += 1
+        self.was_checked = is_checked
         tape.commit_inputs()
         self._outputs.materialize(tape.values)
         inputs = self.delivery.find_inputs(tape.values)

@@ -54,6 +54,8 @@ class Statistics:
     #: The steps that torch has computed, by their reason.
     torch_steps: collections.Counter[str] = field(default_factory=collections.Counter)
     recordings: int = 0
+    #: The native steps that torch has repeated for a comparison.
+    checks: int = 0
     #: The recordings that have become programs, their operators, and those of them that stay torch's.
     programs: int = 0
     operators: int = 0
@@ -133,6 +135,7 @@ class ProgramStore:
     def count_native_step(self, start: Start, replay: Replay) -> None:
         """Note that ``replay`` has computed a step."""
         self.statistics.native_steps += 1
+        self.statistics.checks += replay.was_checked
         replay.last_step = self.statistics.native_steps
         if start.debt and replay.uses > 1:
             start.debt = max(start.debt - 1, 0.0)

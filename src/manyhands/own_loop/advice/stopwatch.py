@@ -1,7 +1,8 @@
 """Times the steps of a script. A script that has joined fills in the parts itself; others are timed from outside.
 
 A step lasts from one update of the first optimizer to the next. Times are means: a loader's processes deliver in bursts
-and some strategies exchange rarely, which a median would miss.
+and some strategies exchange rarely, which a median would miss. Steps in which the native engine records or checks its
+program are left out, since a long run has few of them.
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ from torch.optim.optimizer import Optimizer, register_optimizer_step_post_hook, 
 from torch.utils.data import DataLoader
 
 from manyhands._internal.torch_compat import LoaderIterator, tree_leaves
+from manyhands.engines.tape.replay import Replay
 from manyhands.own_loop import coordinator, joining
 from manyhands.own_loop.loader import is_divided
 from manyhands.own_loop.step_times import StepTimes
@@ -74,6 +76,7 @@ class Stopwatch(StepTimes):
         self.steps = 0
         self._after_step, self._thread = after_step, threading.get_ident()
         self._loaders_read: list[set[str]] = [set()]  # in each step
+        self._checked: set[int] = set()  # steps, counted from 0
         self._loading_s = 0.0
         self._optimizer: Optimizer | None = None
         self._worker: LoopWorker | None = None
@@ -84,6 +87,7 @@ class Stopwatch(StepTimes):
         vars(coordinator)["StepTimes"] = lambda: self
         wrap_method(DataLoader, "__iter__", self._begin_pass)
         wrap_method(LoaderIterator, "__next__", self._next_batch)
+        wrap_method(Replay, "run_backward", self._note_check)
         self._outside_hooks = [
             register_optimizer_step_pre_hook(self._before_update),
             register_optimizer_step_post_hook(self._after_update),
@@ -105,9 +109,17 @@ class Stopwatch(StepTimes):
         self._loaders_read.append(set())
         self._after_step()
 
+    @property
+    def has_enough_steps(self) -> bool:
+        """Whether each stretch has a step that is no check; True anyway for a script that hardly has others."""
+        return self.steps - len(self._checked - {0}) >= FEWEST_STEPS or self.steps >= 4 * FEWEST_STEPS
+
     def timing(self) -> Timing:
         """The steps so far, which are at least `FEWEST_STEPS`."""
-        steps = list(zip(self._rows, self._loaders_read[1:], strict=False))[len(self._rows) // (STRETCHES + 1) :]
+        steps = list(zip(self._rows, self._loaders_read[1:], strict=False))
+        steady = [step for number, step in enumerate(steps, 1) if number not in self._checked]
+        steps = steady if len(steady) >= STRETCHES else steps
+        steps = steps[len(steps) // (STRETCHES + 1) :]
         reads = Counter(name for _, names in steps for name in names)
         # Training loaders are read in most steps, and no other loader is read much more often.
         training = {name for name, n in reads.items() if n > max(len(steps) / 3, 0.75 * max(reads.values()))}
@@ -128,6 +140,12 @@ class Stopwatch(StepTimes):
             joined=joining.has_joined(),
             **({} if self._worker is None else _facts_of(self._worker)),
         )
+
+    def _note_check(self, run_backward: Callable[..., Any], replay: Replay, *args: Any, **kwargs: Any) -> Any:
+        result = run_backward(replay, *args, **kwargs)
+        if replay.was_checked:
+            self._checked.add(self.steps)
+        return result
 
     def _see_input(self, module: nn.Module, args: Any) -> None:
         if not torch.compiler.is_compiling() and not self._input_rows and torch.is_grad_enabled():

@@ -42,7 +42,7 @@ def work(
             report({"steps": watch.steps})
         if watch.steps == 2:  # the first two may compile
             end = time.monotonic() + seconds
-        if comm.rank == 0 and watch.steps >= FEWEST_STEPS and time.monotonic() > end:
+        if comm.rank == 0 and watch.has_enough_steps and time.monotonic() > end:
             end = math.inf
             report({"timing": vars(watch.timing()), "stopped": True})
 
