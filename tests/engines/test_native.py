@@ -493,3 +493,12 @@ def test_a_loss_beyond_float32_is_not_finite():
     task = mh.Task(nn.Linear(4, 1), data, loss="squared_error", optimizer="sgd(lr=7.6e16)", batch_size=4, steps=2)
     with pytest.raises(mh.errors.NonFiniteLoss):
         mh.train(task, mh.Plan(workers=1, engine="native"), progress=False)
+
+
+@pytest.mark.parametrize("compress", ["top_k", "qsgd"])
+def test_compressors_get_the_recorded_steps_gradients(compress):
+    torch.manual_seed(0)
+    task = mh.Task(residual, (torch.randn(48, INPUTS), torch.arange(48) % CLASSES), batch_size=8, epochs=1)
+    plans = (mh.Plan(workers=2, transport="threads", compress=compress, engine=name) for name in ("native", "eager"))
+    native, eager = (mh.train(task, plan, progress=False).state for plan in plans)
+    torch.testing.assert_close(native, eager, rtol=1e-4, atol=1e-5)

@@ -1,6 +1,8 @@
 """What looks at the whole batch sees all of it, whoever computes it: results are those of one worker."""
 
+import collections
 import dataclasses
+import threading
 
 import pytest
 import torch
@@ -9,6 +11,7 @@ from torch.nn import functional as F
 
 import manyhands as mh
 from manyhands.errors import BadInput, InvalidPlan
+from manyhands.operators import library
 from manyhands.training.samples.sampler import order
 from tests.training import factories
 
@@ -214,3 +217,30 @@ def test_workers_that_go_their_own_ways_are_told_in_the_first_step():
     plan = mh.Plan(workers=2, strategy="local(every=4)", threads=1)
     with pytest.raises(BadInput, match=r"mh\.gather needs the whole batch.*strategy=synchronous"):
         mh.train(task(model=f"{__name__}:encoder", loss=f"{__name__}:info_nce"), plan, progress=False)
+
+
+# -- on the native engine ----------------------------------------------------------------------------------------------
+
+
+def gathering_late(z, target):
+    """Gathers from the fourth call on, when the engine replays a recorded step."""
+    CALLS[threading.get_ident()] += 1
+    return F.cross_entropy(z, target) + (info_nce(z, target) if CALLS[threading.get_ident()] > 3 else 0)
+
+
+CALLS = collections.Counter()
+
+
+@pytest.mark.skipif(library.load() is None, reason=library.missing())
+@pytest.mark.parametrize(
+    ("norm", "loss"), [(nn.SyncBatchNorm, "cross_entropy"), (nn.LayerNorm, counted), (nn.LayerNorm, gathering_late)]
+)
+def test_the_native_engine_learns_what_eager_does_from_the_whole_batch(norm, loss):
+    def train(engine):
+        CALLS.clear()
+        torch.manual_seed(0)
+        model = nn.Sequential(nn.Linear(6, 8, bias=False), norm(8), nn.Tanh(), nn.Linear(8, 4))
+        what = task(model=model, data=(torch.randn(48, 6), torch.arange(48) % 4), loss=loss, epochs=1)
+        return mh.train(what, mh.Plan(workers=2, transport="threads", threads=1, engine=engine), progress=False).state
+
+    torch.testing.assert_close(train("native"), train("eager"), rtol=1e-4, atol=1e-5)  # float32 sums in another order

@@ -24,7 +24,7 @@ THREAD_EXPONENT = 0.8
 SMALL_LINEAR, POOLED_CONVOLUTION, OTHER_PRODUCT = 0.65, 0.5, 1.15
 MAX_SMALL_LINEAR_WEIGHTS, MAX_POOLED_WEIGHTS = 2**18 - 1, 2**14
 #: A chain draws masks with torch's own loop, and normalizes whole batches outside the cache.
-SLOW_LAYERS = {"dropout": 4.0, "batch_normalisation": 3.0}
+SLOW_LAYERS = {"dropout": 9.0, "batch_normalisation": 3.0}
 
 
 def estimate_chain_gain(layers: Sequence[Layer], samples: int, threads: int) -> float:

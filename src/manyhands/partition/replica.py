@@ -29,7 +29,7 @@ from manyhands.contract import BUCKET_B, Batch, Block, Piece, Ready, StateSlice,
 from manyhands.contract.guard import LossScale
 from manyhands.engines import engines
 from manyhands.errors import BadInput
-from manyhands.models.loss_counts import counter, weight_of
+from manyhands.models.loss_counts import counter, is_users, weight_of
 from manyhands.models.loss_terms import Terms, UsersLoss, own_loss
 from manyhands.operators.user_code import find_user_method
 from manyhands.partition import views
@@ -137,6 +137,8 @@ class DataReplica(FlatModel):
         self._follower: Follower | None = None
         is_small = sum(piece.flat.numel() for piece in self.pieces) <= MAX_FLAT_NORM_ELEMENTS
         self._is_small_native = engine == "native" and is_small and not self._tables
+        # Torch's calls cost more while a follower watches. A user's count may depend on the forward pass.
+        self._counts_first = engine == "native" and not (loss is None or isinstance(loss, UsersLoss) or is_users(loss))
         self._is_collecting = False
         self._buffer_tables: list[Mapping[str, Any]] = []
         self._searched_at = (0, 0)  # checked passes and buffers at the last search for buffers
@@ -251,9 +253,10 @@ class DataReplica(FlatModel):
             return torch.zeros(()), 1.0 if self._sums() else 0.0
         if self._micro_batches > 1:
             return self._many_passes(batch, last_pass)
+        early_count = self._weight(batch.inputs, batch.target, batch.count) if self._counts_first else None
         result = self._forward(batch.inputs, batch.target)
         if isinstance(result, Tensor):
-            count = self._weight(batch.inputs, batch.target, batch.count)
+            count = self._weight(batch.inputs, batch.target, batch.count) if early_count is None else early_count
             objective = _mean(result, count)
             loss = objective.detach()
         else:
