@@ -50,7 +50,7 @@ class Terms:
             )
         if self.keeps and torch.is_grad_enabled():
             self._keep(terms, count, target)
-        total = sum(terms.values())
+        total: Any = sum(terms.values())
         total = total if isinstance(total, Tensor) else torch.as_tensor(total)
         return (total, *count) if count else total
 
