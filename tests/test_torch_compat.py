@@ -355,6 +355,11 @@ def test_a_mode_is_removed_from_below_another(kind, push, remove):
     assert (lower.count, upper.count) == (1, 2)
 
 
+def test_dispatch_modes_are_listed_from_the_outside():
+    with SeenOperators() as outer, SeenOperators() as inner:
+        assert compat.list_dispatch_modes() == [outer, inner]
+
+
 def test_an_eager_dispatch_mode_is_not_wrapped_for_the_compiler():
     bases = compat.EagerDispatchMode, compat.TorchDispatchMode
     modes = [type("Mode", (base,), {"__torch_dispatch__": ignore}) for base in bases]

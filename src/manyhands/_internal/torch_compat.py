@@ -173,9 +173,14 @@ def remove_function_mode(mode: object) -> bool:
     return top is mode
 
 
+def list_dispatch_modes() -> list[Any]:
+    """Return the active dispatch modes, the outermost first."""
+    return [torch._C._get_dispatch_stack_at(index) for index in range(dispatch_mode_count())]
+
+
 def remove_dispatch_mode(mode: object) -> None:
     """Take ``mode`` off the stack if it is there, also from below others."""
-    stack = [torch._C._get_dispatch_stack_at(index) for index in range(dispatch_mode_count())]
+    stack = list_dispatch_modes()
     if mode in stack:
         for other in reversed([_pop_mode() for _ in stack[stack.index(mode) :]][:-1]):
             push_dispatch_mode(other)

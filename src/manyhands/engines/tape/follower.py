@@ -21,6 +21,7 @@ from manyhands._internal.torch_compat import (
     has_storage,
     is_in_backward,
     is_in_ddp_forward,
+    list_dispatch_modes,
     push_function_mode,
     remove_function_mode,
     storage_id,
@@ -111,8 +112,8 @@ class Follower(TorchFunctionMode):
         elif _is_grad_enabled() and interception.state.follower is None and not is_in_backward():
             self.is_in_step = True
             interception.state.follower = self
-            if self._is_pushed:  # the last step has ended inside a torch function
-                self._pop()
+            if self._is_pushed or function_mode_count() or dispatch_mode_count():
+                self._remove_leftovers()
             if function_mode_count() or kernels.is_watched() or is_in_ddp_forward():
                 self._reason = "a mode, a compiler or DistributedDataParallel watches the step"
             elif name := find_patched_function():  # torch would hand the mode the replacement, which would run twice
@@ -248,6 +249,13 @@ class Follower(TorchFunctionMode):
         if tape is not None:
             self._log = tape.recover(logs=logs and start is not None and not start.skips)
             self._reason = reason if self._log is None else ""
+
+    def _remove_leftovers(self) -> None:
+        """Remove the modes of a step that has ended inside a torch function, or by an interrupt."""
+        remove_function_mode(self)
+        self._is_pushed = kernels.deferral.is_active = False
+        self._open_logs += [mode for mode in list_dispatch_modes() if isinstance(mode, Log)]
+        self._close_logs()
 
     def _close_logs(self) -> None:
         # Leaving inference mode restores the dispatcher's state, and with it the keys of a mode that is gone.
