@@ -498,6 +498,19 @@ def test_pre_hook_is_removed_from_a_copy_without_a_trace():
     assert [len(table) for table in vars(module).values() if isinstance(table, dict) and table] == [1]
 
 
+class Negation(nn.Module):
+    def forward(self, x):
+        return -x
+
+
+@pytest.mark.filterwarnings("ignore:.*deprecated")
+def test_a_module_with_a_call_override_can_be_scripted():
+    module = Negation()
+    setattr(module, compat.CALL_OVERRIDE, functools.partial(ignore))
+    compat.hide_call_override_from_torchscript()
+    assert torch.jit.script(module)(torch.ones(())) == -1
+
+
 def test_call_override_replaces_the_call_with_its_hooks():
     module = nn.Identity()
     module.register_forward_hook(lambda _, args, output: output + 1)

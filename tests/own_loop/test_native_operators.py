@@ -1,4 +1,4 @@
-"""A user's loop gets the native operators by default, and can do with its model whatever it can in plain torch."""
+"""A loop gets the native operators in steps that are not recorded, and can use its model as in plain torch."""
 
 import copy
 import io
@@ -11,6 +11,7 @@ from torch.nn.utils import parametrizations, prune
 from torch.utils.checkpoint import checkpoint
 from torch.utils.data import DataLoader, TensorDataset
 
+import manyhands as mh
 from manyhands.engines.native_operators import native_operators
 from manyhands.operators import library
 from manyhands.operators.layer_calls import LayerCall
@@ -220,6 +221,24 @@ def test_every_use_of_the_model_gives_torchs_results(use):
     torch.testing.assert_close(*results, rtol=1e-3, atol=1e-4)  # Winograd's transforms in float32
 
 
+@pytest.mark.parametrize("use", USES)
+def test_every_use_of_an_accelerated_model_gives_torchs_results(use):
+    torch.manual_seed(0)
+    native, x = Network(), make_images(2)
+    eager, results = copy.deepcopy(native), []
+    with mh.accelerate(native) as acceleration:
+        for model in (eager, native):
+            run_backward(model, x)
+            model.zero_grad()
+            torch.manual_seed(1)
+            with warnings.catch_warnings():
+                warnings.filterwarnings("ignore", ".*deprecated")
+                warnings.filterwarnings("ignore", category=torch.jit.TracerWarning)
+                results.append(use(model, x.clone()))
+        assert acceleration.report().native_steps
+        torch.testing.assert_close(*results, rtol=1e-3, atol=1e-4)
+
+
 def test_types_repr_and_pickles_are_plain_torch():
     model, x, file = Network(), make_images(), io.BytesIO()
     before = repr(model), [type(module) for module in model.modules()], list(model.state_dict())
@@ -254,8 +273,19 @@ def test_an_algorithm_that_disagrees_with_torch_is_reported_once_and_not_used(mo
     assert len(messages) == 1
 
 
+class Copy(torch.autograd.Function):
+    @staticmethod
+    def forward(ctx, x):
+        return x.clone()
+
+
+class UnrecordableNetwork(Network):
+    def forward(self, x):
+        return super().forward(Copy.apply(x))
+
+
 def train(worker, native_nodes=0):
-    model = Network()
+    model = UnrecordableNetwork()
     attributes = [set(vars(module)) for module in model.modules()]
     loader = DataLoader(TensorDataset(make_images(48), torch.randint(4, (48,))), 16)
     model, optimizer, loader = worker.prepare(model, torch.optim.SGD(model.parameters(), lr=0.1), loader)

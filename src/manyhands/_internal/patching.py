@@ -15,7 +15,12 @@ from typing import Any, ParamSpec, TypeVar, cast
 import torch
 from torch import nn
 
-from manyhands._internal.torch_compat import CALL_OVERRIDE, call_override, plain_call
+from manyhands._internal.torch_compat import (
+    CALL_OVERRIDE,
+    call_override,
+    hide_call_override_from_torchscript,
+    plain_call,
+)
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -66,6 +71,7 @@ def _override_call(module: nn.Module, wrapper: _CallWrapper) -> Iterator[None]:
         state = type(module).__getstate__(module)  # type: ignore[no-untyped-call]
         return {name: value for name, value in state.items() if name not in (CALL_OVERRIDE, "__getstate__")}
 
+    hide_call_override_from_torchscript()
     with contextlib.ExitStack() as stack:
         stack.enter_context(replaced(module, CALL_OVERRIDE, wrapper))
         # These pickle the slot, which `torch.load` would reject as an unknown global.

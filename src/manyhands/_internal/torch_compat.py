@@ -397,6 +397,13 @@ def call_override(module: nn.Module) -> Callable[..., Any] | None:
     return module._compiled_call_impl
 
 
+def hide_call_override_from_torchscript() -> None:
+    """Let `torch.jit.script` skip `CALL_OVERRIDE`, whose annotation it cannot resolve."""
+    ignored = torch.jit._recursive.ignored_attributes
+    if CALL_OVERRIDE not in ignored:
+        ignored.append(CALL_OVERRIDE)
+
+
 def check_input_dim(norm: BatchNormBase, x: Tensor) -> None:
     """Raise ValueError if ``norm`` does not accept an input with as many dims as ``x``."""
     norm._check_input_dim(x)  # type: ignore[no-untyped-call]

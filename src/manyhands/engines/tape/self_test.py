@@ -12,7 +12,7 @@ from manyhands.engines.tape.follower import Follower
 from manyhands.operators import library
 
 #: The releases of torch with which the engine's tests have passed.
-TESTED_VERSIONS = frozenset({"2.13"})
+TESTED_VERSIONS = frozenset({"2.13", "2.14"})
 STEPS = 6
 
 
