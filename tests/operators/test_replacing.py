@@ -13,7 +13,7 @@ from manyhands._internal.torch_compat import call_override
 from manyhands.engines.lowering import lower
 from manyhands.engines.native_operators import _OperatorCall
 from manyhands.engines.single_operators import use_operators
-from manyhands.engines.tape import self_test
+from manyhands.engines.tape import support
 from manyhands.errors import BadInput
 from manyhands.operators import library, linear
 from manyhands.operators.layer_calls import LayerCall
@@ -114,7 +114,7 @@ def taken(monkeypatch):
 
 
 def forbid_recording(monkeypatch):
-    monkeypatch.setattr(self_test, "find_obstacle", lambda: "the test forbids it")
+    monkeypatch.setattr(support, "find_obstacle", lambda: "the test forbids it")
 
 
 @pytest.mark.parametrize("records", [False, True])

@@ -15,7 +15,7 @@ from torch.optim import Optimizer
 from manyhands.engines.native_clipping import native_clipping
 from manyhands.engines.native_operators import native_operators
 from manyhands.engines.native_update import NativeUpdate, native_update
-from manyhands.engines.tape import self_test
+from manyhands.engines.tape import support
 from manyhands.engines.tape.attachment import follow_model, follow_optimizer
 from manyhands.engines.tape.follower import Follower
 from manyhands.engines.tape.ir import Instruction
@@ -145,4 +145,4 @@ def _find_obstacle(objects: tuple[nn.Module | Optimizer, ...]) -> str:
     parameters = [p for x in objects if isinstance(x, nn.Module) for p in x.parameters()]
     if parameters and not any(p.is_cpu for p in parameters):
         return "the model is not on the CPU"
-    return self_test.find_obstacle()
+    return support.find_obstacle()

@@ -30,7 +30,7 @@ from manyhands.engines.native_outputs import GROUP, NativeOutputs
 from manyhands.engines.single_operators import end_operators
 from manyhands.engines.snapshot import Snapshot
 from manyhands.engines.speedup import estimate_chain_gain
-from manyhands.engines.tape import self_test
+from manyhands.engines.tape import support
 from manyhands.engines.tape.attachment import is_compiled_in_place
 from manyhands.engines.tape.follower import Follower
 from manyhands.engines.tape.gradients import GradientHomes
@@ -67,7 +67,7 @@ class Native(Engine):
         cleanup = _CLEANUPS[model] = contextlib.ExitStack()
         evaluated = NativeOutputs(model)
         step = NativeStep(model, loss, evaluated, cleanup)
-        if obstacle := "a module is compiled" if has_compiled_module(model) else self_test.find_obstacle():
+        if obstacle := "a module is compiled" if has_compiled_module(model) else support.find_obstacle():
             log.warning("engine=native: steps are not recorded, since %s", obstacle)
             return Program(model, step, evaluated)
         views = {p: p.grad for p in model.parameters()}

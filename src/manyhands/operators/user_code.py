@@ -5,7 +5,6 @@ The answer depends only on where classes and functions were defined; their code 
 
 from __future__ import annotations
 
-import operator
 from collections.abc import Iterable
 from types import BuiltinFunctionType, FunctionType
 
@@ -39,11 +38,6 @@ def is_library_function(function: object) -> bool:
     return isinstance(function, BuiltinFunctionType)
 
 
-_get_functions = operator.attrgetter(*FUNCTIONS)
-#: Torch's own `FUNCTIONS`, for a check that is quick enough for every step; None if one is replaced already.
-_ORIGINALS = _get_functions(F) if all(map(is_library_function, _get_functions(F))) else None
-
-
 def find_user_method(module: nn.Module) -> str:
     """Return the name of a user's method or attribute that may take part in a call of ``module``, or an empty string.
 
@@ -69,6 +63,4 @@ def find_user_method(module: nn.Module) -> str:
 
 def find_patched_function(names: Iterable[str] = FUNCTIONS) -> str:
     """Return the name of a function of `torch.nn.functional` that a user has replaced, or an empty string."""
-    if names is FUNCTIONS and _get_functions(F) == _ORIGINALS:
-        return ""
     return next((name for name in names if not is_library_function(getattr(F, name))), "")

@@ -20,7 +20,7 @@ from manyhands.contract import Partners, carried, put_down
 from manyhands.engines.compiled import compile_call
 from manyhands.engines.native_operators import native_operators
 from manyhands.engines.native_update import native_update
-from manyhands.engines.tape import self_test
+from manyhands.engines.tape import support
 from manyhands.engines.tape.attachment import follow_model, follow_optimizer
 from manyhands.errors import BadInput
 from manyhands.models import optimizers
@@ -138,7 +138,7 @@ class Prepared:
     def _start_native_steps(self) -> NativeSteps | None:
         if self._plan.engine not in ("auto", "native") or self._coordinator.split:
             return None
-        if obstacle := self_test.find_obstacle():
+        if obstacle := support.find_obstacle():
             is_asked_for = self._plan.engine == "native" or library.load() is not None
             level = logging.WARNING if is_asked_for and self._comm.rank == 0 else logging.DEBUG
             log.log(level, "engine=%s: torch computes the steps, since %s", self._plan.engine, obstacle)

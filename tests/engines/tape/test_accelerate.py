@@ -14,7 +14,7 @@ from torch.utils.checkpoint import checkpoint
 from torch.utils.flop_counter import FlopCounterMode
 
 import manyhands as mh
-from manyhands.engines.tape import follower, replay, rules, self_test, store
+from manyhands.engines.tape import follower, replay, rules, store, support
 from manyhands.errors import BadInput
 from manyhands.operators import kernels
 from tests.engines.tape.programs import needs_library
@@ -348,6 +348,20 @@ def test_torch_computes_what_a_replay_would_not_reproduce(compute, reason):
     assert not kernels.is_watched()
 
 
+@pytest.mark.parametrize(
+    ("owner", "name"), [(F, "silu"), (F, "softmax"), (torch.Tensor, "tanh"), (torch.Tensor, "norm")]
+)
+def test_a_wrapper_of_a_torch_function_runs_once(monkeypatch, owner, name):
+    original = getattr(owner, name)
+    monkeypatch.setattr(owner, name, lambda x, *args, **kwargs: original(2 * x, *args, **kwargs), raising=False)
+
+    def compute(model, x, y, step, kept):
+        return F.cross_entropy(F.softmax(F.silu(out := model(x)), 1).tanh(), y) + 0.01 * out.norm()
+
+    (reason,) = assert_as_torch(compute).torch_steps
+    assert reason.endswith(f".{name} was replaced")
+
+
 def test_a_step_that_begins_before_the_model_is_followed_from_zero_grad():
     assert assert_as_torch(differentiates_from_outside).native_steps == STEPS - 1
 
@@ -536,10 +550,10 @@ def test_only_models_and_optimizers_are_taken(objects):
 
 @pytest.fixture
 def untested_torch(monkeypatch):
-    monkeypatch.setattr(self_test, "TESTED_VERSIONS", frozenset())
-    self_test.find_obstacle.cache_clear()
+    monkeypatch.setattr(support, "TESTED_VERSIONS", frozenset())
+    support.find_obstacle.cache_clear()
     yield
-    self_test.find_obstacle.cache_clear()
+    support.find_obstacle.cache_clear()
 
 
 def test_an_untested_torch_is_used_if_it_passes_the_self_test(untested_torch):

@@ -36,7 +36,6 @@ from manyhands.engines.tape.replay import LateStart, Replay
 from manyhands.engines.tape.store import RARE, ProgramStore, Start
 from manyhands.engines.tape.tape import MISS, Tape
 from manyhands.operators import kernels
-from manyhands.operators.user_code import find_patched_function
 
 DIFFERS = "the step differs from the recorded ones"
 NO_BACKWARD = "no backward pass follows the forward pass"
@@ -116,8 +115,8 @@ class Follower(TorchFunctionMode):
                 self._remove_leftovers()
             if function_mode_count() or kernels.is_watched() or is_in_ddp_forward():
                 self._reason = "a mode, a compiler or DistributedDataParallel watches the step"
-            elif name := find_patched_function():  # torch would hand the mode the replacement, which would run twice
-                self._reason = f"torch.nn.functional.{name} was replaced"
+            elif name := interception.find_replaced_function():
+                self._reason = f"{name} was replaced"
             else:
                 self._is_pushed = kernels.deferral.is_active = True
                 push_function_mode(self)

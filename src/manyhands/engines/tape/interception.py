@@ -8,8 +8,10 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import inspect
 import threading
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
+from types import FunctionType
 from typing import Any, Protocol
 
 import torch
@@ -19,6 +21,10 @@ from manyhands._internal.patching import replaced
 from manyhands._internal.torch_compat import FUNCTION_APPLY, FUNCTION_APPLY_OWNER
 
 CUSTOM_FUNCTION = "the step uses a custom autograd.Function"
+
+
+_FUNCTIONS, _METHODS = vars(torch.nn.functional), vars(Tensor)
+_DISPATCHED_METHODS = frozenset({*vars(Tensor.__mro__[1]), "norm", "split", "unflatten", "unique", "__rsub__"})
 
 
 class StepFollower(Protocol):
@@ -40,6 +46,9 @@ class StepFollower(Protocol):
 class _State(threading.local):
     #: The follower that is in a step on this thread.
     follower: StepFollower | None = None
+    #: What `find_replaced_function` has last searched, and found.
+    searched: Sequence[object] = ()
+    replaced = ""
 
 
 state = _State()
@@ -78,6 +87,26 @@ def settle(reason: str) -> None:
     """End this thread's step, if there is one, without a native backward pass."""
     if state.follower is not None:
         state.follower.settle(reason)
+
+
+def find_replaced_function() -> str:
+    """Return the name of a function or method of torch that a user has replaced, or an empty string.
+
+    Torch hands a mode whatever has the function's name now, so a wrapper would run twice.
+    """
+    attributes = [*_FUNCTIONS.values(), *_METHODS.values()]
+    if attributes != state.searched:
+        functions = [(f"torch.nn.functional.{name}", x) for name, x in _FUNCTIONS.items() if name.islower()]
+        methods = [(f"Tensor.{name}", x) for name, x in _METHODS.items() if name in _DISPATCHED_METHODS]
+        state.searched = attributes
+        state.replaced = next((name for name, x in functions + methods if _is_foreign(x)), "")
+    return state.replaced
+
+
+def _is_foreign(x: object) -> bool:
+    if isinstance(x, FunctionType):  # its ``__module__`` may be copied from the original
+        return str(x.__globals__.get("__name__")).partition(".")[0] not in ("torch", "typing", "manyhands")
+    return callable(x) and not (inspect.isroutine(x) or isinstance(x, type))
 
 
 def _wrap_backward(original: Any) -> Any:
