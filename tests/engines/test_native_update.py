@@ -11,8 +11,8 @@ import pytest
 import torch
 from torch import nn, optim
 
-from manyhands.engines.native_update import native_update
-from manyhands.operators import library
+from manyhands.engines.native_update import RULES, native_update
+from manyhands.operators import library, updates
 from tests.operators.test_updates import RECIPES
 
 pytestmark = pytest.mark.skipif(library.load() is None, reason="no native library")
@@ -24,6 +24,19 @@ OPTIMIZERS = {
     "adam, maximize": lambda p: optim.Adam(p, lr=np.float64(0.1), weight_decay=0.1, maximize=True),
     "adam, foreach": lambda p: optim.Adam(p, lr=0.1, foreach=True),
 }
+
+
+@pytest.fixture(autouse=True)
+def correctly_rounded_roots(monkeypatch):
+    """Replace MKL's square roots in torch's optimizers, once the kernels have been compared with these."""
+    assert all(updates.is_exact(rule.apply) for rule in RULES.values())
+
+    def take_root(x):
+        return torch.sqrt(x.double()).to(x.dtype)
+
+    monkeypatch.setattr(torch.Tensor, "sqrt", take_root, raising=False)
+    monkeypatch.setattr(torch.Tensor, "sqrt_", lambda x: x.copy_(take_root(x)), raising=False)
+    monkeypatch.setattr(torch, "_foreach_sqrt", lambda tensors: list(map(take_root, tensors)))
 
 
 def train(make, change=None, *, native, shapes=SHAPES, steps=5):
@@ -67,9 +80,8 @@ def test_threads_do_not_change_results(name):
         torch.set_num_threads(before)
 
 
-def test_fused_optimizer_gets_the_default_step_with_correctly_rounded_roots(monkeypatch):
+def test_fused_optimizer_gets_the_default_step():
     actual, _ = train(functools.partial(optim.AdamW, fused=True), native=True)
-    monkeypatch.setattr(torch.Tensor, "sqrt", lambda x: torch.sqrt(x.double()).float())
     expected, _ = train(optim.AdamW, native=False)
     torch.testing.assert_close(actual, expected, rtol=0, atol=0)
 

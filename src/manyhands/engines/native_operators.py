@@ -23,13 +23,17 @@ from manyhands.operators.layer_calls import by_position
 from manyhands.operators.operator import TORCH, Operator
 from manyhands.operators.swapping import is_patched, replaceable, view_as_operator
 
+#: A smaller linear layer gains less than the choice of an algorithm costs.
+MIN_LINEAR_WEIGHTS = 2**16
+
 
 @contextlib.contextmanager
 def native_operators(model: nn.Module) -> Iterator[None]:
     """Compute the layers of ``model`` with operators, except those that are operators or compiled already."""
     with contextlib.ExitStack() as stack:
         for layer in replaceable(model).values():
-            if not isinstance(layer, Operator) and call_override(layer) is None:
+            is_small = isinstance(layer, nn.Linear) and layer.in_features * layer.out_features < MIN_LINEAR_WEIGHTS
+            if not (is_small or isinstance(layer, Operator)) and call_override(layer) is None:
                 stack.enter_context(around_call(layer, _OperatorCall(layer)))
         yield
 

@@ -1,9 +1,9 @@
 """Runs the step of the user's own optimizer as one native call over all parameters.
 
 The optimizer keeps its state, in torch's form, and each step reads the groups, gradients and state anew. So the user
-may change any of them at any time. Results are those of torch's default step on the CPU, bit for bit
-(`operators.updates`). With ``fused=True`` square roots are the processor's, as in torch's fused step, which is up to
-twice as fast. Whatever is not recognized exactly goes to torch's step.
+may change any of them at any time. Results are those of torch's default step on the CPU (`operators.updates`), except
+that square roots are rounded correctly, as in its fused step: MKL's take as long as all the rest of Adam's update.
+Whatever is not recognized exactly goes to torch's step.
 """
 
 from __future__ import annotations
@@ -123,7 +123,6 @@ class NativeUpdate:
         self._rule = None if self.reason else RULES[type(optimizer)]
         self._class_step = type(optimizer).step
         self._call: _Call | None = None
-        self._is_fused = bool(getattr(optimizer, "defaults", {}).get("fused"))
 
     def zero_grad(self, method: Callable[..., None], /, set_to_none: bool = True) -> None:
         """Do what ``method``, torch's ``zero_grad``, does."""
@@ -193,7 +192,7 @@ class NativeUpdate:
             return self._update_with_new_state(options)
         call = self._call
         if call is None or layout != call.layout or not call.tensors.bind(tensors):
-            call = self._call = _Call(self._require_rule(), layout, tensors, is_fused=self._is_fused)
+            call = self._call = _Call(self._require_rule(), layout, tensors)
         return call.run(tensors, options)
 
     def _require_rule(self) -> Rule:
@@ -254,7 +253,7 @@ class NativeUpdate:
             layout, tensors = self._gather({**optimizer.state, **new})
         except KeyError as error:
             raise _Unsupported(f"the state of a parameter lacks {error}") from None
-        call = _Call(rule, layout, tensors, new=frozenset(map(id, new)), is_fused=self._is_fused)
+        call = _Call(rule, layout, tensors, new=frozenset(map(id, new)))
         for p, state in new.items():
             optimizer.state[p].update(state)
         call.run(tensors, options)
@@ -264,13 +263,7 @@ class _Call:
     """The arguments of ``mh_update`` for one layout of tensors. ``new`` has the ids of parameters with new state."""
 
     def __init__(
-        self,
-        rule: Rule,
-        layout: list[_GroupLayout],
-        tensors: Sequence[Any],
-        new: frozenset[int] = frozenset(),
-        *,
-        is_fused: bool,
+        self, rule: Rule, layout: list[_GroupLayout], tensors: Sequence[Any], new: frozenset[int] = frozenset()
     ) -> None:
         _require_dense(tensors)
         self.layout = layout
@@ -295,7 +288,7 @@ class _Call:
             start = end
         self._elements = sum(size for size, *_ in entries)
         table = np.array(entries, dtype=np.int64).tobytes()
-        self._arguments = (rule.number, None if is_fused else updates.find_square_root(), table, len(entries))
+        self._arguments = (rule.number, None, table, len(entries))
 
     def run(self, tensors: Sequence[Tensor], options: bytes) -> None:
         """Update ``tensors``, which must be bound."""

@@ -19,7 +19,7 @@ import torch
 from manyhands.communication.communicator import Communicator, GatherRows
 
 #: Numbers in a row: the event, the model or optimizer that it concerns, and its arguments.
-WIDTH = 16
+WIDTH = 24
 _PACK_ROW = [struct.Struct(f"{length}d").pack_into for length in range(WIDTH + 1)]
 
 

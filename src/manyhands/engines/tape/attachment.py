@@ -42,17 +42,22 @@ def _call_compiled(follower: Follower, call: Callable[..., Any], /, *args: Any, 
 @contextlib.contextmanager
 def follow_optimizer(follower: Follower, optimizer: Optimizer) -> Iterator[None]:
     """Inside, an update ends the step. Where a loss begins before the model's call, steps are followed from here."""
+    is_zeroed_first = False  # `zero_grad` has come before the forward pass, which makes it the better start
 
     def step(method: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        nonlocal is_zeroed_first
         follower.settle()
         result = method(*args, **kwargs)
         follower.settle()  # a closure may have computed a loss alone
-        if follower.starts_early:
+        if follower.starts_early and not is_zeroed_first:
             follower.begin()
+        is_zeroed_first = False
         return result
 
     def zero_grad(method: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        nonlocal is_zeroed_first
         result = method(*args, **kwargs)
+        is_zeroed_first = not follower.has_calls
         if follower.starts_early:
             follower.begin()
         return result

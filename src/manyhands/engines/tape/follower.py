@@ -19,6 +19,7 @@ from manyhands._internal.torch_compat import (
     dispatch_mode_count,
     function_mode_count,
     has_storage,
+    is_any_autocast_enabled,
     is_in_backward,
     is_in_ddp_forward,
     list_dispatch_modes,
@@ -45,7 +46,6 @@ _PASSIVE = DESCRIPTIONS | {"__set__", "detach", "requires_grad_", "data_ptr", "i
 _GRAD_ACCESS = (GRAD.__get__, GRAD.__set__)
 _NUMBERS_AND_NONE = frozenset({int, float, bool, type(None)})
 _is_grad_enabled = torch.is_grad_enabled
-_is_autocast_enabled = torch.is_autocast_enabled
 _is = operator.is_
 _requires_grad = operator.attrgetter("requires_grad")
 
@@ -98,6 +98,11 @@ class Follower(TorchFunctionMode):
         self._discard_programs()
 
     # -- steps -----------------------------------------------------------------------------------------------------
+
+    @property
+    def has_calls(self) -> bool:
+        """Whether the present step has made its first call on a tensor with gradients."""
+        return self._start is not None
 
     def begin(self) -> None:
         """Follow this thread's calls from here on, unless a step has begun already."""
@@ -292,7 +297,7 @@ class Follower(TorchFunctionMode):
                     len(given) == count
                     and all(map(_is, given, get_arguments(tape.values)))
                     and (tuple(kwargs) if kwargs else ()) == keywords
-                    and not _is_autocast_enabled("cpu")
+                    and not is_any_autocast_enabled()
                 ):
                     tape.position += 1
                     return tape.values[result]

@@ -39,6 +39,11 @@ def check_graph(loss: Tensor, kept: Sequence[Tensor]) -> None:
             raise Unrecordable("the loop keeps a tensor for another backward pass, or to read its gradient")
 
 
+@functools.lru_cache(maxsize=256, typed=True)
+def _wrap_number(value: float) -> Tensor:
+    return torch.tensor(value, dtype=torch.int64 if isinstance(value, int) else torch.float64, device="cpu")
+
+
 @dataclass
 class _Saved:
     tensor: Tensor | None
@@ -97,8 +102,7 @@ class SavedValues:
                 saved.tensor = None
             return tensor
         if self._recorder is None and saved.number is not None:  # with the dtype that torch gives a Python number
-            value = self._values[saved.number]
-            return torch.tensor(value, dtype=torch.int64 if isinstance(value, int) else torch.float64)
+            return _wrap_number(self._values[saved.number])
         if self._recorder is None and saved.is_readable:
             return saved.in_program
         raise UnreadableValue("the weight of the loss depends on a value that the program does not keep")

@@ -11,16 +11,17 @@ import operator
 import sys
 import weakref
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, cast
+from typing import Any
 
 import numpy as np
 import torch
-from torch import Tensor
+from torch import Tensor, is_autocast_enabled
 
 from manyhands._internal.torch_compat import (
     dispatch_mode_count,
     function_mode_count,
     has_saved_tensors_hooks,
+    is_any_autocast_enabled,
     is_in_transform,
     make_layout_check,
     storage_id,
@@ -48,6 +49,7 @@ from manyhands.engines.tape.recording import Recording
 MISS = object()
 #: The value of an input that no call of this step has got yet.
 _UNBOUND = object()
+_READS, _SELECTS, _DRAWS = Effect.READS, Effect.SELECTS, Effect.DRAWS
 _requires_grad = operator.attrgetter("requires_grad")
 
 
@@ -154,60 +156,62 @@ class Tape:
 
     def follow(self, func: Any, args: Sequence[Any], kwargs: Mapping[str, Any] | None) -> Any:
         """Return the result of a call that is the tape's next, or `MISS`. Raises what the program raises at a read."""
-        new = self.match(self.position, self.values, func, args, kwargs)
-        if new is None:
+        call, values = self.transcript.calls[self.position], self.values
+        if func != call.func or (new := self.match(call, values, args, kwargs)) is None:
             return MISS
         for number, x in new.items():
             self._bind(number, x)
-        call = self.transcript.calls[self.position]
-        if call.effect is Effect.READS:
+        effect, result = call.effect, call.result
+        if effect is _READS:
             return self._read(call)
-        if call.effect is Effect.SELECTS:
+        if effect is _SELECTS:
             self.run_parts(self._reads + 1)
             self._reads += 1
-        elif call.effect is Effect.DRAWS:
+        elif effect is _DRAWS:
             self._check_generator()
             if self._first_state is None:
                 self._first_state = self._last_state = GENERATOR.get_state()
         self.position += 1
-        return fill(call.result, self.values)
+        return values[result] if type(result) is int else fill(result, values)
 
     def match(
-        self, position: int, values: Sequence[Any], func: Any, args: Sequence[Any], kwargs: Mapping[str, Any] | None
+        self, call: Call, values: Sequence[Any], args: Sequence[Any], kwargs: Mapping[str, Any] | None
     ) -> dict[int, Any] | None:
-        """Return the new inputs and numbers of a call that equals the one at ``position``, otherwise None."""
-        call = self.transcript.calls[position]
-        if call.func != func or call.has_grad != torch.is_grad_enabled() or torch.is_autocast_enabled("cpu"):
+        """Return the new inputs and numbers if ``call`` gets these arguments, otherwise None."""
+        if call.has_grad is not torch.is_grad_enabled() or (is_any_autocast_enabled() and is_autocast_enabled("cpu")):
             return None
-        if call.keywords != tuple(kwargs or ()):
-            return None
+        if kwargs:
+            args = (*args, *kwargs.values())
         new: dict[int, Any] = {}
-        return (
-            new if self._match_all((*args, *kwargs.values()) if kwargs else args, call.arguments, values, new) else None
-        )
+        has_keywords = call.keywords == (tuple(kwargs) if kwargs else ())
+        return new if has_keywords and self._match_all(args, call.arguments, values, new) else None
 
     def _match_all(
-        self, given: Sequence[Any], patterns: Sequence[int | Nested], values: Sequence[Any], new: dict[int, Any]
+        self, given: Sequence[Any], patterns: Sequence[Any], values: Sequence[Any], new: dict[int, Any]
     ) -> bool:
         if len(given) != len(patterns):
             return False
-        for x, pattern in zip(given, patterns, strict=True):
-            if isinstance(pattern, Nested):
-                if type(x) is not pattern.kind or not self._match_all(cast(Any, x), pattern.items, values, new):
-                    return False
-            elif x is not values[pattern] and not self._match_slot(x, pattern, values[pattern], new):
+        for x, pattern in zip(given, patterns, strict=False):
+            if type(pattern) is not int:
+                is_same = type(x) is pattern.kind and self._match_all(x, pattern.items, values, new)
+            elif x is (value := values[pattern]):
+                continue
+            elif value is _UNBOUND:
+                is_same = type(x) is Tensor and self._match_input(x, pattern, new)
+            elif pattern in self._numbers:
+                is_same = type(x) in NUMBERS
+                if type(x) is not type(value) or x != value or not x:  # zero has a sign
+                    new[pattern] = x
+            else:
+                is_same = not isinstance(value, Tensor) and is_same_constant(x, value)
+            if not is_same:
                 return False
         return True
 
-    def _match_slot(self, x: Any, number: int, value: Any, new: dict[int, Any]) -> bool:
-        role, form, _, _ = self.transcript.slots[number]
-        if role is Role.CONSTANT:
-            return is_same_constant(x, value)
-        if role is Role.NUMBER:
-            new[number] = x
-            return type(x) in NUMBERS
-        if value is not _UNBOUND or type(x) is not Tensor or not self._has_form[number](x):
+    def _match_input(self, x: Tensor, number: int, new: dict[int, Any]) -> bool:
+        if not self._has_form[number](x):
             return False
+        form = self.transcript.slots[number].value
         if form.requires_grad and (x.is_leaf != form.is_leaf or is_observed(x) or self._is_bound(x, number, new)):
             return False
         if self.transcript.written:
@@ -220,7 +224,7 @@ class Tape:
         return any(self.values[n] is x for n in self._versions) or any(y is x and n != number for n, y in new.items())
 
     def _is_read(self, storage: int, new: Mapping[int, Any]) -> bool:
-        others = [*(self.values[n] for n in self._versions if n not in self.transcript.written), *new.values()]
+        others = [*map(self.values.__getitem__, self._versions.keys() - self.transcript.written), *new.values()]
         return any(isinstance(x, Tensor) and storage_id(x) == storage for x in others)
 
     def _bind(self, number: int, x: Any) -> None:
@@ -262,7 +266,8 @@ class Tape:
             return False
         if any(n < count for n in self.transcript.written ^ other.transcript.written) or other.is_generator_changed():
             return False
-        return self.match(position, other.values[:count] + self.values[count:], func, args, kwargs) is not None
+        values = other.values[:count] + self.values[count:]
+        return self.match(self.transcript.calls[position], values, args, kwargs) is not None
 
     def take_over(self, other: Tape) -> None:
         """Continue the step that ``other`` has followed, whose calls so far are also this tape's."""

@@ -32,7 +32,7 @@ from manyhands.own_loop.torch_hooks import BackwardCall
 log = logging.getLogger(__name__)
 
 #: The numbers of a loss that fit into a roll call.
-INLINE_NUMBERS = 8
+INLINE_NUMBERS = 16
 #: The whole graph of a loss is searched in passes 1, 2, 4, …, and then in every so many.
 CHECK_PERIOD = 128
 #: So many results of `LoopWorker.sum` are remembered.
