@@ -189,9 +189,8 @@ def remove_dispatch_mode(mode: object) -> None:
 @contextlib.contextmanager
 def without_modes() -> Iterator[None]:
     """Inside, torch computes as if no mode, transform, autocast or hook for saved tensors enclosed the caller."""
-    autograd = torch._C._autograd
+    autograd: Any = torch._C._autograd
     hooks = []
-    top: Any
     while top := autograd._top_saved_tensors_default_hooks(True):
         hooks.append(top)
         autograd._pop_saved_tensors_default_hooks()

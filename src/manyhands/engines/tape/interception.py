@@ -106,7 +106,7 @@ def find_replaced_function() -> str:
 def _is_foreign(x: object) -> bool:
     if isinstance(x, FunctionType):  # its ``__module__`` may be copied from the original
         return str(x.__globals__.get("__name__")).partition(".")[0] not in ("torch", "typing", "manyhands")
-    return callable(x) and not (inspect.isroutine(x) or isinstance(x, type))
+    return not inspect.isroutine(x) and not inspect.isclass(x) and callable(x)
 
 
 def _wrap_backward(original: Any) -> Any:
