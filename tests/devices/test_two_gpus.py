@@ -71,6 +71,7 @@ def all_cases(member, folder, names):
         assert summary is None or (summary.device, summary.steps) == ("cuda", 2), name
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("half", [0, 1])
 def test_every_case_of_two_ranks_runs_under_a_launcher(gpus, half, tmp_path):
     """Starting workers takes most of a case's time, so here the cases share them."""

@@ -14,6 +14,10 @@ HARMLESS = 1 / 8
 KNOWN = {
     "Convolution::winograd": "transforms tiles of up to 8×8 vectors, which no processor has registers for (clang)",
     "::Winograd<": "transforms tiles of up to 9×9 vectors in two sweeps, and stores what lies between them",
+    **dict.fromkeys(
+        ("batch_norm_statistics", "::differentiate<", "::normalize_rows<", "::normalize_backward_rows<"),
+        "normalizations stream several arrays with a few multiply-adds each, so memory limits them",
+    ),
 }
 
 LOOP = """
@@ -33,6 +37,7 @@ LOOP = """
 
 @pytest.mark.skipif(platform.machine() != "x86_64", reason="reads the instructions of x86-64")
 @pytest.mark.skipif(shutil.which("objdump") is None, reason="objdump is not installed")
+@pytest.mark.slow
 def test_kernels_keep_their_sums_in_registers():
     paths = sorted(library.FOLDER.glob("*.so"))
     if not paths:

@@ -44,10 +44,10 @@ class NativeOutputs(nn.Module):
             self._chain = Chain(layers, lowered.shape, gradients={})
             self._snapshot = Snapshot(self.model.modules(), training=False)
 
-    def forward(self, inputs: Any) -> Any:
+    def forward(self, inputs: Any, *more: Any) -> Any:
         chain = None if self.training or torch.is_grad_enabled() else self._chain
-        if chain is None or not self._takes(inputs) or not self._snapshot.is_current():
-            return self.model(inputs)
+        if chain is None or more or not self._takes(inputs) or not self._snapshot.is_current():
+            return self.model(inputs, *more)
         outputs = self._answer(chain, inputs.contiguous())
         if self._agreed:
             return outputs
