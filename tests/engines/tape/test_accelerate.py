@@ -439,6 +439,20 @@ def test_steps_1_2_4_8_are_compared_with_torch(monkeypatch):
     assert compared == [1, 2, 4, 8, 16]
 
 
+def test_a_program_whose_first_step_goes_to_torch_is_checked_on_its_own_data():
+    def run_pass(native):
+        if not own.statistics.torch_steps:
+            native.leave_to_torch("first")
+        native.run(1.0)
+
+    model, own = build_model(), follower.Follower(run_pass=run_pass)
+    for _ in range(2):
+        own.begin()
+        model(torch.randn(4, 9)).square().mean().backward()
+    own.close()
+    assert (own.statistics.native_steps, own.statistics.torch_steps) == (1, {"first": 1})
+
+
 def test_a_program_that_is_not_faster_is_dropped(monkeypatch):
     now, run_parts = [0.0], replay.Tape.run_parts
     monkeypatch.setattr(replay, "clock", lambda: now[0])

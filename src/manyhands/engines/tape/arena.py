@@ -24,12 +24,12 @@ class Arena:
         self._blocks: list[mmap.mmap] = []
         self._storage = torch.empty(0, device="cpu").untyped_storage()
 
-    def place(self, code: Sequence[Instruction], kept: Collection[Buffer], inputs: Collection[Buffer] = ()) -> int:
+    def place(self, code: Sequence[Instruction], kept: Collection[Buffer]) -> int:
         """Give each buffer without a storage the lowest place that is free while it lives; return the bytes used.
 
-        ``kept`` buffers live until after the run, and ``inputs`` from before it, too.
+        ``kept`` buffers live until after the run.
         """
-        uses = [set(inputs), *(instruction.reads | instruction.writes for instruction in code), {*kept, *inputs}]
+        uses = [*(instruction.reads | instruction.writes for instruction in code), set(kept)]
         last_use = {buffer: time for time, used in enumerate(uses) for buffer in used}
         taken: list[tuple[int, int, int]] = []  # start, end and last use, by start
         placed: set[Buffer] = set()

@@ -248,8 +248,10 @@ class Follower(TorchFunctionMode):
             log.reason = log.reason or reason
             self._open_logs.append(log)
             self._close_logs()
-        if replay is not None and replay.flaw and start is not None:
-            self._store.drop(start, replay)
+        if replay is not None and start is not None:
+            replay.recording.outcome = None  # it belongs to the recorded step alone
+            if replay.flaw:
+                self._store.drop(start, replay)
         if tape is not None:
             self._log = tape.recover(logs=logs and start is not None and not start.skips)
             self._reason = reason if self._log is None else ""

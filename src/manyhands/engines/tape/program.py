@@ -34,12 +34,11 @@ class Program:
         arena: Arena,
         *,
         kept: Collection[Buffer],
-        inputs: Collection[Buffer] = (),
         threads: int,
     ) -> None:
         self.threads = threads
-        self.code = optimize(code, {*kept, *inputs}, threads)
-        self.arena_B = arena.place(self.code, kept, inputs)
+        self.code = optimize(code, kept, threads)
+        self.arena_B = arena.place(self.code, kept)
         self.parts: list[list[Runnable]] = [[]]
         for kind, group in itertools.groupby(self.code, type):
             instructions: list[Any] = list(group)
