@@ -141,7 +141,8 @@ def test_the_source_for_other_processors_gives_torchs_results(flags, tmp_path, m
 
     if build.compiler() is None:
         pytest.skip("there is no compiler")
-    monkeypatch.setattr(build, "sources", lambda: [build.HERE / "abi.cpp", *build.HERE.glob("conv2d_*.cpp")])
+    sources = [build.HERE / "abi.cpp", build.HERE / "program.cpp", *build.HERE.glob("conv2d_*.cpp")]
+    monkeypatch.setattr(build, "sources", lambda: sources)
     build.build(tmp_path, sets=["avx2"], flags=flags)
     monkeypatch.setattr(library, "FOLDER", tmp_path)
     for module, name in ((library, "_search"), (kernels, "_library"), (kernels, "kernel")):
