@@ -81,7 +81,8 @@ def test_the_forms_for_other_processors_are_right(flags, tmp_path):
     caches = (library._search, kernels._library, kernels.kernel)
     try:
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(build, "sources", lambda: [build.HERE / "abi.cpp", build.HERE / "recurrent.cpp"])
+            sources = [build.HERE / name for name in ("abi.cpp", "program.cpp", "recurrent.cpp")]
+            patch.setattr(build, "sources", lambda: sources)
             build.build(tmp_path, sets=["avx2"], flags=flags)
             patch.setattr(library, "FOLDER", tmp_path)
             for cache in caches:
