@@ -14,6 +14,7 @@ from manyhands.communication.transports.single import SingleCommunicator
 from manyhands.consistency.parameter_server.server import serving
 from manyhands.contract import Strategy
 from manyhands.data import random_state
+from manyhands.engines.tape.follower import Follower
 from manyhands.errors import WorkerFailed
 from manyhands.own_loop import joining
 from manyhands.own_loop.check.draws import Calls, Draws
@@ -74,6 +75,8 @@ def run_job(member: Member, job: Job) -> None:
         torch.compiler.set_stance("force_eager")
     if job["is_plain"]:
         PlainReference(recorder.count_steps, lambda reason: member.report({"needs_prepare": reason})).install()
+    # A recorded step would bypass the wrappers below. The engine compares such steps with torch by itself.
+    wrap(Follower, "begin", lambda *_: None)
     wrap(LoopWorker, "__init__", create_worker)
     wrap(LoopWorker, "prepare", prepare)
     neutralizer.install()
