@@ -8,6 +8,8 @@ import sys
 from collections.abc import Callable, Iterator
 from typing import Any
 
+from manyhands.engines.tape import interception
+
 Call = Callable[..., Any]
 
 
@@ -26,7 +28,7 @@ def list_callers() -> Iterator[str]:
     """Yield the modules on the call stack from the innermost on, without this package, up to the user's code."""
     frame: Any = sys._getframe(1)
     while frame is not None and _is_library(name := frame.f_globals.get("__name__", "")):
-        if not name.startswith(__package__):
+        if not name.startswith((__package__, interception.__name__)):  # the latter passes the user's calls on
             yield name
         frame = frame.f_back
 
