@@ -219,6 +219,10 @@ def test_many_generated_loops_equal_eager(body, rows, accumulates):
     check_loop(body, rows, accumulates)
 
 
+def test_a_buffer_that_the_step_fills_has_a_history_afterwards():
+    assert check_loop([("fill_buffer", "always", 1, 1), ("keep", "always", 1, 1)], [3], False).native_steps == STEPS
+
+
 BY_TORCH = {"mask", "count", "function", "hook_tensor", "change_input", "reseed", "hook_parameter"}
 
 

@@ -107,6 +107,8 @@ class Transcript:
     keys: list[tuple[Any, ...]] = field(default_factory=list)
     #: The inputs that calls change in place, such as running statistics.
     written: set[int] = field(default_factory=set)
+    #: Those of them into which values with gradients are written.
+    gaining_history: set[int] = field(default_factory=set)
     #: The results that Python still holds at backward, with the forms that they have then.
     kept: dict[int, Form] = field(default_factory=dict)
 

@@ -42,6 +42,7 @@ class Outputs:
                 start = min(slots[n].offset for n in numbers)
                 members = [(n, forms[n], slots[n].offset - start, sources[n]) for n in numbers]
                 self._groups.append((max(offset + _span(form) for _, form, offset, _ in members), members))
+        self._gaining_history = sorted(transcript.gaining_history)
         self._differentiable = [n for n in sources if forms[n].requires_grad]
 
     def materialize(self, values: list[Any]) -> None:
@@ -60,6 +61,9 @@ class Outputs:
             x = values[base] if form.requires_grad else values[base].detach()
             with torch.enable_grad():
                 real[number] = x.as_strided(form.shape, form.stride, x.storage_offset() + offset)
+        for x in map(values.__getitem__, self._gaining_history):
+            with torch.enable_grad():
+                swap_tensors(x, DelayedError(SECOND_BACKWARD, 1)(x.detach().requires_grad_()))
         for number, x in real.items():
             swap_tensors(values[number], x)
             values[number] = x

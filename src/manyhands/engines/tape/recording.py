@@ -50,7 +50,7 @@ class Recording:
             loss = played[transcript.loss]
             kept = {n: played[n] for n in transcript.kept}
             results = {n: x for n, x in kept.items() if not _is_alias(transcript, n)}
-            check_graph(loss, list(results.values()))
+            check_graph(loss, [*results.values(), *(played[n] for n in transcript.written)])
             recorder.pause(saved.begin_backward(keeps_graph=keeps_graph))
             forward_buffers = {buffer for instruction in recorder.code for buffer in instruction.writes}
             gradients = differentiate(loss, trained, factor.view(loss.shape), retain=keeps_graph)

@@ -77,6 +77,7 @@ class Tape:
         for number in transcript.written:
             x = self.values[number]
             if x.requires_grad:
+                transcript.gaining_history.add(number)
                 swap_tensors(x, x.detach())
             copy_values_(x.data, self.inputs[number])
         self._has_form = {n: make_layout_check([self.values[n]]) for n in log.copies}
