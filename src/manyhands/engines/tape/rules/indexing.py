@@ -123,7 +123,7 @@ def _emit_put(builder: Builder, lookup: Lookup, values: View, *, start: View | f
     kernel.is_parallel &= row >= MIN_PARALLEL_ROW
 
 
-def _embedding(
+def _lower_embedding(
     builder: Builder,
     results: Sequence[View],
     weight: View,
@@ -218,7 +218,7 @@ def _find_extreme(
 RULES: dict[str, Callable[..., object]] = {
     "argmax": functools.partial(_find_extreme, 1.0),
     "argmin": functools.partial(_find_extreme, -1.0),
-    "embedding": _embedding,
+    "embedding": _lower_embedding,
     "embedding_dense_backward": _embedding_backward,
     "gather": _gather,
     "index": _index,
