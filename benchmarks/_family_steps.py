@@ -30,10 +30,10 @@ from torch import Tensor, nn
 from torch.utils.data import DataLoader
 
 import manyhands as mh
-from manyhands.own_loop.joining import seated
-from manyhands.training.memory import peak_B
-from manyhands.training.workers.member import Member
-from manyhands.training.workers.team import team
+from manyhands._internal.host.process_memory import peak_B
+from manyhands.launch.worker_group import team
+from manyhands.launch.worker_process import Member
+from manyhands.user_loop.join import seated
 
 WORKERS = 2
 DISTINCT_BATCHES = 32

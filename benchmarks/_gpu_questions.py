@@ -15,11 +15,11 @@ from torch import nn
 from torch.nn import functional as F
 
 import manyhands as mh
-from manyhands.consistency.synchronous import Synchronous
-from manyhands.contract import Batch
-from manyhands.partition.replica import DataReplica
-from manyhands.training.workers.member import Member
-from manyhands.training.workers.team import team
+from manyhands.interfaces import Batch
+from manyhands.launch.worker_group import team
+from manyhands.launch.worker_process import Member
+from manyhands.replica.data_replica import DataReplica
+from manyhands.strategies.synchronous import Synchronous
 
 
 def on_two_workers(job: str) -> list[Any]:

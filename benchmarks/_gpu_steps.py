@@ -24,9 +24,9 @@ from torch.nn import functional as F
 from torch.nn.parallel import DistributedDataParallel
 
 import manyhands as mh
-from manyhands.models.cnn import cnn
-from manyhands.training.workers.member import Member
-from manyhands.training.workers.team import Team, team
+from manyhands.launch.worker_group import Team, team
+from manyhands.launch.worker_process import Member
+from manyhands.models.architectures.cnn import cnn
 
 PLAIN, CAPTURED, DDP = "plain loop", "plain loop in a CUDA graph", "DDP"
 ENGINES, BATCHES, LR, BACKEND = ("eager", "graph"), (50, 1000), 0.01, "nccl"

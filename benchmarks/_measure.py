@@ -136,8 +136,8 @@ def _stand(connection: Connection, make: Callable[..., Any], rank: int, *argumen
 def forkserver() -> Any:
     """Processes fork from a server that has imported torch and used nothing of it: fresh, in 0.1 s instead of 2."""
     context = multiprocessing.get_context("forkserver")
-    # The list of training/workers/forked.py: whoever comes first starts the one server.
-    context.set_forkserver_preload(["torch", "manyhands.training.loop", "manyhands.training.workers.member"])
+    # The list of launch/groups/forked.py: whoever comes first starts the one server.
+    context.set_forkserver_preload(["torch", "manyhands.training.loop", "manyhands.launch.worker_process"])
     return context
 
 

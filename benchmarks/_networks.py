@@ -16,9 +16,9 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from manyhands.data import mnist
-from manyhands.models.cnn import ChannelsLast, cnn
-from manyhands.models.perceptron import perceptron
+from manyhands.data.built_in import mnist
+from manyhands.models.architectures.cnn import ChannelsLast, cnn
+from manyhands.models.architectures.perceptron import perceptron
 
 #: Batches that follow one another, and then again.
 BATCHES = 8

@@ -18,14 +18,14 @@ from _rivals import Facts, Step
 
 from manyhands.communication.communicator import Communicator
 from manyhands.communication.transports.single import SingleCommunicator
-from manyhands.consistency.synchronous import Synchronous
-from manyhands.contract import Batch, Piece
+from manyhands.interfaces import Batch, Piece
+from manyhands.launch.worker_group import Team
+from manyhands.launch.worker_process import Member
 from manyhands.models import losses
-from manyhands.partition.carving import Updates
-from manyhands.partition.replica import DataReplica
-from manyhands.partition.update import Span
-from manyhands.training.workers.member import Member
-from manyhands.training.workers.team import Team
+from manyhands.replica.data_replica import DataReplica
+from manyhands.replica.updates.slice_update import Span
+from manyhands.replica.updates.slices import Updates
+from manyhands.strategies.synchronous import Synchronous
 
 
 def engines() -> list[str]:

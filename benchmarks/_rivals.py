@@ -20,7 +20,7 @@ from _networks import Work
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from manyhands.training.memory import tune
+from manyhands._internal.host.process_memory import tune
 
 LR = 0.01
 #: Losses that are compared. tinygrad records a step in its first two calls and replays it from the third on.

@@ -15,8 +15,8 @@ import numpy as np
 from _measure import Report, Round, Rounds, take_turns
 
 from manyhands import models
-from manyhands.data import mnist
-from manyhands.training.samples.sampler import order
+from manyhands.data.built_in import mnist
+from manyhands.training.sampling.sampler import order
 
 TARGET = 0.985
 #: The same for everybody: one epoch in which the rate falls to 0, and one evaluation (it costs as much as training on a
@@ -24,7 +24,7 @@ TARGET = 0.985
 #: AdamW, batches of 50 and 100, six settings) an epoch is not enough.
 BATCH, LR, MOMENTUM, EPOCHS = 100, 0.1, 0.9, 1
 OURS, ONE, DDP = "manyhands train, 2 workers", "plain PyTorch, 2 threads", "plain PyTorch, DDP with 2 ranks"
-#: `manyhands.training.memory` as glibc reads it from the environment, for the plain script.
+#: `manyhands._internal.host.process_memory` as glibc reads it from the environment, for the plain script.
 ALLOCATOR = {
     "MALLOC_MMAP_THRESHOLD_": str(32 * 2**20),
     "MALLOC_MMAP_MAX_": "0",

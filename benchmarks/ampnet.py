@@ -28,14 +28,14 @@ from _measure import Burst, Group, Report, Target
 from torch import Tensor, nn
 from torch.nn import functional as F
 
+from manyhands._internal.host.process_memory import tune
 from manyhands.communication.topology import Mesh
-from manyhands.contract import Batch
-from manyhands.partition.ampnet.place import fitted
-from manyhands.partition.ampnet.replica import GraphReplica, keep_nodes
-from manyhands.partition.ampnet.strategy import AMPNet
-from manyhands.training.memory import tune
-from manyhands.training.workers.member import Member
-from manyhands.training.workers.team import Team, team
+from manyhands.interfaces import Batch
+from manyhands.launch.worker_group import Team, team
+from manyhands.launch.worker_process import Member
+from manyhands.literature.ampnet.placement import fitted
+from manyhands.literature.ampnet.replica import GraphReplica, keep_nodes
+from manyhands.literature.ampnet.strategy import AMPNet
 
 WORKERS, LAYERS, NARROW, WIDTH, SAMPLES, INSTANCES = 2, 4, 32, 1024, 32, 32
 KEYS = (1, 2, 4)

@@ -20,9 +20,9 @@ import torch
 from _measure import Group, Report, alternate, arguments
 from torch.nn import functional as F
 
+from manyhands._internal.host import process_memory
 from manyhands.models import build
 from manyhands.operators.boltzmann import RBM, reference
-from manyhands.training import memory
 
 BATCHED, SAMPLES, AUTOGRAD = WAYS = ("batched", "sample by sample", "autograd")
 PIXELS, BATCH = 784, 100
@@ -60,7 +60,7 @@ def backpropagation(way: str, hidden: int) -> Step:
 
 def candidate(rank: int, make: Callable[[str, int], Step], way: str, hidden: int) -> Step:
     """A step on the last core, with the allocator settings of our workers."""
-    memory.tune()
+    process_memory.tune()
     os.sched_setaffinity(0, {max(os.sched_getaffinity(0))})
     torch.set_num_threads(1)
     torch.manual_seed(0)

@@ -28,8 +28,8 @@ import torch
 from _measure import Burst, Candidate, Group, Report, Target
 
 from manyhands.errors import ManyhandsError
-from manyhands.training.workers.member import Member
-from manyhands.training.workers.team import Team, team
+from manyhands.launch.worker_group import Team, team
+from manyhands.launch.worker_process import Member
 
 SIZES = (1, 100, 1_000, 28_938, 100_000, 1_000_000, 10_000_000)
 COUNTS = (2, 4, 8)

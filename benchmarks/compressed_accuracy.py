@@ -9,7 +9,7 @@ machine; ``--real`` trains on two processes.
     perceptron  of a million parameters, likewise; Strom's threshold: ≥ 300 × less traffic there, ≥ 50 × on the cnn
     gpt         the character transformer on Tiny Shakespeare, 300 steps of 16 windows; target: test loss within 1 %
 
-Settings are those of `manyhands.studies.compression.settings`, dense runs and what each is held against included. With
+Settings are those of `manyhands.literature.compression_study.settings`, dense runs and what each is held against included. With
 several seeds the verdict is on the mean of the differences from dense, run by run of the same seed.
 
     python benchmarks/compressed_accuracy.py [--models cnn gpt] [--schemes strom 'top_k(ratio=0.1)' …] [--seeds 1 2 3]
@@ -33,9 +33,9 @@ import _measure as measure
 import torch
 
 import manyhands as mh
+from manyhands._internal.host.process_memory import tune
 from manyhands.errors import NonFiniteLoss, WorkerFailed
-from manyhands.studies.compression.settings import SETTINGS, Setting, Settings
-from manyhands.training.memory import tune
+from manyhands.literature.compression_study.settings import SETTINGS, Setting, Settings
 
 POINTS, LOSS_SHARE = 0.005, 0.01
 

@@ -21,12 +21,12 @@ import _measure as measure
 import torch
 from _measure import Burst, Candidate, Report, Spread, Target
 
+from manyhands._internal.host.process_memory import tune
+from manyhands.communication.compression.common.layout import Layout
+from manyhands.communication.compression.common.one_shot import OneShot
 from manyhands.communication.compression.compressor import Compressor, compressor_from
-from manyhands.communication.compression.layout import Layout
-from manyhands.communication.compression.one_shot import OneShot
 from manyhands.communication.compression.powersgd import PowerSGD, orthogonalised
 from manyhands.communication.compression.random_k import RandomK
-from manyhands.training.memory import tune
 
 N = 1_000_000
 LAYOUT = Layout(((784, 1000), (1000,), (215, 1000)))

@@ -22,10 +22,10 @@ from _image_networks import IMAGE, NETWORKS, Layer, layers_of
 from _measure import Report, Round, Rounds, Spread, Target
 from torch import Tensor, nn
 
-from manyhands.operators import library
+from manyhands._internal.host import process_memory
+from manyhands.operators.bindings import library
 from manyhands.operators.convolution.module import Conv2d
 from manyhands.operators.operator import TORCH
-from manyhands.training import memory
 
 MEAN, LEAST = 1.3, 1.0
 NCHW, LAST, CHOSEN, RULE = "torch, NCHW", "torch, channels_last", "chosen per layer, NCHW", "by the rule, NCHW"
@@ -168,7 +168,7 @@ def main() -> None:
         raise SystemExit(f"There is no {', '.join(sorted(unknown))}. The parts are {', '.join(parts)}.")
     if library.load() is None:
         raise SystemExit(f"This benchmark needs the native library: {library.missing()}.")
-    memory.tune()
+    process_memory.tune()
     torch.manual_seed(0)
     torch.set_num_threads(int(options.threads or 1))
     rounds, batch = options.rounds or (1 if options.quick else 5), int(options.batch or options.quick)

@@ -3,7 +3,7 @@
 One core, one process and one thread on the last core; a whole step with SGD's update:
 
     ours, native      DataReplica(engine="native") under synchronous(update="sharded"), and the same with engine="eager"
-    torch eager       with and without the allocator settings of `manyhands.training.memory`; memory layout and form
+    torch eager       with and without the allocator settings of `manyhands._internal.host.process_memory`; memory layout and form
                       of SGD: whichever was fastest in a heat
     torch.compile     forward, backward and update as one graph, channels-last
     JAX               forward, backward and update in one jitted function, donated parameters, channels innermost
@@ -63,7 +63,7 @@ from _measure import Group, Report, Spread, Target
 from _networks import Work, write_images
 from _rivals import Facts
 
-from manyhands.training.workers.team import team
+from manyhands.launch.worker_group import team
 
 OURS = "ours"
 EAGER, TUNED, ADAMW = "torch eager", "torch eager, our allocator", "torch.optim.AdamW"

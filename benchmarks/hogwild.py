@@ -35,16 +35,16 @@ from _measure import Burst, Group, Report, Spread, Target
 from torch.nn import functional as F
 
 from manyhands import models
+from manyhands._internal.host.process_memory import tune
 from manyhands.communication.communicator import Communicator
-from manyhands.consistency.hogwild import Hogwild
-from manyhands.contract import Batch, Worker
 from manyhands.data import Splits
-from manyhands.data.sparse import sparse_logistic
+from manyhands.data.built_in.sparse import sparse_logistic
+from manyhands.interfaces import Batch, Worker
+from manyhands.launch.worker_group import Team, team
+from manyhands.launch.worker_process import Member
 from manyhands.models import losses
-from manyhands.partition.replica import DataReplica
-from manyhands.training.memory import tune
-from manyhands.training.workers.member import Member
-from manyhands.training.workers.team import Team, team
+from manyhands.replica.data_replica import DataReplica
+from manyhands.strategies.hogwild import Hogwild
 
 LR = 0.5
 SAMPLES, FEATURES, SUPPORT = 20_000, 2_000, 10

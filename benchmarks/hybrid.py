@@ -24,13 +24,13 @@ import torch
 from manyhands import models
 from manyhands.communication.communicator import Communicator
 from manyhands.communication.transports.simulated import SimulatedWorld
-from manyhands.consistency.synchronous import Synchronous
-from manyhands.contract import Batch
+from manyhands.interfaces import Batch
+from manyhands.literature.one_weird_trick.network import SCHEMES, dense_layers, split_network
+from manyhands.literature.one_weird_trick.passes import averaged_B, exchanged_B
+from manyhands.literature.one_weird_trick.replica import SplitNetworkReplica
 from manyhands.models import losses
-from manyhands.partition.one_weird_trick.network import SCHEMES, dense_layers, split_network
-from manyhands.partition.one_weird_trick.passes import averaged_B, exchanged_B
-from manyhands.partition.one_weird_trick.replica import SplitNetworkReplica
-from manyhands.partition.replica import DataReplica
+from manyhands.replica.data_replica import DataReplica
+from manyhands.strategies.synchronous import Synchronous
 
 WORKERS = 8
 

@@ -29,9 +29,9 @@ from torch import nn
 
 import manyhands as mh
 from manyhands import data, models
-from manyhands.operators import library
+from manyhands._internal.host import process_memory
+from manyhands.operators.bindings import library
 from manyhands.operators.linear import BLOCKED, INT8, Linear
-from manyhands.training import memory
 
 TORCH, TORCH_INT8 = "torch", "torch's int8"
 #: Torch's time in float32 over ours in 8 bits, by width and batch.
@@ -52,7 +52,7 @@ def converted(model: nn.Module, how: str) -> Any:
 
 def candidate(rank: int, how: str, width: int, batch: int, backward: bool) -> tuple[Callable[[], object], float]:
     """A call of one layer, and the root mean square of its error over that of the outputs."""
-    memory.tune()
+    process_memory.tune()
     os.sched_setaffinity(0, {max(os.sched_getaffinity(0))})
     torch.set_num_threads(1)
     torch.set_grad_enabled(backward)

@@ -29,20 +29,20 @@ import torch
 from _measure import Report, Spread, Target
 
 import manyhands as mh
-from manyhands import models, verbs
-from manyhands.consistency.synchronous import Synchronous
-from manyhands.contract import Batch
+from manyhands import api, models
+from manyhands._internal.host import process_memory
+from manyhands.interfaces import Batch
+from manyhands.launch.worker_group import team
+from manyhands.launch.worker_process import Member
 from manyhands.models import losses
-from manyhands.partition.buckets import BUCKET_B
-from manyhands.partition.replica import DataReplica
-from manyhands.partition.sharded.units import PARTS
+from manyhands.parallelism.sharded.units import PARTS
 from manyhands.plan import Decided
+from manyhands.replica.buckets import BUCKET_B
+from manyhands.replica.data_replica import DataReplica
+from manyhands.strategies.synchronous import Synchronous
 from manyhands.task import Task, from_table
-from manyhands.training import memory
-from manyhands.training.preparation import prepare
 from manyhands.training.run import Options
-from manyhands.training.workers.member import Member
-from manyhands.training.workers.team import team
+from manyhands.training.setup import prepare
 
 SAMPLES = 4  # per worker: activations are not what is measured
 #: Kernels' work space and the heap's own book-keeping come to some megabytes a worker.
@@ -94,13 +94,17 @@ def peak(member: Member, tasks: list[dict[str, Any]], plan: dict[str, Any]) -> d
         member.comm.barrier()
         before_B = _resident()
         run = prepare(member, from_table(Task, task, "[task]"), from_table(Decided, plan, "[plan]"), Options())
-        built_B = memory.peak_B()
+        built_B = process_memory.peak_B()
         shares = run.sampler.batches(run.cursor, epochs=1)
         for _ in range(2):
             share = next(shares)
             inputs, target = run.splits.train.rows(share.indices)
             run.worker.step(Batch(inputs, target, len(share.indices), share.global_count))
-        found = {"built_B": built_B - before_B, "peak_B": memory.peak_B() - before_B, "parameters": run.parameters}
+        found = {
+            "built_B": built_B - before_B,
+            "peak_B": process_memory.peak_B() - before_B,
+            "parameters": run.parameters,
+        }
         del run
         member.comm.barrier()
     return found
@@ -121,7 +125,7 @@ def of_cuts(report: Report, width: int) -> None:
     print(f"  {'plan':<18}{'built':>8}{'peak':>8}{'of one':>8}")
     whole_B = 0
     for name, how in {"one worker": {"mesh": "data=1", "transport": "single"}, **CUTS}.items():
-        plan = verbs.outlined(tasks[1], mh.Plan(threads=1, **how)).plan
+        plan = api.outlined(tasks[1], mh.Plan(threads=1, **how)).plan
         assert plan.workers is not None
         with team("gloo" if plan.workers == 1 else plan.transport, plan.workers, threads=1) as crew:
             ranks = crew.run("memory:peak", [task.as_table() for task in tasks], plan.as_table(), deadline_s=600.0)

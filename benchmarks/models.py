@@ -45,7 +45,7 @@ from _measure import Group, Rounds, Spread
 from _other_frameworks import missing
 
 from manyhands.engines.tape.rules.products import measure_peak_flops
-from manyhands.training.workers import fork_server
+from manyhands.launch.groups import fork_server
 
 #: Our candidates, and their columns in the table.
 OURS = {"loop": "own loop, 2 workers", "train": "`mh.train`, 2 workers", "accelerate": "`mh.accelerate`"}

@@ -29,11 +29,11 @@ from _measure import Burst, Report, Rounds, Spread, Target
 from torch import Tensor, nn
 
 from manyhands.communication.communicator import Communicator
-from manyhands.consistency.asynchronous import Asynchronous
-from manyhands.contract import Batch, Worker
-from manyhands.partition.replica import DataReplica
-from manyhands.training.workers.member import Member
-from manyhands.training.workers.team import Team, team
+from manyhands.interfaces import Batch, Worker
+from manyhands.launch.worker_group import Team, team
+from manyhands.launch.worker_process import Member
+from manyhands.replica.data_replica import DataReplica
+from manyhands.strategies.asynchronous import Asynchronous
 
 MB = 10**6
 SHARDS = 2

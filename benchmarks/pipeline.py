@@ -35,15 +35,16 @@ from torch import Tensor, nn
 from torch.distributed import pipelining
 from torch.nn import functional as F
 
+from manyhands._internal.host.process_memory import tune
 from manyhands.communication.topology import Mesh
-from manyhands.contract import Batch
-from manyhands.partition.pipeline import gpipe, schedules
-from manyhands.partition.pipeline.pipedream_strategy import PipeDream
-from manyhands.partition.pipeline.runtime import Pipeline, Times, measured_bubble
-from manyhands.partition.pipeline.stashing import StashingReplica
-from manyhands.training.memory import tune
-from manyhands.training.workers.member import Member
-from manyhands.training.workers.team import Team, team
+from manyhands.interfaces import Batch
+from manyhands.launch.worker_group import Team, team
+from manyhands.launch.worker_process import Member
+from manyhands.parallelism.pipeline import schedules
+from manyhands.parallelism.pipeline.asynchronous.strategy import PipeDream
+from manyhands.parallelism.pipeline.asynchronous.weight_stashing import StashingReplica
+from manyhands.parallelism.pipeline.runtime import Pipeline, Times, measured_bubble
+from manyhands.parallelism.pipeline.scheduling import gpipe
 
 STAGES = 2
 OURS = ("gpipe", "one_f_one_b", "zero_bubble")

@@ -18,9 +18,9 @@ import torch
 from _measure import Report, Rounds, Spread, Target
 from torch import Tensor, nn
 
-from manyhands.operators import library
+from manyhands._internal.host.process_memory import tune
+from manyhands.operators.bindings import library
 from manyhands.operators.recurrence.modules import GRU, LSTM, RNN
-from manyhands.training.memory import tune
 
 HIDDEN = 128
 #: Module, batch, and the target for torch / ours.

@@ -39,15 +39,16 @@ from torch.nn import functional as F
 
 import manyhands as mh
 from manyhands.communication.communicator import Communicator
-from manyhands.consistency.parameter_server.server import serving
-from manyhands.contract import Batch, Worker
-from manyhands.data.mnist import mnist
+from manyhands.data.built_in.mnist import mnist
 from manyhands.errors import ManyhandsError
-from manyhands.models import losses, optimizers
-from manyhands.partition.replica import DataReplica
+from manyhands.interfaces import Batch, Worker
+from manyhands.launch.worker_group import Team, team
+from manyhands.launch.worker_process import Member
+from manyhands.models import losses
+from manyhands.optim import optimizers
 from manyhands.plan import strategy_from
-from manyhands.training.workers.member import Member
-from manyhands.training.workers.team import Team, team
+from manyhands.replica.data_replica import DataReplica
+from manyhands.strategies.parameter_server.server import serving
 
 WORKERS = 2
 SHARED, GLOO = "asynchronous on shared", "asynchronous on gloo, a rank serves"

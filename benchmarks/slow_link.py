@@ -59,7 +59,7 @@ def worker(candidate: str, steps: int) -> None:
     """One rank: environment variables are those of torchrun. Prints the seconds of each step and bytes."""
     import torch
 
-    from manyhands.training.memory import tune
+    from manyhands._internal.host.process_memory import tune
 
     tune()
     torch.set_num_threads(1)
@@ -82,7 +82,7 @@ def data_and_model() -> tuple[object, object, object]:
     """This rank's share of a batch, which is drawn once, and the model."""
     import torch
 
-    from manyhands.models.perceptron import perceptron
+    from manyhands.models.architectures.perceptron import perceptron
 
     torch.manual_seed(1)
     model = perceptron((784,), 10, hidden=HIDDEN)
@@ -100,9 +100,9 @@ def ours(compress: str) -> Made:
         from manyhands.communication.topology import Mesh
         from manyhands.communication.transports.gloo.communicator import GlooCommunicator
         from manyhands.communication.transports.single import SingleCommunicator
-        from manyhands.contract import Batch
-        from manyhands.partition.replica import DataReplica
+        from manyhands.interfaces import Batch
         from manyhands.plan import strategy_from
+        from manyhands.replica.data_replica import DataReplica
 
         model, x, y = data_and_model()
         alone = compress == NOTHING

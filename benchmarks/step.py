@@ -3,7 +3,7 @@
     ours                  2 workers on shared memory, synchronous(update='sharded'), a thread each
     DDP                   2 ranks as torchrun starts them, over gloo, a thread each; gradients as bucket views, with or
                           without static_graph, whichever was faster in a heat before the rounds
-    DDP, our allocator    the same after `manyhands.training.memory.tune()`
+    DDP, our allocator    the same after `manyhands._internal.host.process_memory.tune()`
     one process           the plain loop, with 1 thread and with all, nothing else running
     two single workers    our engine with one worker (transport single) at half the batch on the first core, while an
                           independent copy does the same on the second: what a step costs when nobody waits for anybody
@@ -40,15 +40,15 @@ from torch import Tensor
 from torch.nn import functional as F
 
 from manyhands import models
+from manyhands._internal.host.process_memory import tune
 from manyhands.communication.communicator import Communicator
 from manyhands.communication.transports.single import SingleCommunicator
-from manyhands.consistency.synchronous import Synchronous
-from manyhands.contract import Batch
+from manyhands.interfaces import Batch
+from manyhands.launch.worker_group import Team, team
+from manyhands.launch.worker_process import Member
 from manyhands.models import losses
-from manyhands.partition.replica import DataReplica
-from manyhands.training.memory import tune
-from manyhands.training.workers.member import Member
-from manyhands.training.workers.team import Team, team
+from manyhands.replica.data_replica import DataReplica
+from manyhands.strategies.synchronous import Synchronous
 
 LR = 0.01
 BATCHES = 8

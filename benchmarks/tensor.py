@@ -29,13 +29,13 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, parallelize_module
 from torch.nn import functional as F
 
-from manyhands.communication import futex
-from manyhands.models.gpt import Block
-from manyhands.partition.tensor.modules import cut_modules
-from manyhands.partition.tensor.rehearsal import rehearsed
-from manyhands.training.memory import tune
-from manyhands.training.workers.member import Member
-from manyhands.training.workers.team import Team, team
+from manyhands._internal.host import futex
+from manyhands._internal.host.process_memory import tune
+from manyhands.launch.worker_group import Team, team
+from manyhands.launch.worker_process import Member
+from manyhands.models.architectures.gpt import Block
+from manyhands.parallelism.tensor.dry_run import rehearsed
+from manyhands.parallelism.tensor.modules import cut_modules
 
 RANKS = 2
 COLUMNS = ("attention.query", "attention.key", "attention.value", "mlp.up")

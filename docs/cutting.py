@@ -9,9 +9,9 @@ import math
 from pathlib import Path
 
 import manyhands as mh
-from manyhands import verbs
-from manyhands.studies.cut_picture import draw
-from manyhands.studies.words import in_bytes
+from manyhands import api
+from manyhands.reports.formatting import in_bytes
+from manyhands.reports.plan_picture import draw
 
 HERE = Path(__file__).parent
 PAGE, PICTURES = HERE / "cutting.md", HERE / "cutting"
@@ -46,7 +46,7 @@ def main() -> None:
     lines = [HEAD, "|---|---|---:|---:|---:|"]
     for name, model, options in CUTS:
         task = mh.Task(model=model, data="digits", batch_size=48)
-        outline = verbs.outlined(task, mh.Plan(transport="threads", threads=1, **options))
+        outline = api.outlined(task, mh.Plan(transport="threads", threads=1, **options))
         if name in DRAWN:
             (PICTURES / f"{name}.svg").write_text(draw(outline), encoding="utf-8")
         whole = sum(math.prod(shape) for shape in outline.whole.values())

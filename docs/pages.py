@@ -38,7 +38,7 @@ FIRST = (
     "gather",
 )
 #: What a program may use beside it.
-MODULES = ("verbs", "data", "testing", "contract", "errors")
+MODULES = ("api", "data", "testing", "interfaces", "errors")
 
 
 def on_files(files: Any, config: Any) -> Any:

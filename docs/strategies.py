@@ -19,11 +19,11 @@ from typing import NamedTuple
 
 from matplotlib.axes import Axes
 
-from manyhands.consistency.ssp import StaleSynchronous
-from manyhands.contract import Measurement, Setting, Strategy
+from manyhands.interfaces import Measurement, Setting, Strategy
 from manyhands.plan import strategy_from
-from manyhands.studies.report.picture import COLOURS, GREY, GRID, INK, PAPER, SOFT, settings, sheet, svg
-from manyhands.studies.rows import Row, read
+from manyhands.reports.svg import COLOURS, GREY, GRID, INK, PAPER, SOFT, settings, sheet, svg
+from manyhands.strategies.ssp import StaleSynchronous
+from manyhands.studies.store import Row, read
 
 HERE = Path(__file__).parent
 PAGE, PICTURE = HERE / "strategies.md", HERE / "strategies.svg"

@@ -13,8 +13,8 @@ import math
 from dataclasses import dataclass
 
 import manyhands as mh
-from manyhands.contract import Reference, Strategy, Traffic, Worker
 from manyhands.errors import NonFiniteLoss, Problem, Vetoed
+from manyhands.interfaces import Reference, Strategy, Traffic, Worker
 from manyhands.testing import check_strategy
 
 

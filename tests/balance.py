@@ -16,20 +16,24 @@ MPI, DEVICES = "what runs over MPI", "tests/devices/"
 #: Without the word in their names, these ask for the same standing ranks.
 OVER_MPI = (
     *("tests/communication/test_mpi.py", "tests/communication/test_windows.py"),
-    "tests/consistency/test_window_store.py",
+    "tests/strategies/test_window_store.py",
 )
 #: Those that take seconds beyond what their number of tests tells, the longest first; the rest follows by that number.
 LONGEST = (
-    *("tests/consistency/test_contract.py", MPI, DEVICES, "tests/consistency/test_averaging.py"),
+    *("tests/strategies/test_contract.py", MPI, DEVICES, "tests/strategies/test_averaging.py"),
     *("tests/communication/test_contract.py", "tests/training/test_killed_workers.py", "tests/training/test_resume.py"),
-    *("tests/consistency/test_robust.py", "tests/consistency/test_remote_store.py", "tests/training/test_accidents.py"),
-    *("tests/studies/test_report_browser.py", "tests/partition/test_ampnet_runtime.py"),
-    *("tests/partition/test_one_weird_trick.py", "tests/training/test_cut_models.py", "tests/cli/test_from_outside.py"),
-    *("tests/cli/test_commands.py", "tests/consistency/test_rounds.py", "tests/training/test_train.py"),
-    *("tests/projects/test_projects.py", "tests/test_documentation.py", "tests/own_loop/test_loops.py"),
-    *("tests/training/test_starting.py", "tests/studies/test_report_page.py", "tests/training/test_brought.py"),
-    *("tests/training/test_buffers.py", "tests/models/test_sparse_models.py", "tests/training/test_interruption.py"),
-    *("tests/partition/test_group_state.py", "tests/communication/test_gloo.py", "tests/test_type_checks.py"),
+    *("tests/strategies/test_robust.py", "tests/strategies/test_remote_store.py", "tests/training/test_accidents.py"),
+    *("tests/studies/test_report_browser.py", "tests/literature/test_ampnet_runtime.py"),
+    *(
+        "tests/literature/test_one_weird_trick.py",
+        "tests/training/test_cut_models.py",
+        "tests/cli/test_from_outside.py",
+    ),
+    *("tests/cli/test_commands.py", "tests/strategies/test_rounds.py", "tests/api/test_train.py"),
+    *("tests/projects/test_projects.py", "tests/test_documentation.py", "tests/user_loop/test_loops.py"),
+    *("tests/launch/test_starting.py", "tests/studies/test_report_page.py", "tests/training/test_brought.py"),
+    *("tests/training/test_buffers.py", "tests/models/test_sparse_models.py", "tests/launch/test_interruption.py"),
+    *("tests/replica/test_group_state.py", "tests/communication/test_gloo.py", "tests/test_type_checks.py"),
 )
 
 

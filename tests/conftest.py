@@ -6,7 +6,7 @@ import signal
 import pytest
 from hypothesis import settings
 
-from manyhands.importing import importing
+from manyhands._internal.fast_import import importing
 from tests import balance, guards
 
 guards.mark_session()
@@ -19,7 +19,7 @@ os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
 #: What many workers of tests import: torch's compiler takes 2 s (for any optimizer of torch's), the rest 0.6 s.
 WORKERS_IMPORT = (
     *("pytest", "hypothesis", "torch._dynamo", "torch.utils.tensorboard"),
-    *("manyhands.testing", "manyhands.verbs", "manyhands.own_loop.joining"),
+    *("manyhands.testing", "manyhands.api", "manyhands.user_loop.join"),
     "manyhands.communication.transports.gloo.communicator",
 )
 

@@ -28,7 +28,7 @@ MARK = "MANYHANDS_TEST_SESSION"
 #: Set by others while tests run: by pytest for every test, by torch when it first imports its compiler.
 NOT_OURS = {"PYTEST_CURRENT_TEST", "TORCHINDUCTOR_CACHE_DIR"}
 
-#: How `manyhands.communication.team_folder` names the folder in which the workers of a team meet.
+#: How `manyhands.communication.rendezvous_folder` names the folder in which the workers of a team meet.
 TEAM_FOLDER = re.compile(r"manyhands-(\d+)-")
 
 #: MPICH keeps a file until all ranks have imported torch, which takes over two seconds beside other tests.

@@ -32,7 +32,7 @@ PROGRAMS = {
     "torchrun": [sys.executable, "-m", "torch.distributed.run"],
 }
 #: The modules that the manual's reference documents.
-PUBLIC = {"manyhands", *(f"manyhands.{name}" for name in ("verbs", "data", "testing", "contract", "errors"))}
+PUBLIC = {"manyhands", *(f"manyhands.{name}" for name in ("api", "data", "testing", "interfaces", "errors"))}
 DEADLINE_S = 240
 
 pytestmark = pytest.mark.timeout(2 * DEADLINE_S)

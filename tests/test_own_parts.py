@@ -12,8 +12,8 @@ STRATEGY = '''
 """Every worker's gradient is averaged, and everybody updates everything."""
 from dataclasses import dataclass
 
-from manyhands.catalogue import Reference
-from manyhands.contract import Strategy, Traffic, Worker
+from manyhands._internal.registry import Reference
+from manyhands.interfaces import Strategy, Traffic, Worker
 
 
 @dataclass(frozen=True)
@@ -48,7 +48,7 @@ from dataclasses import dataclass
 
 import torch
 
-from manyhands.catalogue import Reference
+from manyhands._internal.registry import Reference
 from manyhands.communication.compression.compressor import NOTHING, Compressor, sum_cost
 
 

@@ -13,14 +13,14 @@ from hypothesis import strategies as st
 
 from manyhands.communication import transports
 from manyhands.communication.topology import Mesh, parse_mesh
-from manyhands.consistency import strategies
-from manyhands.consistency.synchronous import Synchronous
-from manyhands.contract import Strategy
 from manyhands.engines import engines
 from manyhands.errors import BadInput, InvalidPlan, Problem, UnknownName
-from manyhands.partition import cut_strategies, partitions
+from manyhands.interfaces import Strategy
+from manyhands.parallelism import cut_strategies, partitions
 from manyhands.plan import Decided, Facts, Plan, resolve, strategy_from
-from manyhands.plan.facts import ALLOCATORS, BUFFER_POLICIES, DEVICES, PRECISIONS
+from manyhands.plan.context import ALLOCATORS, BUFFER_POLICIES, DEVICES, PRECISIONS
+from manyhands.strategies import strategies
+from manyhands.strategies.synchronous import Synchronous
 from manyhands.task import Task, from_table
 from manyhands.task import described as described_part
 
@@ -109,8 +109,8 @@ def test_a_plans_table_reads_back_to_an_equal_plan(fields):
 @given(plans)
 def test_a_plans_text_reads_back_to_an_equal_plan(fields):
     plan = made(fields)
-    from manyhands.calling import call
-    from manyhands.grammar import parse_call
+    from manyhands._internal.factories import call
+    from manyhands._internal.grammar import parse_call
 
     said = parse_call(str(plan))
     assert said.name == "plan"
@@ -473,7 +473,7 @@ def test_what_is_no_mesh_is_bad_input(mesh):
 
 
 def test_a_strategy_of_ones_own_is_reached_by_its_module():
-    made = strategy_from("manyhands.consistency.synchronous:Synchronous(update='sharded')")
+    made = strategy_from("manyhands.strategies.synchronous:Synchronous(update='sharded')")
     assert made == Synchronous(update="sharded")
 
 

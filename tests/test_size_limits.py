@@ -12,14 +12,14 @@ from rich.console import Console
 from torch import nn
 
 import manyhands as mh
-from manyhands import cli, data, models, text_files
-from manyhands._internal import limits
+from manyhands import cli, data, models
+from manyhands._internal import files, limits
+from manyhands._internal.grammar import parse_call
+from manyhands.api.common import user_objects
 from manyhands.cluster import load
 from manyhands.cluster.file import dumps
 from manyhands.errors import BadInput, escape_controls
-from manyhands.grammar import parse_call
 from manyhands.studies.text_table import Table
-from manyhands.verbs import building
 
 HUGE = 10**12
 DIGITS = mh.Task(data="digits")
@@ -81,8 +81,8 @@ def test_a_command_beyond_a_limit_is_rejected(command, message, capsys):
 def test_a_mesh_must_fit_the_machine_only_if_it_is_started():
     plan = mh.Plan(mesh="data=2000000")
     with pytest.raises(BadInput, match="a worker process takes"):
-        mh.verbs.resolved(DIGITS, plan)
-    assert mh.verbs.resolved(DIGITS, plan, starts=False).plan.workers == 2_000_000
+        mh.api.resolved(DIGITS, plan)
+    assert mh.api.resolved(DIGITS, plan, starts=False).plan.workers == 2_000_000
 
 
 @pytest.mark.parametrize("field", ["batch_size", "steps", "epochs", "workers", "threads", "micro_batches"])
@@ -118,7 +118,7 @@ def test_a_users_model_is_stopped_while_it_is_built():
         layers.extend(nn.Linear(1000, 1000, bias=False) for _ in range(50))
 
     with pytest.raises(BadInput, match="its parameters do not fit"):
-        building.build_within_limits(factory, inputs=None)
+        user_objects.build_within_limits(factory, inputs=None)
     assert len(layers) == 12  # of 4 MB each
     assert nn.Linear(5000, 5000, device="meta").weight.numel() == 25_000_000  # the hook is gone
 
@@ -129,23 +129,23 @@ def test_parameters_that_are_dropped_or_tied_count_once():
             layer = nn.Linear(1000, 1000)
         return nn.ModuleList(nn.ParameterList([layer.weight]) for _ in range(15))
 
-    assert len(building.build_within_limits(factory, inputs=None)) == 15
+    assert len(user_objects.build_within_limits(factory, inputs=None)) == 15
 
 
 def test_too_many_layers_are_rejected(monkeypatch):
-    monkeypatch.setattr(building, "MAX_PARAMETER_TENSORS", 100)
+    monkeypatch.setattr(user_objects, "MAX_PARAMETER_TENSORS", 100)
     with pytest.raises(BadInput, match="more than 100 parameter tensors"):
-        building.build_within_limits("gpt(layers=1000, width=4)", inputs=(8,), classes=4)
+        user_objects.build_within_limits("gpt(layers=1000, width=4)", inputs=(8,), classes=4)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("spec", list(models.models))
 def test_counting_a_large_model_first_does_not_change_its_weights(spec, monkeypatch):
     monkeypatch.setattr(limits, "read_process_memory_B", lambda: 10**10)
-    monkeypatch.setattr(building, "DRY_RUN_FROM_B", 1)
-    monkeypatch.setattr(building, "CHECK_EVERY_B", 1)
+    monkeypatch.setattr(user_objects, "DRY_RUN_FROM_B", 1)
+    monkeypatch.setattr(user_objects, "CHECK_EVERY_B", 1)
     states = []
-    for build in (models.build, building.build_within_limits):
+    for build in (models.build, user_objects.build_within_limits):
         torch.manual_seed(0)
         shapes = {"gpt": (8,), "alexnet": (3, 64, 64), "sparse_logistic": (100,), "factorisation": (50,)}
         inputs = shapes.get(spec, (1, 28, 28))
@@ -181,13 +181,13 @@ def test_a_file_beyond_a_limit_is_rejected(command, text, message, capsys):
 def test_dots_in_strings_comments_and_numbers_are_not_nesting():
     dots = "." * 70
     text = f'a = "\\"{dots}"\nb = \'{dots}\'\nc = """\n"{dots}""""\nd = \'\'\'\n{dots}\'\'\'#{dots}\ne = {[0.5] * 70}'
-    assert text_files.parse_toml(text) == tomllib.loads(text)
+    assert files.parse_toml(text) == tomllib.loads(text)
 
 
 @pytest.mark.parametrize("depth", [70, 100_000])
 def test_deep_json_is_rejected(depth):
     with pytest.raises(ValueError, match="nested more than 64"):
-        text_files.parse_json("[" * depth + "]" * depth)
+        files.parse_json("[" * depth + "]" * depth)
 
 
 @pytest.mark.parametrize(

@@ -12,10 +12,10 @@ import pytest
 
 from manyhands.communication import transports
 from manyhands.communication.compression import compressors
-from manyhands.consistency import strategies
-from manyhands.consistency.robust import aggregations
 from manyhands.data import datasets
 from manyhands.models import models
+from manyhands.strategies import strategies
+from manyhands.strategies.robust import aggregations
 
 SOURCE = Path(__file__).parent.parent / "src"
 FILES = sorted(SOURCE.rglob("*.py"))
@@ -80,7 +80,7 @@ def _bad_call(call: ast.Call, *, may_print: bool) -> list[str]:
 
 def test_multiprocessings_own_unpickler_reads_only_from_the_inherited_pipes():
     readers = {path.name for path in FILES if "ForkingPickler.loads" in path.read_text(encoding="utf-8")}
-    assert readers == {"belongings.py", "moved_objects.py"}
+    assert readers == {"object_transfer.py", "object_migration.py"}
 
 
 def test_there_is_source_to_read():
@@ -184,10 +184,10 @@ def test_installing_by_name_is_recognized(text, is_by_name):
 
 #: What other packages may import of what the tables list, each with its reason.
 CORE = {
-    "manyhands.consistency.synchronous",  # the default, and what others are measured beside
+    "manyhands.strategies.synchronous",  # the default, and what others are measured beside
     "manyhands.communication.compression.flexpoint",  # a number format, too
-    "manyhands.data.mnist",  # `doctor` looks for its files
-    "manyhands.models.cnn",  # its layout of images is a module that cuts know
+    "manyhands.data.built_in.mnist",  # `doctor` looks for its files
+    "manyhands.models.architectures.cnn",  # its layout of images is a module that cuts know
 }
 
 
@@ -202,13 +202,13 @@ def imported_from(path: Path) -> set[str]:
 def test_what_a_table_lists_is_reached_through_it(table):
     """So the core knows a scheme that few people use as it knows a user's own: by its name."""
     listed = {table[name].partition(":")[0] for name in table} - CORE
+    homes = {module: re.sub(r"(\.built_in|\.architectures)?\.\w+$", "", module) for module in listed}
     found = []
     for path in FILES:
         package = ".".join(path.relative_to(SOURCE).parent.parts)
         if package != "manyhands":  # whose names are looked up when asked for
-            found += [
-                f"{path.name} imports {m}" for m in imported_from(path) & listed if m.rpartition(".")[0] != package
-            ]
+            home = re.sub(r"\.(built_in|architectures|common)$", "", package)
+            found += [f"{path.name} imports {m}" for m in imported_from(path) & listed if homes[m] != home]
     assert not found
 
 

@@ -8,7 +8,7 @@ off the times at which gradients arrive, of all workers while all are at it. The
 the sum of what their probabilities differ by.
 
 A prediction knows a worker's own steps beside the other's, without the server; what the store does under its lock; and
-how late who waits for it is woken (`costs.profile`, `visits`). The strategy's own code puts these together in
+how late who waits for it is woken (`prediction.profiles.step_profile`, `visits`). The strategy's own code puts these together in
 virtual time. Runs and what predicts them take turns of an eighth of a second in the same processes (`interleaved`), and
 what is compared is a turn with itself; a task's error is the median over its turns. A busy machine tells nothing here:
 both workers want a core of their own.
@@ -32,13 +32,13 @@ from dataclasses import dataclass
 import numpy as np
 
 import manyhands as mh
-from manyhands import verbs
+from manyhands import api
 from manyhands.cluster import load
-from manyhands.costs import calibration, prediction
-from manyhands.costs.given import Given
-from manyhands.costs.published import oyama
+from manyhands.launch.worker_group import team
+from manyhands.literature.formulas import oyama
+from manyhands.prediction import calibration, step_time
+from manyhands.prediction.context import Given
 from manyhands.simulation.spans import Spans
-from manyhands.training.workers.team import team
 from validation import interleaved, page, scores
 
 #: An update gathers what arrives within so many of a worker's cycles.
@@ -162,7 +162,7 @@ def simulated_case(case: Case, *, steps: int = STEPS) -> tuple[Statistics, Stati
         model="perceptron(hidden=8)", data="digits(limit=50)", batch_size=BATCH * case.workers, steps=steps, seed=1
     )
     plan = mh.Plan(strategy="asynchronous(servers=1)", workers=case.workers)
-    found = verbs.simulate(
+    found = api.simulate(
         task,
         plan,
         cluster,
@@ -219,14 +219,14 @@ def asked(setup: Setup) -> tuple[mh.Task, mh.Plan]:
         model=setup.model, data=setup.data, batch_size=2 * setup.batch, steps=1000, optimizer=setup.optimizer
     )
     plan = mh.Plan(strategy="asynchronous(servers=1)", workers=2, threads=1, transport="shared")
-    return task, verbs.resolved(task, plan).plan
+    return task, api.resolved(task, plan).plan
 
 
 def measured_and_predicted(setup: Setup, turns: int) -> list[tuple[Statistics, Statistics]]:
     """Of each turn what its real steps say, and what is predicted from its profile and its prices."""
     task, plan = asked(setup)
     assert plan.workers is not None
-    model, splits = verbs.built(task, None)
+    model, splits = api.built(task, None)
     given = Given(task, calibration.cached() or load("laptop"), model, splits, here=True)
     tables = {"task": task.as_table(), "plan": plan.as_table()}
     with team(plan.transport, plan.workers, threads=plan.threads) as crew:  # type: ignore[arg-type]
@@ -235,8 +235,8 @@ def measured_and_predicted(setup: Setup, turns: int) -> list[tuple[Statistics, S
     for turn, (profile,) in enumerate(found.profiles):
         ends, spans = found.ends[:, turn], Spans()
         steps = interleaved.FIRST + ends.shape[1]
-        computed = prediction.as_measured(plan, profile)
-        prediction.predicted(given, plan, computed=computed, steps=steps, spans=spans)
+        computed = step_time.as_measured(plan, profile)
+        step_time.predicted(given, plan, computed=computed, steps=steps, spans=spans)
         said = [each[interleaved.FIRST :] for each in arrivals_of(spans, plan.workers)]
         gather_s = GATHERS * (said[0][-1] - said[0][0]) / (len(said[0]) - 1)
         each = (of_arrivals(x, setup.batch, len(splits.train), gather_s) for x in (ends.tolist(), said))

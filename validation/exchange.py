@@ -2,7 +2,7 @@
 
 Each way is two prices in seconds a byte, of parameters on their way to a device before they are used and of gradients
 on their way from it, and what follows the step. The timeline over the layers is wait-free back-propagation
-(`manyhands.costs.published.wait_free`); links are those of the cluster file, all devices of a node sending at once.
+(`manyhands.literature.formulas.wait_free`); links are those of the cluster file, all devices of a node sending at once.
 
 TensorFlow's ``tf_cnn_benchmarks`` of May 2017 ("High-Performance Models" guide):
 
@@ -24,7 +24,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from manyhands.cluster import Cluster
-from manyhands.costs.published.thakur import Hop, ring_all_reduce_s
+from manyhands.literature.formulas.thakur import Hop, ring_all_reduce_s
 
 
 @dataclass(frozen=True)

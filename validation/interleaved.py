@@ -19,29 +19,30 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
+from manyhands._internal.host import futex
 from manyhands.cluster import Cluster
 from manyhands.cluster.measured import Curve
-from manyhands.communication import futex
-from manyhands.communication.transports.events import Operation
-from manyhands.consistency.synchronous import Synchronous
-from manyhands.contract import Batch
-from manyhands.costs import calibration, visits
-from manyhands.costs.calibration.collectives import Meter
-from manyhands.costs.calibration.repeating import Try
-from manyhands.costs.exchanges import patterns_for
-from manyhands.costs.measuring import measure, slowest
-from manyhands.costs.operators.gauge import Gauge, then
-from manyhands.costs.prediction.computed import fetch_s
-from manyhands.costs.profile import Steps, join_records, steps_on_mirror
-from manyhands.costs.profile_cache import Profile, operation
+from manyhands.communication.transports.common.events import Operation
+from manyhands.interfaces import Batch
+from manyhands.launch.worker_group import Team
+from manyhands.launch.worker_process import Member
 from manyhands.plan import Decided
-from manyhands.simulation.folded import NotAlike
+from manyhands.prediction import calibration
+from manyhands.prediction.calibration.collectives import Meter
+from manyhands.prediction.calibration.retries import Try
+from manyhands.prediction.operator_tables.host_slowdown import Gauge, then
+from manyhands.prediction.profiles import server_timing
+from manyhands.prediction.profiles.cache import Profile, operation
+from manyhands.prediction.profiles.exchange_timing import patterns_for
+from manyhands.prediction.profiles.measure import measure, slowest
+from manyhands.prediction.profiles.step_profile import Steps, join_records, steps_on_mirror
+from manyhands.prediction.step_time.compute_time import fetch_s
+from manyhands.simulation.sized.folded import NotAlike
+from manyhands.strategies.synchronous import Synchronous
 from manyhands.task import Task, from_table
 from manyhands.training.loop import advance
-from manyhands.training.preparation import prepare
 from manyhands.training.run import Options, Run
-from manyhands.training.workers.member import Member
-from manyhands.training.workers.team import Team
+from manyhands.training.setup import prepare
 
 TURN_S = 0.12
 TURNS = 8
@@ -94,7 +95,7 @@ def alternated(
     )
     found = []
     for turn in range(turns):
-        visited = visits.curves([one["visits"][turn] for one in by_rank], plan.transport, plan.workers)
+        visited = server_timing.curves([one["visits"][turn] for one in by_rank], plan.transport, plan.workers)
         each = [join_records([one["profiles"][turn][i] for one in by_rank]) for i in range(1 + len(batches))]
         found.append([dataclasses.replace(one, **more, curves=(*curves, *visited)) for one in each])
     return Turns(

@@ -41,15 +41,15 @@ from typing import Any, Literal
 import numpy as np
 
 import manyhands as mh
-from manyhands import verbs
+from manyhands import api
+from manyhands._internal.host import futex
 from manyhands.cluster import Cluster
-from manyhands.communication import futex
-from manyhands.costs import calibration, prediction
-from manyhands.costs.given import Given
-from manyhands.costs.profile_cache import Profile
 from manyhands.errors import BadInput, ManyhandsError
-from manyhands.training.model_division import rehearsed
-from manyhands.training.workers.team import team
+from manyhands.launch.worker_group import team
+from manyhands.prediction import calibration, step_time
+from manyhands.prediction.context import Given
+from manyhands.prediction.profiles.cache import Profile
+from manyhands.training.partitioning import rehearsed
 from validation import interleaved, page, scores
 
 HEAD = ("prediction", "mean %", "median %", "p90 %", "max %", "bias %", "rows", "failures")
@@ -155,8 +155,8 @@ def measure(row: Row, ways: Sequence[Way], turns: int, cluster: Cluster) -> None
     """Run and profile in turn, then predict by what was profiled; and by every other way."""
     try:
         task = row.task(200)
-        decided = verbs.resolved(task, mh.Plan(**row.plan))
-        model, splits = verbs.built(task, None)
+        decided = api.resolved(task, mh.Plan(**row.plan))
+        model, splits = api.built(task, None)
         plan, given = rehearsed(decided, model, task, splits.train).plan, Given(task, cluster, model, splits, here=True)
         assert plan.workers is not None
         tables = {"task": task.as_table(), "plan": plan.as_table()}
@@ -168,7 +168,7 @@ def measure(row: Row, ways: Sequence[Way], turns: int, cluster: Cluster) -> None
                 tables,
                 turns,
                 row.knots,
-                prediction.requested_operations(given, plan),
+                step_time.requested_operations(given, plan),
             )
     except ManyhandsError as e:
         row.failures["run"] = str(e).splitlines()[0]
@@ -180,18 +180,18 @@ def measure(row: Row, ways: Sequence[Way], turns: int, cluster: Cluster) -> None
             continue
         try:
             if way == "measured":
-                computed = [prediction.as_measured(plan, turn[0]) for turn in found]
+                computed = [step_time.as_measured(plan, turn[0]) for turn in found]
             elif way == "grid":
                 computed = [grid(plan, turn) for turn in found]
             else:
                 elsewhere = dataclasses.replace(given, here=False)
-                calculated = prediction.computing(elsewhere, plan, compute=way, fresh=False)
+                calculated = step_time.computing(elsewhere, plan, compute=way, fresh=False)
                 calculated = dataclasses.replace(calculated, curves=found[0][0].curves)
                 computed = [calculated]
                 if way == "operators":  # each turn says how quick the machine was in it
                     each_turn = zip(turned.slower, turned.fetches, strict=True)
-                    computed = [prediction.correct_for_now(calculated, k, fetch_s) for k, fetch_s in each_turn]
-            guesses = [prediction.predicted(given, plan, computed=each) for each in computed]
+                    computed = [step_time.correct_for_now(calculated, k, fetch_s) for k, fetch_s in each_turn]
+            guesses = [step_time.predicted(given, plan, computed=each) for each in computed]
         except ManyhandsError as e:
             row.failures[way] = str(e).splitlines()[0]
         else:
@@ -200,10 +200,10 @@ def measure(row: Row, ways: Sequence[Way], turns: int, cluster: Cluster) -> None
                 row.error = statistics.median(guess.error for guess in guesses)
 
 
-def grid(plan: mh.Plan, found: Sequence[Profile]) -> prediction.Computed:
+def grid(plan: mh.Plan, found: Sequence[Profile]) -> step_time.Computed:
     """By the two at other batches alone, a straight line between them; the rest as at the nearer one."""
     _, near, far = found
-    computed = prediction.as_measured(plan, near)
+    computed = step_time.as_measured(plan, near)
     points = tuple((p.samples, p.compute_s) for p in (near, far))
     return dataclasses.replace(computed, cost=dataclasses.replace(computed.cost, points=points), source="grid")
 

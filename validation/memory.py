@@ -21,10 +21,10 @@ from dataclasses import dataclass, field
 from typing import Any
 
 import manyhands as mh
-from manyhands import verbs
-from manyhands.costs.memory.footprint import footprint
-from manyhands.costs.memory.parts import Memory
-from manyhands.training.model_division import rehearsed
+from manyhands import api
+from manyhands.prediction.memory.footprint import footprint
+from manyhands.prediction.memory.parts import Memory
+from manyhands.training.partitioning import rehearsed
 from validation import page
 from validation.scores import Score
 
@@ -148,11 +148,11 @@ def run(row: Row) -> Found:
     """Predict, then train."""
     task = mh.Task(model=row.model, data=row.data, optimizer=row.optimizer, batch_size=row.batch_size, steps=TURNS)
     plan = mh.Plan(**row.plan)
-    decided = verbs.resolved(task, plan)
-    model, splits = verbs.built(task, None)
+    decided = api.resolved(task, plan)
+    model, splits = api.built(task, None)
     decided = rehearsed(decided, model, task, splits.train)
     predicted = footprint(task, decided.plan, model, splits)
-    summary = verbs.train(task, plan, progress=False).summary
+    summary = api.train(task, plan, progress=False).summary
     assert summary is not None
     return Found(row, predicted, int(summary.peak_memory_B))
 

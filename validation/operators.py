@@ -25,14 +25,15 @@ from typing import Any
 
 import torch
 
-from manyhands.costs.operations import Operations, count
-from manyhands.costs.operators import price
-from manyhands.costs.operators.filling import Observed, observe, table_of
-from manyhands.costs.operators.networks import NETWORKS, Cell, Network
-from manyhands.models import losses, optimizers
+from manyhands.models import losses
+from manyhands.optim import optimizers
+from manyhands.prediction.analytic.operations import Operations, count
+from manyhands.prediction.operator_tables import price
+from manyhands.prediction.operator_tables.collection import Observed, observe, table_of
+from manyhands.prediction.operator_tables.networks import NETWORKS, Cell, Network
 from validation import scores
 
-_OURS = "manyhands.costs.operators.networks"
+_OURS = "manyhands.prediction.operator_tables.networks"
 
 #: What people train, and sizes that no other network here has.
 STRANGERS: tuple[Network, ...] = (

@@ -35,9 +35,9 @@ from pathlib import Path
 from torch.nn import functional as F
 
 from manyhands.cluster import Cluster, load
-from manyhands.costs import operations, roofline, specification
-from manyhands.costs.operations import Operations
-from manyhands.costs.published import megatron, paleo, pipeline, thakur, wait_free
+from manyhands.literature.formulas import megatron, paleo, pipeline, thakur, wait_free
+from manyhands.prediction.analytic import data_sheet, operations, roofline
+from manyhands.prediction.analytic.operations import Operations
 from validation import exchange, limits, networks, page, scores, tables
 from validation.limits import Limit
 from validation.tables import Row
@@ -84,7 +84,7 @@ def timeline(
         for i, x in enumerate(ops):
             travels = " ".join(name for name in dict.fromkeys(x.parameters) if at[name] == i)
             phases.append([]) if i == 0 else None
-            phases[-1].append((specification.operator_s(x, device), travels))
+            phases[-1].append((data_sheet.operator_s(x, device), travels))
     return tuple(phases)
 
 
@@ -110,7 +110,7 @@ def predicted_s(row: Row, constant: float, limit: Limit = Limit.PEAK) -> float:
     updated = 0.0
     if row.way != "parameter_server/cpu":  # there the host updates, while gradients arrive
         device = limits.limited(cluster.device, limit)
-        updated = specification.operator_s(operations.update(sizes), device) / constant
+        updated = data_sheet.operator_s(operations.update(sizes), device) / constant
     return computed + updated + way.after_s
 
 
@@ -219,7 +219,7 @@ def reduction_s(row: tables.Reduction) -> float:
 
 def digest(fitted: Constants, percents: Constants) -> str:
     """Of the constants and of all code that turns them into predictions."""
-    package = Path(specification.__file__).parent
+    package = Path(data_sheet.__file__).parents[1]
     files = [*sorted(package.rglob("*.py")), *sorted((package.parent / "cluster").rglob("*.*[lyp]"))]
     files += [Path(m.__file__) for m in (networks, exchange, limits, tables)] + [Path(__file__)]  # type: ignore[arg-type]
     text = repr(sorted(fitted.items())) + repr(sorted(percents.items()))

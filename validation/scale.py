@@ -26,12 +26,13 @@ import torch
 
 import manyhands as mh
 from manyhands.cluster import Cluster, Figure, load
-from manyhands.consistency import strategies
 from manyhands.plan import strategy_from
-from manyhands.simulation import large, sizes
-from manyhands.simulation.pace import StepCost
+from manyhands.simulation.costs.compute import StepCost
+from manyhands.simulation.faults.stragglers import Delays, stragglers_from
 from manyhands.simulation.replica import Sizes
-from manyhands.simulation.stragglers import Delays, stragglers_from
+from manyhands.simulation.sized import large
+from manyhands.simulation.sized import run as sizes
+from manyhands.strategies import strategies
 from validation import networks, page, tables
 
 Figures = dict[str, tuple[str, bool]]

@@ -24,10 +24,10 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 import manyhands as mh
-from manyhands.communication import futex
+from manyhands._internal.host import futex
+from manyhands.api import resolved
 from manyhands.errors import BadInput
 from manyhands.plan import Decided
-from manyhands.verbs import resolved
 from validation import page, unseen
 from validation.scores import table
 from validation.trials import CLAIMS, machine, task_of

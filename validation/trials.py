@@ -26,7 +26,7 @@ from pathlib import Path
 from typing import Any
 
 import manyhands as mh
-from manyhands.contract import Measurement
+from manyhands.interfaces import Measurement
 from validation import page, unseen
 from validation.scores import Score, table
 

@@ -15,26 +15,26 @@ from manyhands._internal import moved as _moved
 
 if TYPE_CHECKING:
     from manyhands import operators as operators
+    from manyhands.api.predict import predict as predict
+    from manyhands.api.scale import scale as scale
+    from manyhands.api.search import search as search
+    from manyhands.api.simulate import simulate as simulate
+    from manyhands.api.train import Result as Result
+    from manyhands.api.train import train as train
     from manyhands.communication.topology import Mesh as Mesh
-    from manyhands.consistency.replica_average import ReplicaAverage as ReplicaAverage
-    from manyhands.consistency.slice_own_batch import SliceOwnBatch as SliceOwnBatch
-    from manyhands.consistency.slice_update import SliceUpdate as SliceUpdate
-    from manyhands.consistency.synchronous import Synchronous as Synchronous
-    from manyhands.contract import Measurement as Measurement
     from manyhands.engines.acceleration import Acceleration as Acceleration
     from manyhands.engines.acceleration import accelerate as accelerate
     from manyhands.errors import ManyhandsError as ManyhandsError
-    from manyhands.own_loop.joining import join as join
-    from manyhands.own_loop.worker import LoopWorker as LoopWorker
-    from manyhands.partition.whole_batch import gather as gather
+    from manyhands.interfaces import Measurement as Measurement
     from manyhands.plan import Plan as Plan
+    from manyhands.replica.whole_batch import gather as gather
+    from manyhands.strategies.replica_average import ReplicaAverage as ReplicaAverage
+    from manyhands.strategies.slice_own_batch import SliceOwnBatch as SliceOwnBatch
+    from manyhands.strategies.slice_update import SliceUpdate as SliceUpdate
+    from manyhands.strategies.synchronous import Synchronous as Synchronous
     from manyhands.task import Task as Task
-    from manyhands.verbs.predict import predict as predict
-    from manyhands.verbs.scale import scale as scale
-    from manyhands.verbs.search import search as search
-    from manyhands.verbs.simulate import simulate as simulate
-    from manyhands.verbs.train import Result as Result
-    from manyhands.verbs.train import train as train
+    from manyhands.user_loop.join import join as join
+    from manyhands.user_loop.worker import LoopWorker as LoopWorker
 
     __version__: str
 
@@ -43,24 +43,24 @@ _moved.MovedFinder(_moved.MOVED).install()
 _WHERE = {
     "Task": "manyhands.task",
     "Plan": "manyhands.plan",
-    "train": "manyhands.verbs",
-    "simulate": "manyhands.verbs",
-    "predict": "manyhands.verbs",
-    "scale": "manyhands.verbs",
-    "search": "manyhands.verbs",
-    "Result": "manyhands.verbs",
+    "train": "manyhands.api",
+    "simulate": "manyhands.api",
+    "predict": "manyhands.api",
+    "scale": "manyhands.api",
+    "search": "manyhands.api",
+    "Result": "manyhands.api",
     "accelerate": "manyhands.engines.acceleration",
     "Acceleration": "manyhands.engines.acceleration",
-    "join": "manyhands.own_loop.joining",
-    "LoopWorker": "manyhands.own_loop.worker",
-    "gather": "manyhands.partition.whole_batch",
+    "join": "manyhands.user_loop.join",
+    "LoopWorker": "manyhands.user_loop.worker",
+    "gather": "manyhands.replica.whole_batch",
     "Mesh": "manyhands.communication.topology",
-    "Measurement": "manyhands.contract",
+    "Measurement": "manyhands.interfaces",
     "ManyhandsError": "manyhands.errors",
-    "Synchronous": "manyhands.consistency.synchronous",
-    "ReplicaAverage": "manyhands.consistency.replica_average",
-    "SliceUpdate": "manyhands.consistency.slice_update",
-    "SliceOwnBatch": "manyhands.consistency.slice_own_batch",
+    "Synchronous": "manyhands.strategies.synchronous",
+    "ReplicaAverage": "manyhands.strategies.replica_average",
+    "SliceUpdate": "manyhands.strategies.slice_update",
+    "SliceOwnBatch": "manyhands.strategies.slice_own_batch",
 }
 
 __all__ = [

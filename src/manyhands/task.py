@@ -11,10 +11,10 @@ from dataclasses import dataclass
 from types import ModuleType
 from typing import Any
 
-from manyhands.catalogue import module_of
+from manyhands._internal.number_checks import is_positive, is_whole
+from manyhands._internal.registry import module_of
 from manyhands.errors import BadInput, InvalidPlan, Problem, UnknownName
 from manyhands.models import returns_loss
-from manyhands.number_checks import is_positive, is_whole
 
 #: Epochs of a task that gives neither epochs nor steps: quick, and enough to see the loss fall.
 DEFAULT_EPOCHS = 1
@@ -44,7 +44,7 @@ class Task:
     metrics          what to compute on the test set beside loss and accuracy: names as in ``"f1, top5"``, a callable,
                      or a list
     ema              decay, e.g. 0.999, of an exponential moving average of the weights, which is kept beside them
-                     (`training.averaging`)
+                     (`training.evaluation.weight_average`)
     nonfinite        ``skip`` leaves out steps whose loss is not finite; ``stop`` ends the run
     """
 

@@ -12,16 +12,16 @@ import dataclasses
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from manyhands.catalogue import import_object, module_of
+from manyhands._internal.registry import import_object, module_of
 from manyhands.communication import transport_named
 from manyhands.communication.communicator import Communicator
 from manyhands.communication.transports import ALONE
-from manyhands.consistency.parameter_server.server import serving
-from manyhands.contract import Strategy
+from manyhands.diagnostics import verify
+from manyhands.interfaces import Strategy
+from manyhands.launch.worker_group import Team, team
+from manyhands.launch.worker_process import Member
 from manyhands.plan import strategy_from
-from manyhands.studies import parity
-from manyhands.training.workers.member import Member
-from manyhands.training.workers.team import Team, team
+from manyhands.strategies.parameter_server.server import serving
 
 #: The default limit for one call on all ranks.
 DEADLINE_S = 60.0
@@ -58,7 +58,7 @@ def run_ranks(
 
 def check_strategy(
     strategy: Strategy | str, *, workers: int = 2, on: str = "shared", optimizer: str = "sgd(lr=0.1, momentum=0.9)"
-) -> parity.Row:
+) -> verify.Row:
     """Check the guarantees of a strategy, also your own, against plain torch; return what was measured.
 
     - One worker equals plain torch bit for bit.
@@ -75,7 +75,7 @@ def check_strategy(
     for size in (1, workers):
         transport = ALONE if size == 1 else on
         servers = strategy_from(strategy).server_ranks(in_memory=transport_named(transport).servers_in_memory())
-        row = parity.Row(**_run_parity(strategy, size, on=transport, optimizer=optimizer, servers=servers))
+        row = verify.Row(**_run_parity(strategy, size, on=transport, optimizer=optimizer, servers=servers))
         if not row.passed:
             raise AssertionError(f"{row.strategy} with {size} workers on {row.transport}: {row.problem}")
     return row
@@ -96,7 +96,7 @@ def _run_parity(strategy: Strategy | str, size: int, *, on: str, optimizer: str,
 
 def parity_row(comm: Communicator, strategy: str, optimizer: str) -> dict[str, Any]:
     """Run one rank's part of `check_strategy`."""
-    return dataclasses.asdict(parity.check(comm, strategy_from(strategy), optimizer))
+    return dataclasses.asdict(verify.check(comm, strategy_from(strategy), optimizer))
 
 
 def standing_team(on: str, n: int) -> Team:

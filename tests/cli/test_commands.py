@@ -7,17 +7,17 @@ import re
 
 import pytest
 
-from manyhands import verbs
+from manyhands import api
+from manyhands._internal.host.quota import cpu_quota
 from manyhands.cli import options
 from manyhands.cli.summary import in_parts, size
-from manyhands.communication.quota import cpu_quota
-from manyhands.consistency import strategies
-from manyhands.contract import StepParts
+from manyhands.diagnostics import doctor, listing, verify
 from manyhands.errors import BadInput
-from manyhands.operators import library
+from manyhands.interfaces import StepParts
+from manyhands.operators.bindings import library
 from manyhands.plan import Plan
-from manyhands.studies import doctor, listing, parity
-from manyhands.studies.words import seconds
+from manyhands.reports.formatting import seconds
+from manyhands.strategies import strategies
 from manyhands.task import Task
 
 
@@ -26,7 +26,7 @@ def test_fresh_is_for_predictions_and_searches_alike(run, monkeypatch, command):
     def verb(*_, fresh=False, **__):
         raise BadInput(f"fresh: {fresh}")
 
-    monkeypatch.setattr(verbs, command, verb)
+    monkeypatch.setattr(api, command, verb)
     assert "fresh: True" in run(command, "--data", "digits", "--fresh")[2]
     assert "fresh: False" in run(command, "--data", "digits")[2]
 
@@ -141,7 +141,7 @@ def test_verify_finds_every_strategy_right_on_every_transport_at_hand(run, trans
     assert status == 0, out
     assert said["passed"]
     assert {r["transport"] for r in said["rows"]} == set(transports)
-    assert len(said["rows"]) == len(transports) * len(list(parity.variants()))
+    assert len(said["rows"]) == len(transports) * len(list(verify.variants()))
     assert {r["strategy"].partition("(")[0] for r in said["rows"]} == set(strategies)
     for r in said["rows"]:
         assert r["counted_B"] == r["declared_B"] or (r["sends_at_most"] and r["counted_B"] < r["declared_B"])
@@ -161,8 +161,8 @@ def test_verify_with_a_whole_tensor_optimizer_passes_over_what_is_refused(run):
 LIARS = """
     from dataclasses import dataclass
     from typing import ClassVar
-    from manyhands.consistency.slice_own_batch import SliceOwnBatch
-    from manyhands.contract import Strategy, Traffic, Worker
+    from manyhands.strategies.slice_own_batch import SliceOwnBatch
+    from manyhands.interfaces import Strategy, Traffic, Worker
 
     @dataclass(frozen=True)
     class Exact(SliceOwnBatch):

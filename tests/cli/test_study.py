@@ -5,10 +5,11 @@ import re
 
 import pytest
 
-from manyhands import studies, verbs
+from manyhands import api, studies
 from manyhands.errors import BadInput
-from manyhands.studies import machine_noise, presets
+from manyhands.studies import presets
 from manyhands.studies.grid import Study
+from manyhands.studies.runner import machine_noise
 from tests.studies.made import measurement
 
 FILE = """
@@ -50,13 +51,13 @@ def trained(monkeypatch):
 
     def train(task, plan, **_):
         calls.append(task)
-        return verbs.Result(None, plan, measurement(plan.workers), [], None)
+        return api.Result(None, plan, measurement(plan.workers), [], None)
 
     def predict(task, plan, **_):
         raise BadInput("nothing is predicted here")
 
-    monkeypatch.setattr(verbs, "train", train)
-    monkeypatch.setattr(verbs, "predict", predict)
+    monkeypatch.setattr(api, "train", train)
+    monkeypatch.setattr(api, "predict", predict)
     monkeypatch.setattr(machine_noise, "loop_s", lambda: 1.0)
     monkeypatch.setattr(machine_noise, "contention", lambda: 1.0)
     return calls

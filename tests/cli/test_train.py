@@ -7,7 +7,7 @@ import tomllib
 import pytest
 
 from manyhands.cli import options, request
-from manyhands.operators import library
+from manyhands.operators.bindings import library
 
 DIGITS = ("train", "--data", "digits", "--workers", "2", "--transport", "threads", "-q")
 
@@ -44,7 +44,7 @@ def test_json_is_one_document_equal_to_the_file(run, tmp_path):
 
 
 def test_an_engine_of_ones_own_is_in_the_summary_and_stays_when_the_run_goes_on(run, tmp_path):
-    engine, folder = "tests.costs.standins:Alike", tmp_path / "run"
+    engine, folder = "tests.prediction.fakes:Alike", tmp_path / "run"
     status, out, _ = run(*DIGITS, "--steps", 2, "--engine", engine, "--out", folder)
     assert status == 0
     assert f"engine              {engine}" in out
@@ -133,7 +133,7 @@ def test_an_interruption_ends_with_status_130(run, monkeypatch):
     def interrupted(*_, **__):
         raise KeyboardInterrupt
 
-    monkeypatch.setattr("manyhands.verbs.train", interrupted)
+    monkeypatch.setattr("manyhands.api.train", interrupted)
     assert run("train", "--data", "digits") == (130, "", "manyhands: interrupted\n")
 
 
@@ -141,7 +141,7 @@ def test_a_mistake_of_ours_is_not_hidden(run, monkeypatch):
     def broken(*_, **__):
         raise ZeroDivisionError
 
-    monkeypatch.setattr("manyhands.verbs.train", broken)
+    monkeypatch.setattr("manyhands.api.train", broken)
     with pytest.raises(ZeroDivisionError):
         run("train", "--data", "digits")
 

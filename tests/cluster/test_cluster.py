@@ -5,9 +5,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from manyhands.cluster import Cluster, Figure, Link, clusters
-from manyhands.cluster.figure import UNITS
 from manyhands.cluster.file import dumps, load, parse, read, write
 from manyhands.cluster.hardware import LEVELS, plausible
+from manyhands.cluster.quantity import UNITS
 from manyhands.errors import BadInput, UnknownName
 
 SMALL = """name = "small"
@@ -169,7 +169,7 @@ def test_a_ready_cluster_is_a_file_and_says_what_it_says():
     with pytest.raises(UnknownName, match=r"no cluster named 'dgx_a1000'\. Did you mean 'dgx_a100'"):
         load("dgx_a1000")
     with pytest.raises(BadInput, match=r"no cluster in manyhands\.cluster\.ready named 'none'"):
-        load("manyhands.cluster.ready:none")
+        load("manyhands.cluster.presets:none")
 
 
 def test_the_names_of_the_package():

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from manyhands.cluster.file import dumps, parse
 from manyhands.cluster.measured import OPERATIONS, Curve, OperatorTime
-from manyhands.communication.transports.events import Operation
+from manyhands.communication.transports.common.events import Operation
 from manyhands.errors import BadInput, UnknownName
 from tests.cluster.measured_tables import OPERATOR, calibrated, curve
 

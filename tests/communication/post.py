@@ -13,9 +13,9 @@ import torch
 from torch import Tensor
 
 from manyhands.communication.communicator import DONE, Communicator, Received, Work, wrong_length
-from manyhands.communication.team_folder import TeamFolder
+from manyhands.communication.rendezvous_folder import TeamFolder
 from manyhands.communication.transport import Rendezvous, Seat, Start, Transport
-from manyhands.communication.transports import exchange
+from manyhands.communication.transports.common import exchange
 from manyhands.errors import DeadlineExceeded
 
 

@@ -22,7 +22,7 @@ from manyhands.communication.transports.gloo.communicator import GlooCommunicato
 from manyhands.communication.transports.gloo.notices import Notices
 from manyhands.communication.transports.nccl.communicator import NcclCommunicator
 from manyhands.errors import BadInput, CommunicationError, DeadlineExceeded, Deadlock, PeerLost, Vetoed
-from manyhands.training.workers.team import team
+from manyhands.launch.worker_group import team
 from tests import guards
 
 ROOT = Path(__file__).parent.parent.parent

@@ -10,7 +10,7 @@ import time
 import pytest
 import torch
 
-from manyhands.communication import futex
+from manyhands._internal.host import futex
 from manyhands.communication.reduction import coefficients, reduce_into
 from manyhands.communication.transports.shared.communicator import BLOCK_B, ONE_SHOT_B, SharedCommunicator
 from manyhands.communication.transports.shared.segment import Segment

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from manyhands.data import download
+from manyhands.data.files import download
 
 
 class Unreachable:

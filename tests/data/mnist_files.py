@@ -8,7 +8,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from manyhands.data.idx import IdxFile
+from manyhands.data.files.idx import IdxFile
 
 _STATED = os.environ.get("MANYHANDS_DATA")
 #: Folders that may hold the real files.

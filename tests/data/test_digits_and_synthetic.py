@@ -10,12 +10,12 @@ import numpy as np
 import pytest
 import torch
 
-import manyhands.data.digits as module
-from manyhands.catalogue import Reference
+import manyhands.data.built_in.digits as module
+from manyhands._internal.grammar import parse_call
+from manyhands._internal.registry import Reference
 from manyhands.data import datasets, load
 from manyhands.data.dataset import Arrays, Splits
 from manyhands.errors import BadInput
-from manyhands.grammar import parse_call
 
 FILE = Path(module.__file__).with_name("digits.npz")
 

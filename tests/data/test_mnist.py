@@ -13,10 +13,12 @@ from typing import Any
 import pytest
 import torch
 
-from manyhands.data import download, fashion_mnist, load
-from manyhands.data import mnist as module
+from manyhands.data import load
+from manyhands.data.built_in import fashion_mnist
+from manyhands.data.built_in import mnist as module
 from manyhands.data.dataset import Arrays
-from manyhands.data.idx import IdxFile
+from manyhands.data.files import download
+from manyhands.data.files.idx import IdxFile
 from manyhands.errors import BadInput, DamagedFile
 from tests.data.conftest import Unreachable
 from tests.data.mnist_files import REAL, needs_mnist, small, small_mnist, write

@@ -14,8 +14,8 @@ from torch.utils.data import ConcatDataset, Dataset, Subset
 
 import manyhands as mh
 from manyhands.data.dataset import Collated
+from manyhands.data.loaders.open_handles import fresh, open_thing
 from manyhands.data.loading import opened_anew
-from manyhands.data.opened import fresh, open_thing
 
 SAMPLES = 24
 

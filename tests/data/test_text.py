@@ -12,10 +12,11 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from manyhands.data import download, load
-from manyhands.data import tinyshakespeare as module
+from manyhands.data import load
+from manyhands.data.built_in import tinyshakespeare as module
+from manyhands.data.built_in.markov import markov
 from manyhands.data.dataset import Arrays
-from manyhands.data.markov import markov
+from manyhands.data.files import download
 from manyhands.data.text import split, windows
 from manyhands.errors import BadInput, DamagedFile
 from tests.data.conftest import Unreachable

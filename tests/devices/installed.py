@@ -2,9 +2,9 @@
 
 import torch._dynamo
 
-from tests.devices import stand_in_cuda, stand_in_graphs, stand_in_nccl
+from tests.devices import fake_cuda, fake_graphs, fake_nccl
 
-stand_in_cuda.install()
-stand_in_graphs.install()
-stand_in_nccl.install()
+fake_cuda.install()
+fake_graphs.install()
+fake_nccl.install()
 torch.zeros(1)  # the first operator under a mode loads code for a long time; forked workers need not repeat that

@@ -21,8 +21,8 @@ DEADLINE_S = 55
 #: Imported once by the fork server, instead of by each worker.
 WORKERS_IMPORT = (
     "manyhands.communication.transports.nccl.communicator",
-    "manyhands.partition.pipeline.cut",
-    "manyhands.partition.tensor.cut",
+    "manyhands.parallelism.pipeline.cut",
+    "manyhands.parallelism.tensor.cut",
     "tests.devices.runs",
 )
 
@@ -75,9 +75,9 @@ class Machine:
 
 def serve(kind, descriptor):
     """The process's end: answer calls until the socket closes."""
-    from manyhands.training.workers import fork_server
+    from manyhands.launch.groups import fork_server
 
-    modules = ["pytest", "manyhands.verbs.train", *(["tests.devices.installed"] if kind == "stand-in" else [])]
+    modules = ["pytest", "manyhands.api.train", *(["tests.devices.installed"] if kind == "stand-in" else [])]
     preload = forkserver.set_forkserver_preload
     forkserver.set_forkserver_preload = lambda names: preload([*modules, *WORKERS_IMPORT, *names])
     fork_server.start()

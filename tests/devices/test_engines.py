@@ -11,10 +11,10 @@ from torch.nn import functional as F
 from torch.utils.checkpoint import checkpoint
 
 import manyhands as mh
-from manyhands.engines import compiled, graph
+from manyhands.engines import compiled, cuda_graph
 from manyhands.errors import BadInput, ManyhandsError
+from tests.devices.fake_graphs import GRAPHS
 from tests.devices.runs import assert_same_model, cases, layers, normed, resumed, stand_in_only, train
-from tests.devices.stand_in_graphs import GRAPHS
 
 GPUS_NEEDED = 1
 
@@ -173,7 +173,7 @@ def test_weights_that_forward_edits_are_edited_once_in_each_step(gpus):
 @pytest.mark.slow
 def test_torch_takes_over_if_only_the_gpu_shows_the_reason(gpus):
     options = {"steps": 4, **then(lambda _, y: y * torch.arange(10).to(y.device))}
-    with mock.patch.object(graph.log, "warning") as warning:
+    with mock.patch.object(cuda_graph.log, "warning") as warning:
         assert_same_model(train(engine="graph", **options), train(**options), gpus)
     assert ["copies values" in call.args[1] for call in warning.call_args_list] == [True]
 
@@ -188,18 +188,18 @@ def test_a_capture_that_fails_ends_the_run_with_its_cause(gpus):
 def graphed(model):
     for parameter in model.cuda().parameters():
         parameter.grad = torch.zeros_like(parameter)
-    return graph.GraphedForward(model, None, lambda inputs, _: model(inputs["x"]).sum())
+    return cuda_graph.GraphedForward(model, None, lambda inputs, _: model(inputs["x"]).sum())
 
 
 @pytest.mark.slow
 @stand_in_only
 def test_the_number_of_graphs_is_bounded(gpus):
     model = nn.Linear(1, 1)
-    forward, sizes = graphed(model), [*range(1, graph.MOST_SHAPES + 3)] * 3
+    forward, sizes = graphed(model), [*range(1, cuda_graph.MOST_SHAPES + 3)] * 3
     GRAPHS.clear()
     for size in sizes:
         forward({"x": torch.ones(size, 1, device="cuda")}, None).backward()
-    assert (GRAPHS["captures"], GRAPHS["replays"]) == (2 * graph.MOST_SHAPES, 4 * graph.MOST_SHAPES)
+    assert (GRAPHS["captures"], GRAPHS["replays"]) == (2 * cuda_graph.MOST_SHAPES, 4 * cuda_graph.MOST_SHAPES)
     assert model.weight.grad.item() == sum(sizes)
 
 

@@ -12,11 +12,12 @@ from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
 import manyhands as mh
-from manyhands.contract import guard
 from manyhands.errors import BadInput, InvalidPlan, ManyhandsError, NonFiniteLoss
+from manyhands.interfaces import guard
 from manyhands.plan import Facts, resolve
-from manyhands.training import backlog, nonfinite
+from manyhands.training import nonfinite
 from manyhands.training.checkpoints.checkpoint import load_newest
+from manyhands.training.gpu import deferred_losses
 from tests.devices.runs import assert_same_model, cases, layers, normed, resumed, train
 
 GPUS_NEEDED = 1
@@ -61,7 +62,7 @@ def outcome(folder, **options):
     usual = {"model": normed, "optimizer": "adam", "schedule": "cosine", "ema": 0.9, "steps": 7, "batch_size": 8}
     error = ""
     try:
-        with patch.object(backlog, "EVERY_S", 1e6), patch.object(nonfinite, "MOST", 2):
+        with patch.object(deferred_losses, "EVERY_S", 1e6), patch.object(nonfinite, "MOST", 2):
             train(folder, **usual | options)
     except NonFiniteLoss as e:
         error = str(e).replace(folder, "")

@@ -7,12 +7,12 @@ import torch
 from torch import nn
 
 import manyhands as mh
-from manyhands.consistency import strategies
+from manyhands.api.common import trial_run
 from manyhands.errors import ManyhandsError
-from manyhands.verbs import trial
+from manyhands.strategies import strategies
+from tests.devices.fake_cuda import GPUS
 from tests.devices.runs import assert_same_model, cases, layers, normed, resumed, stand_in_only, task_of, train
-from tests.devices.stand_in_cuda import GPUS
-from tests.own_loop.running import warnings_logged
+from tests.user_loop.running import warnings_logged
 
 GPUS_NEEDED = 1
 
@@ -114,7 +114,7 @@ def test_the_copy_of_rnn_weights_is_explained_on_a_gpu(gpus, device, count):
 
 @pytest.mark.parametrize("compute", [None, pytest.param("measured", marks=pytest.mark.slow)])
 def test_predict_measures_a_step(gpus, compute):
-    with patch.object(trial, "RUNS", 1):
+    with patch.object(trial_run, "RUNS", 1):
         assert mh.predict(task_of(), mh.Plan(workers=1), compute=compute, fresh=True).summary.step_s.median > 0
 
 

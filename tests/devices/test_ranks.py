@@ -10,11 +10,11 @@ from torch.utils.data import DataLoader, TensorDataset
 import manyhands as mh
 from manyhands.communication.transports.nccl.communicator import NcclCommunicator
 from manyhands.errors import BadInput, DeadlineExceeded
+from manyhands.launch.worker_group import team
 from manyhands.training.run import device_of
-from manyhands.training.workers.team import team
+from tests.devices.fake_cuda import GPUS
+from tests.devices.fake_nccl import ENDINGS
 from tests.devices.runs import layers, stand_in_only, train
-from tests.devices.stand_in_cuda import GPUS
-from tests.devices.stand_in_nccl import ENDINGS
 
 GPUS_NEEDED = 2
 
@@ -102,7 +102,7 @@ def test_a_worker_keeps_its_gpu_when_another_is_lost(gpus):
 
 
 def verify_launched(member, folder):
-    from manyhands.studies.parity import verify
+    from manyhands.diagnostics.verify import verify
 
     as_launched(member, folder)
     if (verdict := verify()) is not None:

@@ -7,13 +7,14 @@ import pytest
 import torch
 from torch import nn
 
-from manyhands.communication.transports.inprocess import InProcessCommunicator
+from manyhands.communication.transports.common.in_process import InProcessCommunicator
 from manyhands.data.pixels import Pixels
 from manyhands.models import host_copies
-from manyhands.training import backlog, step_log
-from manyhands.training.samples import to_gpu
+from manyhands.training.gpu import deferred_losses
+from manyhands.training.logging import step_log
+from manyhands.training.sampling import to_gpu
+from tests.devices.fake_cuda import GPUS
 from tests.devices.runs import assert_same_model, cases, normed, resumed, stand_in_only, train, wide
-from tests.devices.stand_in_cuda import GPUS
 from tests.devices.test_ranks import as_launched, on_ranks
 
 GPUS_NEEDED = 1
@@ -24,7 +25,7 @@ def waits_of_two_steps(folder=None, **options):
     counts = []
     for steps in (2, 4):
         GPUS.waits.clear()
-        with patch.object(backlog, "EVERY_S", 1e6), patch.object(step_log, "EVERY_S", 1e6):
+        with patch.object(deferred_losses, "EVERY_S", 1e6), patch.object(step_log, "EVERY_S", 1e6):
             train(folder and f"{folder}/{steps}", steps=steps, **options)
         counts.append(GPUS.waits.copy())
     return Counter(reason for reason, _ in (counts[1] - counts[0]).elements())

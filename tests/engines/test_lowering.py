@@ -5,8 +5,8 @@ import torch
 from torch import fx, nn
 from torch.nn import functional as F
 
-from manyhands.engines.lowering import lower
-from manyhands.engines.torch_functions import Unfit
+from manyhands.engines.chain.lowering import lower
+from manyhands.engines.chain.torch_functions import Unfit
 from manyhands.models import factory
 
 IMAGES, VECTORS = torch.zeros(2, 1, 28, 28), torch.zeros(2, 12)

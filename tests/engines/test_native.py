@@ -11,15 +11,15 @@ from torch.nn.utils import parametrizations
 
 import manyhands as mh
 from manyhands.communication.transports.single import SingleCommunicator
-from manyhands.contract import Batch
 from manyhands.engines import native as native_engine
-from manyhands.engines.lowering import lower
+from manyhands.engines.chain.lowering import lower
+from manyhands.engines.chain.speedup import estimate_chain_gain
 from manyhands.engines.native import Native, NativeStep, end_native
-from manyhands.engines.speedup import estimate_chain_gain
+from manyhands.interfaces import Batch
 from manyhands.models import factory, losses
 from manyhands.models.losses import CrossEntropy, SquaredError
-from manyhands.operators import library
-from manyhands.partition.replica import DataReplica
+from manyhands.operators.bindings import library
+from manyhands.replica.data_replica import DataReplica
 from tests.engines.test_lowering import Mnist
 
 pytestmark = pytest.mark.skipif(library.load() is None, reason=library.missing())
@@ -266,7 +266,7 @@ def assert_no_chain(make, reason, caplog, *, recorded=True, **options):
     """Assert torch's results up to rounding, and one note with the ``reason`` unless that is None."""
     eager = Run(make, "eager", **options)
     caplog.clear()
-    with caplog.at_level(logging.DEBUG, "manyhands.partition.checked"):
+    with caplog.at_level(logging.DEBUG, "manyhands.replica.verified_step"):
         native = Run(make, "native", **options)
     assert not any(native.agreed)
     assert bool(native.recorded) == recorded
@@ -275,7 +275,7 @@ def assert_no_chain(make, reason, caplog, *, recorded=True, **options):
         assert float((mine - theirs).norm()) <= 1e-4 * float(theirs.norm())
     assert torch.equal(native.generator, eager.generator)
     torch.testing.assert_close(native.model.state_dict(), eager.model.state_dict(), rtol=1e-4, atol=1e-6)
-    notes = [r.getMessage() for r in caplog.records if r.name == "manyhands.partition.checked"]
+    notes = [r.getMessage() for r in caplog.records if r.name == "manyhands.replica.verified_step"]
     assert [reason in note for note in notes] == [True] * (reason is not None)
     return eager, native
 
@@ -410,7 +410,7 @@ def residual():
 def test_after_a_recorded_step_no_hook_is_registered_and_no_gradient_is_set_to_zero(monkeypatch):
     def forbid(model):
         monkeypatch.setattr(torch.Tensor, "register_post_accumulate_grad_hook", pytest.fail)
-        monkeypatch.setattr("manyhands.partition.replica._clear", pytest.fail)
+        monkeypatch.setattr("manyhands.replica.data_replica._clear", pytest.fail)
 
     assert Run(residual, "native", between=forbid).recorded == len(BATCHES)
 

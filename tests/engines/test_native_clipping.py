@@ -9,9 +9,9 @@ import torch
 from torch import nn
 from torch.nn.utils import clip_grad, clip_grad_norm_, clip_grads_with_norm_
 
-from manyhands.engines.native_clipping import native_clipping
-from manyhands.operators import library
-from manyhands.own_loop.torch_hooks import around_norm
+from manyhands.engines.patches.clipping import native_clipping
+from manyhands.operators.bindings import library
+from manyhands.user_loop.step.torch_hooks import around_norm
 
 pytestmark = pytest.mark.skipif(library.load() is None, reason="no native library")
 

@@ -4,9 +4,9 @@ import pytest
 import torch
 from torch import nn
 
-from manyhands.engines.lowering import lower
-from manyhands.engines.native_outputs import GROUP, NativeOutputs
-from manyhands.operators import library
+from manyhands.engines.chain.evaluation import GROUP, NativeOutputs
+from manyhands.engines.chain.lowering import lower
+from manyhands.operators.bindings import library
 
 pytestmark = pytest.mark.skipif(library.load() is None, reason=library.missing())
 

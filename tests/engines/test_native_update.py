@@ -11,8 +11,8 @@ import pytest
 import torch
 from torch import nn, optim
 
-from manyhands.engines.native_update import RULES, native_update
-from manyhands.operators import library, updates
+from manyhands.engines.patches.optimizer_step import RULES, native_update
+from manyhands.operators.bindings import library, updates
 from tests.operators.test_updates import RECIPES
 
 pytestmark = pytest.mark.skipif(library.load() is None, reason="no native library")
@@ -257,7 +257,7 @@ def test_steps_do_not_load_the_compiler():
     script = """
 import sys, torch
 from manyhands._internal.torch_compat import adding_groups_without_compiler, is_compiler_loaded
-from manyhands.engines.native_update import native_update
+from manyhands.engines.patches.optimizer_step import native_update
 p = torch.ones(2, requires_grad=True)
 with adding_groups_without_compiler():
     optimizer = torch.optim.Adam([p])

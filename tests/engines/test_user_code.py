@@ -13,14 +13,14 @@ from torch.nn.utils import parametrize
 from torch.overrides import TorchFunctionMode
 
 import manyhands as mh
-from manyhands.engines.chain_function import Run as ChainRun
-from manyhands.engines.lowering import lower
+from manyhands.engines.chain.function import Run as ChainRun
+from manyhands.engines.chain.lowering import lower
 from manyhands.engines.native import Native
-from manyhands.engines.native_operators import native_operators
-from manyhands.models.cnn import ChannelsLast
-from manyhands.operators import library
+from manyhands.engines.patches.operators import native_operators
+from manyhands.models.architectures.cnn import ChannelsLast
+from manyhands.operators.bindings import library
 from tests.engines.test_native import CLASSES, Run, batch, both
-from tests.own_loop.running import count_native_nodes
+from tests.user_loop.running import count_native_nodes
 
 pytestmark = pytest.mark.skipif(library.load() is None, reason=library.missing())
 

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 
 import pytest
 
-from tests.own_loop.launching import PATIENCE_S
+from tests.user_loop.launching import PATIENCE_S
 
 ADDRESSES = {"node1": "10.77.0.1", "node2": "10.77.0.2"}
 UNSHARE = ["unshare", "--net", "--uts", "--ipc", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc"]

@@ -14,12 +14,12 @@ from torch import nn
 from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 
 import manyhands as mh
+from manyhands.api.common import loader_processes
 from manyhands.errors import BadInput
-from manyhands.partition.pipeline import stages
-from manyhands.training.workers.team import team
-from manyhands.verbs import fetchers
-from tests.own_loop.launching import RUN, command, ended, job_with_a_free_port, slurm_variables, started, write
-from tests.own_loop.running import (
+from manyhands.launch.worker_group import team
+from manyhands.parallelism.pipeline.splitting import stages
+from tests.user_loop.launching import RUN, command, ended, job_with_a_free_port, slurm_variables, started, write
+from tests.user_loop.running import (
     assert_all_equal,
     epochs,
     network,
@@ -136,11 +136,11 @@ def train_with_other_timings(member, folder):
     outcomes = []
     with (
         patch.object(stages, "_time_parts", return_value=[[9, 1, 1], [1, 1, 9]][rank]),
-        patch.object(fetchers, "_fetchers_for", return_value=1 - rank),
+        patch.object(loader_processes, "_fetchers_for", return_value=1 - rank),
     ):
         for options in ({}, {"strategy": "pipedream"}, {"compress": "auto"}):
             plan = mh.Plan(mesh="pipeline=2", device="cpu", **options)
-            with patch("manyhands.verbs.train.log_notes") as log_notes:
+            with patch("manyhands.api.train.log_notes") as log_notes:
                 result = mh.train(task, plan, progress=False, log="none")
             logged = [note for call in log_notes.call_args_list for note in call.args[0]]
             assert sorted(logged) == sorted(result.notes)

@@ -7,7 +7,7 @@ import pytest
 import torch.distributed as dist
 
 from manyhands.communication.transports.torch_distributed import addresses
-from manyhands.communication.transports.torch_distributed.meeting import LaunchedRank, meet
+from manyhands.communication.transports.torch_distributed.rendezvous import LaunchedRank, meet
 from manyhands.errors import CommunicationError, DeadlineExceeded
 
 

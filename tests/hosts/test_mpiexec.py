@@ -11,12 +11,12 @@ from types import SimpleNamespace
 
 import pytest
 
-from manyhands.communication.transports.mpi import Mpi, launching
+from manyhands.communication.transports.mpi import Mpi, launcher
 from manyhands.communication.transports.mpi.communicator import MpiCommunicator
 from manyhands.errors import BadInput, WorkerFailed
-from manyhands.training.workers.team import team
+from manyhands.launch.worker_group import team
 from tests import guards
-from tests.own_loop.launching import needs
+from tests.user_loop.launching import needs
 
 
 @pytest.fixture
@@ -32,7 +32,7 @@ def open_mpi(monkeypatch):
     needs("mpi")
     if not (folder := os.environ.get("MANYHANDS_TEST_OPEN_MPI")):
         pytest.skip("needs an Open MPI in MANYHANDS_TEST_OPEN_MPI")
-    monkeypatch.setattr(launching, "mpiexec_path", lambda: f"{folder}/bin/mpiexec")
+    monkeypatch.setattr(launcher, "mpiexec_path", lambda: f"{folder}/bin/mpiexec")
     return Path(folder)
 
 
@@ -40,7 +40,7 @@ def stand_in(monkeypatch, folder, version):
     program = folder / "mpiexec"
     program.write_text(f'#!/bin/sh\n[ "$1" = --version ] && echo "{version}" && exit\necho "no slots" >&2; exit 7\n')
     program.chmod(0o700)
-    monkeypatch.setattr(launching, "mpiexec_path", lambda: str(program))
+    monkeypatch.setattr(launcher, "mpiexec_path", lambda: str(program))
 
 
 @pytest.mark.parametrize(
@@ -55,7 +55,7 @@ def stand_in(monkeypatch, folder, version):
 def test_each_mpiexec_gets_its_own_options(monkeypatch, tmp_path, version, user, options):
     stand_in(monkeypatch, tmp_path, version)
     monkeypatch.setattr(os, "geteuid", lambda: user)
-    assert launching.mpiexec(3)[1:] == [*options.split(), "-n", "3"]
+    assert launcher.mpiexec(3)[1:] == [*options.split(), "-n", "3"]
 
 
 def test_a_refusal_is_shown_in_mpiexecs_own_words(monkeypatch, tmp_path, capfd):
@@ -69,8 +69,8 @@ def test_a_refusal_is_shown_in_mpiexecs_own_words(monkeypatch, tmp_path, capfd):
 @pytest.mark.usefixtures("allocation")
 def test_inside_an_allocation_all_ranks_start_on_this_host():
     needs("mpi")
-    words = [*launching.mpiexec(2), "sh", "-c", "echo $MPI_LOCALNRANKS$OMPI_COMM_WORLD_LOCAL_SIZE"]
-    assert subprocess.check_output(words, env=launching.variables(), text=True, timeout=30).split() == ["2", "2"]
+    words = [*launcher.mpiexec(2), "sh", "-c", "echo $MPI_LOCALNRANKS$OMPI_COMM_WORLD_LOCAL_SIZE"]
+    assert subprocess.check_output(words, env=launcher.variables(), text=True, timeout=30).split() == ["2", "2"]
 
 
 @pytest.mark.parametrize(
@@ -103,7 +103,7 @@ def test_open_mpi_starts_more_workers_than_slots_unbound_and_without_listeners(o
 def test_the_mpiexec_of_one_mpi_with_the_library_of_another_is_refused(open_mpi, monkeypatch, tmp_path):
     if not (mpich := Path(sys.executable).with_name("mpiexec")).exists():
         pytest.skip("needs the mpich wheel")
-    monkeypatch.setattr(launching, "mpiexec_path", lambda: str(mpich))
+    monkeypatch.setattr(launcher, "mpiexec_path", lambda: str(mpich))
     monkeypatch.setenv("MPI4PY_LIBMPI", str(open_mpi / "lib/libmpi.so.40"))
     monkeypatch.setenv("OMPI_MCA_btl_sm_backing_directory", str(tmp_path))  # files stay without Open MPI's own launcher
     with pytest.raises(BadInput, match="another MPI"), team("mpi", 2):

@@ -6,8 +6,8 @@ import sys
 
 import pytest
 
-from manyhands.training import environment
-from tests.own_loop.launching import slurm_variables
+from manyhands.launch import environment
+from tests.user_loop.launching import slurm_variables
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="Slurm runs on Linux")
 

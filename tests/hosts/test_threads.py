@@ -8,11 +8,11 @@ import pytest
 import torch
 
 from manyhands import Task, data, testing
-from manyhands.communication import futex
+from manyhands._internal.host import futex
+from manyhands.api.common import loader_processes
+from manyhands.api.common.resolve_plan import machine_facts, with_equal_threads
+from manyhands.launch import environment
 from manyhands.plan import Facts, Plan, resolve
-from manyhands.training import environment
-from manyhands.verbs import fetchers
-from manyhands.verbs.deciding import machine_facts, with_equal_threads
 
 TORCHRUN = "RANK=0 MASTER_ADDR=localhost WORLD_SIZE=32"
 OPEN_MPI = "OMPI_COMM_WORLD_RANK=0 OMPI_COMM_WORLD_SIZE=32 OMPI_COMM_WORLD_LOCAL_SIZE=4"
@@ -51,7 +51,7 @@ def test_threads_on_a_host_of_64_cores(monkeypatch, variables, own_cores, quota,
 @pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux" or futex.cores() < 2, reason="binds a rank to one of several cores")
 def test_a_bound_rank_behind_shell_scripts_sees_the_cores_of_its_launcher(tmp_path):
-    (tmp_path / "rank.py").write_text("from manyhands.training.environment import *; print(host_cores(launched()))")
+    (tmp_path / "rank.py").write_text("from manyhands.launch.environment import *; print(host_cores(launched()))")
     bound = ["env", *OPEN_MPI.split(), "taskset", "-c", str(min(os.sched_getaffinity(0)))]
     script = ["sh", "-c", '"$@"; exit', "script"]
     command = [*bound, *script, *script, sys.executable, tmp_path / "rank.py"]
@@ -66,10 +66,10 @@ def test_fetchers_share_the_cores_with_the_workers_of_their_own_host(monkeypatch
         def __getitem__(self, i):
             return torch.zeros(3), i % 2
 
-    monkeypatch.setattr(fetchers, "_item_s", lambda *_: (0.1, 0.1))
+    monkeypatch.setattr(loader_processes, "_item_s", lambda *_: (0.1, 0.1))
     machine = Facts(cores=12, launched=32, launcher="torchrun", host_ranks=4, batch_size=64)
     task = Task(model="perceptron", data=Items(), batch_size=64, steps=100)
-    resolved = fetchers.with_fetchers(resolve(Plan(), machine), task, data.load(Items()), machine=machine)
+    resolved = loader_processes.with_fetchers(resolve(Plan(), machine), task, data.load(Items()), machine=machine)
     assert resolved.plan.fetchers == 3
 
 

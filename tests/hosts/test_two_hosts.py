@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.own_loop.launching import ended, started
+from tests.user_loop.launching import ended, started
 
 pytestmark = pytest.mark.slow
 

@@ -18,7 +18,7 @@ from torchmetrics import SumMetric
 
 from manyhands.errors import BadInput
 from manyhands.integrations.lightning import ManyhandsFabricStrategy, ManyhandsStrategy
-from tests.own_loop.running import NoWorker, network, samples, weights
+from tests.user_loop.running import NoWorker, network, samples, weights
 
 
 def on(worker, strategy, **options):

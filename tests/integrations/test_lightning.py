@@ -11,7 +11,7 @@ import pytest
 import torch
 
 from manyhands.errors import BadInput, WorkerFailed
-from tests.own_loop.running import NoWorker, assert_all_equal, fresh, on_workers, unexpected, warnings_logged
+from tests.user_loop.running import NoWorker, assert_all_equal, fresh, on_workers, unexpected, warnings_logged
 
 pytestmark = [
     pytest.mark.slow,

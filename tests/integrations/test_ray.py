@@ -17,7 +17,7 @@ import torch
 import manyhands as mh
 from manyhands.errors import BadInput, WorkerFailed
 from tests import guards
-from tests.own_loop.running import assert_all_equal, epochs, fresh, one_step, plain, usual, weights
+from tests.user_loop.running import assert_all_equal, epochs, fresh, one_step, plain, usual, weights
 
 pytestmark = [
     pytest.mark.slow,

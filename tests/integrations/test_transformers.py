@@ -9,11 +9,11 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from manyhands.catalogue import import_object
+from manyhands._internal.registry import import_object
 from manyhands.errors import OutOfStep
-from manyhands.own_loop.joining import seated
 from manyhands.testing import run_ranks
-from tests.own_loop.running import assert_all_equal, fresh
+from manyhands.user_loop.join import seated
+from tests.user_loop.running import assert_all_equal, fresh
 
 pytestmark = [
     pytest.mark.slow,

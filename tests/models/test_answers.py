@@ -11,7 +11,7 @@ from manyhands.communication.transports.simulated import SimulatedWorld
 from manyhands.communication.transports.single import SingleCommunicator
 from manyhands.data.dataset import Arrays
 from manyhands.models.losses import SquaredError
-from manyhands.training.evaluation import evaluate
+from manyhands.training.evaluation.evaluator import evaluate
 
 SAID = torch.tensor([2.0, -1.0, 0.3, -0.4, 0.2])  # three times yes as logits, once as probabilities
 ASKED = torch.tensor([1.0, 0.0, 0.0, 0.0, 1.0])

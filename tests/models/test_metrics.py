@@ -14,8 +14,8 @@ from manyhands.data.dataset import Arrays
 from manyhands.errors import BadInput
 from manyhands.models import metric_functions
 from manyhands.models.metrics import build, higher_is_better, makes
-from manyhands.training.evaluation import evaluate
-from manyhands.training.metric_sums import Figures
+from manyhands.training.evaluation.evaluator import evaluate
+from manyhands.training.evaluation.metric_sums import Figures
 
 N, CLASSES = 41, 7
 G = torch.Generator().manual_seed(3)

@@ -12,7 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from torch import nn
 
-from manyhands.catalogue import Reference
+from manyhands._internal.registry import Reference
 from manyhands.data import load
 from manyhands.errors import BadInput, UnknownName
 from manyhands.models import build, factory, loss_functions, models

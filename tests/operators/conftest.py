@@ -2,14 +2,15 @@
 
 import pytest
 
-from manyhands.operators.tuning import deadline, measuring, stored
+from manyhands.operators.tuning import benchmark, deadline
+from manyhands.operators.tuning import cache as stored
 from manyhands.operators.tuning.knapsack import Cost
 
 
 @pytest.fixture
 def cache(tmp_path, monkeypatch):
     monkeypatch.setattr(stored, "cache", lambda name: tmp_path / name)
-    monkeypatch.setattr(measuring, "TURNS", 1)
+    monkeypatch.setattr(benchmark, "TURNS", 1)
     monkeypatch.setattr(deadline, "CONFIRMING_RUNS", 50)
     return tmp_path / "operators"
 
@@ -22,5 +23,5 @@ def costs(cache, monkeypatch):
     def measure(call):
         return {name: table[name] for name in ("torch", *call.workspaces())}
 
-    monkeypatch.setattr(measuring, "measure", measure)
+    monkeypatch.setattr(benchmark, "measure", measure)
     return table

@@ -8,7 +8,7 @@ import pytest
 import torch
 from torch import nn
 
-from manyhands.operators import library
+from manyhands.operators.bindings import library
 from manyhands.operators.convolution import native
 from manyhands.operators.convolution.module import Conv2d
 

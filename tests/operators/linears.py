@@ -5,7 +5,8 @@ import contextlib
 import pytest
 import torch
 
-from manyhands.operators import kernels, library, linear
+from manyhands.operators import linear
+from manyhands.operators.bindings import kernels, library
 from tests.operators.test_chain import OTHER_BUILDS, SLOW
 
 needs_library = pytest.mark.skipif(library.load() is None, reason=library.missing())

@@ -9,7 +9,7 @@ import torch
 from hypothesis import strategies as st
 from torch.nn.utils.rnn import PackedSequence, pack_padded_sequence
 
-from manyhands.operators import library
+from manyhands.operators.bindings import library
 from manyhands.operators.recurrence import fused
 from manyhands.operators.recurrence.modules import GRU, LSTM, RNN
 from manyhands.simulation.timing import threads as threads

@@ -17,9 +17,9 @@ from torch import nn
 from torch.nn import functional as F
 from torch.nn.modules.utils import _pair
 
-from manyhands.engines.lowering import lower
-from manyhands.operators import library
-from manyhands.operators.chain import CROSS_ENTROPY, SQUARED_ERROR, Chain, _functions, addresses
+from manyhands.engines.chain.lowering import lower
+from manyhands.operators.bindings import library
+from manyhands.operators.bindings.chain import CROSS_ENTROPY, SQUARED_ERROR, Chain, _functions, addresses
 
 #: The source's other ways, as any processor with AVX2 can run them: vectors of 16 numbers as for AVX-512, and what is
 #: compiled where there are no intrinsics. Each takes a minute to compile.

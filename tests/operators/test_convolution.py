@@ -9,7 +9,7 @@ import torch
 from hypothesis import Phase, given, settings
 from hypothesis import strategies as st
 
-from manyhands.operators import kernels, library
+from manyhands.operators.bindings import kernels, library
 from manyhands.operators.convolution import algorithms, direct, implicit_gemm, tiled, winograd
 from manyhands.operators.convolution.module import Conv2d
 from tests.operators.convolutions import (

@@ -13,7 +13,7 @@ from torch import nn
 from torch.utils.checkpoint import checkpoint
 
 from manyhands.errors import BadInput
-from manyhands.operators import kernels
+from manyhands.operators.bindings import kernels
 from manyhands.operators.convolution import algorithms
 from manyhands.operators.convolution.module import Conv2d
 from tests.operators.convolutions import assert_as_torch, assert_close, layer_for, needs_library, plain, results

@@ -8,7 +8,7 @@ import threading
 
 import pytest
 
-from manyhands.operators import kernels, library
+from manyhands.operators.bindings import kernels, library
 from manyhands.operators.native import build
 
 

@@ -14,7 +14,7 @@ from torch.nn.utils import parametrizations, prune
 from torch.testing import assert_close
 from torch.utils.checkpoint import checkpoint
 
-from manyhands.operators import kernels, library
+from manyhands.operators.bindings import kernels, library
 from manyhands.operators.linear import Linear, reference
 from tests.operators.linears import BUILDS, built, layer, needs_library, on_threads
 

@@ -5,10 +5,10 @@ import torch
 from torch.testing import assert_close
 
 import manyhands as mh
-from manyhands.consistency import strategies
-from manyhands.costs.operations import count
 from manyhands.errors import BadInput
 from manyhands.models import build
+from manyhands.prediction.analytic.operations import count
+from manyhands.strategies import strategies
 
 MODELS = ("rbm", "backpropagation")
 #: Below what untrained models have: a squared error of 11, and ln 10.

@@ -14,7 +14,7 @@ from torch import nn
 from torch.utils.checkpoint import checkpoint
 
 from manyhands.errors import BadInput
-from manyhands.operators import kernels
+from manyhands.operators.bindings import kernels
 from manyhands.operators.recurrence.modules import GRU, LSTM, recurrent
 from tests.operators.recurrences import Case, assert_close, cases, exact, flat, leaves, native, results, threads
 

@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 from torch import nn
 from torch.nn.utils.rnn import PackedSequence
 
-from manyhands.operators import kernels, library
+from manyhands.operators.bindings import kernels, library
 from manyhands.operators.recurrence.modules import GRU, LSTM
 from tests.operators.recurrences import (
     KINDS,

@@ -10,17 +10,18 @@ from torch.nn.utils import prune
 
 import manyhands as mh
 from manyhands._internal.torch_compat import call_override
-from manyhands.engines.lowering import lower
-from manyhands.engines.native_operators import _OperatorCall
-from manyhands.engines.single_operators import use_operators
+from manyhands.engines.chain.lowering import lower
+from manyhands.engines.chain.single_operators import use_operators
+from manyhands.engines.patches.operators import _OperatorCall
 from manyhands.engines.tape import support
 from manyhands.errors import BadInput
-from manyhands.operators import library, linear
-from manyhands.operators.layer_calls import LayerCall
+from manyhands.operators import linear
+from manyhands.operators.bindings import library
+from manyhands.operators.common.layer_calls import LayerCall
 from manyhands.operators.operator import Operator
 from manyhands.simulation import timing
 from tests.operators.models import Residual, RowReader, images
-from tests.own_loop.running import count_native_nodes
+from tests.user_loop.running import count_native_nodes
 
 pytestmark = pytest.mark.skipif(library.load() is None, reason="needs the native library")
 

@@ -12,11 +12,12 @@ from torch import nn
 
 import manyhands as mh
 from manyhands.cli import main
-from manyhands.cluster.figure import quantity
+from manyhands.cluster.quantity import quantity
 from manyhands.errors import BadInput
-from manyhands.operators import library
-from manyhands.operators.layer_calls import LayerCall
-from manyhands.operators.tuning import deadline, knapsack, measuring, stored
+from manyhands.operators.bindings import library
+from manyhands.operators.common.layer_calls import LayerCall
+from manyhands.operators.tuning import benchmark, deadline, knapsack
+from manyhands.operators.tuning import cache as stored
 from manyhands.operators.tuning.knapsack import Cost
 from tests.operators.models import Residual, images
 
@@ -150,7 +151,7 @@ def test_an_algorithm_with_wrong_results_is_left_out(cache, monkeypatch):
 
 
 def test_torchs_workspace_is_what_it_holds_beside_its_results():
-    assert measuring.temporary_B(lambda: torch.ones(1000).exp()) == 4000
+    assert benchmark.temporary_B(lambda: torch.ones(1000).exp()) == 4000
 
 
 @pytest.mark.parametrize(
@@ -175,7 +176,7 @@ def timed_model(costs, monkeypatch):
     """A model whose batch takes 1 s, and for each sample the dictated times of its layers."""
     model, x = three()
     model.register_forward_hook(lambda m, _, y: 1 + len(y) * sum(costs[getattr(k, "algorithm", "torch")][0] for k in m))
-    monkeypatch.setattr(measuring, "seconds_of", lambda work: work())
+    monkeypatch.setattr(benchmark, "seconds_of", lambda work: work())
     return model, x
 
 
@@ -203,7 +204,7 @@ def test_a_deadline_that_cannot_be_met_says_what_is_missing(timed_model, seconds
 
 def test_a_setting_that_was_in_time_by_luck_is_not_taken(timed_model, monkeypatch):
     calls, (model, x) = itertools.count(), timed_model
-    monkeypatch.setattr(measuring, "seconds_of", lambda work: work() * (1 if next(calls) < 3 * deadline.RUNS else 1.5))
+    monkeypatch.setattr(benchmark, "seconds_of", lambda work: work() * (1 if next(calls) < 3 * deadline.RUNS else 1.5))
     assert mh.operators.meet_deadline(model, x[:4], deadline=25).best.batch_size == 2
 
 

@@ -5,8 +5,8 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from manyhands.models.update_rules import adam_, nadam_, vector_rule_of
-from manyhands.operators import library, updates
+from manyhands.operators.bindings import library, updates
+from manyhands.optim.update_rules import adam_, nadam_, vector_rule_of
 
 RECIPES = {
     "sgd": lambda p: torch.optim.SGD(p, lr=0.1),

@@ -12,7 +12,7 @@ from torch.func import functional_call
 from torch.utils.data import DataLoader, IterableDataset, default_collate
 
 import manyhands as mh
-from manyhands.training.samples.sampler import order
+from manyhands.training.sampling.sampler import order
 
 SGD = functools.partial(torch.optim.SGD, lr=0.1, momentum=0.9)
 #: Where a gradient is zero but for rounding, Adam would make steps of rounding errors with a smaller ``eps``.

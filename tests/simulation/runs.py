@@ -4,11 +4,11 @@ import torch
 
 from manyhands.communication.transports.simulated import SimulatedWorld
 from manyhands.plan import strategy_from
-from manyhands.simulation.exchange_prices import Prices
-from manyhands.simulation.pace import StepCost
+from manyhands.simulation.costs.compute import StepCost
+from manyhands.simulation.costs.exchange import Prices
+from manyhands.simulation.faults.stragglers import Delays, stragglers_from
 from manyhands.simulation.replica import Sizes
-from manyhands.simulation.sizes import Sized
-from manyhands.simulation.stragglers import Delays, stragglers_from
+from manyhands.simulation.sized.run import Sized
 
 COMPUTE_S, UPDATE_S = 0.01, 0.001
 
@@ -47,9 +47,9 @@ class Flat(Prices):
 def threads(what, price):
     """Where the clocks of `SimulatedWorld`'s threads stand, and rank 0's after each step."""
     from manyhands.communication.topology import shares
-    from manyhands.contract import Batch
-    from manyhands.simulation import size_only as without
-    from manyhands.simulation.pace import Pace
+    from manyhands.interfaces import Batch
+    from manyhands.simulation.costs.compute import Pace
+    from manyhands.simulation.sized import tensors as without
 
     world = SimulatedWorld(what.workers, price, queue=price.queue)
     world.zeros = without.zeros

@@ -5,12 +5,13 @@ import torch
 
 import manyhands as mh
 from manyhands.communication.compression import compressors
+from manyhands.communication.compression.common.layout import Layout
+from manyhands.communication.compression.common.size_only import codings, takes_sums, typical_B
 from manyhands.communication.compression.compressor import compressor_from
-from manyhands.communication.compression.layout import Layout
-from manyhands.communication.compression.without_values import codings, takes_sums, typical_B
 from manyhands.communication.counting import reference_B
-from manyhands.simulation import coding, sizes
-from manyhands.simulation.coding import Coding
+from manyhands.simulation.costs import compression
+from manyhands.simulation.costs.compression import Coding
+from manyhands.simulation.sized import run
 from tests.simulation.runs import COMPUTE_S, UPDATE_S, Flat, sized
 
 NUMEL = 64 * 16
@@ -21,7 +22,7 @@ RELAXED = ("local(every=2, ", "diloco(inner=2, ", "elastic(every=2, ", "gossip("
 @pytest.fixture
 def given(monkeypatch):
     """A microsecond a value to encode, a quarter of one to decode."""
-    monkeypatch.setattr(coding, "measured", lambda compressor: (1e-6, 0.25e-6))
+    monkeypatch.setattr(compression, "measured", lambda compressor: (1e-6, 0.25e-6))
 
 
 @pytest.mark.parametrize("size", [1, 2, 3, 8])
@@ -37,7 +38,7 @@ def test_the_rounds_of_an_exchange_send_what_it_costs(name, size):
 @pytest.mark.parametrize("name", compressors)
 def test_every_compressor_runs_without_numbers_and_sends_as_many_bytes(name):
     what = sized(f"synchronous(compress={name})", 4, steps=3)
-    found = sizes.run(what, lambda: Flat(0.001))
+    found = run.run(what, lambda: Flat(0.001))
     declared = what.strategy.traffic(NUMEL, 4)
     assert found.how == "folded"
     assert 0 < found.clocks.sent_B <= declared.sent_B_in(3)
@@ -50,7 +51,7 @@ def test_every_compressor_runs_without_numbers_and_sends_as_many_bytes(name):
 @pytest.mark.parametrize("name", ["top_k", "strom", "int8"])
 def test_so_do_strategies_that_relax_the_step(strategy, name):
     what = sized(f"{strategy}compress={name})", 4, late=("lognormal",), steps=4)
-    found = sizes.run(what, lambda: Flat(0.001))
+    found = run.run(what, lambda: Flat(0.001))
     declared = what.strategy.traffic(NUMEL, 4)
     assert 0 < found.clocks.sent_B <= declared.sent_B_in(4)
     if not what.strategy.sends_at_most:
@@ -70,7 +71,7 @@ def test_so_do_strategies_that_relax_the_step(strategy, name):
     ],
 )
 def test_a_step_takes_what_computing_and_coding_take(text, encoded, decoded):
-    found = sizes.run(sized(text, 4, steps=2), lambda: Flat(0.0))
+    found = run.run(sized(text, 4, steps=2), lambda: Flat(0.0))
     update_s = 0.0 if "asynchronous" in text else UPDATE_S  # by whoever pushes, in memory that stands for a server
     coded_s = NUMEL * (1e-6 * encoded + 0.25e-6 * decoded)
     assert found.clocks.ends[-1] == pytest.approx(2 * (COMPUTE_S + update_s + coded_s), rel=1e-9)
@@ -84,9 +85,9 @@ def test_who_says_what_coding_takes_is_believed():
 
 @pytest.mark.parametrize("name", ["top_k", "powersgd"])
 def test_else_it_is_measured_once(name):
-    first = coding.measured(compressor_from(name))
+    first = compression.measured(compressor_from(name))
     assert all(0 < s < 1e-3 for s in first)
-    assert coding.measured(compressor_from(name)) is first
+    assert compression.measured(compressor_from(name)) is first
 
 
 def test_of_halves_it_is_told_whether_a_sum_is_taken_over_or_a_payload_read():
@@ -95,12 +96,12 @@ def test_of_halves_it_is_told_whether_a_sum_is_taken_over_or_a_payload_read():
     assert all(takes_sums(half, layout) and codings(half, layout, 8) == (1.0, 0.0) for half in halves)
     others = [compressor_from(name) for name in compressors if name not in ("bfloat16", "float16", "none", "entropy")]
     assert not any(takes_sums(other, layout) for other in others)
-    assert all(0 < s < 1e-6 for s in coding.measured(halves[0]))
+    assert all(0 < s < 1e-6 for s in compression.measured(halves[0]))
 
 
 def test_coding_takes_time_with_numbers_too(monkeypatch):
     def seconds(a_value_s: float) -> float:
-        monkeypatch.setattr(coding, "measured", lambda compressor: (a_value_s, a_value_s / 4))
+        monkeypatch.setattr(compression, "measured", lambda compressor: (a_value_s, a_value_s / 4))
         task = mh.Task(model="logistic", data="digits", optimizer="sgd(lr=0.1)", steps=2, batch_size=32)
         plan = mh.Plan(workers=4, compress="top_k", strategy="local(every=1)")
         return mh.simulate(task, plan, "ethernet_10g", compute_s=0.01, evaluate="never").summary.wall_s

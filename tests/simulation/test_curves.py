@@ -8,9 +8,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from manyhands.cluster import load
-from manyhands.communication.transports.events import Operation
-from manyhands.simulation.curve_prices import CURVE, EXTRAPOLATED, FORMULA, UNKNOWN, UNSURE
-from manyhands.simulation.exchange_prices import Prices
+from manyhands.communication.transports.common.events import Operation
+from manyhands.simulation.costs.exchange import Prices
+from manyhands.simulation.costs.measured_exchange import CURVE, EXTRAPOLATED, FORMULA, UNKNOWN, UNSURE
 from tests.cluster.measured_tables import calibrated, curve
 
 CORES = load("ethernet_10g").devices_per_node

@@ -3,9 +3,9 @@
 import numpy as np
 import pytest
 
-from manyhands.costs.published import checkpoint_interval as published
 from manyhands.errors import BadInput
-from manyhands.simulation.failures import Failures, daly_s, failures_from, wall
+from manyhands.literature.formulas import checkpoint_interval as published
+from manyhands.simulation.faults.failures import Failures, daly_s, failures_from, wall
 
 M, DELTA, R = 1000.0, 20.0, 30.0  # of the whole job
 

@@ -9,9 +9,10 @@ import pytest
 import manyhands as mh
 from manyhands.errors import BadInput
 from manyhands.plan import strategy_from
-from manyhands.simulation import edges, large, miniature, sizes
-from manyhands.simulation.failures import Failures, mean_wall, wall
-from manyhands.simulation.stragglers import PooledDelays, stragglers_from
+from manyhands.simulation.faults.failures import Failures, mean_wall, wall
+from manyhands.simulation.faults.stragglers import PooledDelays, stragglers_from
+from manyhands.simulation.sized import edges, large, miniature
+from manyhands.simulation.sized import run as sizes
 from tests.simulation.runs import sized
 from validation.scale import LATE, PRICED, RARELY, cluster_of, error_of, run_of
 

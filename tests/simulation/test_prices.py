@@ -5,10 +5,10 @@ import dataclasses
 import pytest
 
 from manyhands.cluster import Figure, load
-from manyhands.communication.transports.events import Operation
-from manyhands.costs.published import thakur
+from manyhands.communication.transports.common.events import Operation
 from manyhands.errors import BadInput
-from manyhands.simulation.exchange_prices import Prices
+from manyhands.literature.formulas import thakur
+from manyhands.simulation.costs.exchange import Prices
 
 CLUSTER = load("ethernet_10g")
 N = 1_000_000

@@ -6,9 +6,9 @@ import pytest
 
 from manyhands.cluster import load
 from manyhands.cluster.file import dumps, parse
-from manyhands.communication.transports.events import Operation
+from manyhands.communication.transports.common.events import Operation
 from manyhands.errors import BadInput
-from manyhands.simulation.exchange_prices import Prices
+from manyhands.simulation.costs.exchange import Prices
 from validation.scale import cluster_of
 
 SITE, SIZE_B, LINK_BPS = 32_768, 10**9, 50e9 * 0.949

@@ -5,7 +5,7 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from manyhands.simulation.size_only import NoNumbers, Sized, zeros
+from manyhands.simulation.sized.tensors import NoNumbers, Sized, zeros
 
 
 def sizes(x):

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from manyhands.errors import BadInput, UnknownName
-from manyhands.simulation.stragglers import BLOCK, Delays, Exponential, Lognormal, Pareto, Slow, stragglers_from
+from manyhands.simulation.faults.stragglers import BLOCK, Delays, Exponential, Lognormal, Pareto, Slow, stragglers_from
 
 TEXTS = ("lognormal(sigma=0.5)", "lognormal", "exponential", "pareto(alpha=3)", "slow(workers=2, factor=3)")
 

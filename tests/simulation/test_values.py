@@ -6,7 +6,7 @@ from torch import nn
 
 import manyhands as mh
 from manyhands.errors import BadInput, InvalidPlan, NonFiniteLoss, UnknownName
-from manyhands.simulation import values
+from manyhands.simulation import with_gradients
 from manyhands.simulation.batched import FEWEST
 
 LATE = "lognormal(sigma=0.5)"
@@ -78,7 +78,7 @@ def test_the_time_of_a_run_is_its_costs_and_prices():
 def test_gradients_of_all_at_once_are_those_of_each(model, monkeypatch):
     said = task(model=model, batch_size=5 * FEWEST, steps=6, epochs=None)
     at_once = simulate(workers=FEWEST, said=said)
-    monkeypatch.setattr(values, "FEWEST", 10**9)
+    monkeypatch.setattr(with_gradients, "FEWEST", 10**9)
     each = simulate(workers=FEWEST, said=said)
     assert at_once.notes == ()
     for name, value in each.state.items():

@@ -4,8 +4,8 @@ import types
 
 import pytest
 
-from manyhands import verbs
-from manyhands.studies import machine_noise
+from manyhands import api
+from manyhands.studies.runner import machine_noise
 from tests.studies.made import measurement
 
 
@@ -24,5 +24,5 @@ def predicted(monkeypatch):
         asked.append((plan.strategy.name, plan.workers))
         return types.SimpleNamespace(summary=measurement(plan.workers, step_s=0.011), error=0.05)
 
-    monkeypatch.setattr(verbs, "predict", predict)
+    monkeypatch.setattr(api, "predict", predict)
     return asked

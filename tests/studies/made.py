@@ -4,9 +4,9 @@ import dataclasses
 
 from torch import nn
 
-from manyhands.contract import Measurement, Spread, StepParts
+from manyhands.interfaces import Measurement, Spread, StepParts
 from manyhands.studies.grid import Cell, Grid, Study
-from manyhands.studies.rows import Row
+from manyhands.studies.store import Row
 
 TINY = {"model": "logistic", "data": "digits(limit=200)", "batch_size": 50, "epochs": 5}
 

@@ -2,9 +2,9 @@
 
 import dataclasses
 
-from manyhands.contract import StepParts
-from manyhands.studies.cell_summary import summarize
-from manyhands.studies.contenders import contenders
+from manyhands.interfaces import StepParts
+from manyhands.studies.analysis.cell_summary import summarize
+from manyhands.studies.analysis.plan_stats import contenders
 from tests.studies.made import cell, measurement, row
 
 #: Samples of an epoch of the made runs.

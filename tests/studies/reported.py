@@ -3,9 +3,9 @@
 import dataclasses
 import math
 
-from manyhands.studies import reporting
-from manyhands.studies.analysis import Analysis, Chart, Listing, Point, Series, Verdict
-from manyhands.studies.cell_summary import summarize
+from manyhands.reports.document import Analysis, Chart, Listing, Point, Series, Verdict
+from manyhands.studies import result as reporting
+from manyhands.studies.analysis.cell_summary import summarize
 from manyhands.studies.grid import Grid, Study
 from manyhands.studies.text_table import table
 from tests.studies.made import TINY, measurement, row

@@ -5,13 +5,15 @@ import types
 
 import pytest
 
-from manyhands import studies, verbs
-from manyhands.communication import futex
+from manyhands import api, studies
+from manyhands._internal.host import futex
 from manyhands.errors import BadInput
-from manyhands.studies import machine_noise, presets, reporting, running
-from manyhands.studies.budget import Budget, Deadline, most_telling_first
+from manyhands.studies import presets
+from manyhands.studies import result as reporting
 from manyhands.studies.grid import Cell, Grid, parse
 from manyhands.studies.lookup import find
+from manyhands.studies.runner import machine_noise, rounds
+from manyhands.studies.runner.budget import Budget, Deadline, most_telling_first
 from tests.studies.made import TINY, measurement, row, study
 
 SHORT = ("default", "compare", "scaling", "spectrum", "compression", "xin-ma")
@@ -25,7 +27,7 @@ def two_cores(monkeypatch):
 def chosen(of, run_s):
     runs = []
     budget = Budget(of.budget_s, lambda: run_s * len(runs))
-    for run in budget.runs(list(running.order(of.cells()))):
+    for run in budget.runs(list(rounds.order(of.cells()))):
         runs += [run]
     return runs
 
@@ -106,11 +108,11 @@ def clock(monkeypatch, undrawn):
             now.s += 1
             if any(callback.on_step(None) for callback in callbacks):
                 break
-        return verbs.Result(None, plan, measurement(plan.workers), [], None)
+        return api.Result(None, plan, measurement(plan.workers), [], None)
 
-    monkeypatch.setattr(verbs, "train", train)
+    monkeypatch.setattr(api, "train", train)
     monkeypatch.setattr(machine_noise, "loop_s", lambda: 1.0)
-    monkeypatch.setattr(running, "Budget", lambda _: Budget(110, lambda: now.s))
+    monkeypatch.setattr(rounds, "Budget", lambda _: Budget(110, lambda: now.s))
     return now
 
 
@@ -136,13 +138,13 @@ def test_threads_that_crawl_are_stopped_and_leave_no_row(tmp_path, clock):
 @pytest.mark.parametrize(("now_s", "steps"), [(0.0, 4), (2.0, 1)])
 def test_a_deadline_ends_a_real_run(now_s, steps):
     task, plan = Cell(TINY | {"epochs": 1}, {"workers": 1, "threads": 2}).make()
-    result = verbs.train(task, plan, progress=False, callbacks=[Deadline(1.0, lambda: now_s)])
+    result = api.train(task, plan, progress=False, callbacks=[Deadline(1.0, lambda: now_s)])
     assert result.summary.steps == steps
 
 
 def test_bad_budgets_and_priorities_are_refused():
     with pytest.raises(BadInput, match="--budget 300"):
-        running.asked(budget_s=0)
+        rounds.asked(budget_s=0)
     for text in ("[study]\nbudget_s = nan", "[grid]\npriority = 'high'"):
         with pytest.raises(BadInput, match="it must be"):
             parse(text)

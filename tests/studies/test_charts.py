@@ -4,10 +4,10 @@ import dataclasses
 
 import pytest
 
-from manyhands.contract import StepParts
-from manyhands.studies import charts
-from manyhands.studies.charts import titled
-from manyhands.studies.curves import alike
+from manyhands.interfaces import StepParts
+from manyhands.studies.analysis import charts
+from manyhands.studies.analysis.charts import titled
+from manyhands.studies.analysis.curves import alike
 from tests.studies.made import cell, measurement, row
 from tests.studies.made_curves import Runs
 

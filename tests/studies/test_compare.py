@@ -11,11 +11,11 @@ from hypothesis import strategies as st
 
 from manyhands.cli import options
 from manyhands.cli.request import requested
-from manyhands.studies import compare
-from manyhands.studies.advice import advise, command
-from manyhands.studies.cell_summary import summarize
-from manyhands.studies.contenders import contenders, ratio
-from manyhands.studies.curves import crossing, mean_curve, reached_at
+from manyhands.studies.analysis import compare
+from manyhands.studies.analysis.advice import advise, command
+from manyhands.studies.analysis.cell_summary import summarize
+from manyhands.studies.analysis.curves import crossing, mean_curve, reached_at
+from manyhands.studies.analysis.plan_stats import contenders, ratio
 from manyhands.studies.fits import student_t
 from tests.studies.made import cell, row, study
 from tests.studies.made_curves import EPOCH, Runs, history

@@ -7,12 +7,12 @@ import pytest
 
 from manyhands.communication.compression import compressors
 from manyhands.communication.compression.compressor import compressor_from
-from manyhands.contract import StepParts
-from manyhands.studies.cell_summary import summarize
-from manyhands.studies.compression import report
-from manyhands.studies.compression.design import compression
-from manyhands.studies.compression.settings import SETTINGS, recommended
-from manyhands.studies.listing import details
+from manyhands.diagnostics.listing import details
+from manyhands.interfaces import StepParts
+from manyhands.literature.compression_study import report
+from manyhands.literature.compression_study.design import compression
+from manyhands.literature.compression_study.settings import SETTINGS, recommended
+from manyhands.studies.analysis.cell_summary import summarize
 from manyhands.studies.lookup import find
 from manyhands.studies.text_table import COMPRESSION, table
 from tests.studies.made import measurement, row

@@ -4,9 +4,9 @@ import json
 
 import pytest
 
-from manyhands.studies import study_duration as estimating
 from manyhands.studies.grid import Grid, Study
-from manyhands.studies.study_duration import Timing, estimate
+from manyhands.studies.runner import duration as estimating
+from manyhands.studies.runner.duration import Timing, estimate
 from tests.studies.made import TINY, study
 
 GRID = {"plan.strategy": ["synchronous", "slice_update"], "plan.workers": [1, 2]}

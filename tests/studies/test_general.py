@@ -1,6 +1,6 @@
 """What any study's rows say: at most five sentences, charts where rows carry them, laws or why there is none."""
 
-from manyhands.studies import general
+from manyhands.studies.analysis import general
 from tests.studies.made import study
 from tests.studies.made_curves import Runs
 

@@ -8,10 +8,10 @@ from torch import nn
 
 import manyhands as mh
 from manyhands import data
+from manyhands.diagnostics import verify
 from manyhands.errors import BadInput
-from manyhands.studies import parity
-from manyhands.studies.gradient_noise import PLACE_BATCH, Moments, measure
-from manyhands.training.samples.sampler import Sampler
+from manyhands.studies.runner.gradient_noise import PLACE_BATCH, Moments, measure
+from manyhands.training.sampling.sampler import Sampler
 
 TASK = {"model": "logistic", "data": "digits(limit=1000)", "optimizer": "sgd(lr=0.1)", "steps": 20, "seed": 3}
 WORKERS = (1, 2, 4, 8)
@@ -57,7 +57,7 @@ def test_slices_from_own_batches_are_as_noisy_as_one_workers_batch():
 
 
 @pytest.mark.slow  # that one worker is plain SGD, bit for bit, the contract test says at every commit
-@pytest.mark.parametrize("strategy", [str(each) for each in parity.variants() if each.plain_alone])
+@pytest.mark.parametrize("strategy", [str(each) for each in verify.variants() if each.plain_alone])
 def test_one_worker_has_the_noise_of_plain_sgd(strategy):
     found = measure(mh.Task(**TASK, batch_size=30), mh.Plan(strategy=strategy, workers=1), draws=40)
     assert found.as_dict() == pytest.approx(by_hand(batch=30, draws=40), rel=1e-5)

@@ -183,12 +183,12 @@ def test_a_study_is_found_by_name_by_file_or_as_it_is(tmp_path):
 @pytest.mark.parametrize("name", studies)
 @pytest.mark.parametrize("most", [None, *(pytest.param(n, marks=pytest.mark.slow) for n in (1, 2, 8))])
 def test_every_cell_of_a_built_in_study_can_be_made(name, most):
-    from manyhands import verbs
+    from manyhands import api
 
     one = studies.load(name)(most)
     assert one.name == name
     for cell in one.cells():
-        verbs.resolved(*cell.make())
+        api.resolved(*cell.make())
 
 
 def test_an_id_names_the_cell_and_tells_apart_what_differs():

@@ -5,7 +5,7 @@ import re
 
 import pytest
 
-from manyhands.studies import compare, general
+from manyhands.studies.analysis import compare, general
 from tests.studies.made import study
 from tests.studies.made_curves import Runs
 

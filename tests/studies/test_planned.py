@@ -2,10 +2,10 @@
 
 import pytest
 
-from manyhands.studies import cell_summary
-from manyhands.studies.cell_summary import summarize
+from manyhands.studies.analysis import cell_summary
+from manyhands.studies.analysis.cell_summary import summarize
 from manyhands.studies.grid import Cell
-from manyhands.studies.planned import Planned, names
+from manyhands.studies.runner.resolved_cells import Planned, names
 from tests.studies.made import row, study
 
 

@@ -4,12 +4,12 @@ import dataclasses
 
 import pytest
 
-from manyhands import studies, verbs
+from manyhands import api, studies
 from manyhands.errors import BadInput
-from manyhands.studies import machine_noise, planned
-from manyhands.studies.cell_summary import summarize
-from manyhands.studies.reporting import result_of
-from manyhands.studies.rows import read
+from manyhands.studies.analysis.cell_summary import summarize
+from manyhands.studies.result import result_of
+from manyhands.studies.runner import machine_noise, resolved_cells
+from manyhands.studies.store import read
 from tests.studies.made import cell, measurement, row, study
 
 pytestmark = pytest.mark.usefixtures("undrawn")
@@ -20,9 +20,9 @@ GRID = {"plan.strategy": ["synchronous", "replica_average"], "plan.workers": [1,
 @pytest.fixture(autouse=True)
 def trained(monkeypatch):
     def train(task, plan, **_):
-        return verbs.Result(None, plan, measurement(plan.workers), [], None)
+        return api.Result(None, plan, measurement(plan.workers), [], None)
 
-    monkeypatch.setattr(verbs, "train", train)
+    monkeypatch.setattr(api, "train", train)
     monkeypatch.setattr(machine_noise, "loop_s", lambda: 1.0)
 
 
@@ -54,7 +54,7 @@ def test_a_prediction_that_cannot_be_made_leaves_its_reason(tmp_path, monkeypatc
     def predict(task, plan, **_):
         raise BadInput("pipelines are not priced.\nUse another.")
 
-    monkeypatch.setattr(verbs, "predict", predict)
+    monkeypatch.setattr(api, "predict", predict)
     result = studies.run(study({"plan.workers": [1]}, repeats=1), out=tmp_path)
     assert result.rows[0].status == "done"
     assert result.rows[0].unpredicted.startswith("pipelines are not priced.")
@@ -78,15 +78,15 @@ def test_the_chart_has_the_diagonal_and_the_bars():
     cells = [cell(threads=1), cell(threads=2)]
     rows = [of(0.011, 0.010, threads=1), of(0.039, 0.040, threads=2)]
     lines = summarize(cells, rows)
-    (chart,) = planned.prediction_charts(lines)
+    (chart,) = resolved_cells.prediction_charts(lines)
     points, diagonal = chart.series
     assert chart.kind == "points"
     assert [(p.x, p.y) for p in points.points] == [pytest.approx((10, 11)), pytest.approx((40, 39))]
     assert (points.points[0].low, points.points[0].high) == pytest.approx((11 * 0.95, 11 * 1.05))
     assert all(p.x == p.y for p in diagonal.points)
     assert diagonal.role == "ideal"
-    assert planned.prediction_sentences(lines)[0].endswith("; 1 of them within the error bar.")
-    assert planned.prediction_charts(lines[:1]) == ()
+    assert resolved_cells.prediction_sentences(lines)[0].endswith("; 1 of them within the error bar.")
+    assert resolved_cells.prediction_charts(lines[:1]) == ()
 
 
 def test_a_report_of_rows_without_predictions_says_nothing_of_them():
@@ -101,9 +101,9 @@ def test_a_study_traces_its_runs_where_it_keeps_them(tmp_path, monkeypatch):
 
     def train(task, plan, *, trace, **_):
         traces.append(trace)
-        return verbs.Result(None, plan, measurement(plan.workers), [], None)
+        return api.Result(None, plan, measurement(plan.workers), [], None)
 
-    monkeypatch.setattr(verbs, "train", train)
+    monkeypatch.setattr(api, "train", train)
     one = study({"plan.workers": [1]}, repeats=1)
     (row_,) = studies.run(one, out=tmp_path, trace=True).rows
     assert traces == [tmp_path / "runs" / f"{row_.cell}-1" / "trace.json"]

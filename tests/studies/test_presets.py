@@ -4,7 +4,7 @@ import inspect
 
 import pytest
 
-from manyhands.communication import futex
+from manyhands._internal.host import futex
 from manyhands.errors import BadInput
 from manyhands.plan import Facts, resolve, strategy_from
 from manyhands.studies import presets, studies

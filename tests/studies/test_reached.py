@@ -6,8 +6,8 @@ import pytest
 
 import manyhands as mh
 from manyhands.errors import BadInput
-from manyhands.studies.reached import samples_to_target
-from manyhands.studies.rows import Rows
+from manyhands.studies.analysis.target_samples import samples_to_target
+from manyhands.studies.store import Rows
 from tests.studies.made import TINY, study
 from tests.studies.made_curves import Runs
 

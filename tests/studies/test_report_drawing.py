@@ -8,11 +8,11 @@ import pytest
 from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
 
-from manyhands.consistency import strategies
-from manyhands.studies.analysis import Chart, Point, Series
-from manyhands.studies.report.drawing import NARROW, WIDE, draw, drawable, strategy_colours
-from manyhands.studies.report.picture import COLOURS, PAPER
-from manyhands.studies.words import number
+from manyhands.reports.charts import NARROW, WIDE, draw, drawable, strategy_colours
+from manyhands.reports.document import Chart, Point, Series
+from manyhands.reports.formatting import number
+from manyhands.reports.svg import COLOURS, PAPER
+from manyhands.strategies import strategies
 from tests.matrices import halved
 from tests.studies.reported import CHARTS, EVIL, series
 

@@ -15,10 +15,10 @@ from html.parser import HTMLParser
 import pytest
 from rich.console import Console
 
-from manyhands.studies import reporting
-from manyhands.studies.analysis import Analysis, Chart, Listing, Point, Series
+from manyhands.reports.document import Analysis, Chart, Listing, Point, Series
+from manyhands.reports.formatting import number
+from manyhands.studies import result as reporting
 from manyhands.studies.grid import Grid, Study
-from manyhands.studies.words import number
 from tests.studies.made import TINY, row
 from tests.studies.reported import ANALYSIS, CHARTS, EVIL, result, rows_of, written
 

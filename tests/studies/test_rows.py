@@ -12,7 +12,7 @@ import sys
 import pytest
 
 from manyhands.errors import BadInput, ManyhandsError
-from manyhands.studies.rows import LINES, ROWS, STUDY, Rows, finished, read
+from manyhands.studies.store import LINES, ROWS, STUDY, Rows, finished, read
 from tests.studies.made import cell, measurement, noise_row, row, study
 
 pytestmark = pytest.mark.usefixtures("undrawn")

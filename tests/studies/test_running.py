@@ -8,15 +8,15 @@ import json
 import pytest
 from rich.console import Console
 
-from manyhands import studies, verbs
+from manyhands import api, studies
 from manyhands.errors import BadInput, ManyhandsError, WorkerFailed
-from manyhands.studies import machine_noise
 from manyhands.studies.grid import Cell, Grid, Study
 from manyhands.studies.lookup import find
-from manyhands.studies.reporting import REPORT, report
-from manyhands.studies.rows import Rows, read
-from manyhands.studies.running import Rounds, asked, order
-from manyhands.studies.study_progress import TimeLeft
+from manyhands.studies.result import REPORT, report
+from manyhands.studies.runner import machine_noise
+from manyhands.studies.runner.progress import TimeLeft
+from manyhands.studies.runner.rounds import Rounds, asked, order
+from manyhands.studies.store import Rows, read
 from tests.studies.made import TINY, measurement, study
 
 pytestmark = pytest.mark.usefixtures("undrawn")
@@ -41,9 +41,9 @@ def trained(monkeypatch):
         if len(calls) in calls.at:
             raise calls.at[len(calls)]
         looks = [{"step": 4, "test_accuracy": 0.95, "test_loss": 0.3}] if evaluate != "end" else []
-        return verbs.Result(None, plan, measurement(plan.workers, data=calls.data), looks, None)
+        return api.Result(None, plan, measurement(plan.workers, data=calls.data), looks, None)
 
-    monkeypatch.setattr(verbs, "train", train)
+    monkeypatch.setattr(api, "train", train)
     monkeypatch.setattr(machine_noise, "loop_s", lambda: 1.0)
     return calls
 
@@ -205,11 +205,11 @@ def test_under_a_launcher_it_is_refused(tmp_path, monkeypatch):
 
 def test_a_note_about_a_plan_is_said_once(tmp_path, monkeypatch, caplog):
     def train(task, plan, **_):
-        for note in verbs.resolved(task, plan).notes:
-            verbs.log.warning("%s", note)
-        return verbs.Result(None, plan, measurement(plan.workers), [], None)
+        for note in api.resolved(task, plan).notes:
+            api.log.warning("%s", note)
+        return api.Result(None, plan, measurement(plan.workers), [], None)
 
-    monkeypatch.setattr(verbs, "train", train)
+    monkeypatch.setattr(api, "train", train)
     studies.run(study({"plan.workers": [64], "task.seed": [0, 1, 2]}), out=tmp_path)
     assert caplog.text.count("right, but not faster") == 1
 
@@ -279,7 +279,7 @@ def test_a_run_of_a_study_can_be_trained_further(tmp_path):
     (row,) = studies.run(study({"plan.workers": [1]}, repeats=1), out=tmp_path).rows
     task, plan = Cell(row.task, row.plan).make()
     longer = dataclasses.replace(task, epochs=int(row.measurement.epochs) + 1)
-    further = verbs.train(longer, plan, out=tmp_path / "runs" / f"{row.cell}-1", resume=True, progress=False)
+    further = api.train(longer, plan, out=tmp_path / "runs" / f"{row.cell}-1", resume=True, progress=False)
     assert further.summary.steps > row.measurement.steps
 
 
@@ -300,8 +300,8 @@ def test_rows_only_where_the_disk_is_short(tmp_path):
 
 
 def test_a_model_that_could_not_be_kept_costs_no_row(tmp_path, trained, caplog):
-    kept = verbs.Result(None, None, measurement(1), [], tmp_path)
-    trained.at = {1: verbs.LastCheckpointNotWritten("No space left.", kept)}
+    kept = api.Result(None, None, measurement(1), [], tmp_path)
+    trained.at = {1: api.LastCheckpointNotWritten("No space left.", kept)}
     result = studies.run(study({"plan.workers": [1]}, repeats=1), out=tmp_path)
     assert result.rows[0].measurement == kept.summary
     assert "No space left." in caplog.text
@@ -329,7 +329,7 @@ def test_a_cell_that_is_refused_now_keeps_what_it_measured(tmp_path, trained, mo
     def refuse(*_, **__):
         raise BadInput("no longer")
 
-    monkeypatch.setattr(verbs, "resolved", refuse)
+    monkeypatch.setattr(api, "resolved", refuse)
     for again in (False, True):
         assert studies.run(study(GRID), out=tmp_path, again=again).rows == first.rows
     assert trained == []

@@ -9,10 +9,10 @@ import torch
 
 from manyhands import Task, studies
 from manyhands.errors import BadInput
-from manyhands.studies import compare, general, scales
-from manyhands.studies.compression import report as compression
-from manyhands.studies.curves import default_target, no_worse
-from manyhands.studies.reached import samples_to_target
+from manyhands.literature.compression_study import report as compression
+from manyhands.studies.analysis import compare, general, primary_metric
+from manyhands.studies.analysis.curves import default_target, no_worse
+from manyhands.studies.analysis.target_samples import samples_to_target
 from tests.studies.made import cell, measurement, row, study
 from tests.studies.made_curves import Runs, history
 
@@ -58,8 +58,8 @@ def test_compressors_are_judged_by_the_metric():
 
 
 def test_negative_and_infinite_losses():
-    assert default_target([-2.0, -1.0], scales.LOSS) == -0.98
-    assert not no_worse(float("inf"), 1.0, scales.LOSS)
+    assert default_target([-2.0, -1.0], primary_metric.LOSS) == -0.98
+    assert not no_worse(float("inf"), 1.0, primary_metric.LOSS)
 
 
 def line_data():

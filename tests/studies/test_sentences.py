@@ -4,7 +4,7 @@ import dataclasses
 
 import pytest
 
-from manyhands.studies import contenders, sentences
+from manyhands.studies.analysis import plan_stats, sentences
 from tests.studies.made import measurement
 from tests.studies.made_curves import Runs
 
@@ -161,9 +161,9 @@ def test_learning_less_depends_on_the_size_of_the_test_set(data, ends, less):
 
 
 def test_an_interval_that_says_nothing_is_not_said():
-    gain = contenders.Ratio(1.15, 0.03, 44.52, 2)
-    assert contenders.useless(gain)
-    assert not contenders.useless(contenders.Ratio(1.15, 1.05, 1.25, 3))
+    gain = plan_stats.Ratio(1.15, 0.03, 44.52, 2)
+    assert plan_stats.useless(gain)
+    assert not plan_stats.useless(plan_stats.Ratio(1.15, 1.05, 1.25, 3))
 
 
 def test_one_plan_is_not_compared_with_itself():

@@ -4,12 +4,12 @@ import dataclasses
 
 import pytest
 
-from manyhands import studies, verbs
+from manyhands import api, studies
 from manyhands.errors import BadInput
-from manyhands.studies import machine_noise, simulating
 from manyhands.studies.grid import Cell, Grid, parse
 from manyhands.studies.lookup import find
-from manyhands.studies.reporting import result_of
+from manyhands.studies.result import result_of
+from manyhands.studies.runner import machine_noise, simulated_cells
 from tests.studies.made import TINY, measurement, row, study
 
 pytestmark = pytest.mark.usefixtures("undrawn")
@@ -20,9 +20,9 @@ WEAK = Grid({"task.batch_per_worker": (50,), "plan.strategy": ("synchronous",), 
 @pytest.fixture(autouse=True)
 def trained(monkeypatch):
     def train(task, plan, **_):
-        return verbs.Result(None, plan, measurement(plan.workers, global_batch=task.batch_size), [], None)
+        return api.Result(None, plan, measurement(plan.workers, global_batch=task.batch_size), [], None)
 
-    monkeypatch.setattr(verbs, "train", train)
+    monkeypatch.setattr(api, "train", train)
     monkeypatch.setattr(machine_noise, "loop_s", lambda: 1.0)
 
 
@@ -30,31 +30,31 @@ def trained(monkeypatch):
     ("text", "counts"), [("2..16", (2, 4, 8, 16)), ("1..1", (1,)), ("3..20", (3, 6, 12, 20)), ("2..1000", None)]
 )
 def test_counts_double_up_to_the_last(text, counts):
-    found = simulating.counts(text)
+    found = simulated_cells.counts(text)
     assert found[-1] == 1000 if counts is None else found == counts
 
 
 @pytest.mark.parametrize("text", ["", "2", "8..2", "0..4", "2...8", "a..b"])
 def test_what_are_no_counts_is_refused(text):
     with pytest.raises(BadInput, match=r"FIRST\.\.LAST"):
-        simulating.counts(text)
+        simulated_cells.counts(text)
 
 
 def test_an_extended_study_has_simulated_cells_beside_its_own():
     asked = study({"plan.workers": [1, 2], "plan.transport": ["shared", "gloo"]})
-    more = simulating.extended(asked, "2..8", "ethernet_1g")
+    more = simulated_cells.extended(asked, "2..8", "ethernet_1g")
     simulated = [cell for cell in more.cells() if cell.measure == "simulate"]
     assert [cell.plan["workers"] for cell in simulated] == [2, 4, 8]
     assert all("transport" not in cell.plan and cell.repeats == 1 for cell in simulated)
     assert [cell for cell in more.cells() if cell.measure == "train"] == asked.cells()
     assert parse(more.to_toml()) == more
-    assert simulating.extended(more, "2..8", "ethernet_1g") == more
+    assert simulated_cells.extended(more, "2..8", "ethernet_1g") == more
     assert find(more, workers=1).cells()[-1].plan["workers"] == 8  # the limit is one of real workers
 
 
 def test_only_studies_that_can_show_it_are_extended():
     with pytest.raises(BadInput, match="analysis compare cannot show simulated plans"):
-        simulating.extended(study(analysis="compare"), "2..8")
+        simulated_cells.extended(study(analysis="compare"), "2..8")
     with pytest.raises(BadInput, match="without simulate"):
         studies.run(study(), cluster="ethernet_1g")
 
@@ -85,9 +85,9 @@ def test_workers_that_compute_what_one_did_take_as_long_as_it(tmp_path):
 
 def test_a_smaller_share_is_measured_here_as_a_ratio(tmp_path, monkeypatch):
     def cost_here(task, plan, splits):
-        return simulating.StepCost(0.001 + 0.0001 * task.batch_size, 0.0005, task.batch_size, 650)
+        return simulated_cells.StepCost(0.001 + 0.0001 * task.batch_size, 0.0005, task.batch_size, 650)
 
-    monkeypatch.setattr(simulating.values, "cost_here", cost_here)
+    monkeypatch.setattr(simulated_cells.values, "cost_here", cost_here)
     strong = study({"task.batch_size": [100], "plan.workers": [1]}, repeats=1)
     result = studies.run(strong, out=tmp_path, simulate="2..4", cluster="ethernet_1g", predict=False)
     compute = [r.measurement.step_parts_s.compute for r in result.rows if r.measure == "simulate"]
@@ -101,8 +101,8 @@ def test_without_a_single_worker_there_is_nothing_to_go_on_from(tmp_path):
 
 
 def test_nodes_like_this_machine_have_its_cores():
-    cluster = simulating.cluster_of("")
-    assert cluster.devices_per_node == simulating.futex.cores()
+    cluster = simulated_cells.cluster_of("")
+    assert cluster.devices_per_node == simulated_cells.futex.cores()
     assert cluster.link("between").bandwidth_Bps(1) == pytest.approx(1.25e9 * 0.949)
     assert cluster.nodes_for(1024) == -(-1024 // cluster.devices_per_node)
 

@@ -8,10 +8,11 @@ import pytest
 
 import manyhands as mh
 from manyhands import studies
-from manyhands.communication import futex
-from manyhands.data import mnist
-from manyhands.operators import library
-from manyhands.studies import presets, reporting
+from manyhands._internal.host import futex
+from manyhands.data.built_in import mnist
+from manyhands.operators.bindings import library
+from manyhands.studies import presets
+from manyhands.studies import result as reporting
 from tests.studies.made import TINY, row, study
 
 BASELINE = "one process (PyTorch)"

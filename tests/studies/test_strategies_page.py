@@ -8,11 +8,11 @@ from xml.etree import ElementTree
 import pytest
 
 from manyhands.communication.compression import compressors
-from manyhands.consistency import strategies
-from manyhands.consistency.robust import aggregations
-from manyhands.partition.pipeline import schedules
-from manyhands.partition.tensor import schemes
+from manyhands.parallelism.pipeline import schedules
+from manyhands.parallelism.tensor import schemes
 from manyhands.plan import strategy_from
+from manyhands.strategies import strategies
+from manyhands.strategies.robust import aggregations
 from manyhands.studies import presets
 from tests.studies.made import measurement, row
 

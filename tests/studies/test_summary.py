@@ -4,7 +4,7 @@ import dataclasses
 
 import pytest
 
-from manyhands.studies.cell_summary import summarize
+from manyhands.studies.analysis.cell_summary import summarize
 from manyhands.studies.text_table import table
 from tests.studies.made import cell, measurement, noise_row, row, slower
 

@@ -6,13 +6,13 @@ import io
 import pytest
 from rich.console import Console
 
-from manyhands.contract import StepParts
-from manyhands.studies.analysis import Listing
-from manyhands.studies.cell_summary import summarize
-from manyhands.studies.contenders import contenders
-from manyhands.studies.sentences import fastest, surprises
+from manyhands.interfaces import StepParts
+from manyhands.reports.document import Listing
+from manyhands.reports.formatting import in_bytes
+from manyhands.studies.analysis.cell_summary import summarize
+from manyhands.studies.analysis.plan_stats import contenders
+from manyhands.studies.analysis.sentences import fastest, surprises
 from manyhands.studies.text_table import listed, table
-from manyhands.studies.words import in_bytes
 from tests.studies.made import cell, measurement, row
 
 ONE, TWO, FOUR = (cell(workers=n) for n in (1, 2, 4))

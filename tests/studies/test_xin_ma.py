@@ -5,16 +5,16 @@ import math
 
 import pytest
 
-from manyhands.contract import StepParts
+from manyhands.interfaces import StepParts
+from manyhands.literature.xin_ma import ANN_50, ANN_50_CE, BATCHES, CNN, PUBLISHED_S, VARIANTS, design
+from manyhands.literature.xin_ma.charts import figures
+from manyhands.literature.xin_ma.conclusions import Finding, both, combined, conclusions
+from manyhands.literature.xin_ma.design import QUICK, xin_ma
+from manyhands.literature.xin_ma.report import analyse
+from manyhands.literature.xin_ma.trials import ratio_of, trials
 from manyhands.studies import studies
-from manyhands.studies.cell_summary import summarize
+from manyhands.studies.analysis.cell_summary import summarize
 from manyhands.studies.grid import parse
-from manyhands.studies.xin_ma import ANN_50, ANN_50_CE, BATCHES, CNN, PUBLISHED_S, VARIANTS, design
-from manyhands.studies.xin_ma.conclusions import Finding, both, combined, conclusions
-from manyhands.studies.xin_ma.design import QUICK, xin_ma
-from manyhands.studies.xin_ma.figures import figures
-from manyhands.studies.xin_ma.reading import ratio_of, trials
-from manyhands.studies.xin_ma.report import analyse
 from tests.studies.made import measurement, row
 
 

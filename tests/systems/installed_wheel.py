@@ -7,7 +7,7 @@ import runpy
 from pathlib import Path
 
 import manyhands as mh
-from manyhands.operators import library
+from manyhands.operators.bindings import library
 
 SOURCE = Path(__file__).resolve().parents[2] / "src"
 

@@ -22,7 +22,7 @@ TESTS = {
     "tests/training/test_outline.py::test_from_the_command_line",
     "tomli-w": "tests/cluster/test_cluster.py",
     "jaxtyping": "tests/communication/test_graphs.py",
-    "greenlet": "tests/own_loop/test_losses.py tests/simulation/test_timing.py",
+    "greenlet": "tests/user_loop/test_losses.py tests/simulation/test_timing.py",
     "shtab": "tests/cli/test_help.py",
     "mpi4py": "tests/systems/test_limits.py::test_mpi_opens_a_window_that_fits_and_refuses_one_that_does_not",
     "mpich": "tests/systems/test_limits.py::test_mpi_opens_a_window_that_fits_and_refuses_one_that_does_not",

@@ -7,7 +7,7 @@ import tomllib
 
 from packaging.specifiers import SpecifierSet
 
-from manyhands.studies.running import FOLDER
+from manyhands.studies.runner.rounds import FOLDER
 from tests.systems.lowest import ROOT
 
 TEXT, MAKEFILE = (ROOT / "Containerfile").read_text(), (ROOT / "Makefile").read_text()

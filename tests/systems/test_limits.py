@@ -11,13 +11,13 @@ import pytest
 import torch
 
 import manyhands as mh
-from manyhands import socket_paths
-from manyhands.communication import futex, quota, transport_named
-from manyhands.communication.transports.mpi.window_room import Request, check
+from manyhands._internal.host import futex, quota, socket_paths
+from manyhands.api.common.resolve_plan import machine_facts
+from manyhands.communication import transport_named
+from manyhands.communication.transports.mpi.window_capacity import Request, check
+from manyhands.diagnostics import doctor
 from manyhands.errors import BadInput
-from manyhands.studies import doctor
-from manyhands.training.workers.team import team
-from manyhands.verbs.deciding import machine_facts
+from manyhands.launch.worker_group import team
 
 MB = 10**6
 needs_mpi = pytest.mark.skipif(transport_named("mpi").missing() is not None, reason="needs MPI")

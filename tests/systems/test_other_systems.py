@@ -11,7 +11,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from manyhands.training import memory
+from manyhands._internal.host import process_memory
 
 #: Imports every module that needs no extra, then runs commands in this one interpreter.
 PROGRAM = """
@@ -77,8 +77,8 @@ def test_all_imports_and_commands_work_or_name_what_does(tmp_path, system):
 @pytest.mark.parametrize(("system", "peak_B"), [("linux", 5120), ("darwin", 5), ("win32", 7)])
 def test_the_peak_of_memory_is_in_bytes_without_proc(tmp_path, monkeypatch, system, peak_B):
     psapi = SimpleNamespace(GetProcessMemoryInfo=lambda _, counters, size_B: counters.__setitem__(1, 7))
-    monkeypatch.setattr(memory, "_PROCESS", tmp_path)
-    monkeypatch.setattr(memory, "sys", SimpleNamespace(platform=system))
+    monkeypatch.setattr(process_memory, "_PROCESS", tmp_path)
+    monkeypatch.setattr(process_memory, "sys", SimpleNamespace(platform=system))
     monkeypatch.setattr(resource, "getrusage", lambda _: SimpleNamespace(ru_maxrss=5))
     monkeypatch.setattr(ctypes, "WinDLL", lambda _: psapi, raising=False)
-    assert memory.peak_B() == peak_B
+    assert process_memory.peak_B() == peak_B

@@ -14,7 +14,7 @@ from torch import nn
 from torch.utils.data import TensorDataset
 
 import manyhands as mh
-from manyhands.training.workers.join_requests import request_worker
+from manyhands.launch.add_worker_requests import request_worker
 
 N, BATCH = 6000, 12
 

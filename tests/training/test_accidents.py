@@ -17,11 +17,11 @@ from pathlib import Path
 import pytest
 
 import manyhands as mh
-from manyhands.communication.team_folder import TeamFolder
+from manyhands.api import LastCheckpointNotWritten
+from manyhands.communication.rendezvous_folder import TeamFolder
 from manyhands.errors import DeadlineExceeded, FactoryFailed, NonFiniteLoss, WorkerFailed
 from manyhands.training.checkpoints import checkpoint
-from manyhands.training.samples.sampler import order
-from manyhands.verbs import LastCheckpointNotWritten
+from manyhands.training.sampling.sampler import order
 from tests import guards
 from tests.matrices import halved
 from tests.training.factories import HERE, rank
@@ -145,7 +145,7 @@ def test_a_factory_that_raises_is_named_with_its_own_traceback(workers):
         mh.train(mh.Task(model=f"{HERE}:breaks", data=f"{HERE}:data"), mh.Plan(workers=workers), progress=False)
     assert e.value.exit_code == 1
     assert "factories.py" in e.value.traceback
-    assert "verbs/building.py" not in e.value.traceback
+    assert "api/common/user_objects.py" not in e.value.traceback
 
 
 # -- a worker raises, freezes, or sees a loss that is not finite -------------------------------------------------------
@@ -236,7 +236,7 @@ def test_a_folder_that_vanishes_is_named_at_the_end_and_not_made_anew(tmp_path, 
 
 
 def test_a_summary_that_cannot_be_written_costs_only_itself(tmp_path, monkeypatch, caplog):
-    from manyhands.training import run_log
+    from manyhands.training.logging import run_log
 
     def full(*_: object) -> None:
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
@@ -331,7 +331,7 @@ def test_when_the_launcher_ends_so_do_its_workers(tmp_path, number, status, tran
 
 
 def test_a_team_that_was_killed_as_a_whole_leaves_its_folder_until_the_next_one_starts(tmp_path, monkeypatch):
-    said = "import os; from manyhands.communication.team_folder import TeamFolder; print(TeamFolder().path, flush=True)"
+    said = "import os; from manyhands.communication.rendezvous_folder import TeamFolder; print(TeamFolder().path, flush=True)"
     killed = f"{said}; os.kill(os.getpid(), 9)"
     environment = {**os.environ, "TMPDIR": str(tmp_path)}
     found = subprocess.run([sys.executable, "-c", killed], env=environment, stdout=subprocess.PIPE, text=True)

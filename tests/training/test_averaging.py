@@ -13,7 +13,7 @@ import manyhands as mh
 from manyhands.data import Arrays, Splits
 from manyhands.errors import BadInput
 from manyhands.training.checkpoints import checkpoint
-from manyhands.training.samples.sampler import Sampler
+from manyhands.training.sampling.sampler import Sampler
 
 X, Y = torch.randn(40, 4, generator=torch.Generator().manual_seed(3)).double(), torch.arange(40) % 3
 MODEL = nn.Sequential(nn.Linear(4, 6), nn.Tanh(), nn.Linear(6, 3)).double()

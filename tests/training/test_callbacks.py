@@ -8,8 +8,8 @@ import pytest
 
 import manyhands as mh
 from manyhands.errors import BadInput
-from manyhands.training import step_log
 from manyhands.training.callbacks import ASK_EVERY
+from manyhands.training.logging import step_log
 from tests.training.factories import HERE
 
 TASK = mh.Task(f"{HERE}:model", f"{HERE}:data", batch_size=10, epochs=4)

@@ -18,11 +18,11 @@ from hypothesis import strategies as st
 from safetensors.torch import load_file
 
 import manyhands as mh
+from manyhands._internal.state_tree import decode, encode
 from manyhands.errors import BadInput, DamagedFile
 from manyhands.training.checkpoints import checkpoint, tensor_file
 from manyhands.training.checkpoints.checkpoint import CheckpointNotWritten, load, load_newest, save
-from manyhands.training.checkpoints.same_run import check_same_model, difference_table
-from manyhands.training.checkpoints.state_tree import decode, encode
+from manyhands.training.checkpoints.compatibility import check_same_model, difference_table
 
 FILES = ["model.safetensors", "state.safetensors", "state.json", "manifest.json"]
 

@@ -6,9 +6,9 @@ import pytest
 
 import manyhands as mh
 from manyhands.cli.summary import trained
-from manyhands.communication.compression.meter import FIRST
-from manyhands.training import step_log
-from manyhands.training.run_log import METRICS, read_summary
+from manyhands.communication.compression.common.meter import FIRST
+from manyhands.training.logging import step_log
+from manyhands.training.logging.run_log import METRICS, read_summary
 
 
 @pytest.fixture

@@ -3,8 +3,8 @@
 import pytest
 
 import manyhands as mh
-from manyhands.contract import Spread
-from manyhands.training.cost import Cost
+from manyhands.interfaces import Spread
+from manyhands.training.logging.step_timer import Cost
 
 #: What the steps of each rank are said to take.
 STEP_S = (1.0, 3.0, 2.0)

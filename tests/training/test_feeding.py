@@ -14,8 +14,8 @@ from torch import Tensor, nn
 from torch.utils.data import DataLoader, Dataset, get_worker_info
 
 import manyhands as mh
+from manyhands.api.common import loader_processes as fetching
 from manyhands.errors import BadInput
-from manyhands.verbs import fetchers as fetching
 
 N = 20
 
@@ -167,16 +167,16 @@ def test_auto_starts_processes_where_steps_would_wait_long(
     item_s: tuple[float, float], steps: int, fetchers: int, monkeypatch: pytest.MonkeyPatch
 ):
     monkeypatch.setattr(fetching, "_item_s", lambda *_: item_s)
-    monkeypatch.setattr("manyhands.communication.futex.cores", lambda: 4)
+    monkeypatch.setattr("manyhands._internal.host.futex.cores", lambda: 4)
     task = mh.Task(model=nn.Linear(3, 2), data=Items(), batch_size=16, steps=steps)
-    found = mh.verbs.resolved(task, mh.Plan(workers=2, transport="shared"))
+    found = mh.api.resolved(task, mh.Plan(workers=2, transport="shared"))
     assert fetching.with_fetchers(found, task, mh.data.load(Items())).plan.fetchers == fetchers
 
 
 def test_the_time_to_join_a_batch_does_not_count_for_each_sample(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(fetching, "_item_s", lambda _, count: (1e-6 + 1e-3 / count, 0.0))
     task = mh.Task(model=nn.Linear(3, 2), data=Items(), batch_size=N, steps=10**6)
-    found = mh.verbs.resolved(task, mh.Plan(workers=1))
+    found = mh.api.resolved(task, mh.Plan(workers=1))
     assert N * 1e-3 > fetching.LONG_S
     assert fetching.with_fetchers(found, task, mh.data.load(Items())).plan.fetchers == 0
 

@@ -10,13 +10,13 @@ import sys
 import pytest
 
 import manyhands as mh
+from manyhands._internal.host.folder_lock import LOCK, FolderLock, check_free
 from manyhands.errors import BadInput
-from manyhands.training.folder_lock import LOCK, FolderLock, check_free
 from tests.training.factories import HERE
 
 HOLDER = """
 import os, pathlib, sys
-from manyhands.training.folder_lock import FolderLock
+from manyhands._internal.host.folder_lock import FolderLock
 held = FolderLock(pathlib.Path(sys.argv[1]), "the run's")
 os.kill(os.getpid(), int(sys.argv[2]))
 """
@@ -111,11 +111,11 @@ def test_a_folder_that_may_not_be_entered_is_refused(tmp_path, monkeypatch, resu
 
 
 def test_a_studys_folder_that_may_not_be_entered_is_refused(tmp_path, monkeypatch):
-    from manyhands.studies import rows
+    from manyhands.studies import store
 
     def closed(path):
         raise PermissionError(errno.EACCES, "Permission denied", str(path))
 
     monkeypatch.setattr(type(tmp_path), "is_file", closed)
     with pytest.raises(BadInput, match=r"study cannot be opened \(Permission denied\)"):
-        rows.read(tmp_path / "study")
+        store.read(tmp_path / "study")

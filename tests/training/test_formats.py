@@ -14,9 +14,9 @@ from manyhands import cli
 from manyhands.cli import options
 from manyhands.cli.request import requested
 from manyhands.communication.compression.random_k import RandomK
-from manyhands.models.perceptron import perceptron
+from manyhands.models.architectures.perceptron import perceptron
 from manyhands.plan.defaults import ROLES, Key, fill_defaults, iter_options, parse_defaults
-from manyhands.training.checkpoints import checkpoint, formats
+from manyhands.training.checkpoints import checkpoint, migrations
 
 #: The plan's field, its text in a run of format 1, and what that meant.
 FORMAT_1 = [
@@ -86,7 +86,7 @@ def test_format_1_resumes_exactly_from_the_command_line(tmp_path, field, text, m
     assert resume_in_cli(tmp_path, 12, f"--{field}", text) == 0
     assert_same_model(tmp_path, train(12, {field: meant}).state)
     tables = read_plan(tmp_path)
-    assert tables["format"] == formats.FORMAT
+    assert tables["format"] == migrations.FORMAT
     assert (tables["plan"]["engine"], tables["plan"]["buffers"]) == ("eager", "average")
 
 
@@ -166,7 +166,7 @@ def test_no_default_changes_without_a_migration():
     for role, name in {key[:2] for key in frozen if key.role != "plan"}:
         assert name in ROLES[role].catalogue
         current |= {o.key: o.value for o in iter_options({role: name}) if o.key[:2] == (role, name)}
-    assert current | formats._older_defaults(2) == frozen
+    assert current | migrations._older_defaults(2) == frozen
 
 
 @pytest.mark.parametrize(
@@ -182,10 +182,10 @@ def test_no_default_changes_without_a_migration():
     ],
 )
 def test_only_options_that_are_left_out_are_filled_in(role, text, filled):
-    assert fill_defaults({role: text}, formats.OLDER_DEFAULTS[1]) == {role: filled}
+    assert fill_defaults({role: text}, migrations.OLDER_DEFAULTS[1]) == {role: filled}
 
 
-@pytest.mark.parametrize("engine", ["eager", "tests.costs.standins:Alike"])
+@pytest.mark.parametrize("engine", ["eager", "tests.prediction.fakes:Alike"])
 def test_run_resumes_on_the_engine_that_auto_chose(tmp_path, engine):
     train(1, {"engine": engine}, out=tmp_path)
     tables = read_plan(tmp_path)
@@ -207,5 +207,5 @@ def test_newer_format_is_rejected_in_one_message(tmp_path, capsys, newer):
     capsys.readouterr()
     assert (cli.main(["plan", "--config", str(file)]) if newer == "config" else resume_in_cli(tmp_path, 2)) == 2
     (message,) = [line for line in capsys.readouterr().err.splitlines() if not line.startswith("manyhands: data:")]
-    assert f"has format 99, and this manyhands reads formats up to {formats.FORMAT}. Upgrade manyhands." in message
+    assert f"has format 99, and this manyhands reads formats up to {migrations.FORMAT}. Upgrade manyhands." in message
     assert file.read_text() == before

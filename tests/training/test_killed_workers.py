@@ -13,17 +13,17 @@ from hypothesis import strategies as st
 from torch import nn
 
 import manyhands as mh
+from manyhands.api import Result
 from manyhands.communication import graphs
 from manyhands.communication.transports.gloo.communicator import GlooCommunicator
 from manyhands.communication.transports.shared.communicator import SharedCommunicator
 from manyhands.communication.transports.shared.mailbox import Mailbox
-from manyhands.consistency.gossip import Gossip, left_of
-from manyhands.consistency.parameter_server.requests import PAYLOAD
-from manyhands.consistency.push_sum import PushSum, own_shares
 from manyhands.errors import DeadlineExceeded, NonFiniteLoss, PeerLost, WorkerFailed
+from manyhands.launch.worker_group import team
+from manyhands.strategies.gossip import Gossip, left_of
+from manyhands.strategies.parameter_server.requests import PAYLOAD
+from manyhands.strategies.push_sum import PushSum, own_shares
 from manyhands.training.checkpoints import checkpoint
-from manyhands.training.workers.team import team
-from manyhands.verbs import Result
 
 HERE = "tests.training.test_killed_workers"
 GO_ON = [
@@ -299,7 +299,7 @@ def test_a_loss_that_is_not_finite_still_stops_those_who_are_left(tmp_path, stra
 @pytest.mark.parametrize("transport", ["shared", "gloo"])
 @pytest.mark.parametrize("strategy", ["gossip", "push_sum"])
 def test_where_the_news_cross_a_loss_the_run_ends_by_the_deadline(tmp_path, strategy, transport):
-    """The gap in `consistency.neighbours`: worker 1 dies in the step in which worker 2's loss is not finite."""
+    """The gap in `strategies.common.neighbours`: worker 1 dies in the step in which worker 2's loss is not finite."""
     with pytest.raises((NonFiniteLoss, DeadlineExceeded), match=r"at step|waited"):
         train(
             strategy, tmp_path, model="doomed_beside_diverging(step=9)", workers=5, transport=transport, timeout_s=5.0

@@ -7,8 +7,8 @@ import torch
 from torch import nn
 
 import manyhands as mh
+from manyhands.launch.worker_process import Member
 from manyhands.testing import team
-from manyhands.training.workers.member import Member
 
 HERE = "tests.training.test_live_objects"
 
@@ -81,7 +81,7 @@ def test_a_live_model_learns_what_its_factory_would(transport):
 
 
 def test_numbers_of_live_objects_are_never_given_twice():
-    from manyhands.costs.profile_cache import number
+    from manyhands.prediction.profiles.cache import number
 
     numbers = set()
     for _ in range(20):  # each partial may have the last one's address

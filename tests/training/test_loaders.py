@@ -26,8 +26,8 @@ from torch.utils.data import (
 )
 
 import manyhands as mh
-from manyhands import verbs
-from manyhands.data.data_loader import Loaded
+from manyhands import api
+from manyhands.data.loaders.data_loader import Loaded
 from manyhands.data.stream import Stream
 from manyhands.errors import BadInput
 
@@ -192,7 +192,7 @@ def test_workers_share_the_batches_of_a_plain_loop(kind: str, workers: int):
 
 def test_an_outline_is_of_the_loaders_batches():
     task = mh.Task(model=model(), data=LOADERS["collate_fn"](), optimizer="sgd(lr=0.1)")
-    notes = verbs.outlined(task, mh.Plan(workers=3, threads=1, transport="threads", engine="eager")).notes
+    notes = api.outlined(task, mh.Plan(workers=3, threads=1, transport="threads", engine="eager")).notes
     assert notes[0] == "the global batch is the DataLoader's: 8 samples"
     assert any("a batch of 8 cannot be divided equally among 3 workers" in note for note in notes)
 

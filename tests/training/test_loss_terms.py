@@ -55,7 +55,7 @@ def trained(loss, workers=1, *, model=MODEL, steps=6, plan=None, **options):
 def in_a_loop(loss, steps=4):
     """The mean of each term over the first batches, which here hold every sample once and some again."""
     task = mh.Task(copy.deepcopy(MODEL), (X, Y), "cross_entropy", batch_size=12)
-    from manyhands.training.samples.sampler import Sampler
+    from manyhands.training.sampling.sampler import Sampler
 
     model = task.model
     optimizer, found = torch.optim.SGD(model.parameters(), lr=0.05), []

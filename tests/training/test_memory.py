@@ -5,34 +5,34 @@ import gc
 import pytest
 import torch
 
+from manyhands._internal.host import process_memory
 from manyhands.communication.transports.single import SingleCommunicator
 from manyhands.data.dataset import Arrays
-from manyhands.training import memory
-from manyhands.training.evaluation import chunk_of, evaluate
-from manyhands.training.samples.sampler import Sampler
+from manyhands.training.evaluation.evaluator import chunk_of, evaluate
+from manyhands.training.sampling.sampler import Sampler
 
 
 def test_a_peak_is_forgotten():
     # Earlier tests leave a higher peak, and freed memory in which the tensor would fit without raising it.
     gc.collect()
-    memory.give_back()
-    memory.forget_peak()
-    before = memory.peak_B()
+    process_memory.give_back()
+    process_memory.forget_peak()
+    before = process_memory.peak_B()
     held = torch.ones(30_000_000)
-    assert memory.peak_B() >= before + 60_000_000
+    assert process_memory.peak_B() >= before + 60_000_000
     del held
-    memory.give_back()
-    memory.forget_peak()
-    after = memory.peak_B()
+    process_memory.give_back()
+    process_memory.forget_peak()
+    after = process_memory.peak_B()
     if after > before + 60_000_000:
         pytest.skip("this system does not let a process forget its peak, or the allocator keeps what it has freed")
     assert after < before + 60_000_000
 
 
 def test_without_proc_the_system_is_asked(monkeypatch, tmp_path):
-    monkeypatch.setattr(memory, "_PROCESS", tmp_path / "none")
-    memory.forget_peak()
-    assert memory.peak_B() > 10_000_000
+    monkeypatch.setattr(process_memory, "_PROCESS", tmp_path / "none")
+    process_memory.forget_peak()
+    assert process_memory.peak_B() > 10_000_000
 
 
 def test_an_evaluation_takes_as_many_samples_at_once_as_a_step_but_not_few():

@@ -12,8 +12,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from manyhands.errors import BadInput
-from manyhands.training import run_log
-from manyhands.training.run_log import MetricsLog, forget_after, json_text, write_summary
+from manyhands.training.logging import run_log
+from manyhands.training.logging.run_log import MetricsLog, forget_after, json_text, write_summary
 
 
 def lines(path):

@@ -9,8 +9,8 @@ from xml.etree import ElementTree
 import pytest
 
 import manyhands as mh
-from manyhands import verbs
-from manyhands.studies.cut_picture import draw
+from manyhands import api
+from manyhands.reports.plan_picture import draw
 
 TASK = mh.Task(model="perceptron(hidden=(12, 10))", data="digits", steps=4, batch_size=24, optimizer="adam")
 PLANS = {
@@ -30,14 +30,14 @@ def plan(mesh):
 
 @pytest.mark.parametrize("mesh", PLANS)
 def test_bytes_that_are_told_are_the_bytes_that_are_counted(mesh):
-    told = verbs.outlined(TASK, plan(mesh)).parts[0]
+    told = api.outlined(TASK, plan(mesh)).parts[0]
     found = mh.train(TASK, plan(mesh), progress=False, evaluate="never").summary
     assert found.sent_B_per_step == told.sent_B + told.cut_B
 
 
 @pytest.mark.parametrize("mesh", PLANS)
 def test_the_parts_hold_the_whole_model(mesh):
-    found = verbs.outlined(TASK, plan(mesh))
+    found = api.outlined(TASK, plan(mesh))
     elements = {name: math.prod(shape) for name, shape in found.whole.items()}
     replica = [part for part in found.parts if part.where.get("data", 0) == 0]
     for name, numel in elements.items():
@@ -50,20 +50,20 @@ def test_the_parts_hold_the_whole_model(mesh):
 
 
 def test_state_of_the_optimizer_is_shared_where_the_update_is():
-    alone, shared = (verbs.outlined(TASK, mh.Plan(mesh=m, transport="threads")).parts for m in ("data=1", "data=2"))
+    alone, shared = (api.outlined(TASK, mh.Plan(mesh=m, transport="threads")).parts for m in ("data=1", "data=2"))
     assert alone[0].optimizer_B == 2 * alone[0].parameters_B
     assert shared[0].optimizer_B == alone[0].optimizer_B / 2
 
 
 def test_a_model_that_is_outlined_stays_as_it_is():
-    before = verbs.outlined(TASK, plan("tensor=2"))
-    again = verbs.outlined(TASK, plan("tensor=2"))
+    before = api.outlined(TASK, plan("tensor=2"))
+    again = api.outlined(TASK, plan("tensor=2"))
     assert before.as_dict() == again.as_dict()
 
 
 @pytest.mark.parametrize("mesh", PLANS)
 def test_a_picture_has_a_box_for_each_part_of_each_matrix(mesh):
-    found = verbs.outlined(TASK, plan(mesh))
+    found = api.outlined(TASK, plan(mesh))
     drawn = draw(found)
     assert drawn == draw(found)
     words = " ".join(text for text in ElementTree.fromstring(drawn).itertext() if text)

@@ -6,8 +6,8 @@ import pytest
 import torch
 from rich.console import Console
 
-from manyhands.training import progress
-from manyhands.training.progress import Progress
+from manyhands.training.logging import progress
+from manyhands.training.logging.progress import Progress
 
 
 @pytest.fixture

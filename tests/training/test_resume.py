@@ -12,10 +12,10 @@ import pytest
 import torch
 
 import manyhands as mh
-from manyhands.consistency import strategies
 from manyhands.data import Arrays, Splits
 from manyhands.errors import BadInput, DamagedFile, InvalidPlan
-from manyhands.operators import library
+from manyhands.operators.bindings import library
+from manyhands.strategies import strategies
 from manyhands.testing import run_ranks
 from manyhands.training.checkpoints import checkpoint
 from tests.training import factories
@@ -295,7 +295,7 @@ def test_which_checkpoint_was_taken_up_is_an_event(tmp_path):
 def choosing(comm, folder):
     """What two ranks take that do not see the same files: rank 1 has a newer checkpoint, or another under the name."""
     from manyhands.training.checkpoints import checkpoint
-    from manyhands.training.gather import first_decides
+    from manyhands.training.json_collectives import first_decides
 
     place = Path(folder) / f"rank-{comm.rank}"
 
@@ -326,7 +326,7 @@ def test_what_rank_0_refuses_all_refuse(tmp_path):
 
 
 def refusing(comm):
-    from manyhands.training.gather import first_decides
+    from manyhands.training.json_collectives import first_decides
 
     def refuse():
         raise DamagedFile("spoilt")
@@ -557,7 +557,7 @@ def test_a_resume_on_another_number_of_workers_decides_anew_how_they_meet(tmp_pa
 
 
 def test_a_module_that_does_not_import_is_named_with_the_line(tmp_path, monkeypatch):
-    from manyhands.catalogue import import_object
+    from manyhands._internal.registry import import_object
 
     monkeypatch.chdir(tmp_path)
     monkeypatch.syspath_prepend(tmp_path)

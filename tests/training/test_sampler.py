@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from manyhands.errors import BadInput
-from manyhands.training.samples.sampler import (
+from manyhands.training.sampling.sampler import (
     START,
     Cursor,
     Sampler,

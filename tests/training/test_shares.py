@@ -13,11 +13,11 @@ from torch.utils.data import DataLoader, Dataset
 
 import manyhands as mh
 from manyhands.errors import BadInput
-from manyhands.own_loop.loop_plan import decide
 from manyhands.plan import Facts, resolve
-from manyhands.training.samples.balancing import rebalanced
-from manyhands.training.samples.proportions import Proportions, apportion
-from manyhands.training.samples.sampler import Sampler
+from manyhands.training.sampling.auto_shares import rebalanced
+from manyhands.training.sampling.proportions import Proportions, apportion
+from manyhands.training.sampling.sampler import Sampler
+from manyhands.user_loop.plan import decide
 from tests.training import factories
 from tests.training.test_killed_workers import Doomed
 

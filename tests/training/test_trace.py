@@ -11,8 +11,8 @@ from hypothesis import strategies as st
 import manyhands as mh
 from manyhands.communication.counting import Context
 from manyhands.errors import BadInput
-from manyhands.partition.pipeline.one_f_one_b import one_f_one_b
-from manyhands.training.recorder import Recorder, _Watched, flat
+from manyhands.parallelism.pipeline.scheduling.one_f_one_b import one_f_one_b
+from manyhands.training.logging.trace_recorder import Recorder, _Watched, flat
 
 KINDS = {"compute", "update", "fetch", "communicate", "wait", "strategy", "evaluate", "checkpoint"}
 

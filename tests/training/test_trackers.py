@@ -8,8 +8,8 @@ import pytest
 
 import manyhands as mh
 from manyhands.errors import BadInput, UnknownName
-from manyhands.training import trackers
-from manyhands.training.run_log import MetricsLog
+from manyhands.training.logging import trackers
+from manyhands.training.logging.run_log import MetricsLog
 from tests.training.factories import HERE
 
 

@@ -11,8 +11,8 @@ from torch.nn import functional as F
 
 import manyhands as mh
 from manyhands.errors import BadInput, InvalidPlan
-from manyhands.operators import library
-from manyhands.training.samples.sampler import order
+from manyhands.operators.bindings import library
+from manyhands.training.sampling.sampler import order
 from tests.training import factories
 
 PLACES = [

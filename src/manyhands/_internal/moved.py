@@ -1,26 +1,26 @@
-"""Keep old import paths working: the table of moved names, and the import hook that reads it.
+"""Keep old import paths working: the import hook that reads the table in ``moved.txt``.
 
 An old path gives the very same module or object as the new one, and imports it on first use.
 """
 
 import importlib
 import importlib.util
+import os
 import sys
 from collections.abc import Mapping, Sequence
 from importlib.machinery import ModuleSpec
 from types import ModuleType
 from typing import Any
 
-#: Old path → new path, one line for each move:
-#:
-#:     "manyhands.old": "manyhands.new"                  a module, or a package with everything in it
-#:     "manyhands.old.part": "manyhands.other.part"      the longest matching path applies
-#:     "manyhands.old:name": "manyhands.new:new_name"    one name of a module
-#:
-#: A new path may move again; earlier lines then stay as they are.
-MOVED = {
-    "manyhands.modelling": "manyhands.costs",
-}
+
+def _read_table() -> dict[str, str]:
+    with open(os.path.join(os.path.dirname(__file__), "moved.txt"), encoding="utf-8") as file:
+        pairs = [line.split() for line in file if line.strip() and not line.startswith("#")]
+    return {f"manyhands.{old}": f"manyhands.{new}" for old, new in pairs}
+
+
+#: Old path → new path.
+MOVED = _read_table()
 
 
 class MovedFinder:
@@ -29,9 +29,10 @@ class MovedFinder:
     def __init__(self, table: Mapping[str, str]) -> None:
         self._modules = {old: new for old, new in table.items() if ":" not in old}
         self._names: dict[str, dict[str, str]] = {}
-        for old in table.keys() - self._modules.keys():
-            module, _, name = old.partition(":")
-            self._names.setdefault(self.resolve(module), {})[name] = table[old]
+        for old, new in table.items():
+            # A moved module is also an attribute that has left its package.
+            module, _, name = old.rpartition(":" if ":" in old else ".")
+            self._names.setdefault(self.resolve(module), {})[name] = new
 
     def install(self) -> None:
         """Redirect imports from now on."""
@@ -42,11 +43,10 @@ class MovedFinder:
 
     def resolve(self, module: str) -> str:
         """Return the current name of a module."""
-        prefixes = [old for old in self._modules if f"{module}.".startswith(f"{old}.")]
-        if not prefixes:
-            return module
-        old = max(prefixes, key=len)
-        return self.resolve(self._modules[old] + module.removeprefix(old))
+        prefix = module
+        while prefix and prefix not in self._modules:
+            prefix = prefix.rpartition(".")[0]
+        return self.resolve(self._modules[prefix] + module.removeprefix(prefix)) if prefix else module
 
     def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
         """Return the spec of a moved module, or of one that names have left; None for all others."""
@@ -72,7 +72,8 @@ class MovedFinder:
                 if name not in names:
                     raise AttributeError(f"module {self.__name__!r} has no attribute {name!r}")
                 new_module, _, new_name = names[name].partition(":")
-                return getattr(importlib.import_module(new_module), new_name)
+                target = importlib.import_module(new_module)
+                return getattr(target, new_name) if new_name else target
 
             def __setattr__(self, name: str, value: Any) -> None:
                 # Python binds an imported alias in its package, which may export a function of the same name.

@@ -13,14 +13,14 @@ import sys
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from manyhands._internal.fast_import import importing
+from manyhands._internal.number_checks import is_positive
 from manyhands.cli import options, output, scaling
 from manyhands.cli.output import Answer as Answer
 from manyhands.cli.request import RUN, requested
 from manyhands.errors import BadInput, ManyhandsError
-from manyhands.importing import importing
-from manyhands.number_checks import is_positive
-from manyhands.training import environment
-from manyhands.training.workers.interruption import terminating
+from manyhands.launch import environment
+from manyhands.launch.interruption import terminating
 
 #: The exit status after Ctrl-C, as shells have it.
 INTERRUPTED = 130
@@ -30,15 +30,15 @@ def train(args: argparse.Namespace) -> Answer:
     """Train one plan with real worker processes."""
     _start_early(args)
     with importing():
-        from manyhands import verbs
+        from manyhands import api
     from manyhands.cli import summary
 
     task, plan, run = requested(args)
     run |= _given(args, "out", "resume", "data_dir", *RUN, "trace")
     status = 0
     try:
-        result = verbs.train(task, plan, progress="no_progress" not in args, **run)
-    except verbs.LastCheckpointNotWritten as e:
+        result = api.train(task, plan, progress="no_progress" not in args, **run)
+    except api.LastCheckpointNotWritten as e:
         output.complain(e)
         result, status = e.result, e.exit_code
     if result.summary is None:  # a rank beside rank 0, under a launcher
@@ -48,7 +48,7 @@ def train(args: argparse.Namespace) -> Answer:
 
 def join(args: argparse.Namespace) -> Answer:
     """Add a worker to a run that is going."""
-    from manyhands.training.workers.join_requests import request_worker
+    from manyhands.launch.add_worker_requests import request_worker
 
     answer = request_worker(args.folder, **_given(args, "timeout_s"))
     line = "A worker has joined at step {step}, after a pause of {pause_s:.2f} s; there are {workers} now."
@@ -59,8 +59,8 @@ def run_script(args: argparse.Namespace) -> Answer:
     """Run a script with its own loop on several workers."""
     _start_early(args)
     with importing():
-        from manyhands.own_loop import script
         from manyhands.plan import Plan
+        from manyhands.user_loop.run import script
 
     script.run(args.script, args.arguments, _given(args, "out", *vars(Plan())), all_output="all_output" in args)
     return Answer(None)
@@ -71,10 +71,10 @@ def advise(args: argparse.Namespace) -> Answer:
     _start_early(args)
     with importing():
         from manyhands.cli import advice_table
-        from manyhands.own_loop.advice import advising
+        from manyhands.user_loop.advise import procedure
 
     settings = _given(args, "workers", "seconds", "timeout_s")
-    advice = advising.advise(args.script, args.arguments, **settings, **_dry_run_settings(args))
+    advice = procedure.advise(args.script, args.arguments, **settings, **_dry_run_settings(args))
     return Answer(advice.as_dict(), lambda: advice_table.lines(advice))
 
 
@@ -82,8 +82,8 @@ def check(args: argparse.Namespace) -> Answer:
     """Compare a script on several workers with the same script in one process."""
     _start_early(args)
     with importing():
-        from manyhands.own_loop.check import checking
         from manyhands.plan import Plan
+        from manyhands.user_loop.check import procedure as checking
 
     plan_options = _given(args, *(name for name in vars(Plan()) if name != "timeout_s"))
     settings = _given(args, "steps", "seed", "timeout_s") | _dry_run_settings(args)
@@ -93,7 +93,7 @@ def check(args: argparse.Namespace) -> Answer:
 
 def _dry_run_settings(args: argparse.Namespace) -> dict[str, Any]:
     """Return what ``advise`` and ``check`` have in common. At a terminal, ask before files are put at risk."""
-    from manyhands.own_loop.dry_run import protection
+    from manyhands.user_loop.dry_run import protection
 
     settings: dict[str, Any] = {"unprotected": "unprotected" in args}
     if "no_progress" not in args:
@@ -109,8 +109,9 @@ def _dry_run_settings(args: argparse.Namespace) -> dict[str, Any]:
 
 def _start_early(args: argparse.Namespace) -> None:
     """Import torch in the fork server while this process goes on, if worker processes will be forked."""
-    from manyhands.communication import futex, transport_named, transports
-    from manyhands.training.workers import fork_server
+    from manyhands._internal.host import futex
+    from manyhands.communication import transport_named, transports
+    from manyhands.launch.groups import fork_server
 
     given = vars(args)
     transport = given.get("transport", "auto")
@@ -123,24 +124,24 @@ def _start_early(args: argparse.Namespace) -> None:
 def simulate(args: argparse.Namespace) -> Answer:
     """Simulate one plan in virtual time."""
     with importing():
-        from manyhands import verbs
+        from manyhands import api
     from manyhands.cli import summary
 
     task, split, run = requested(args)
     run = {"evaluate": run["evaluate"]} if "evaluate" in run else {}
     names = ("compute_s", "update_s", "stragglers", "failures", "sizes", "trace", "evaluate", "data_dir", "cluster")
-    simulation = verbs.simulate(task, split, **run | _given(args, *names, "exact"))
+    simulation = api.simulate(task, split, **run | _given(args, *names, "exact"))
     return Answer(simulation.as_dict(), lambda: summary.simulated(task, simulation))
 
 
 def predict(args: argparse.Namespace) -> Answer:
     """Predict what one plan costs."""
     with importing():
-        from manyhands import verbs
+        from manyhands import api
     from manyhands.cli import summary
 
     task, split, _ = requested(args)
-    prediction = verbs.predict(task, split, **_given(args, "cluster", "compute", "fresh", "data_dir"))
+    prediction = api.predict(task, split, **_given(args, "cluster", "compute", "fresh", "data_dir"))
     return Answer(prediction.as_dict(), lambda: summary.predicted(task, prediction))
 
 
@@ -150,7 +151,7 @@ def search(args: argparse.Namespace) -> Answer:
 
     began = time.monotonic()  # loading torch counts towards --seconds
     with importing():
-        from manyhands import verbs
+        from manyhands import api
     from manyhands.cli import searching
 
     if "batch_per_worker" in args:
@@ -160,14 +161,14 @@ def search(args: argparse.Namespace) -> Answer:
     task, base, _ = requested(args)
     reached = None
     if "study" in args:
-        from manyhands.studies.reached import samples_to_target
+        from manyhands.studies.analysis.target_samples import samples_to_target
 
         reached = samples_to_target(args.study, task)
     space = {name: getattr(args, f"some_{name}") for name in options.SPACE if f"some_{name}" in args}
     space |= {"recompute": (False, True)} if "some_recompute" in args else {}
     spent_s, seconds = time.monotonic() - began, getattr(args, "search_s", None)
     names = ("cluster", "compute", "fresh", "measure", "limit", "price_per_worker_hour", "data_dir", "target")
-    ranking = verbs.search(
+    ranking = api.search(
         task,
         plan=base,
         study=None if reached is None else reached.samples,
@@ -183,10 +184,10 @@ def search(args: argparse.Namespace) -> Answer:
 def calibrate(args: argparse.Namespace) -> Answer:
     """Measure this machine and write a cluster file."""
     with importing():
-        from manyhands import verbs
+        from manyhands import api
     from manyhands.cli import calibration
 
-    calibrated = verbs.calibrate(progress="no_progress" not in args, **_given(args, "out", "quick", "transports"))
+    calibrated = api.calibrate(progress="no_progress" not in args, **_given(args, "out", "quick", "transports"))
     return Answer(calibrated.as_dict(), lambda: calibration.lines(calibrated))
 
 
@@ -194,7 +195,7 @@ def tune_operators(args: argparse.Namespace) -> Answer:
     """Measure the algorithms of a model's layers and choose among them."""
     with importing():
         from manyhands.cli import operator_table, operators
-        from manyhands.operators.tuning.choosing import Tuning
+        from manyhands.operators.tuning.selection import Tuning
 
     result = operators.measure(args, None if "no_progress" in args else output.note)
     if isinstance(result, Tuning):
@@ -208,11 +209,11 @@ def tune_operators(args: argparse.Namespace) -> Answer:
 def plan(args: argparse.Namespace) -> Answer:
     """Show what each worker would hold and send; nothing is started."""
     with importing():
-        from manyhands import verbs
+        from manyhands import api
     from manyhands.cli import plan_table
 
     task, split, _ = requested(args)
-    outline = verbs.outlined(task, split, **_given(args, "data_dir"))
+    outline = api.outlined(task, split, **_given(args, "data_dir"))
     if "draw" in args:
         plan_table.draw(outline, args.draw)
         output.to_stderr(f"manyhands: the drawing is in {args.draw}")
@@ -229,7 +230,7 @@ def study(args: argparse.Namespace) -> Answer:
     from rich.console import Console
 
     with importing():
-        from manyhands.studies import running
+        from manyhands.studies.runner import rounds
 
     task = _given(args, *options.STUDY_TASK)
     names = ("workers", "repeats", "quick", "simulate", "cluster", "budget_s", "data_dir")
@@ -242,24 +243,25 @@ def study(args: argparse.Namespace) -> Answer:
         )
     console = None if "no_progress" in args else Console(stderr=True)
     run = {"predict": "no_predict" not in args, **_given(args, "out", "again", "trace")}
-    result = running.run(args.name, console=console, spent_s=time.monotonic() - began, **settings, **run)
+    result = rounds.run(args.name, console=console, spent_s=time.monotonic() - began, **settings, **run)
     return Answer(result.as_dict(), result.lines, result.exit_code, styled=True)
 
 
 def _dry_run(args: argparse.Namespace, settings: Mapping[str, Any]) -> Answer:
     """Estimate what a study would run and how long that takes."""
-    from manyhands.studies import rows, running, study_duration
+    from manyhands.studies import store
+    from manyhands.studies.runner import duration, rounds
 
-    continues = "out" in args and "again" not in args and rows.lie_in(args.out)
-    planned_study = running.asked(args.name, **settings)
-    done = rows.finished(rows.read(args.out), planned_study.cells()) if continues else set()
-    estimate = study_duration.estimate(planned_study, done=done, **_given(args, "data_dir"))
+    continues = "out" in args and "again" not in args and store.lie_in(args.out)
+    planned_study = rounds.asked(args.name, **settings)
+    done = store.finished(store.read(args.out), planned_study.cells()) if continues else set()
+    estimate = duration.estimate(planned_study, done=done, **_given(args, "data_dir"))
     return Answer(estimate.as_dict(), estimate.lines, estimate.exit_code)
 
 
 def report(args: argparse.Namespace) -> Answer:
     """Write the report of a study's folder again."""
-    from manyhands.studies import reporting
+    from manyhands.studies import result as reporting
 
     result = reporting.report(args.folder)
     for path in getattr(args, "exports", ()):
@@ -271,7 +273,7 @@ def report(args: argparse.Namespace) -> Answer:
 
 def list_(args: argparse.Namespace) -> Answer:
     """List every catalogue's names, or one kind in detail."""
-    from manyhands.studies import listing
+    from manyhands.diagnostics import listing
 
     if args.kind is None:
         names = listing.names()
@@ -282,7 +284,7 @@ def list_(args: argparse.Namespace) -> Answer:
 
 def verify(args: argparse.Namespace) -> Answer:
     """Check that every strategy trains as one process does."""
-    from manyhands.studies import parity
+    from manyhands.diagnostics import verify as parity
 
     verdict = parity.verify(**_given(args, "workers", "optimizer", "strategies", "transports"))
     if verdict is None:  # a rank beside rank 0, under a launcher
@@ -292,7 +294,7 @@ def verify(args: argparse.Namespace) -> Answer:
 
 def doctor(args: argparse.Namespace) -> Answer:
     """Show what works on this machine, what is missing and how to get it."""
-    from manyhands.studies import doctor
+    from manyhands.diagnostics import doctor
 
     diagnosis = doctor.examine(**_given(args, "quick", "data_dir"))
     return Answer(diagnosis.as_dict(), diagnosis.lines, 0 if diagnosis.works else 1)

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from manyhands.cli.summary import align
-from manyhands.own_loop.advice.answer import Advice, Row
-from manyhands.studies.words import in_ms
+from manyhands.reports.formatting import in_ms
+from manyhands.user_loop.advise.result import Advice, Row
 
 
 def lines(advice: Advice) -> list[str]:

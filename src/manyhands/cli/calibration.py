@@ -6,9 +6,9 @@ from collections.abc import Iterator
 
 from manyhands.cli.summary import align
 from manyhands.cluster.measured import Curve
-from manyhands.costs.calibration import Calibration
-from manyhands.studies.words import in_bytes as size
-from manyhands.studies.words import seconds
+from manyhands.prediction.calibration import Calibration
+from manyhands.reports.formatting import in_bytes as size
+from manyhands.reports.formatting import seconds
 
 #: Operations shown for each transport, where measured.
 _SHOWN = ("all_reduce", "send", "barrier")

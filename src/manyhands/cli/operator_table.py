@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from manyhands.cli.summary import align
-from manyhands.operators.tuning.choosing import TunedLayer, Tuning
 from manyhands.operators.tuning.deadline import Inference
-from manyhands.studies.words import counted, in_bytes, seconds
+from manyhands.operators.tuning.selection import TunedLayer, Tuning
+from manyhands.reports.formatting import counted, in_bytes, seconds
 
 
 def tuned(model: str, tuning: Tuning) -> list[str]:

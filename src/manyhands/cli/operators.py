@@ -12,22 +12,22 @@ import torch
 from torch import nn
 
 from manyhands import models
+from manyhands._internal.host import process_memory
 from manyhands._internal.limits import MAX_THREADS
+from manyhands._internal.number_checks import whole
+from manyhands.api.common.user_objects import build_within_limits, built, the_users
 from manyhands.communication.transports.single import SingleCommunicator
-from manyhands.contract import rows_of
 from manyhands.data import Splits
 from manyhands.errors import BadInput, DamagedFile
+from manyhands.interfaces import rows_of
 from manyhands.models import losses
 from manyhands.models.factory import settle
-from manyhands.number_checks import whole
-from manyhands.operators.tuning.choosing import Tuning, limit_of, tune
 from manyhands.operators.tuning.deadline import Inference, check_request, meet_deadline
+from manyhands.operators.tuning.selection import Tuning, limit_of, tune
 from manyhands.simulation import timing
 from manyhands.task import Task
-from manyhands.training import memory
 from manyhands.training.checkpoints import checkpoint
-from manyhands.training.evaluation import evaluate
-from manyhands.verbs.building import build_within_limits, built, the_users
+from manyhands.training.evaluation.evaluator import evaluate
 
 #: The batch that is measured, and the largest that is tried for a deadline.
 BATCH_SIZE, LARGEST_BATCH = 32, 256
@@ -40,7 +40,7 @@ def measure(args: argparse.Namespace, progress: Callable[[str], None] | None) ->
     threads = whole("--threads", given.get("threads", 1), at_most=MAX_THREADS)
     settings: dict[str, Any] = {"workspace": limit_of(given.get("workspace")), "fresh": "fresh" in args}
     _check(args)
-    memory.tune()  # as in a worker
+    process_memory.tune()  # as in a worker
     with the_users("model", args.model), timing.threads(threads):
         model, inputs, splits = _build(args, batch_size)
         if "weights" in args:

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from manyhands.errors import FactoryFailed, InvalidPlan, ManyhandsError, UnknownName, WorkerFailed, escape_controls
-from manyhands.training import environment
+from manyhands.launch import environment
 
 
 @dataclass(frozen=True)
@@ -32,7 +32,7 @@ class Answer:
 
 def print_answer(answer: Answer, *, as_json: bool) -> None:
     """Write a result to standard output."""
-    from manyhands.training.run_log import json_text
+    from manyhands.training.logging.run_log import json_text
 
     if answer.document is None:
         return

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from manyhands.cli.summary import align
 from manyhands.errors import BadInput
-from manyhands.studies.words import in_bytes as size
+from manyhands.reports.formatting import in_bytes as size
 from manyhands.task import Task, described
 from manyhands.training.outline import Outline, Part
 
@@ -41,11 +41,11 @@ def _row(part: Part) -> Sequence[str]:
 
 def draw(outline: Outline, file: Path) -> None:
     """Write the picture as SVG; refuses any other format."""
-    from manyhands.studies import cut_picture
+    from manyhands.reports import plan_picture
 
     if file.suffix != ".svg":
         raise BadInput(f"--draw {file}: a drawing is an SVG file. Give a name that ends in .svg.")
     try:
-        file.write_text(cut_picture.draw(outline), encoding="utf-8")
+        file.write_text(plan_picture.draw(outline), encoding="utf-8")
     except OSError as e:
         raise BadInput(f"--draw {file} cannot be written: {e.strerror or e}.") from None

@@ -5,7 +5,7 @@ The file is ``--config``, or with ``--resume`` the ``plan.toml`` in the run's fo
     [task], [plan]   fields of `Task` and `Plan`; a run writes the complete plan, including what it decided itself
     [asked]          only what the user asked for in the plan; a resumed run must keep this
     [run]            how the run was evaluated, logged and saved
-    [defaults]       the value of every option that the other tables leave out (`training.checkpoints.formats`)
+    [defaults]       the value of every option that the other tables leave out (`training.checkpoints.migrations`)
     [machine]        where the run was; ignored
 
 A resumed run also keeps its number of workers and its cuts, unless other workers are asked for.
@@ -21,10 +21,10 @@ import os
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from manyhands import text_files
+from manyhands._internal import files
 from manyhands.errors import BadInput, UnknownName
+from manyhands.launch import environment
 from manyhands.task import Task, from_table
-from manyhands.training import environment
 
 if TYPE_CHECKING:
     from manyhands.plan import Plan
@@ -41,10 +41,10 @@ REPLACES = (("steps", "epochs"), ("epochs", "steps"), ("workers", "mesh"))
 
 def requested(args: argparse.Namespace) -> tuple[Task, Plan, dict[str, Any]]:
     """The `Task`, the `Plan`, and the file's ``[run]``; options that are not given have their defaults."""
-    from manyhands import verbs
-    from manyhands.models import optimizers
+    from manyhands import api
+    from manyhands.optim import optimizers
     from manyhands.plan import Plan
-    from manyhands.training.checkpoints import formats
+    from manyhands.training.checkpoints import migrations
 
     given = vars(args)
     file, task, plan, run = _base(given)
@@ -58,10 +58,10 @@ def requested(args: argparse.Namespace) -> tuple[Task, Plan, dict[str, Any]]:
         task["optimizer"] = optimizers.with_lr(task.get("optimizer", Task().optimizer), given["lr"])
     plan_class = Plan
     if given.get("resume") and "out" in given:
-        stored, defaults = formats.read_run(given["out"])
-        task = formats.restore_task(task, defaults)
-        plan = formats.restore_plan(plan, defaults, stored.get("plan", {}))
-        plan_class = formats.RestoredPlan
+        stored, defaults = migrations.read_run(given["out"])
+        task = migrations.restore_task(task, defaults)
+        plan = migrations.restore_plan(plan, defaults, stored.get("plan", {}))
+        plan_class = migrations.RestoredPlan
     request, split = from_table(Task, task, f"[task] of {file}"), from_table(plan_class, plan, f"[plan] of {file}")
     per_worker = given.get("batch_per_worker")
     if per_worker is not None:
@@ -72,7 +72,7 @@ def requested(args: argparse.Namespace) -> tuple[Task, Plan, dict[str, Any]]:
         # A simulated plan need not fit this machine, so that it is not resolved.
         workers = split.workers
         if args.command != "simulate":
-            workers = verbs.resolved(request, split, starts=False).plan.workers
+            workers = api.resolved(request, split, starts=False).plan.workers
         if workers is None or workers < 1:
             raise BadInput(
                 "--batch-per-worker without --workers: a simulation needs the number of workers, e.g. --workers 64."
@@ -104,17 +104,17 @@ def _read(file: Path) -> tuple[dict[str, Any], dict[str, Any], dict[str, Any], d
     the file's defaults filled in.
     """
     from manyhands.plan.defaults import fill_defaults
-    from manyhands.training.checkpoints import formats
+    from manyhands.training.checkpoints import migrations
 
     try:
-        text = text_files.read(file)
+        text = files.read(file)
     except (OSError, ValueError) as e:
         raise BadInput(f"--config {file} cannot be read: {getattr(e, 'strerror', None) or e}.") from None
     try:
-        tables = text_files.parse_toml(text)
+        tables = files.parse_toml(text)
     except ValueError as e:
         raise BadInput(f"{file} is not TOML: {e}.") from None
-    tables, defaults = formats.migrate(tables, file)
+    tables, defaults = migrations.migrate(tables, file)
     for name in tables:
         if name not in ("task", "plan", "asked", "run", "machine"):
             raise UnknownName(f"table in {file}", name, ("task", "plan", "run"))
@@ -123,4 +123,4 @@ def _read(file: Path) -> tuple[dict[str, Any], dict[str, Any], dict[str, Any], d
         if key not in RUN:
             raise UnknownName(f"key in [run] of {file}", key, RUN)
     plan = fill_defaults(tables.get("plan", {}), defaults)
-    return formats.restore_task(tables.get("task", {}), defaults), plan, tables.get("asked", plan), run
+    return migrations.restore_task(tables.get("task", {}), defaults), plan, tables.get("asked", plan), run

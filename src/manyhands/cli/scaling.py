@@ -7,17 +7,17 @@ import os
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from manyhands import text_files
+from manyhands._internal import files
+from manyhands._internal.fast_import import importing
 from manyhands.cli import output
 from manyhands.cli.request import requested
 from manyhands.cli.values import integers, number
 from manyhands.errors import BadInput
-from manyhands.importing import importing
 
 if TYPE_CHECKING:
     from manyhands.simulation.scaling import Scaling
 
-#: Options that `verbs.scale` takes under the same name.
+#: Options that `api.scale` takes under the same name.
 _PASSED_ON = (
     *("workers", "strategies", "critical_batch", "price_per_worker_hour"),
     *("cluster", "compute_s", "update_s", "stragglers", "failures", "data_dir"),
@@ -45,17 +45,17 @@ def scale(args: argparse.Namespace) -> output.Answer:
             f"--out {out}: the page is a regular file in a folder that exists and can be written, e.g. scale.html."
         )
     with importing():
-        from manyhands import verbs
+        from manyhands import api
         from manyhands.studies.scale.page import page
 
     settings = {name: given.pop(name) for name in _PASSED_ON if name in given}
     if "batch_per_worker" in given:
         given["batch_size"], settings["grow_batch"] = given.pop("batch_per_worker"), True
     task, plan, _ = requested(argparse.Namespace(**given))
-    scaling = verbs.scale(task, plan, progress=None if "no_progress" in args else output.note, **settings)
+    scaling = api.scale(task, plan, progress=None if "no_progress" in args else output.note, **settings)
     status = 0
     try:
-        with text_files.replacing(Path(os.path.realpath(out))) as file:
+        with files.replacing(Path(os.path.realpath(out))) as file:
             file.write(page(scaling))
         output.note(f"the page is in {out}")
     except OSError as e:

@@ -12,16 +12,16 @@ from manyhands.cli.summary import align
 from manyhands.communication.topology import Mesh
 from manyhands.communication.transports import ALONE, SIMULATED
 from manyhands.communication.transports import default as default_transport
-from manyhands.costs.search import ranking
-from manyhands.costs.search.ranking import KNEE, SHOWN, Ranked, Ranking, Refused, bound, grouped
 from manyhands.plan import Plan
 from manyhands.plan.engines import AUTO, EAGER
-from manyhands.studies.words import counted, seconds
-from manyhands.studies.words import in_bytes as size
+from manyhands.prediction.search import ranking
+from manyhands.prediction.search.ranking import KNEE, SHOWN, Ranked, Ranking, Refused, bound, grouped
+from manyhands.reports.formatting import counted, seconds
+from manyhands.reports.formatting import in_bytes as size
 from manyhands.task import Task, described
 
 if TYPE_CHECKING:
-    from manyhands.studies.reached import Reached
+    from manyhands.studies.analysis.target_samples import Reached
 
 #: How many plans of unmeasured learning, and how many reasons for a refusal, are printed.
 APART, REASONS = 5, 8

@@ -7,16 +7,16 @@ from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING
 
 from manyhands.communication.topology import Mesh
-from manyhands.contract import Measurement, StepParts
-from manyhands.studies.words import counted, seconds
-from manyhands.studies.words import in_bytes as size
+from manyhands.interfaces import Measurement, StepParts
+from manyhands.reports.formatting import counted, seconds
+from manyhands.reports.formatting import in_bytes as size
 from manyhands.task import Task, described
 
 if TYPE_CHECKING:
-    from manyhands.costs.memory.parts import Footprint
-    from manyhands.costs.prediction import Prediction
+    from manyhands.api import Result
+    from manyhands.prediction.memory.parts import Footprint
+    from manyhands.prediction.step_time import Prediction
     from manyhands.simulation.simulator import Simulation
-    from manyhands.verbs import Result
 
 Rows = list[tuple[str, str]]
 
@@ -207,7 +207,7 @@ def _best(result: Result) -> Rows:
 
 def _describe_engine(result: Result) -> str:
     """Name the engine that computed the gradients, and what the machine lacks for a faster one."""
-    from manyhands.costs.engine_choice import NO_LIBRARY
+    from manyhands.prediction.auto.engine_choice import NO_LIBRARY
 
     reasons = (note.removeprefix("engine=auto uses ") for note in result.notes if note.startswith(NO_LIBRARY))
     return next(reasons, result.plan.engine)

@@ -4,8 +4,8 @@
 ``load("mine.toml")``. Nothing here imports torch.
 """
 
-from manyhands.cluster.figure import Figure
 from manyhands.cluster.file import clusters, load, read, write
 from manyhands.cluster.hardware import Cluster, Device, Link, Node
+from manyhands.cluster.quantity import Figure
 
 __all__ = ["Cluster", "Device", "Figure", "Link", "Node", "clusters", "load", "read", "write"]

@@ -29,16 +29,16 @@ from typing import Any
 
 import tomli_w
 
-from manyhands import text_files
-from manyhands.catalogue import Catalogue
-from manyhands.cluster.figure import Figure, Plausible
+from manyhands._internal import files
+from manyhands._internal.registry import Catalogue
+from manyhands.cluster.file_location import Location
 from manyhands.cluster.hardware import LEVELS, Cluster, Device, Link, Node, plausible
-from manyhands.cluster.location import Location
-from manyhands.cluster.tables import measured_from, measured_text
+from manyhands.cluster.measured_tables import measured_from, measured_text
+from manyhands.cluster.quantity import Figure, Plausible
 from manyhands.errors import BadInput, UnknownName
 
-_READY = sorted((Path(__file__).parent / "ready").glob("*.toml"))
-clusters = Catalogue("cluster", {file.stem: f"manyhands.cluster.ready:{file.stem}" for file in _READY})
+_READY = sorted((Path(__file__).parent / "presets").glob("*.toml"))
+clusters = Catalogue("cluster", {file.stem: f"manyhands.cluster.presets:{file.stem}" for file in _READY})
 
 KINDS = ("cpu", "cuda")
 _FIGURE = ("value", "unit", "source", "spread")
@@ -58,7 +58,7 @@ def load(name: str | os.PathLike[str]) -> Cluster:
 def read(path: str | os.PathLike[str]) -> Cluster:
     """The cluster that a file describes, with every figure checked."""
     try:
-        text = text_files.read(path)
+        text = files.read(path)
     except (OSError, ValueError) as e:
         reason = e.strerror if isinstance(e, OSError) else e
         raise BadInput(
@@ -71,7 +71,7 @@ def read(path: str | os.PathLike[str]) -> Cluster:
 def parse(text: str, *, name: str = "(text)") -> Cluster:
     """The cluster that ``text`` describes; ``name`` is its name in error messages."""
     try:
-        table = text_files.parse_toml(text)
+        table = files.parse_toml(text)
     except ValueError as e:
         raise BadInput(f"cluster file {name}: it is not valid TOML: {e}.") from None
     return _cluster(table, Location(name, text))
@@ -80,7 +80,7 @@ def parse(text: str, *, name: str = "(text)") -> Cluster:
 def write(cluster: Cluster, path: str | os.PathLike[str]) -> None:
     """Write a file that `read` reads back as an equal `Cluster`. The file is written completely or not at all."""
     try:
-        with text_files.replacing(Path(os.path.realpath(path))) as file:
+        with files.replacing(Path(os.path.realpath(path))) as file:
             file.write(dumps(cluster))
     except OSError as e:
         raise BadInput(f"cluster file {os.fspath(path)}: it cannot be written: {e.strerror}.") from None

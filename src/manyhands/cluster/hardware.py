@@ -16,8 +16,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Annotated, Any, get_origin, get_type_hints
 
-from manyhands.cluster.figure import Figure, Plausible
 from manyhands.cluster.measured import Measured
+from manyhands.cluster.quantity import Figure, Plausible
 from manyhands.errors import BadInput
 
 #: The levels of links, from a device outwards.

@@ -15,7 +15,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-#: The names of `communication.transports.events.Operation`, and three more. Only common memory has the first two: an
+#: The names of `communication.transports.common.events.Operation`, and three more. Only common memory has the first two: an
 #: all-gather of one copy, and the extra cost of reading there what another core has written. The third is the delay
 #: from the release of a lock until a waiting rank continues.
 COMMON_GATHER, REREAD, WOKEN = "all_gather_common", "reread", "woken"
@@ -69,10 +69,10 @@ class Curve:
 class OperatorTime:
     """The time of one operator of torch in a training step.
 
-    All fields but the last four are as `costs.operations` records them. Three phases hold something else:
+    All fields but the last four are as `prediction.analytic.operations` records them. Three phases hold something else:
 
     - ``update``: a whole update of parameters with these shapes
-    - ``host``: the cost of running the step outside its operators (`costs.operators.overhead`)
+    - ``host``: the cost of running the step outside its operators (`prediction.operator_tables.overhead`)
     - ``gauge``: a network's gradients
     """
 

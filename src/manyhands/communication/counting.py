@@ -27,7 +27,7 @@ import functools
 from collections import defaultdict
 from dataclasses import dataclass, field
 
-from manyhands.communication.compression.meter import Meter
+from manyhands.communication.compression.common.meter import Meter
 
 #: Purposes that are not part of a step and take none of its time.
 LOOKING = frozenset({"consensus"})

@@ -2,7 +2,7 @@
 
 W_qp is the share of rank p's vector in what rank q holds afterwards. A graph is a tuple of rounds that are used in
 turn; in each, every rank sends to d others. All columns of W add up to 1, so that Σ_p x_p is conserved. If all rows do
-too (W is *doubly stochastic*), every x_p tends to the mean; otherwise x_p / w_p does (`consistency.push_sum`).
+too (W is *doubly stochastic*), every x_p tends to the mean; otherwise x_p / w_p does (`strategies.push_sum`).
 
     graph             rounds     d           W               gap of a period
     ring              1          2           1/3             ⅔ (1 − cos 2π/P)

@@ -19,7 +19,7 @@ from manyhands.errors import BadInput, Problem
 
 if TYPE_CHECKING:
     from manyhands.communication.communicator import Communicator
-    from manyhands.communication.transports.world import World
+    from manyhands.communication.transports.common.world import World
 
 
 class Start(Enum):
@@ -99,7 +99,7 @@ class Transport(ABC):
     copies_gradients: ClassVar[bool] = False
     #: The clock is virtual: for simulations and tests, not for training.
     virtual: ClassVar[bool] = False
-    #: Launchers whose ranks can use it, by the names of `training.environment`.
+    #: Launchers whose ranks can use it, by the names of `launch.environment`.
     launchers: ClassVar[tuple[str, ...]] = ()
     #: `manyhands calibrate` measures how long its operations take on processor cores.
     measurable: ClassVar[bool] = False

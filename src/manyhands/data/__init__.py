@@ -7,7 +7,7 @@ Nothing here imports torch until data is loaded.
 
 from typing import TYPE_CHECKING, Any
 
-from manyhands.catalogue import Catalogue
+from manyhands._internal.registry import Catalogue
 
 if TYPE_CHECKING:
     from manyhands.data.dataset import Arrays as Arrays
@@ -18,16 +18,16 @@ if TYPE_CHECKING:
 datasets = Catalogue(
     "data set",
     {
-        "digits": "manyhands.data.digits:digits",
-        "mnist": "manyhands.data.mnist:mnist",
-        "fashion_mnist": "manyhands.data.fashion_mnist:fashion_mnist",
-        "synthetic": "manyhands.data.synthetic:synthetic",
-        "tinyshakespeare": "manyhands.data.tinyshakespeare:tinyshakespeare",
-        "markov": "manyhands.data.markov:markov",
-        "list_reduction": "manyhands.data.list_reduction:list_reduction",
-        "boolean_trees": "manyhands.data.boolean_trees:boolean_trees",
-        "sparse_logistic": "manyhands.data.sparse:sparse_logistic",
-        "ratings": "manyhands.data.sparse:ratings",
+        "digits": "manyhands.data.built_in.digits:digits",
+        "mnist": "manyhands.data.built_in.mnist:mnist",
+        "fashion_mnist": "manyhands.data.built_in.fashion_mnist:fashion_mnist",
+        "synthetic": "manyhands.data.built_in.synthetic:synthetic",
+        "tinyshakespeare": "manyhands.data.built_in.tinyshakespeare:tinyshakespeare",
+        "markov": "manyhands.data.built_in.markov:markov",
+        "list_reduction": "manyhands.data.built_in.list_reduction:list_reduction",
+        "boolean_trees": "manyhands.data.built_in.boolean_trees:boolean_trees",
+        "sparse_logistic": "manyhands.data.built_in.sparse:sparse_logistic",
+        "ratings": "manyhands.data.built_in.sparse:ratings",
     },
 )
 

@@ -16,7 +16,7 @@ from torch import Tensor
 from torch.utils.data import default_collate
 
 from manyhands._internal.torch_compat import tree_leaves, tree_map
-from manyhands.data.opened import fresh, lock_of
+from manyhands.data.loaders.open_handles import fresh, lock_of
 from manyhands.errors import BadInput
 
 

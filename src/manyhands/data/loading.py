@@ -19,16 +19,18 @@ import torch
 from torch import Tensor
 from torch.utils.data import DataLoader, IterableDataset, TensorDataset
 
-from manyhands.calling import call
-from manyhands.data import data_loader, datasets, mnist
-from manyhands.data.data_loader import Loaded
+from manyhands._internal.factories import call
+from manyhands._internal.grammar import parse_call
+from manyhands._internal.number_checks import IGNORED_LABEL
+from manyhands.data import datasets
+from manyhands.data.built_in import mnist
+from manyhands.data.built_in.digits import TRAIN, digits
 from manyhands.data.dataset import Arrays, Collated, Dataset, Splits, has_rows
-from manyhands.data.digits import TRAIN, digits
-from manyhands.data.opened import fresh
+from manyhands.data.loaders import data_loader
+from manyhands.data.loaders.data_loader import Loaded
+from manyhands.data.loaders.open_handles import fresh
 from manyhands.data.stream import UNKNOWN, Restarting, Stream
 from manyhands.errors import BadInput, UnknownName
-from manyhands.grammar import parse_call
-from manyhands.number_checks import IGNORED_LABEL
 
 log = logging.getLogger(__name__)
 

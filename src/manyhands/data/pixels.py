@@ -16,7 +16,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from manyhands.data.dataset import Arrays, Splits, count_under_limit
-from manyhands.data.idx import IdxFile, find_files
+from manyhands.data.files.idx import IdxFile, find_files
 
 #: The mean and the deviation to normalize by, if any.
 Scale = tuple[float, float] | None

@@ -22,9 +22,9 @@ from torch.utils.data import DataLoader, IterableDataset, default_collate
 
 from manyhands._internal.torch_compat import tree_map
 from manyhands.data.dataset import Collated, pair_of, rows_between, rows_in
-from manyhands.data.opened import fresh
-from manyhands.data.processes import METHOD, Begin, running
-from manyhands.data.random_state import Apart
+from manyhands.data.loaders.open_handles import fresh
+from manyhands.data.loaders.processes import METHOD, Begin, running
+from manyhands.data.loaders.random_state import Apart
 from manyhands.errors import BadInput
 
 #: The assumed length of a stream that has none: neither small nor infinite.

@@ -11,9 +11,9 @@ from __future__ import annotations
 
 from torch import Tensor
 
+from manyhands._internal.number_checks import whole
 from manyhands.data.dataset import Arrays, count_under_limit
 from manyhands.errors import BadInput
-from manyhands.number_checks import whole
 
 
 def windows(text: Tensor, length: int) -> Arrays:

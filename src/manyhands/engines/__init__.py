@@ -4,7 +4,7 @@ An engine only computes `replica.gradients`, so every strategy, compressor and t
 `engines` is the table of contents: a new engine is one file and one line here.
 """
 
-from manyhands.catalogue import Catalogue
+from manyhands._internal.registry import Catalogue
 
 engines = Catalogue(
     "engine",
@@ -12,6 +12,6 @@ engines = Catalogue(
         "eager": "manyhands.engines.eager:Eager",
         "native": "manyhands.engines.native:Native",
         "compiled": "manyhands.engines.compiled:Compiled",
-        "graph": "manyhands.engines.graph:Graph",
+        "graph": "manyhands.engines.cuda_graph:Graph",
     },
 )

@@ -12,9 +12,9 @@ import torch
 from torch import nn
 from torch.optim import Optimizer
 
-from manyhands.engines.native_clipping import native_clipping
-from manyhands.engines.native_operators import native_operators
-from manyhands.engines.native_update import NativeUpdate, native_update
+from manyhands.engines.patches.clipping import native_clipping
+from manyhands.engines.patches.operators import native_operators
+from manyhands.engines.patches.optimizer_step import NativeUpdate, native_update
 from manyhands.engines.tape import support
 from manyhands.engines.tape.attachment import follow_model, follow_optimizer
 from manyhands.engines.tape.follower import Follower

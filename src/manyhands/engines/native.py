@@ -22,21 +22,21 @@ import torch
 from torch import Tensor, nn
 
 from manyhands._internal.torch_compat import is_compiled_wrapper
+from manyhands.engines.chain.evaluation import GROUP, NativeOutputs
+from manyhands.engines.chain.loss import NativeLoss, list_loss_modules, native_loss
+from manyhands.engines.chain.lowering import Lowered, has_gradient_hooks, lower
+from manyhands.engines.chain.single_operators import end_operators
+from manyhands.engines.chain.snapshot import Snapshot
+from manyhands.engines.chain.speedup import estimate_chain_gain
+from manyhands.engines.chain.torch_functions import Unfit
 from manyhands.engines.engine import Engine, Program, Remark
-from manyhands.engines.lowering import Lowered, has_gradient_hooks, lower
-from manyhands.engines.native_loss import NativeLoss, list_loss_modules, native_loss
-from manyhands.engines.native_operators import native_operators
-from manyhands.engines.native_outputs import GROUP, NativeOutputs
-from manyhands.engines.single_operators import end_operators
-from manyhands.engines.snapshot import Snapshot
-from manyhands.engines.speedup import estimate_chain_gain
+from manyhands.engines.patches.operators import native_operators
 from manyhands.engines.tape import support
 from manyhands.engines.tape.attachment import is_compiled_in_place
 from manyhands.engines.tape.follower import Follower
 from manyhands.engines.tape.gradients import GradientHomes
-from manyhands.engines.torch_functions import Unfit
-from manyhands.operators import library
-from manyhands.operators.chain import Chain, Layer, addresses, draw_dropout
+from manyhands.operators.bindings import library
+from manyhands.operators.bindings.chain import Chain, Layer, addresses, draw_dropout
 
 log = logging.getLogger(__name__)
 

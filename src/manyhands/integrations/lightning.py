@@ -31,15 +31,15 @@ from torchmetrics import Metric
 
 from manyhands._internal.patching import around_method, replaced
 from manyhands._internal.torch_compat import tree_leaves, tree_map_only
-from manyhands.contract import Strategy
 from manyhands.errors import BadInput
 from manyhands.integrations.lightning_fabric import ManyhandsFabricStrategy
 from manyhands.integrations.lightning_workers import OnWorkers
-from manyhands.own_loop.loader import DividedLoader, Share, is_divided
-from manyhands.own_loop.prepared_loader import passes_of
-from manyhands.own_loop.random_streams import draw_alike
-from manyhands.own_loop.replica_checks import copy_parameters
+from manyhands.interfaces import Strategy
 from manyhands.plan import Plan
+from manyhands.user_loop.coordination.random_streams import draw_alike
+from manyhands.user_loop.coordination.replica_checks import copy_parameters
+from manyhands.user_loop.loading.batch_tracker import DividedLoader, Share, is_divided
+from manyhands.user_loop.loading.prepared_loader import passes_of
 
 __all__ = ["ManyhandsFabricStrategy", "ManyhandsStrategy"]
 

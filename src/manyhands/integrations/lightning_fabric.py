@@ -20,8 +20,8 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from manyhands._internal.patching import replaced
-from manyhands.contract import Strategy
 from manyhands.integrations.lightning_workers import OnWorkers
+from manyhands.interfaces import Strategy
 from manyhands.plan import Plan
 
 

@@ -22,13 +22,13 @@ from torch.optim import Optimizer
 from torchmetrics import Metric
 
 from manyhands._internal.patching import replaced
-from manyhands.contract import Strategy
 from manyhands.errors import BadInput
-from manyhands.own_loop.joining import join, joined
-from manyhands.own_loop.roll_call import Event
-from manyhands.own_loop.worker import LoopWorker
+from manyhands.interfaces import Strategy
 from manyhands.plan import Plan
-from manyhands.training.gather import from_first, gather
+from manyhands.training.json_collectives import from_first, gather
+from manyhands.user_loop.coordination.collective_check import Event
+from manyhands.user_loop.join import join, joined
+from manyhands.user_loop.worker import LoopWorker
 
 #: What each worker has joined with. A script may create a strategy with the same arguments for each of its trainers.
 _arguments: weakref.WeakKeyDictionary[LoopWorker, object] = weakref.WeakKeyDictionary()

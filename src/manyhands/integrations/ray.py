@@ -25,13 +25,14 @@ import torch.distributed as dist
 from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 from torch.distributed import TCPStore  # type: ignore[attr-defined]
 
-from manyhands.communication.transports.torch_distributed.meeting import arrivals
-from manyhands.contract import Strategy
+from manyhands._internal.number_checks import is_positive, whole
+from manyhands.communication.transports.torch_distributed.rendezvous import arrivals
 from manyhands.errors import BadInput, InvalidPlan, WorkerFailed
-from manyhands.number_checks import is_positive, whole
-from manyhands.own_loop import joining, script
+from manyhands.interfaces import Strategy
+from manyhands.launch.failure_reports import failure, raise_cause
 from manyhands.plan import strategy_from
-from manyhands.training.workers.failure_reports import failure, raise_cause
+from manyhands.user_loop import join
+from manyhands.user_loop.run import script
 
 #: How long the cause is waited for after a rank has lost a peer.
 PATIENCE_S = 10.0
@@ -195,11 +196,11 @@ class _Rank:
         atexit._clear()  # Ray's own, which would disconnect this process before it has answered
         try:
             self._store = self._store or TCPStore(variables["MASTER_ADDR"], int(variables["MASTER_PORT"]))
-            with joining.seated(None, options):
+            with join.seated(None, options):
                 try:
                     return "result", _call(target, args)
                 finally:
-                    step = None if (worker := joining.joined()) is None else worker.step
+                    step = None if (worker := join.joined()) is None else worker.step
         except BaseException as e:
             if isinstance(e, InvalidPlan) and "under torchrun" in str(e):
                 text = str(e).replace("under torchrun", "on Ray")

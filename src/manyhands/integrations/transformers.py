@@ -25,13 +25,13 @@ from accelerate.optimizer import AcceleratedOptimizer
 from torch import Tensor, nn
 
 from manyhands._internal.patching import around_method
-from manyhands.contract import Partners
 from manyhands.errors import BadInput, InvalidPlan, Problem
 from manyhands.integrations.transformers_evaluation import divided_evaluation, from_all
-from manyhands.own_loop.joining import join, joined
-from manyhands.own_loop.loader import Share
-from manyhands.own_loop.prepared_loader import passes_of
-from manyhands.own_loop.worker import LoopWorker
+from manyhands.interfaces import Partners
+from manyhands.user_loop.join import join, joined
+from manyhands.user_loop.loading.batch_tracker import Share
+from manyhands.user_loop.loading.prepared_loader import passes_of
+from manyhands.user_loop.worker import LoopWorker
 
 #: The folder within a checkpoint that `LoopWorker.save` writes.
 STATE = "manyhands"

@@ -14,11 +14,11 @@ from torch import Tensor
 
 from manyhands._internal.patching import replaced
 from manyhands._internal.torch_compat import tree_map_only
-from manyhands.data import random_state
+from manyhands.data.loaders import random_state
 from manyhands.errors import OutOfStep
-from manyhands.own_loop.batch_order import CommonDraws
-from manyhands.own_loop.worker import LoopWorker
-from manyhands.training.gather import from_first, gather
+from manyhands.training.json_collectives import from_first, gather
+from manyhands.user_loop.loading.batch_order import CommonDraws
+from manyhands.user_loop.worker import LoopWorker
 
 
 def from_all(worker: LoopWorker, value: Any, doing: str) -> list[Any]:

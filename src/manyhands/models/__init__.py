@@ -9,7 +9,7 @@ package does not import torch.
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from manyhands.catalogue import Catalogue
+from manyhands._internal.registry import Catalogue
 
 if TYPE_CHECKING:
     from manyhands.models.factory import build as build
@@ -17,17 +17,17 @@ if TYPE_CHECKING:
 models = Catalogue(
     "model",
     {
-        "logistic": "manyhands.models.logistic:logistic",
-        "sparse_logistic": "manyhands.models.sparse_logistic:sparse_logistic",
-        "factorisation": "manyhands.models.factorisation:factorisation",
-        "perceptron": "manyhands.models.perceptron:perceptron",
+        "logistic": "manyhands.models.architectures.logistic:logistic",
+        "sparse_logistic": "manyhands.models.architectures.sparse_logistic:sparse_logistic",
+        "factorisation": "manyhands.models.architectures.factorisation:factorisation",
+        "perceptron": "manyhands.models.architectures.perceptron:perceptron",
         "backpropagation": "manyhands.operators.backpropagation:Backpropagation",
         "rbm": "manyhands.operators.boltzmann:RBM",
-        "cnn": "manyhands.models.cnn:cnn",
-        "alexnet": "manyhands.models.alexnet:alexnet",
-        "gpt": "manyhands.models.gpt:gpt",
-        "list_rnn": "manyhands.partition.ampnet.list_rnn:list_rnn",
-        "tree_rnn": "manyhands.partition.ampnet.tree:tree_rnn",
+        "cnn": "manyhands.models.architectures.cnn:cnn",
+        "alexnet": "manyhands.models.architectures.alexnet:alexnet",
+        "gpt": "manyhands.models.architectures.gpt:gpt",
+        "list_rnn": "manyhands.literature.ampnet.list_rnn:list_rnn",
+        "tree_rnn": "manyhands.literature.ampnet.tree:tree_rnn",
     },
 )
 #: The models that declare ``returns_loss``. They are named here because a `Task` is made without importing torch.

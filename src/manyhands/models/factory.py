@@ -15,12 +15,12 @@ import torch
 from torch import nn
 from torch.nn.parameter import is_lazy
 
+from manyhands._internal.factories import call, label
+from manyhands._internal.grammar import parse_call
 from manyhands._internal.torch_compat import gradient_hooks
-from manyhands.calling import call, label
 from manyhands.errors import BadInput
-from manyhands.grammar import parse_call
 from manyhands.models import models
-from manyhands.models.several_inputs import unpack_inputs
+from manyhands.models.multiple_inputs import unpack_inputs
 
 ModelFactory = Callable[..., nn.Module]
 

@@ -16,8 +16,8 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 from torch.overrides import TorchFunctionMode
 
+from manyhands._internal.number_checks import IGNORED_LABEL
 from manyhands.models import host_copies
-from manyhands.number_checks import IGNORED_LABEL
 
 Counter = Callable[[Any], float]
 

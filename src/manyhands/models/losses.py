@@ -20,14 +20,14 @@ from typing import Any, ClassVar, Literal
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from manyhands.calling import call
-from manyhands.catalogue import Reference
+from manyhands._internal.factories import call
+from manyhands._internal.grammar import parse_call
+from manyhands._internal.number_checks import IGNORED_LABEL
+from manyhands._internal.registry import Reference
 from manyhands.errors import BadInput
-from manyhands.grammar import parse_call
 from manyhands.models import loss_functions
 from manyhands.models.loss_counts import is_users, target_weight
 from manyhands.models.loss_terms import UsersLoss
-from manyhands.number_checks import IGNORED_LABEL
 
 Returned = Tensor | tuple[Tensor, Tensor | float | None]
 Loss = Callable[[Any, Any], Returned]

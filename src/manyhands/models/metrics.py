@@ -24,11 +24,11 @@ import torch
 from torch import Tensor
 from torch.nn import functional as F
 
-from manyhands.calling import call
+from manyhands._internal.factories import call
+from manyhands._internal.grammar import parse_call, parts
 from manyhands.errors import BadInput
-from manyhands.grammar import parse_call, parts
 from manyhands.models import metric_functions
-from manyhands.models.answers import Read
+from manyhands.models.accuracy import Read
 
 Metric = Any  # a callable or an object, as above
 _F = TypeVar("_F", bound=Callable[..., Any])

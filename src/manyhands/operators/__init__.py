@@ -10,21 +10,21 @@ torch.
 
 from typing import TYPE_CHECKING, Any
 
-from manyhands.catalogue import Catalogue
+from manyhands._internal.registry import Catalogue
 
 if TYPE_CHECKING:
     from manyhands.operators.backpropagation import Backpropagation as Backpropagation
     from manyhands.operators.boltzmann import RBM as RBM
+    from manyhands.operators.common.class_swap import restore as restore
+    from manyhands.operators.common.replacement import replace as replace
     from manyhands.operators.convolution.module import Conv2d as Conv2d
     from manyhands.operators.linear import Linear as Linear
     from manyhands.operators.recurrence.modules import GRU as GRU
     from manyhands.operators.recurrence.modules import LSTM as LSTM
     from manyhands.operators.recurrence.modules import RNN as RNN
     from manyhands.operators.recurrence.modules import recurrent as recurrent
-    from manyhands.operators.replacing import replace as replace
-    from manyhands.operators.swapping import restore as restore
-    from manyhands.operators.tuning.choosing import tune as tune
     from manyhands.operators.tuning.deadline import meet_deadline as meet_deadline
+    from manyhands.operators.tuning.selection import tune as tune
 
 drop_ins = Catalogue(
     "operator",
@@ -45,10 +45,10 @@ operators = Catalogue(
         "recurrent": "manyhands.operators.recurrence.modules:recurrent",
         "RBM": "manyhands.operators.boltzmann:RBM",
         "Backpropagation": "manyhands.operators.backpropagation:Backpropagation",
-        "tune": "manyhands.operators.tuning.choosing:tune",
+        "tune": "manyhands.operators.tuning.selection:tune",
         "meet_deadline": "manyhands.operators.tuning.deadline:meet_deadline",
-        "replace": "manyhands.operators.replacing:replace",
-        "restore": "manyhands.operators.swapping:restore",
+        "replace": "manyhands.operators.common.replacement:replace",
+        "restore": "manyhands.operators.common.class_swap:restore",
     },
 )
 

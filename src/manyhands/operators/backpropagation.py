@@ -28,12 +28,12 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
+from manyhands._internal.number_checks import whole
+from manyhands._internal.registry import Reference
 from manyhands._internal.torch_compat import dispatch_mode_count, is_any_autocast_enabled
-from manyhands.catalogue import Reference
 from manyhands.errors import BadInput, UnknownName
-from manyhands.models.input_shape import as_rows, sample_shape
-from manyhands.number_checks import whole
-from manyhands.operators.kernels import is_watched
+from manyhands.models.architectures.input_shape import as_rows, sample_shape
+from manyhands.operators.bindings.kernels import is_watched
 
 Tensors = Sequence[Tensor]
 

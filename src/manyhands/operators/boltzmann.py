@@ -25,11 +25,11 @@ from torch import Tensor, nn
 from torch.autograd.function import once_differentiable
 from torch.nn import functional as F
 
-from manyhands.catalogue import Reference
+from manyhands._internal.number_checks import whole
+from manyhands._internal.registry import Reference
 from manyhands.errors import BadInput, UnknownName
-from manyhands.models.input_shape import as_rows, sample_shape
-from manyhands.number_checks import whole
-from manyhands.operators.kernels import is_watched
+from manyhands.models.architectures.input_shape import as_rows, sample_shape
+from manyhands.operators.bindings.kernels import is_watched
 
 MEAN, SAMPLED = VISIBLE = ("mean", "sampled")
 #: SplitMix64 (Steele, Lea and Flood 2014) in signed words: its increment, then the shift and factor of each round.

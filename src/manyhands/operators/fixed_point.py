@@ -27,7 +27,7 @@ from torch.nn import functional as F
 
 from manyhands._internal.torch_compat import tensor_version
 from manyhands.errors import BadInput
-from manyhands.operators.kernels import address, can_compute, kernel
+from manyhands.operators.bindings.kernels import address, can_compute, kernel
 
 #: 2 · 127 · 127 < 2¹⁵, so a pair of products fits a signed 16-bit word.
 LEVELS = 127

@@ -20,10 +20,11 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
+from manyhands._internal.registry import Reference
 from manyhands._internal.torch_compat import own_children, own_parameters
-from manyhands.catalogue import Reference
-from manyhands.operators import fixed_point, library
-from manyhands.operators.kernels import address, can_compute, is_plain, is_watched, kernel
+from manyhands.operators import fixed_point
+from manyhands.operators.bindings import library
+from manyhands.operators.bindings.kernels import address, can_compute, is_plain, is_watched, kernel
 from manyhands.operators.operator import TORCH, Operator
 
 BLOCKED, INT8 = "blocked", "int8"

@@ -13,7 +13,7 @@ from typing import Any, ClassVar
 
 from torch import nn
 
-from manyhands.catalogue import Reference
+from manyhands._internal.registry import Reference
 from manyhands.errors import BadInput, UnknownName
 
 #: Algorithms of every operator: torch's own, and the one that `Operator.by_rule` names.

@@ -9,11 +9,11 @@ shares        in which proportions workers divide a batch
 checking      decides every ``auto`` and reports every problem
 """
 
-from manyhands.plan.checking import Resolved as Resolved
-from manyhands.plan.checking import resolve as resolve
+from manyhands.plan.context import WORKER_B as WORKER_B
+from manyhands.plan.context import Facts as Facts
 from manyhands.plan.description import Decided as Decided
 from manyhands.plan.description import Plan as Plan
 from manyhands.plan.description import strategy_from as strategy_from
-from manyhands.plan.facts import WORKER_B as WORKER_B
-from manyhands.plan.facts import Facts as Facts
-from manyhands.plan.placing import server_ranks as server_ranks
+from manyhands.plan.placement import server_ranks as server_ranks
+from manyhands.plan.validation import Resolved as Resolved
+from manyhands.plan.validation import resolve as resolve

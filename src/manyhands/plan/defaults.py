@@ -10,17 +10,17 @@ import inspect
 from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
 
-from manyhands.catalogue import Catalogue
+from manyhands._internal.grammar import Call, format_call, format_value, parse_call
+from manyhands._internal.registry import Catalogue
 from manyhands.communication.compression import compressors
-from manyhands.consistency import strategies
-from manyhands.consistency.robust import aggregations
 from manyhands.data import datasets
 from manyhands.errors import BadInput
-from manyhands.grammar import Call, format_call, format_value, parse_call
 from manyhands.models import loss_functions, models, optimizer_classes, schedule_classes
-from manyhands.partition import cut_strategies
-from manyhands.partition.pipeline import schedules
-from manyhands.partition.tensor import schemes
+from manyhands.parallelism import cut_strategies
+from manyhands.parallelism.pipeline import schedules
+from manyhands.parallelism.tensor import schemes
+from manyhands.strategies import strategies
+from manyhands.strategies.robust import aggregations
 
 
 class Key(NamedTuple):

@@ -10,15 +10,15 @@ import dataclasses
 from dataclasses import dataclass
 from typing import Any
 
-from manyhands.calling import described
-from manyhands.catalogue import Catalogue
+from manyhands._internal.factories import described
+from manyhands._internal.grammar import check_length
+from manyhands._internal.registry import Catalogue
 from manyhands.communication.compression.compressor import compressor_from
 from manyhands.communication.topology import Mesh, parse_mesh
-from manyhands.consistency import strategies
-from manyhands.contract import Strategy
 from manyhands.errors import BadInput
-from manyhands.grammar import check_length
-from manyhands.partition import cut_strategies
+from manyhands.interfaces import Strategy
+from manyhands.parallelism import cut_strategies
+from manyhands.strategies import strategies
 
 
 def strategy_from(value: str | Strategy) -> Strategy:
@@ -46,15 +46,15 @@ class Plan:
     mesh           named axes over the workers, e.g. ``data=2,tensor=2``; by default all workers lie along ``data``
     compress       what is sent instead of dense vectors (`communication.compression`); sets the option of that name of
                    any strategy that has one
-    tensor         which modules are split along the mesh's tensor axis (`partition.tensor.rules`), or a scheme that
-                   splits the network (`partition.tensor.schemes`)
-    pipeline       the schedule of the mesh's pipeline axis, and where stages begin (`partition.pipeline.pipelining`)
+    tensor         which modules are split along the mesh's tensor axis (`parallelism.tensor.rules`), or a scheme that
+                   splits the network (`parallelism.tensor.schemes`)
+    pipeline       the schedule of the mesh's pipeline axis, and where stages begin (`parallelism.pipeline.options`)
     shard          what workers divide instead of each holding all of it (ZeRO): 1 optimizer state, 2 gradients too, 3
-                   parameters too (`partition.sharded`)
+                   parameters too (`parallelism.sharded`)
     micro_batches  number of passes over a worker's share, whose gradients are added (gradient accumulation, bunch
                    mode); by default 1, in a pipeline 4 per stage
     recompute      a pipeline stage computes its activations again before a backward pass
-    buffers        how to combine buffers that every worker changes by itself (`consistency.buffers`)
+    buffers        how to combine buffers that every worker changes by itself (`strategies.common.buffers`)
     workers        by default as many as the launcher started or the mesh has, else one per GPU or core. Servers, which
                    some strategies need where no memory is shared, are extra ranks and not counted
     threads        per worker; 0 means cores / workers

@@ -1,18 +1,18 @@
 """Choose the engine of a plan (``auto`` stays if there is a choice), and refuse one that cannot work with it.
 
 Whether an engine can compute the user's model is decided by the engine itself once the model is built
-(`costs.engine_choice`).
+(`prediction.auto.engine_choice`).
 """
 
 from __future__ import annotations
 
-from manyhands.catalogue import import_object
+from manyhands._internal.registry import import_object
 from manyhands.communication.topology import Mesh
 from manyhands.engines import engines
 from manyhands.errors import BadInput, Problem, UnknownName
-from manyhands.plan.cuts import cut_of
+from manyhands.plan.context import Facts, Problems
 from manyhands.plan.description import Plan
-from manyhands.plan.facts import Facts, Problems
+from manyhands.plan.partitioning import cut_of
 
 #: An engine or compressor that is chosen automatically, once the model is known.
 AUTO = "auto"

@@ -5,12 +5,12 @@ from __future__ import annotations
 import math
 
 from manyhands.communication.topology import Mesh
-from manyhands.contract import Strategy
 from manyhands.errors import InvalidPlan, Problem
-from manyhands.plan.cuts import cut_of
+from manyhands.interfaces import Strategy
+from manyhands.plan.context import Facts, Problems
 from manyhands.plan.description import Plan
 from manyhands.plan.engines import AUTO
-from manyhands.plan.facts import Facts, Problems
+from manyhands.plan.partitioning import cut_of
 
 EQUAL = "equal"
 

@@ -21,8 +21,8 @@ import torch
 from torch import Tensor, nn
 
 from manyhands._internal.torch_compat import tree_map
-from manyhands.contract import Batch
-from manyhands.partition.replica import DataReplica
+from manyhands.interfaces import Batch
+from manyhands.replica.data_replica import DataReplica
 
 log = logging.getLogger(__name__)
 

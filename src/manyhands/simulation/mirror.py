@@ -28,9 +28,9 @@ from torch import Tensor
 from manyhands._internal.torch_compat import storage_id
 from manyhands.communication.communicator import DONE, Board, Communicator, Lock, Received, Work
 from manyhands.communication.topology import Mesh
-from manyhands.communication.transports.events import Operation
+from manyhands.communication.transports.common.events import Operation
 from manyhands.communication.transports.single import SingleCommunicator
-from manyhands.simulation.folded import NotAlike, addressed
+from manyhands.simulation.sized.folded import NotAlike, addressed
 
 #: A receive looks for a tensor of the same shape among this many of the last messages sent.
 SENT = 64

@@ -19,11 +19,11 @@ from greenlet import getcurrent, greenlet
 from torch import Tensor
 
 from manyhands.communication.communicator import Board, Lock
-from manyhands.communication.transports.events import Counters, Elapsed, Group, Operation, Turns
-from manyhands.communication.transports.inprocess import InProcessBoard, InProcessCommunicator, InProcessLock
+from manyhands.communication.transports.common.events import Counters, Elapsed, Group, Operation, Turns
+from manyhands.communication.transports.common.in_process import InProcessBoard, InProcessCommunicator, InProcessLock
 from manyhands.communication.transports.simulated import SimulatedCommunicator, SimulatedWorld
 from manyhands.errors import ManyhandsError, WorkerFailed
-from manyhands.simulation import size_only
+from manyhands.simulation.sized import tensors
 
 
 class GreenletWorld(SimulatedWorld):
@@ -168,7 +168,7 @@ class SizedWorld(GreenletWorld):
         return SizedCommunicator(self, group, index)
 
     def zeros(self, numel: int, dtype: torch.dtype) -> Tensor:
-        return size_only.zeros(numel, dtype)
+        return tensors.zeros(numel, dtype)
 
     def do(self, comm: InProcessCommunicator, operation: Operation) -> float:
         """Run ``operation`` once ``comm``'s rank is the earliest, and return its cost when it is over."""

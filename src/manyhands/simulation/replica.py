@@ -20,14 +20,14 @@ import torch
 from torch import Tensor
 
 from manyhands.communication.communicator import Communicator
+from manyhands.communication.compression.common.layout import Layout
 from manyhands.communication.compression.compressor import Compressor
-from manyhands.communication.compression.layout import Layout
-from manyhands.contract import Batch, Block, Buffer, Piece, Ready, StateSlice
 from manyhands.errors import BadInput
-from manyhands.partition.replica import DataReplica
+from manyhands.interfaces import Batch, Block, Buffer, Piece, Ready, StateSlice
+from manyhands.replica.data_replica import DataReplica
 from manyhands.simulation.batched import BatchedGradients
-from manyhands.simulation.folded import Vector
-from manyhands.simulation.pace import Pace
+from manyhands.simulation.costs.compute import Pace
+from manyhands.simulation.sized.folded import Vector
 
 
 class TimedReplica(DataReplica):

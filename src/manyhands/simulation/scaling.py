@@ -1,4 +1,4 @@
-"""Time and money to a result as workers grow: the figures of `verbs.scale`.
+"""Time and money to a result as workers grow: the figures of `api.scale`.
 
     steps    S(B) = S₁ (1 + B_crit/B) / (1 + B_crit/B₁) with a global batch B, if one worker needs S₁ with its B₁
     money    workers × hours × price of a worker-hour

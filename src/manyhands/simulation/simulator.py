@@ -9,26 +9,28 @@ from typing import Any
 
 import torch
 
+from manyhands._internal.host import process_memory
+from manyhands._internal.number_checks import is_positive, is_whole
 from manyhands.cluster import Cluster
 from manyhands.communication.transports import SIMULATED
-from manyhands.contract import Measurement, Spread, StepParts
 from manyhands.data import Splits
 from manyhands.errors import BadInput, InvalidPlan, Problem
-from manyhands.models import optimizers
-from manyhands.number_checks import is_positive, is_whole
+from manyhands.interfaces import Measurement, Spread, StepParts
+from manyhands.optim import optimizers
 from manyhands.plan import Decided
-from manyhands.plan.cuts import cut_of
-from manyhands.simulation import large, sizes, values
-from manyhands.simulation.failures import Failures, Wall, check_restarts, mean_wall, too_many, wall
-from manyhands.simulation.outcome import Outcome
-from manyhands.simulation.pace import StepCost
+from manyhands.plan.partitioning import cut_of
+from manyhands.simulation import with_gradients
+from manyhands.simulation.costs.compute import StepCost
+from manyhands.simulation.faults.failures import Failures, Wall, check_restarts, mean_wall, too_many, wall
+from manyhands.simulation.faults.stragglers import Delays, Stragglers, stragglers_from
 from manyhands.simulation.replica import Sizes, sizes_of
+from manyhands.simulation.result import Outcome
+from manyhands.simulation.sized import large
+from manyhands.simulation.sized import run as sizes
 from manyhands.simulation.spans import Spans
-from manyhands.simulation.stragglers import Delays, Stragglers, stragglers_from
 from manyhands.simulation.timing import threads
 from manyhands.task import Task, described
-from manyhands.training import memory
-from manyhands.training.conclusion import versions
+from manyhands.training.summary import versions
 
 
 @dataclass(frozen=True)
@@ -47,7 +49,7 @@ class Options:
     evaluate: str | int = "epoch"
     traced: bool = False
     exact: bool = False
-    watcher: values.Watcher | None = None
+    watcher: with_gradients.Watcher | None = None
 
     def check(self) -> None:
         """Raise `InvalidPlan` for impossible values."""
@@ -145,10 +147,10 @@ def simulated(
                 outcome = large.run(sized_run, cluster)
         else:
             delays = Delays(options.stragglers, workers, task.seed)
-            valued_run = values.Valued(
+            valued_run = with_gradients.Valued(
                 task, plan, splits, cost, delays, shares_memory, options.evaluate, model, options.watcher
             )
-            outcome = values.run(valued_run, large.prices_for(strategy, cluster, workers), spans)
+            outcome = with_gradients.run(valued_run, large.prices_for(strategy, cluster, workers), spans)
     failure_times = None
     if options.failures is not None:
         work_s = max(outcome.clocks.last)
@@ -222,7 +224,7 @@ def _cost(
     task: Task, plan: Decided, model: torch.nn.Module, splits: Splits, options: Options, elements: int
 ) -> StepCost:
     if options.compute_s is None:
-        return values.cost_here(task, plan, splits, model)
+        return with_gradients.cost_here(task, plan, splits, model)
     batch_size = task.batch_size if options.sizes else min(task.batch_size, len(splits.train))
     share = batch_size if plan.strategy.whole_batch else -(-batch_size // plan.workers)
     return StepCost(options.compute_s, options.update_s or 0.0, share, elements)
@@ -261,7 +263,7 @@ def summed_up(
         ),
         sent_B_per_step=clocks.sent_B / steps,
         moved_B_per_step=None,
-        peak_memory_B=memory.peak_B(),
+        peak_memory_B=process_memory.peak_B(),
         wall_s=trained_s if failures is None else failures.wall_s[-1],
         versions=versions(),
         wait_s_by_worker=[wait_s / steps for wait_s in clocks.wait_s],

@@ -1,4 +1,4 @@
-"""Records who did what when in virtual time; the file has the format of a real run's trace (`training.trace`)."""
+"""Records who did what when in virtual time; the file has the format of a real run's trace (`training.logging.trace`)."""
 
 from __future__ import annotations
 
@@ -6,10 +6,10 @@ from pathlib import Path
 
 import numpy as np
 
-from manyhands.communication.transports.events import Elapsed, Event, Meeting
-from manyhands.communication.transports.inprocess import InProcessCommunicator
-from manyhands.simulation.folded import FoldedObserver, Vector
-from manyhands.training.trace import MOST, Span, write
+from manyhands.communication.transports.common.events import Elapsed, Event, Meeting
+from manyhands.communication.transports.common.in_process import InProcessCommunicator
+from manyhands.simulation.sized.folded import FoldedObserver, Vector
+from manyhands.training.logging.trace import MOST, Span, write
 
 
 class Spans:

@@ -11,16 +11,16 @@
 import importlib
 from typing import TYPE_CHECKING, Any
 
-from manyhands.studies.built_in import analyses, studies
+from manyhands.studies.registry import analyses, studies
 
 if TYPE_CHECKING:
     from manyhands.studies.grid import Cell as Cell
     from manyhands.studies.grid import Study as Study
-    from manyhands.studies.reporting import StudyResult as StudyResult
-    from manyhands.studies.rows import Row as Row
-    from manyhands.studies.running import run as run
+    from manyhands.studies.result import StudyResult as StudyResult
+    from manyhands.studies.runner.rounds import run as run
+    from manyhands.studies.store import Row as Row
 
-_WHERE = {"Cell": "grid", "Study": "grid", "Row": "rows", "StudyResult": "reporting", "run": "running"}
+_WHERE = {"Cell": "grid", "Study": "grid", "Row": "store", "StudyResult": "result", "run": "runner.rounds"}
 
 __all__ = ["Cell", "Row", "Study", "StudyResult", "analyses", "run", "studies"]
 

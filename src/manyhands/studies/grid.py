@@ -53,13 +53,13 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Literal, get_args
 
-from manyhands import text_files
+from manyhands._internal import files
 from manyhands._internal.limits import MAX_CELLS, MAX_REPEATS
+from manyhands._internal.number_checks import is_positive, is_whole
 from manyhands.communication.topology import Mesh
 from manyhands.errors import BadInput, UnknownName
-from manyhands.number_checks import is_positive, is_whole
 from manyhands.plan import Plan
-from manyhands.studies.built_in import analyses
+from manyhands.studies.registry import analyses
 from manyhands.task import Task, from_table
 
 Value = str | int | float | bool
@@ -326,7 +326,7 @@ def _check(where: str, table: Mapping[str, Any], known: Iterable[str], values: I
 def parse(text: str, *, name: str = "study", where: str = "the study") -> Study:
     """Read a study from TOML; ``name`` is used if the text has none."""
     try:
-        table = text_files.parse_toml(text)
+        table = files.parse_toml(text)
     except ValueError as e:
         raise BadInput(f"{where} is not TOML: {e}.") from None
     for key in table:

@@ -8,13 +8,13 @@ import os
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 
-from manyhands import text_files
+from manyhands._internal import files
+from manyhands._internal.number_checks import is_whole
 from manyhands.errors import BadInput, UnknownName
-from manyhands.number_checks import is_whole
-from manyhands.studies.budget import QUICK_S
-from manyhands.studies.built_in import studies
+from manyhands.reports.formatting import counted
 from manyhands.studies.grid import Study, Value, overridden, parse, with_alternatives
-from manyhands.studies.words import counted
+from manyhands.studies.registry import studies
+from manyhands.studies.runner.budget import QUICK_S
 
 #: For analyses that depend on what their own study varies: the only keys of the task that may be changed.
 CHANGEABLE = {"xin-ma": ("data",)}
@@ -69,7 +69,7 @@ def _load(asked: str | os.PathLike[str] | Study, workers: int | None, *, quick: 
     if not (asked.endswith(".toml") or os.path.isfile(path)):
         raise UnknownName("study", asked, studies, also="Your own study is a TOML file: manyhands study my_study.toml.")
     try:
-        text = text_files.read(path)
+        text = files.read(path)
     except (OSError, ValueError) as e:
         reason = e.strerror if isinstance(e, OSError) else e
         raise BadInput(f"study {asked} cannot be read ({reason}). A study is a TOML file.") from e

@@ -8,14 +8,14 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
-from manyhands.communication import futex
-from manyhands.consistency import strategies
-from manyhands.data import mnist
+from manyhands._internal.host import futex
+from manyhands.data.built_in import mnist
 from manyhands.errors import ManyhandsError
-from manyhands.operators import library
-from manyhands.studies.budget import DEFAULT_S
-from manyhands.studies.contenders import SEEDS
+from manyhands.operators.bindings import library
+from manyhands.strategies import strategies
+from manyhands.studies.analysis.plan_stats import SEEDS
 from manyhands.studies.grid import PER_WORKER, Grid, Study, Value, overridden
+from manyhands.studies.runner.budget import DEFAULT_S
 
 Factors = dict[str, tuple[Value, ...]]
 

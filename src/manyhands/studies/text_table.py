@@ -11,10 +11,10 @@ from rich.table import Table as RichTable
 from rich.text import Text
 
 from manyhands.errors import escape_controls
-from manyhands.studies.analysis import Listing
-from manyhands.studies.cell_summary import Line, family
-from manyhands.studies.scales import LOSS
-from manyhands.studies.words import NONE, counted, in_bytes, in_ms, or_none, percent
+from manyhands.reports.document import Listing
+from manyhands.reports.formatting import NONE, counted, in_bytes, in_ms, or_none, percent
+from manyhands.studies.analysis.cell_summary import Line, family
+from manyhands.studies.analysis.primary_metric import LOSS
 
 _SHOWN = ("plan.strategy", "plan.workers", "plan.transport")  # factors that always have a column
 _WORDS = ("strategy", "transport", "engine", "remark")  # columns of words, besides the first

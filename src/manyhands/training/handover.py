@@ -1,4 +1,4 @@
-"""Hand a run over from one team of workers to the next, when a worker joins (`verbs.growing`).
+"""Hand a run over from one team of workers to the next, when a worker joins (`api.common.add_worker`).
 
 What is learned passes through a checkpoint. This file passes the rest through the launcher: what the steps have cost so
 far, so that the summary covers the whole run, and the user's callbacks with their state. If any of it cannot be passed
@@ -13,15 +13,15 @@ from typing import Any
 
 import torch
 
-from manyhands.communication.compression.meter import Meter
-from manyhands.training import memory
-from manyhands.training.cost import STEP_TIMES, Cost
-from manyhands.training.gather import from_first, gather
+from manyhands._internal.host import process_memory
+from manyhands.communication.compression.common.meter import Meter
+from manyhands.launch.interruption import NEVER
+from manyhands.launch.transfer import object_migration
+from manyhands.launch.worker_process import Member
+from manyhands.training.json_collectives import from_first, gather
+from manyhands.training.logging.run_log import MetricsLog
+from manyhands.training.logging.step_timer import STEP_TIMES, Cost
 from manyhands.training.run import Run
-from manyhands.training.run_log import MetricsLog
-from manyhands.training.workers import moved_objects
-from manyhands.training.workers.interruption import NEVER
-from manyhands.training.workers.member import Member
 
 #: What worker 0 reports when a team has stopped training, and when the next has taken the run over.
 PAUSED, TAKEN_OVER = "paused", "taken over"
@@ -33,8 +33,8 @@ def hand_over(run: Run, cost: Cost, member: Member, metrics: MetricsLog) -> dict
     if run.comm.rank == 0:
         obstacle = run.unsaved or ("the run is about to end." if run.finished else "")
         try:
-            callbacks = moved_objects.pack(run.callbacks, _live_parts(run))
-            moved_objects.unpack(callbacks, _live_parts(run))
+            callbacks = object_migration.pack(run.callbacks, _live_parts(run))
+            object_migration.unpack(callbacks, _live_parts(run))
         except Exception as e:  # whatever the user's objects raise
             obstacle = (
                 f"the run's callbacks cannot be sent to a new process ({type(e).__name__}: {e}). Leave open files, "
@@ -55,7 +55,7 @@ def take_over(run: Run, member: Member, metrics: MetricsLog) -> None:
     handover = run.options.handover
     if handover is None or run.comm.rank != 0:
         return
-    run.callbacks = moved_objects.unpack(handover["callbacks"], _live_parts(run))
+    run.callbacks = object_migration.unpack(handover["callbacks"], _live_parts(run))
     grown = run.comm.size > len(handover["workers"])
     metrics.event("worker_joined" if grown else "join_failed", step=run.cursor.step, workers=run.comm.size)
     member.report(TAKEN_OVER)
@@ -89,7 +89,7 @@ def whole_staleness(run: Run) -> Counter[int]:
 
 def whole_peak_B(run: Run) -> int:
     """Return the largest resident set of this worker and its predecessors."""
-    return max(memory.peak_B(), int(_earlier(run).get("peak_B", 0)))
+    return max(process_memory.peak_B(), int(_earlier(run).get("peak_B", 0)))
 
 
 def _earlier(run: Run) -> dict[str, Any]:

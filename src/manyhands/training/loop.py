@@ -18,34 +18,34 @@ import torch
 
 from manyhands._internal.torch_compat import mark_stepped
 from manyhands.communication import transport_named
-from manyhands.consistency.parameter_server.server import serving
-from manyhands.consistency.running_state import running_state
-from manyhands.contract import Batch, Kept
 from manyhands.engines.native import end_native
 from manyhands.errors import NonFiniteLoss
-from manyhands.partition.precision import matrix_products_in
+from manyhands.interfaces import Batch, Kept
+from manyhands.launch.worker_process import Member
 from manyhands.plan import Decided
+from manyhands.replica.precision import matrix_products_in
+from manyhands.strategies.common.running_state import running_state
+from manyhands.strategies.parameter_server.server import serving
 from manyhands.task import Task, from_table
 from manyhands.training import handover
-from manyhands.training.backlog import backlog_of
 from manyhands.training.callbacks import ASK_EVERY, Callbacks
 from manyhands.training.checkpoints.save_and_resume import keep_plan, newest, newest_finite, save
-from manyhands.training.conclusion import conclude, record
-from manyhands.training.cost import Cost
+from manyhands.training.gpu.deferred_losses import backlog_of
+from manyhands.training.logging.progress import Progress
+from manyhands.training.logging.quiet import without_warnings
+from manyhands.training.logging.run_log import MetricsLog, Sink
+from manyhands.training.logging.step_log import StepLog
+from manyhands.training.logging.step_timer import Cost
+from manyhands.training.logging.trace_recorder import Recorder
+from manyhands.training.logging.trackers import trackers
 from manyhands.training.nonfinite import blame_text, blamed, may_skip, skip, suspects
-from manyhands.training.preparation import prepare, sampler_of, total_steps
-from manyhands.training.progress import Progress
-from manyhands.training.quiet import without_warnings
-from manyhands.training.recorder import Recorder
 from manyhands.training.run import Options, Run, replicas
-from manyhands.training.run_log import MetricsLog, Sink
-from manyhands.training.samples.balancing import balanced
-from manyhands.training.samples.feeding import fed
-from manyhands.training.samples.sampler import Cursor, Share
+from manyhands.training.sampling.auto_shares import balanced
+from manyhands.training.sampling.batches import fed
+from manyhands.training.sampling.sampler import Cursor, Share
+from manyhands.training.setup import prepare, sampler_of, total_steps
 from manyhands.training.short_run import Stopwatch
-from manyhands.training.step_log import StepLog
-from manyhands.training.trackers import trackers
-from manyhands.training.workers.member import Member
+from manyhands.training.summary import conclude, record
 
 _UNTRACED = contextlib.nullcontext()
 

@@ -10,9 +10,9 @@ from torch import Tensor
 
 from manyhands._internal.torch_compat import tree_leaves
 from manyhands.errors import NonFiniteLoss
+from manyhands.training.logging.run_log import MetricsLog
 from manyhands.training.run import Run
-from manyhands.training.run_log import MetricsLog
-from manyhands.training.samples.sampler import Share
+from manyhands.training.sampling.sampler import Share
 
 log = logging.getLogger(__name__)
 

@@ -17,16 +17,16 @@ import torch
 from torch import Tensor, nn
 
 from manyhands.communication.topology import Mesh
-from manyhands.contract import Block
 from manyhands.data import Splits
-from manyhands.models import optimizers
-from manyhands.partition.cut import Held
-from manyhands.partition.pipeline import schedule as schedules
-from manyhands.partition.pipeline.schedule import Schedule
+from manyhands.interfaces import Block
+from manyhands.optim import optimizers
+from manyhands.parallelism.cut import Held
+from manyhands.parallelism.pipeline.scheduling import schedule as schedules
+from manyhands.parallelism.pipeline.scheduling.schedule import Schedule
 from manyhands.plan import Decided
-from manyhands.plan.cuts import cut_of
+from manyhands.plan.partitioning import cut_of
 from manyhands.task import Task
-from manyhands.training.model_division import workload
+from manyhands.training.partitioning import workload
 
 
 @dataclass(frozen=True)

@@ -10,18 +10,18 @@ import torch
 
 from manyhands.communication.communicator import Communicator
 from manyhands.communication.gpus import take_gpu
-from manyhands.contract import Worker
 from manyhands.data import Splits
+from manyhands.interfaces import Worker
+from manyhands.launch import environment
 from manyhands.models.loss_terms import Terms
-from manyhands.partition.replica import DataReplica
 from manyhands.plan import Decided
+from manyhands.replica.data_replica import DataReplica
 from manyhands.task import Task
-from manyhands.training import environment
-from manyhands.training.averaging import Average
-from manyhands.training.best import Best, best_of
 from manyhands.training.callbacks import Callbacks, evaluated
-from manyhands.training.checkpoints.same_run import Signature
-from manyhands.training.samples.sampler import START, Cursor, Sampler, Share
+from manyhands.training.checkpoints.compatibility import Signature
+from manyhands.training.evaluation.best import Best, best_of
+from manyhands.training.evaluation.weight_average import Average
+from manyhands.training.sampling.sampler import START, Cursor, Sampler, Share
 
 
 @dataclass(frozen=True)

@@ -12,7 +12,7 @@ from collections.abc import Sequence
 
 import torch
 
-from manyhands.training.cost import Cost
+from manyhands.training.logging.step_timer import Cost
 from manyhands.training.run import Run
 
 #: The step of the first look. If that step takes `SLOW_S`, the warm-up ends there: allocations then weigh little.

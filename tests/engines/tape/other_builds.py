@@ -18,7 +18,7 @@ import torch
 
 from manyhands.engines.tape import program
 from manyhands.engines.tape.ir import View
-from manyhands.operators import library
+from manyhands.operators.bindings import library
 
 RUN_TIMEOUT_S = 200
 

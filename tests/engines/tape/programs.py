@@ -10,7 +10,7 @@ from manyhands.engines.tape.ir import buffers_of, flatten
 from manyhands.engines.tape.layout import arrange_feature_maps
 from manyhands.engines.tape.program import Program
 from manyhands.engines.tape.recorder import Recorder
-from manyhands.operators import library
+from manyhands.operators.bindings import library
 
 needs_library = pytest.mark.skipif(library.load() is None, reason="there is no native library")
 

@@ -16,7 +16,7 @@ from torch.utils.flop_counter import FlopCounterMode
 import manyhands as mh
 from manyhands.engines.tape import follower, replay, rules, store, support
 from manyhands.errors import BadInput
-from manyhands.operators import kernels
+from manyhands.operators.bindings import kernels
 from tests.engines.tape.programs import needs_library
 
 pytestmark = needs_library

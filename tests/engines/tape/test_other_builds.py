@@ -17,7 +17,7 @@ from pathlib import Path
 
 import pytest
 
-from manyhands.operators import library
+from manyhands.operators.bindings import library
 from manyhands.operators.native import build
 from tests.engines.tape.programs import needs_library
 

@@ -4,7 +4,7 @@
 all schemes share (error feedback, guarantees), and `one_shot` how most of them exchange payloads.
 """
 
-from manyhands.catalogue import Catalogue
+from manyhands._internal.registry import Catalogue
 
 _HERE = "manyhands.communication.compression"
 

@@ -25,15 +25,15 @@ from typing import ClassVar, Literal, NamedTuple
 import torch
 from torch import Tensor
 
-from manyhands.calling import described
-from manyhands.catalogue import Reference, name_of
+from manyhands._internal.factories import described
+from manyhands._internal.grammar import format_description
+from manyhands._internal.registry import Reference, name_of
 from manyhands.communication.communicator import Communicator
 from manyhands.communication.compression import compressors
-from manyhands.communication.compression.layout import Layout
-from manyhands.communication.compression.state import State
+from manyhands.communication.compression.common.layout import Layout
+from manyhands.communication.compression.common.state import State
 from manyhands.communication.counting import reference_B
 from manyhands.errors import BadInput
-from manyhands.grammar import format_description
 
 #: The publication of a scheme; the survey treats them all in one section.
 Paper = partial(Reference, survey="VI-B")

@@ -28,14 +28,21 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
+from manyhands._internal.number_checks import is_positive, is_whole
 from manyhands.communication.communicator import Communicator
 from manyhands.communication.compression import threshold
+from manyhands.communication.compression.common.layout import Layout
+from manyhands.communication.compression.common.one_shot import Entries
+from manyhands.communication.compression.common.sparse_entries import (
+    Sparsifier,
+    check_ratio,
+    entries,
+    largest,
+    pack,
+    unpack,
+)
+from manyhands.communication.compression.common.state import State
 from manyhands.communication.compression.compressor import Paper
-from manyhands.communication.compression.entries import Sparsifier, check_ratio, entries, largest, pack, unpack
-from manyhands.communication.compression.layout import Layout
-from manyhands.communication.compression.one_shot import Entries
-from manyhands.communication.compression.state import State
-from manyhands.number_checks import is_positive, is_whole
 
 #: The share of values sent in the first quarter of a warm-up; each further quarter sends this share of the one before.
 WARM = 0.25

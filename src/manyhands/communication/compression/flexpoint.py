@@ -28,13 +28,13 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from manyhands.communication.compression.bits import as_payload
+from manyhands._internal.number_checks import is_positive, is_whole
+from manyhands.communication.compression.common.bits import as_payload
+from manyhands.communication.compression.common.layout import Layout
+from manyhands.communication.compression.common.one_shot import OneShot, check_length
+from manyhands.communication.compression.common.state import State
 from manyhands.communication.compression.compressor import Paper
-from manyhands.communication.compression.layout import Layout
-from manyhands.communication.compression.one_shot import OneShot, check_length
-from manyhands.communication.compression.state import State
 from manyhands.errors import DamagedPayload
-from manyhands.number_checks import is_positive, is_whole
 
 LARGEST, HIGHEST = 32767, 31
 

@@ -21,10 +21,10 @@ import torch
 from torch import Tensor
 
 from manyhands.communication.communicator import Communicator
+from manyhands.communication.compression.common.layout import Layout
+from manyhands.communication.compression.common.one_shot import OneShot, check_length
+from manyhands.communication.compression.common.state import State
 from manyhands.communication.compression.compressor import Compressor, Paper, Sent
-from manyhands.communication.compression.layout import Layout
-from manyhands.communication.compression.one_shot import OneShot, check_length
-from manyhands.communication.compression.state import State
 from manyhands.errors import DamagedPayload
 
 

@@ -12,10 +12,10 @@ from dataclasses import dataclass, field
 import torch
 from torch import Tensor
 
+from manyhands.communication.compression.common.layout import Layout
+from manyhands.communication.compression.common.one_shot import OneShot, check_length, check_numbers
+from manyhands.communication.compression.common.state import State
 from manyhands.communication.compression.compressor import NOTHING, Compressor, Cost, Paper, sum_cost
-from manyhands.communication.compression.layout import Layout
-from manyhands.communication.compression.one_shot import OneShot, check_length, check_numbers
-from manyhands.communication.compression.state import State
 
 
 @dataclass(frozen=True)

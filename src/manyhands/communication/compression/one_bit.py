@@ -24,11 +24,11 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from manyhands.communication.compression.bits import add_chosen_, as_payload
+from manyhands.communication.compression.common.bits import add_chosen_, as_payload
+from manyhands.communication.compression.common.layout import Layout
+from manyhands.communication.compression.common.one_shot import OneShot
+from manyhands.communication.compression.common.state import State
 from manyhands.communication.compression.compressor import Paper
-from manyhands.communication.compression.layout import Layout
-from manyhands.communication.compression.one_shot import OneShot
-from manyhands.communication.compression.state import State
 
 
 def levels(x: NDArray[Any], positive: NDArray[np.bool_], starts: NDArray[np.int64]) -> NDArray[Any]:

@@ -28,11 +28,11 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
+from manyhands._internal.number_checks import is_whole
 from manyhands.communication.communicator import Communicator
+from manyhands.communication.compression.common.layout import Layout
+from manyhands.communication.compression.common.state import State
 from manyhands.communication.compression.compressor import Compressor, Paper, Round, Sent
-from manyhands.communication.compression.layout import Layout
-from manyhands.communication.compression.state import State
-from manyhands.number_checks import is_whole
 
 
 class Matrix(NamedTuple):

@@ -28,14 +28,14 @@ import numpy as np
 from numpy.typing import NDArray
 from torch import Tensor
 
-from manyhands.communication.compression import bits
+from manyhands._internal.number_checks import is_whole
+from manyhands.communication.compression.common import bits
+from manyhands.communication.compression.common.layout import Layout
+from manyhands.communication.compression.common.one_shot import OneShot, check_length, check_numbers
+from manyhands.communication.compression.common.sparse_entries import LONGEST, check_indices
+from manyhands.communication.compression.common.state import State
 from manyhands.communication.compression.compressor import Paper
-from manyhands.communication.compression.entries import LONGEST, check_indices
-from manyhands.communication.compression.layout import Layout
-from manyhands.communication.compression.one_shot import OneShot, check_length, check_numbers
-from manyhands.communication.compression.state import State
 from manyhands.errors import DamagedPayload
-from manyhands.number_checks import is_whole
 
 FIXED, ELIAS = 0, 1
 #: Bits of a level's fraction that are compared with a random number: together with 255 levels they fit in 31 bits.

@@ -28,12 +28,12 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
+from manyhands._internal.number_checks import is_whole
 from manyhands.communication.communicator import Communicator
+from manyhands.communication.compression.common.layout import Layout
+from manyhands.communication.compression.common.sparse_entries import check_ratio, entries
+from manyhands.communication.compression.common.state import State
 from manyhands.communication.compression.compressor import Compressor, Paper, Sent
-from manyhands.communication.compression.entries import check_ratio, entries
-from manyhands.communication.compression.layout import Layout
-from manyhands.communication.compression.state import State
-from manyhands.number_checks import is_whole
 
 
 @dataclass(frozen=True)

@@ -26,11 +26,11 @@ import numpy as np
 from torch import Tensor
 
 from manyhands.communication.communicator import Communicator
-from manyhands.communication.compression.bits import as_payload
+from manyhands.communication.compression.common.bits import as_payload
+from manyhands.communication.compression.common.layout import Layout
+from manyhands.communication.compression.common.one_shot import OneShot
+from manyhands.communication.compression.common.state import State
 from manyhands.communication.compression.compressor import Paper, Sent
-from manyhands.communication.compression.layout import Layout
-from manyhands.communication.compression.one_shot import OneShot
-from manyhands.communication.compression.state import State
 
 
 @dataclass(frozen=True)

@@ -28,15 +28,15 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from manyhands.communication.compression.bits import as_payload
+from manyhands._internal.number_checks import is_positive
+from manyhands.communication.compression.common.bits import as_payload
+from manyhands.communication.compression.common.layout import Layout
+from manyhands.communication.compression.common.one_shot import Entries
+from manyhands.communication.compression.common.sparse_entries import Sparsifier, beyond, check_indices
+from manyhands.communication.compression.common.state import State
 from manyhands.communication.compression.compressor import Paper
-from manyhands.communication.compression.entries import Sparsifier, beyond, check_indices
-from manyhands.communication.compression.layout import Layout
-from manyhands.communication.compression.one_shot import Entries
-from manyhands.communication.compression.state import State
 from manyhands.communication.compression.threshold import HEAD_B, best, density, head_of
 from manyhands.errors import DamagedPayload
-from manyhands.number_checks import is_positive
 
 SIGN = np.uint32(1 << 31)
 #: The share of the values that a chosen threshold lets through late in a run.

@@ -26,21 +26,21 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
+from manyhands._internal.number_checks import is_positive, is_whole
 from manyhands.communication.communicator import Communicator
-from manyhands.communication.compression.bits import (
+from manyhands.communication.compression.common.bits import (
     as_payload,
     chunks,
     from_signed_planes,
     planes_B,
     signed_planes,
 )
+from manyhands.communication.compression.common.layout import Layout
+from manyhands.communication.compression.common.one_shot import OneShot
+from manyhands.communication.compression.common.state import State
 from manyhands.communication.compression.compressor import Cost, Paper, Round, Sent
-from manyhands.communication.compression.layout import Layout
-from manyhands.communication.compression.one_shot import OneShot
-from manyhands.communication.compression.state import State
 from manyhands.communication.counting import reference_B
 from manyhands.communication.topology import shares
-from manyhands.number_checks import is_positive, is_whole
 
 
 def bits_of_sum(workers: int) -> int:

@@ -17,9 +17,9 @@ import numpy as np
 from numpy.typing import NDArray
 from torch import Tensor
 
-from manyhands.communication.compression.layout import Layout
+from manyhands._internal.number_checks import is_positive
+from manyhands.communication.compression.common.layout import Layout
 from manyhands.errors import DamagedPayload
-from manyhands.number_checks import is_positive
 
 #: The bytes of a threshold at the head of a payload.
 HEAD_B = 8

@@ -16,11 +16,18 @@ from dataclasses import dataclass
 
 from torch import Tensor
 
+from manyhands.communication.compression.common.layout import Layout
+from manyhands.communication.compression.common.one_shot import Entries, check_length
+from manyhands.communication.compression.common.sparse_entries import (
+    Sparsifier,
+    check_ratio,
+    entries,
+    largest,
+    pack,
+    unpack,
+)
+from manyhands.communication.compression.common.state import State
 from manyhands.communication.compression.compressor import Paper
-from manyhands.communication.compression.entries import Sparsifier, check_ratio, entries, largest, pack, unpack
-from manyhands.communication.compression.layout import Layout
-from manyhands.communication.compression.one_shot import Entries, check_length
-from manyhands.communication.compression.state import State
 
 
 @dataclass(frozen=True)

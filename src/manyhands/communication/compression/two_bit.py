@@ -21,13 +21,13 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from manyhands.communication.compression.bits import as_payload, from_signed_planes, planes_B, signed_planes
+from manyhands._internal.number_checks import is_positive
+from manyhands.communication.compression.common.bits import as_payload, from_signed_planes, planes_B, signed_planes
+from manyhands.communication.compression.common.layout import Layout
+from manyhands.communication.compression.common.one_shot import OneShot, check_length
+from manyhands.communication.compression.common.state import State
 from manyhands.communication.compression.compressor import Paper
-from manyhands.communication.compression.layout import Layout
-from manyhands.communication.compression.one_shot import OneShot, check_length
-from manyhands.communication.compression.state import State
 from manyhands.communication.compression.threshold import HEAD_B, best, head_of
-from manyhands.number_checks import is_positive
 
 
 @dataclass(frozen=True)

@@ -4,7 +4,7 @@
 - `external` is shared by those that use another library, and `torch_distributed` by gloo and nccl.
 """
 
-from manyhands.catalogue import Catalogue
+from manyhands._internal.registry import Catalogue
 from manyhands.communication.transport import Transport, checked
 
 transports = Catalogue(

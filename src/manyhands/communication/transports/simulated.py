@@ -40,9 +40,9 @@ from torch import Tensor
 
 from manyhands.communication.topology import name_ranks
 from manyhands.communication.transport import Start, Transport
-from manyhands.communication.transports.events import Elapsed, Event, Group, Operation, Receive
-from manyhands.communication.transports.inprocess import InProcessCommunicator
-from manyhands.communication.transports.world import World
+from manyhands.communication.transports.common.events import Elapsed, Event, Group, Operation, Receive
+from manyhands.communication.transports.common.in_process import InProcessCommunicator
+from manyhands.communication.transports.common.world import World
 from manyhands.errors import BadInput, CommunicationError, Deadlock
 
 Observer = Callable[[InProcessCommunicator, Event, float, float], None]

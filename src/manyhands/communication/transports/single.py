@@ -11,9 +11,9 @@ from contextlib import AbstractContextManager
 from typing import Any
 
 from manyhands.communication.transport import Start, Transport
-from manyhands.communication.transports.events import Event, Group
-from manyhands.communication.transports.inprocess import InProcessCommunicator
-from manyhands.communication.transports.world import World
+from manyhands.communication.transports.common.events import Event, Group
+from manyhands.communication.transports.common.in_process import InProcessCommunicator
+from manyhands.communication.transports.common.world import World
 from manyhands.errors import CommunicationError, Deadlock, Problem, WorkerFailed
 
 

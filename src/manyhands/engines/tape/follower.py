@@ -36,7 +36,7 @@ from manyhands.engines.tape.native_pass import NativePass
 from manyhands.engines.tape.replay import LateStart, Replay
 from manyhands.engines.tape.store import RARE, ProgramStore, Start
 from manyhands.engines.tape.tape import MISS, Tape
-from manyhands.operators import kernels
+from manyhands.operators.bindings import kernels
 
 DIFFERS = "the step differs from the recorded ones"
 NO_BACKWARD = "no backward pass follows the forward pass"

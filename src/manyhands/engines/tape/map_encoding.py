@@ -13,7 +13,7 @@ import torch
 
 from manyhands.engines.tape.ir import Buffer, Kernel, View
 from manyhands.engines.tape.maps import MAX_DIMS, OPERAND_DTYPES, REDUCTIONS, Access, Map, Pattern
-from manyhands.operators import library
+from manyhands.operators.bindings import library
 
 MAX_TILE = 1024
 MAX_OPERANDS = 5

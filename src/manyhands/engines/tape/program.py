@@ -17,7 +17,7 @@ from manyhands._internal.torch_compat import operator_name
 from manyhands.engines.tape.arena import Arena
 from manyhands.engines.tape.ir import Buffer, Instruction, Kernel, Pause, TorchCall, Unrecordable, View, flatten
 from manyhands.engines.tape.passes import optimize
-from manyhands.operators import kernels, library
+from manyhands.operators.bindings import kernels, library
 
 #: The words of ``Head`` in ``program.cpp``.
 HEAD_WORDS = 3

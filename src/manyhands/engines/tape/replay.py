@@ -8,7 +8,7 @@ from time import perf_counter as clock
 import torch
 from torch import Tensor
 
-from manyhands._internal import heap
+from manyhands._internal.host import heap
 from manyhands._internal.torch_compat import gradient_hooks
 from manyhands.engines.tape import check
 from manyhands.engines.tape.arena import Arena

@@ -9,7 +9,7 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 from manyhands.engines.tape.follower import Follower
-from manyhands.operators import library
+from manyhands.operators.bindings import library
 
 #: The releases of torch with which the engine's tests have passed.
 TESTED_VERSIONS = frozenset({"2.13", "2.14"})

@@ -3,7 +3,7 @@
 `algorithms` is the table of contents: a new algorithm is one file with an `algorithm.Algorithm`, and one line here.
 """
 
-from manyhands.catalogue import Catalogue
+from manyhands._internal.registry import Catalogue
 
 algorithms = Catalogue(
     "algorithm of convolution",

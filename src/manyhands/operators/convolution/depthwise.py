@@ -9,7 +9,7 @@ groups. The workspace is about 100 kB for each thread. Its reference in plain to
 
 from __future__ import annotations
 
-from manyhands.catalogue import Reference
+from manyhands._internal.registry import Reference
 from manyhands.operators.convolution.native import Blocks, Native, lanes
 from manyhands.operators.convolution.problem import Box, Pass, Problem, ceil_div
 from manyhands.operators.convolution.traffic import misses, used_inputs

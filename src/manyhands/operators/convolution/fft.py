@@ -18,7 +18,7 @@ import itertools
 import torch
 from torch import Tensor
 
-from manyhands.catalogue import Reference
+from manyhands._internal.registry import Reference
 from manyhands.operators.convolution.algorithm import Algorithm, Tensors
 from manyhands.operators.convolution.problem import FLOAT_B, Axis, Pass, Problem, ceil_div
 from manyhands.operators.convolution.traffic import misses, product_rereads

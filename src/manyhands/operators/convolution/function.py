@@ -8,7 +8,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from manyhands.operators import kernels
+from manyhands.operators.bindings import kernels
 from manyhands.operators.convolution.algorithm import Algorithm, Tensors
 from manyhands.operators.convolution.problem import Pass, Problem
 

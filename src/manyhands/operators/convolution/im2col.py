@@ -14,7 +14,7 @@ from abc import abstractmethod
 import torch
 from torch import Tensor
 
-from manyhands.catalogue import Reference
+from manyhands._internal.registry import Reference
 from manyhands.operators.convolution.algorithm import Algorithm, Tensors
 from manyhands.operators.convolution.problem import FLOAT_B, Axis, Box, Pass, Problem
 from manyhands.operators.convolution.traffic import misses, product_rereads

@@ -9,10 +9,11 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
+from manyhands._internal.registry import Reference
 from manyhands._internal.torch_compat import conv_forward, conv_pad_widths
-from manyhands.catalogue import Reference
 from manyhands.errors import BadInput
-from manyhands.operators import convolution, kernels
+from manyhands.operators import convolution
+from manyhands.operators.bindings import kernels
 from manyhands.operators.convolution.algorithm import named
 from manyhands.operators.convolution.function import FORMATS, convolve
 from manyhands.operators.convolution.problem import FLOAT_B, Axis, Pass, Problem

@@ -12,7 +12,7 @@ from abc import abstractmethod
 from collections.abc import Sequence
 from typing import ClassVar, NamedTuple
 
-from manyhands.operators import kernels
+from manyhands.operators.bindings import kernels
 from manyhands.operators.convolution.algorithm import Algorithm, Tensors
 from manyhands.operators.convolution.problem import FLOAT_B, Box, Pass, Problem, ceil_div
 

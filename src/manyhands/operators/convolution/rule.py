@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import functools
 
-from manyhands.operators import library
+from manyhands.operators.bindings import library
 from manyhands.operators.convolution.algorithm import named
 from manyhands.operators.convolution.depthwise import in_strips
 from manyhands.operators.convolution.native import lanes

@@ -8,7 +8,7 @@ whatever the batch. The halo, R − σ rows that neighbouring tiles share, is co
 
 from __future__ import annotations
 
-from manyhands.catalogue import Reference
+from manyhands._internal.registry import Reference
 from manyhands.operators.convolution.im2col import Unrolled
 from manyhands.operators.convolution.problem import Box, Problem
 

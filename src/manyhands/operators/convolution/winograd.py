@@ -20,7 +20,7 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
-from manyhands.catalogue import Reference
+from manyhands._internal.registry import Reference
 from manyhands.operators.convolution.native import Blocks, Native, lanes
 from manyhands.operators.convolution.problem import Box, Pass, Problem, ceil_div
 from manyhands.operators.convolution.traffic import misses

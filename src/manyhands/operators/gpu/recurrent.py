@@ -37,7 +37,7 @@ from torch import Tensor
 from torch.nn.functional import linear
 
 from manyhands.errors import BadInput, UnknownName
-from manyhands.operators.kernels import is_plain, is_watched
+from manyhands.operators.bindings.kernels import is_plain, is_watched
 
 GATES = {"LSTM": 4, "GRU": 3, "RNN_TANH": 1, "RNN_RELU": 1}
 #: The version that the tests compile with. An older torch brings an older one along, and computes by itself.

@@ -1,4 +1,4 @@
-// Optimizers' updates, each in one pass over parameters, gradient and state. The formulas: models/update_rules.py.
+// Optimizers' updates, each in one pass over parameters, gradient and state. The formulas: optim/update_rules.py.
 //
 // The numbers are torch's, bit for bit. Its kernels join a product and a sum in these places and no others (found by
 // trying each operation at many lengths, torch 2.13 on AVX2), so each is written out here and the compiler joins none:

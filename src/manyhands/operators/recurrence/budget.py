@@ -18,7 +18,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from fractions import Fraction
 
-from manyhands.cluster.figure import quantity
+from manyhands.cluster.quantity import quantity
 from manyhands.errors import BadInput
 from manyhands.operators.operator import TORCH
 from manyhands.operators.recurrence.fused import Fused

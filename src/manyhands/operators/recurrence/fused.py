@@ -19,7 +19,7 @@ from typing import NamedTuple
 
 from torch import Tensor
 
-from manyhands.operators.kernels import address, kernel
+from manyhands.operators.bindings.kernels import address, kernel
 from manyhands.operators.recurrence.stack import GATES, Operands, Stack, Sweep
 
 #: Rows in a chunk: enough to pay for reading the weights' gradients, few enough for the second cache. Wide layers

@@ -22,11 +22,11 @@ from typing import Any, TypeVar
 import torch
 from torch import Tensor, nn
 
+from manyhands._internal.registry import Reference
 from manyhands._internal.torch_compat import is_any_autocast_enabled, is_in_forward_ad, is_in_transform, is_jit_tracing
-from manyhands.catalogue import Reference
 from manyhands.errors import BadInput
+from manyhands.operators.bindings.kernels import can_compute, is_watched
 from manyhands.operators.gpu import recurrent as gpu
-from manyhands.operators.kernels import can_compute, is_watched
 from manyhands.operators.operator import AUTO, TORCH, Operator
 from manyhands.operators.recurrence.arguments import Arguments, stack_of
 from manyhands.operators.recurrence.budget import Footprint, Method, Plan, Usage, fit, to_bytes

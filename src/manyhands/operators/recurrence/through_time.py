@@ -19,7 +19,7 @@ from torch import Tensor
 
 from manyhands._internal.torch_compat import disable_compiler_lazily, has_storage, is_compiler_loaded
 from manyhands.errors import BadInput
-from manyhands.operators.kernels import is_plain
+from manyhands.operators.bindings.kernels import is_plain
 from manyhands.operators.operator import TORCH
 from manyhands.operators.recurrence.budget import Method, Usage
 from manyhands.operators.recurrence.reference import reference

@@ -33,7 +33,7 @@ Sources:
     Student, The probable error of a mean, Biometrika 6(1), 1908.
 """
 
-from manyhands.studies.fits.estimate import CannotFit, Estimate, bootstrap, bootstrap_ratio, student_t
+from manyhands._internal.statistics import CannotFit, Estimate, bootstrap, bootstrap_ratio, student_t
 from manyhands.studies.fits.noise import NoiseScale, noise_scale
 from manyhands.studies.fits.scaling import SerialFraction, amdahl, gustafson
 from manyhands.studies.fits.straight import PowerLaw, SlopeFit, power_law, slope

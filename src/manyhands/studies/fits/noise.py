@@ -14,9 +14,9 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from manyhands.studies.fits.estimate import DRAWS, Array, CannotFit, Estimate, interval
+from manyhands._internal.statistics import DRAWS, Array, CannotFit, Estimate, interval
+from manyhands.reports.formatting import rounded_percent
 from manyhands.studies.fits.points import FAR_FOR_NOISE, ROUNDING, Groups, follows, group_points
-from manyhands.studies.words import rounded_percent
 
 _NOISE = "The gradient noise scale"
 #: Rounds of reweighting; a few suffice, as the weights depend only on the shape of the fit.

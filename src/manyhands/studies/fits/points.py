@@ -22,9 +22,9 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from manyhands.studies.fits.estimate import Array, CannotFit, portions, short, student_t
-from manyhands.studies.grouping import by_key
-from manyhands.studies.words import counted, rounded_percent
+from manyhands._internal.grouping import by_key
+from manyhands._internal.statistics import Array, CannotFit, portions, short, student_t
+from manyhands.reports.formatting import counted, rounded_percent
 
 #: A law is refused if its typical error exceeds this factor. Our estimate: speeds on an ordinary machine repeat to 5 or
 #: 10 %, and their means better.

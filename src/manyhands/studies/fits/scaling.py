@@ -15,9 +15,9 @@ from typing import Any
 
 import numpy as np
 
-from manyhands.studies.fits.estimate import DRAWS, Array, CannotFit, Estimate, interval, short
+from manyhands._internal.statistics import DRAWS, Array, CannotFit, Estimate, interval, short
+from manyhands.reports.formatting import rounded_percent
 from manyhands.studies.fits.points import FAR, follows, group_points
-from manyhands.studies.words import rounded_percent
 
 _AMDAHL, _GUSTAFSON = "Amdahl's law", "Gustafson's law"
 

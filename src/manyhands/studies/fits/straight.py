@@ -16,7 +16,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from manyhands.studies.fits.estimate import CannotFit, Estimate, student_t
+from manyhands._internal.statistics import CannotFit, Estimate, student_t
 from manyhands.studies.fits.points import follows, group_points
 
 _SLOPE, _POWER = "A slope", "A power law"

@@ -15,9 +15,9 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from manyhands.studies.fits.estimate import DRAWS, Array, CannotFit, Estimate, interval, short
+from manyhands._internal.statistics import DRAWS, Array, CannotFit, Estimate, interval, short
+from manyhands.reports.formatting import rounded_percent
 from manyhands.studies.fits.points import ROUNDING, follows, group_points
-from manyhands.studies.words import rounded_percent
 
 _LAW = "The universal scalability law"
 #: The limit for Gauss-Newton, which needs some ten rounds; later ones gain no more than rounding.

@@ -18,16 +18,16 @@ from importlib import resources
 from jinja2 import Environment, PackageLoader, StrictUndefined
 from markupsafe import Markup
 
-from manyhands.studies.analysis import Analysis, Chart
-from manyhands.studies.cell_summary import Line
+from manyhands._internal.grouping import group_by
+from manyhands.reports.charts import NARROW, WIDE, draw, drawable, left_out_words, strategy_colours
+from manyhands.reports.document import Analysis, Chart
+from manyhands.reports.formatting import counted, number
+from manyhands.studies.analysis.cell_summary import Line
 from manyhands.studies.export import Value, as_csv, encodable
 from manyhands.studies.grid import Study
-from manyhands.studies.grouping import group_by
 from manyhands.studies.report import provenance
-from manyhands.studies.report.drawing import NARROW, WIDE, draw, drawable, left_out_words, strategy_colours
-from manyhands.studies.rows import Row
+from manyhands.studies.store import Row
 from manyhands.studies.text_table import Table
-from manyhands.studies.words import counted, number
 
 #: The largest number of rows in a figure's table, which keeps a report below 1 MB; the CSV has all.
 _TABLE_ROWS = 200

@@ -7,14 +7,14 @@ import math
 import statistics
 from collections.abc import Iterable, Sequence
 
+from manyhands._internal.grouping import by_key
+from manyhands.reports.formatting import counted
 from manyhands.studies.grid import Grid, Study
-from manyhands.studies.grouping import by_key
-from manyhands.studies.rows import Row
-from manyhands.studies.words import counted
+from manyhands.studies.store import Row
 
 Facts = tuple[tuple[str, str], ...]
 
-#: Explains the columns of the table (see `manyhands.studies.cell_summary`).
+#: Explains the columns of the table (see `manyhands.studies.analysis.cell_summary`).
 COLUMNS: Facts = (
     (
         "step ms [p10 … p90]",

@@ -5,11 +5,11 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Iterator, Sequence
 
-from manyhands.costs.search.ranking import KNEE
+from manyhands._internal.grouping import group_by
+from manyhands.prediction.search.ranking import KNEE
+from manyhands.reports.document import Analysis, Chart, Listing, Point, Series
+from manyhands.reports.formatting import counted, number, percent, seconds
 from manyhands.simulation.scaling import Curve, Scaling, Size
-from manyhands.studies.analysis import Analysis, Chart, Listing, Point, Series
-from manyhands.studies.grouping import group_by
-from manyhands.studies.words import counted, number, percent, seconds
 
 
 def analyse(scaling: Scaling) -> Analysis:

@@ -40,8 +40,8 @@ from safetensors import SafetensorError
 from safetensors.torch import load_file
 from torch import Tensor
 
+from manyhands._internal.state_tree import RESERVED, decode, encode
 from manyhands.errors import BadInput, DamagedFile, ManyhandsError
-from manyhands.training.checkpoints.state_tree import RESERVED, decode, encode
 from manyhands.training.checkpoints.tensor_file import FileSum, check_storable, read_sum, write_bytes, write_tensors
 
 logger = logging.getLogger(__name__)

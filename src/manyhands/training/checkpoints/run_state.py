@@ -27,14 +27,14 @@ from torch import Tensor
 
 from manyhands.communication import transport_named
 from manyhands.communication.communicator import Communicator
-from manyhands.contract import Block, Buffer, Replica, StateSlice, Strategy, Worker
-from manyhands.data import random_state
+from manyhands.data.loaders import random_state
+from manyhands.interfaces import Block, Buffer, Replica, StateSlice, Strategy, Worker
 from manyhands.models.loss_terms import added
-from manyhands.training.checkpoints import formats
+from manyhands.training.checkpoints import migrations
 from manyhands.training.checkpoints.whole_model import block_of, described, differs
-from manyhands.training.gather import gather
+from manyhands.training.json_collectives import gather
 from manyhands.training.run import replicas
-from manyhands.training.samples.sampler import worker_seed
+from manyhands.training.sampling.sampler import worker_seed
 
 
 def collect(
@@ -69,7 +69,7 @@ def collect(
         **shared,
         "workers": comm.size,
         "mesh": str(comm.mesh),
-        **formats.describe_strategy(strategy),
+        **migrations.describe_strategy(strategy),
         "optimizer": optimizer,
         "schedule": None if schedule is None else schedule.state_dict(),
         "groups": None if schedule is None else [hyperparameters(g) for g in schedule.optimizer.param_groups],
@@ -172,7 +172,7 @@ def restore(
         schedule.load_state_dict(state["schedule"])
         put_hyperparameters(schedule.optimizer, state["groups"])
     same_mesh = state["workers"] == comm.size and state.get("mesh", str(comm.mesh)) == str(comm.mesh)
-    if same_mesh and formats.is_same_strategy(state, strategy):
+    if same_mesh and migrations.is_same_strategy(state, strategy):
         own = state["ranks"][comm.rank]
         random_state.restore(own["generators"], device, own_process=own_process(comm))
         _put_buffers(replica.places, own["buffers"], device)

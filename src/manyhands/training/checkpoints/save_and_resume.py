@@ -11,16 +11,16 @@ from typing import Any
 
 import torch
 
-from manyhands.consistency import buffers as buffer_policy
+from manyhands._internal.files import replacing
 from manyhands.errors import BadInput, DamagedFile
-from manyhands.text_files import replacing
-from manyhands.training.checkpoints import checkpoint, formats, run_state
-from manyhands.training.checkpoints.same_run import Signature, check_same_model, check_same_run, origin
+from manyhands.strategies.common import buffers as buffer_policy
+from manyhands.training.checkpoints import checkpoint, migrations, run_state
+from manyhands.training.checkpoints.compatibility import Signature, check_same_model, check_same_run, origin
 from manyhands.training.checkpoints.whole_model import averaged_model, part, together
-from manyhands.training.gather import first_decides
+from manyhands.training.json_collectives import first_decides
+from manyhands.training.logging.run_log import MetricsLog
 from manyhands.training.run import Run, device_of, replicas
-from manyhands.training.run_log import MetricsLog
-from manyhands.training.samples.sampler import Cursor
+from manyhands.training.sampling.sampler import Cursor
 
 log = logging.getLogger(__name__)
 
@@ -51,7 +51,7 @@ def resume(run: Run) -> None:
     name, manifest, skipped = first_decides(comm, choose)
     if loaded is None:
         loaded = checkpoint.load_same(folder / name, manifest)
-    formats.check_format(loaded.state.get("format", 1), loaded.path)
+    migrations.check_format(loaded.state.get("format", 1), loaded.path)
     if "loop" in loaded.state:
         raise BadInput(f"The checkpoint {loaded.path} belongs to a script's own loop. Continue it with worker.load().")
     if "origin" not in loaded.state:

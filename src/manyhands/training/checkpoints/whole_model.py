@@ -8,8 +8,8 @@ import torch
 from torch import Tensor
 
 from manyhands.communication.communicator import Communicator
-from manyhands.contract import Block
-from manyhands.training.gather import gather
+from manyhands.interfaces import Block
+from manyhands.training.json_collectives import gather
 from manyhands.training.run import Run, replicas
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
-from manyhands.communication.team_folder import TeamFolder
+from manyhands.communication.rendezvous_folder import TeamFolder
 from manyhands.communication.transport import Missing, Rendezvous
 from manyhands.communication.transports.gloo.notices import Notices
 from manyhands.communication.transports.torch_distributed import MEETING, TorchTransport

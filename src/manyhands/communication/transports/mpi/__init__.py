@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
 from manyhands.communication.transport import Missing, Seat, Start, Transport
-from manyhands.communication.transports.mpi.launching import ANOTHER_MPI, mpiexec, mpiexec_path
+from manyhands.communication.transports.mpi.launcher import ANOTHER_MPI, mpiexec, mpiexec_path
 from manyhands.errors import BadInput
 
 if TYPE_CHECKING:

@@ -21,7 +21,7 @@ from torch import Tensor
 from manyhands.communication.communicator import Board, Lock, Received, Window, Work, wrong_length
 from manyhands.communication.reduction import coefficients, slices
 from manyhands.communication.transports.external import Pending
-from manyhands.communication.transports.mpi import Mpi, window_room
+from manyhands.communication.transports.mpi import Mpi, window_capacity
 from manyhands.communication.transports.mpi.polling import FAILED_TAG, PollingCommunicator
 from manyhands.communication.transports.mpi.window import WORD_B, MpiBoard, MpiLock, MpiWindow
 from manyhands.errors import BadInput, CommunicationError
@@ -99,10 +99,10 @@ class MpiCommunicator(PollingCommunicator):
         return window
 
     def _check_room(self, size_B: int) -> None:
-        own = np.array(window_room.request(self._mpi.Get_processor_name(), size_B), np.int64)
+        own = np.array(window_capacity.request(self._mpi.Get_processor_name(), size_B), np.int64)
         requests = np.empty((self.size, len(own)), np.int64)
         self._await(self._comm.Iallgather(own, requests), "window")
-        window_room.check([window_room.Request(*row) for row in requests.tolist()])
+        window_capacity.check([window_capacity.Request(*row) for row in requests.tolist()])
 
     def _free_windows(self, keep: int = 0) -> None:
         """Free all windows but the first ``keep``. Collective; MPI frees none by itself."""

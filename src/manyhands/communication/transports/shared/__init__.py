@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from manyhands.communication import futex, memory_file
+from manyhands._internal.host import futex, memory_file
 from manyhands.communication.transport import Missing, Rendezvous, Seat, Start, Transport
 from manyhands.errors import Problem
 

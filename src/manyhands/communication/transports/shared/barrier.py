@@ -25,7 +25,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 
-from manyhands.communication import futex
+from manyhands._internal.host import futex
 from manyhands.communication.topology import name_ranks
 from manyhands.communication.transports.shared import calls
 from manyhands.communication.transports.shared.segment import Region, Segment

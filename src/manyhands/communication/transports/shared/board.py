@@ -16,7 +16,7 @@ import functools
 import time
 from collections.abc import Callable, Sequence
 
-from manyhands.communication import futex
+from manyhands._internal.host import futex
 from manyhands.communication.communicator import NEVER
 from manyhands.communication.counting import Context
 from manyhands.communication.transports.shared.barrier import LINE_WORDS, NAP_S, SPIN_S

@@ -23,7 +23,7 @@ from dataclasses import dataclass, field
 import torch
 from torch import Tensor
 
-from manyhands.communication import futex
+from manyhands._internal.host import futex
 from manyhands.communication.communicator import wrong_length
 from manyhands.communication.transports.shared.barrier import LINE_WORDS, NAP_S, SPIN_S
 from manyhands.communication.transports.shared.segment import Region, Segment

@@ -16,8 +16,8 @@ import errno
 import sys
 import time
 
+from manyhands._internal.host.futex import timespec
 from manyhands.communication.counting import Context
-from manyhands.communication.futex import timespec
 from manyhands.communication.transports.shared.segment import Region
 from manyhands.errors import CommunicationError, DeadlineExceeded
 

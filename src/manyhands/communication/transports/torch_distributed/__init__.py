@@ -6,7 +6,7 @@ from abc import abstractmethod
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from manyhands.communication.team_folder import TeamFolder
+from manyhands.communication.rendezvous_folder import TeamFolder
 from manyhands.communication.transport import Rendezvous, Seat, Start, Transport
 
 if TYPE_CHECKING:

@@ -44,9 +44,9 @@ from manyhands._internal.torch_compat import source_rank
 from manyhands.communication.communicator import Bulletin, GatherRows, Received, Work, wrong_length
 from manyhands.communication.reduction import coefficients, reduce_into, slices
 from manyhands.communication.transports.external import ExternalCommunicator, Pending
-from manyhands.communication.transports.torch_distributed import TorchTransport, local_rows, meeting
-from manyhands.communication.transports.torch_distributed.bulletin import StoreBulletin
+from manyhands.communication.transports.torch_distributed import TorchTransport, local_rows, rendezvous
 from manyhands.communication.transports.torch_distributed.framing import frame, unframe
+from manyhands.communication.transports.torch_distributed.store_board import StoreBulletin
 from manyhands.errors import BadInput, CommunicationError, Deadlock
 
 #: Tags from here on are reserved, one for each successive exchange; the user's are lower. No message has the first.
@@ -113,9 +113,9 @@ class TorchCommunicator(ExternalCommunicator):
     @classmethod
     def join_launcher(cls, *, timeout_s: float = 60.0) -> Self:
         """Meet where the variables of torchrun or srun say, or through an initialised group's store."""
-        me = meeting.this_rank(cls.transport, timeout_s)
+        me = rendezvous.this_rank(cls.transport, timeout_s)
         device = cls._place(me.local_rank)
-        store, address = meeting.meet(me, timeout_s)
+        store, address = rendezvous.meet(me, timeout_s)
         return cls(store, me.rank, me.size, timeout_s=timeout_s, one_host=me.one_host, address=address, device=device)
 
     @classmethod

@@ -11,7 +11,7 @@ import torch
 
 from manyhands.engines.tape.builder import Builder, require
 from manyhands.engines.tape.ir import View
-from manyhands.operators import kernels
+from manyhands.operators.bindings import kernels
 
 #: With so many rows for each thread, it costs little that every thread packs all of the right operand.
 MIN_ROWS_PER_THREAD = 128

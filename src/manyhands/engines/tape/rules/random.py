@@ -11,7 +11,7 @@ import torch
 
 from manyhands.engines.tape.builder import Builder, require
 from manyhands.engines.tape.ir import View
-from manyhands.operators import library
+from manyhands.operators.bindings import library
 
 #: The size of `torch.get_rng_state()` with the layout that ``program_random.cpp`` knows.
 GENERATOR_STATE_B = 5056

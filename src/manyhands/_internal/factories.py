@@ -1,0 +1,106 @@
+"""Call a factory by its description, after checking the keywords and filling in those that were left out.
+
+A factory may be ours, torch's or the user's, so its signature is the only contract. A wrong keyword is reported before
+the call, with the nearest right one. An exception inside the factory passes through unchanged.
+"""
+
+from __future__ import annotations
+
+import functools
+import inspect
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, TypeVar
+
+from manyhands._internal.grammar import Call, parse_call
+from manyhands._internal.registry import Catalogue
+from manyhands.errors import BadInput, UnknownName
+
+T = TypeVar("T")
+
+_NAMED = (inspect.Parameter.POSITIONAL_OR_KEYWORD, inspect.Parameter.KEYWORD_ONLY)
+
+
+def call(
+    kind: str,
+    name: str,
+    factory: Callable[..., Any],
+    args: Sequence[Any] = (),
+    kwargs: Mapping[str, Any] | None = None,
+    *,
+    offered: Mapping[str, Any] | None = None,
+) -> Any:
+    """Return ``factory(*args, **kwargs)``, adding values of ``offered`` that its signature names and the user left out.
+
+    An offered None is ignored. ``**kwargs`` in a signature receives no offered values: a factory may pass them on to
+    something that does not know the keyword. A value that is itself a description is passed as its text.
+    """
+    args = [_plain(a) for a in args]
+    given = {k: _plain(v) for k, v in (kwargs or {}).items()}
+    try:
+        signature = inspect.signature(factory)
+    except (TypeError, ValueError):  # some classes written in C have no signature
+        return factory(*args, **given)
+    positional = list(signature.parameters.values())[: len(args)]
+    free = {p.name for p in signature.parameters.values() if p.kind in _NAMED and p not in positional}
+    if not any(p.kind is p.VAR_KEYWORD for p in signature.parameters.values()):
+        for key in given:
+            if key not in free:
+                raise UnknownName(f"option of {kind} {name}", key, [p for p in signature.parameters if p in free])
+    given_names = set(given) | _frozen_in(factory)
+    filled = {k: v for k, v in (offered or {}).items() if v is not None and k in free and k not in given_names}
+    try:
+        signature.bind(*args, **given, **filled)
+    except TypeError as e:
+        missing = [p.name for p in signature.parameters.values() if p.name in free and p.default is p.empty]
+        missing = [m for m in missing if m not in given and m not in filled]
+        cure = f" Write {name}({', '.join(f'{m}=…' for m in missing)})." if missing else ""
+        raise BadInput(f"{kind} {name}: {e}.{cure}") from None
+    return factory(*args, **given, **filled)
+
+
+def described(kind: str, value: object, among: Catalogue, base: type[T], example: str) -> T:
+    """Return the instance of ``base`` that ``value`` describes: text ``name(option=…)``, or an instance itself.
+
+    The name is one of those in ``among``, or the user's ``my_pkg.module:Name``. `str` of the result should read back as
+    an equal one. Raises `BadInput` and `UnknownName`; ``example`` is valid text for the message.
+    """
+    if isinstance(value, base):
+        return value
+    base_name = base.__name__
+    if not isinstance(value, str):
+        article = "an" if base_name[0] in "AEIOU" else "a"
+        raise BadInput(
+            f"{kind} {value!r} is a {type(value).__name__}; it must be text such as {example!r}, or "
+            f"{article} {base_name}."
+        )
+    parsed = parse_call(value, kind=kind)
+    cls = among.load(parsed.name)
+    if not (isinstance(cls, type) and issubclass(cls, base)):
+        raise BadInput(
+            f"{kind} {parsed.name} is a {type(cls).__name__}; it must be a subclass of manyhands' {base_name}."
+        )
+    try:
+        instance = call(kind, parsed.name, cls, parsed.args, parsed.kwargs)
+    except ValueError as e:
+        raise BadInput(f"{kind} {value}: {e}.") from None
+    assert isinstance(instance, base)
+    return instance
+
+
+def _plain(value: Any) -> Any:
+    return str(value) if isinstance(value, Call) else value
+
+
+def _frozen_in(factory: Callable[..., Any]) -> set[str]:
+    """Keywords that a `functools.partial` already carries, which the user has thus given."""
+    return set(factory.keywords) | _frozen_in(factory.func) if isinstance(factory, functools.partial) else set()
+
+
+def label(spec: Any) -> str:
+    """Return the name by which an error message mentions a description, which may be an object."""
+    if isinstance(spec, str):
+        return spec
+    if isinstance(spec, functools.partial):
+        return label(spec.func)
+    module, name = getattr(spec, "__module__", None), getattr(spec, "__qualname__", None)
+    return f"{module}:{name}" if module and name else repr(spec)

@@ -1,0 +1,80 @@
+"""The memory of this process: how freed blocks are kept, and its peak.
+
+A training step allocates and frees the same large blocks each time. By default glibc serves blocks over a threshold
+by ``mmap`` and unmaps them on free, so that every step faults in (and the kernel zeroes) each page again. ``tuned``
+serves everything from the heap and never trims it: steps of the cnn on one core are 1.3 to 1.9 × as fast, at the price
+that memory once used stays with the process until it ends. The settings are those of ``mallopt(3)``.
+
+A process that trains one plan after another (as a study with one worker does) resets its peak before each; otherwise it
+would report the largest of all.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import sys
+from pathlib import Path
+from typing import Literal
+
+import torch
+
+from manyhands._internal.host import heap
+
+Allocator = Literal["tuned", "plain"]
+
+_M_TRIM_THRESHOLD, _M_TOP_PAD, _M_MMAP_THRESHOLD, _M_MMAP_MAX = -1, -2, -3, -4
+#: mallopt refuses a larger mmap threshold than half a heap (HEAP_MAX_SIZE / 2 in glibc's malloc/arena.c).
+_SETTINGS = (
+    (_M_MMAP_THRESHOLD, 32 * 2**20),
+    (_M_MMAP_MAX, 0),
+    (_M_TRIM_THRESHOLD, 2**31 - 1),
+    (_M_TOP_PAD, 16 * 2**20),
+)
+
+_PROCESS = Path("/proc/self")
+
+
+def tune() -> bool:
+    """Apply the settings to this process; False if the C library is not glibc. Call it before the first tensor."""
+    if sys.platform != "linux":
+        return False
+    libc = ctypes.CDLL(None)
+    if not hasattr(libc, "mallopt") or not hasattr(libc, "gnu_get_libc_version"):
+        return False
+    return all(libc.mallopt(name, value) == 1 for name, value in _SETTINGS)
+
+
+def give_back() -> None:
+    """Return free memory to the kernel once: training does not need what it took to build the model."""
+    heap.trim()
+
+
+def forget_peak() -> None:
+    """Restart the peaks from what is held now: the current GPU's, and the host's if Linux allows it."""
+    if torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
+        torch.cuda.reset_peak_memory_stats()
+    with contextlib.suppress(OSError):
+        (_PROCESS / "clear_refs").write_text("5")
+
+
+def gpu_peak_B(device: str) -> int:
+    """Return the most bytes of tensors on ``device`` since `forget_peak`; 0 for the CPU."""
+    return 0 if device == "cpu" else torch.cuda.max_memory_allocated(device)
+
+
+def peak_B() -> int:
+    """Return the largest resident set since `forget_peak`, or since the process began if that is unknown."""
+    with contextlib.suppress(OSError, ValueError, IndexError):
+        for line in (_PROCESS / "status").read_text(encoding="ascii").splitlines():
+            if line.startswith("VmHWM:"):
+                return int(line.split()[1]) * 1024
+    if sys.platform == "win32":
+        # PROCESS_MEMORY_COUNTERS on 64 bits: two 32-bit fields, PeakWorkingSetSize and seven other sizes.
+        counters, this_process = (ctypes.c_uint64 * 9)(), ctypes.c_void_p(-1)
+        ctypes.WinDLL("psapi").GetProcessMemoryInfo(this_process, counters, ctypes.sizeof(counters))
+        return int(counters[1])
+    else:
+        import resource
+
+        return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * (1 if sys.platform == "darwin" else 1024)

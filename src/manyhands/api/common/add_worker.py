@@ -1,0 +1,154 @@
+"""Add workers to a run that is going: the launcher's side of `manyhands join`.
+
+The workers pause at a common step and write a checkpoint. A team with one worker more resumes from it, at the very next
+sample. So no transport has to admit a stranger to a group, and nothing of a lost worker stays behind. If the larger
+team cannot start, one of the old size does.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import time
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import Any
+
+from manyhands.api.common.resolve_plan import Decision, log, resolved
+from manyhands.api.common.run_workers import launched_here
+from manyhands.communication import transport_named
+from manyhands.data.stream import Stream
+from manyhands.errors import BadInput, ManyhandsError
+from manyhands.launch.add_worker_requests import Inbox, open_inbox
+from manyhands.launch.groups.base import Team
+from manyhands.plan import Decided, Plan
+from manyhands.plan.partitioning import cut_of
+from manyhands.plan.shares import check_for_stream, proportions
+from manyhands.training.handover import PAUSED, TAKEN_OVER
+from manyhands.training.partitioning import rehearsed
+from manyhands.training.sampling import batchnorm_min_batch
+
+RESUME = "End the run with Ctrl-C, and continue it with --resume --workers N."
+
+
+def run_with_joins(
+    decision: Decision, options: dict[str, Any], callbacks: Sequence[Any], plan_file: Callable[[], str]
+) -> dict[str, Any]:
+    """`launched_here`, by a new team whenever a worker joins; ``decision`` then has the plan of the last team."""
+    task, model = decision.task, decision.model
+    if options["out"] is None:
+        return launched_here(task, decision.plan, options, model, callbacks)
+    reason = refusal(decision.plan, traced=options["trace"] is not None)
+    with open_inbox(Path(options["out"]), reason) as inbox:
+        growth = Growth(decision, inbox)
+        while True:
+            try:
+                outcome = launched_here(task, decision.plan, options, model, callbacks, None if reason else growth)
+            except (ManyhandsError, OSError) as e:
+                if not growth.fall_back(e):
+                    raise
+            else:
+                if "handover" not in outcome:
+                    return outcome
+                growth.grow(outcome["handover"])
+                options = options | {"resume": True, "handover": outcome["handover"]}
+            options["described"] = plan_file()
+
+
+def refusal(plan: Decided, *, traced: bool) -> str:
+    """Return why no worker can ever join a run by this plan; empty if one can."""
+    if plan.device != "cpu":
+        return f"the run trains on GPUs, and workers join only on the CPU. {RESUME}"
+    if plan.mesh["data"] != plan.workers or cut_of(plan).divides:
+        return f"the model is split among the workers, and a worker joins only as a whole replica. {RESUME}"
+    if not plan.strategy.joinable:
+        return f"strategy {plan.strategy} takes no new workers, as local, gossip or ssp do by default. {RESUME}"
+    if not transport_named(plan.transport).forked():
+        return f"the run uses transport={plan.transport}, and workers join only on shared and gloo. {RESUME}"
+    if proportions(plan.shares):
+        return (
+            f"shares={plan.shares} has no share for another worker, as equal and auto do. End the run with Ctrl-C, and "
+            f"continue it with e.g. --resume --workers {plan.workers + 1} --shares {plan.shares},1."
+        )
+    if traced:
+        return f"the run writes a trace (--trace), which covers one set of workers. {RESUME}"
+    return ""
+
+
+class Growth:
+    """Takes requests, pauses the team, and decides the plan of the next one."""
+
+    def __init__(self, decision: Decision, inbox: Inbox) -> None:
+        self._decision, self._inbox = decision, inbox
+        self._starting_at: int | None = None  # the step, while a larger team starts
+        self._paused_at = 0.0
+
+    def poll(self, workers: Team) -> None:
+        """Pause the team if a request has come that can be met."""
+        if self._starting_at is not None or not self._inbox.has_request():
+            return
+        try:
+            self._check(self._decision.plan.workers - len(workers.lost) + 1)
+        except ManyhandsError as e:
+            self._inbox.answer(refused=str(e))
+        else:
+            workers.pause()
+
+    def hear(self, workers: Team, value: object) -> None:
+        """Act on what worker 0 reports."""
+        if isinstance(value, dict):
+            self._inbox.answer(**value)
+            workers.end_pause()
+        elif value == PAUSED:
+            self._paused_at = time.monotonic()
+        elif value == TAKEN_OVER and self._starting_at is not None:
+            size, step, self._starting_at = self._decision.plan.workers, self._starting_at, None
+            log.warning("a worker has joined at step %d; there are %d now", step, size)
+            self._inbox.answer(workers=size, step=step, pause_s=time.monotonic() - self._paused_at)
+
+    def grow(self, handover: dict[str, Any]) -> None:
+        """Decide the plan for one worker more than have handed the run over."""
+        self._starting_at = handover["step"]
+        self._decide(len(handover["workers"]) + 1)
+
+    def fall_back(self, error: Exception) -> bool:
+        """Return to the old number of workers if ``error`` has kept a larger team from starting; else return False."""
+        if self._starting_at is None:
+            return False
+        size, self._starting_at = self._decision.plan.workers - 1, None
+        reason = f"{size + 1} workers could not start ({error}). The run continues with {size}."
+        log.warning("%s", reason)
+        self._inbox.answer(failed=reason)
+        self._decide(size)
+        return True
+
+    def _decide(self, workers: int) -> None:
+        decision, plan = self._decision, self._resized(workers)
+        decision.resolved = dataclasses.replace(decision.resolved, plan=plan)
+        # A resume must not decide the strategy anew for more workers: the servers' state would not fit.
+        decision.asked = dataclasses.replace(decision.asked, strategy=plan.strategy, workers=workers, mesh=None)
+
+    def _check(self, workers: int) -> None:
+        """Raise `BadInput` unless the run works with this many workers."""
+        decision, train = self._decision, self._decision.splits.train
+        plan = self._resized(workers)
+        _check_batches(decision, plan)
+        # One worker is allowed more than several are.
+        rehearsed(dataclasses.replace(decision.resolved, plan=plan), decision.model, decision.task, train)
+        if isinstance(train, Stream):
+            check_for_stream(plan)
+
+    def _resized(self, workers: int) -> Decided:
+        decision = self._decision
+        changes = {"workers": workers, "mesh": None, "threads": decision.asked.threads}
+        return resolved(decision.task, Plan(**vars(decision.plan) | changes)).plan
+
+
+def _check_batches(decision: Decision, plan: Decided) -> None:
+    """Refuse a plan that leaves a worker without its share of a full batch."""
+    task, model, splits, workers = decision.task, decision.model, decision.splits, plan.workers
+    fewest = batchnorm_min_batch.fewest(task, model, splits, workers)
+    if task.batch_size < fewest * workers:
+        raise BadInput(
+            f"a batch of {task.batch_size} is too small for {workers} workers, who need {fewest} of its samples each. "
+            "End the run with Ctrl-C, and resume it with more workers and another batch size."
+        )

@@ -1,0 +1,107 @@
+"""Check that all ranks of a launcher have called `train` with the same task, plan, options and data."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from torch import nn
+
+from manyhands.api.common.resolve_plan import Decision
+from manyhands.communication.communicator import Communicator
+from manyhands.data import Splits
+from manyhands.data.loaders.data_loader import Loaded
+from manyhands.data.loaders.random_state import Apart
+from manyhands.data.stream import Stream
+from manyhands.optim import optimizers, schedules
+from manyhands.plan import Decided
+from manyhands.task import Task, listed
+from manyhands.training import callbacks as callback_objects
+from manyhands.training.json_collectives import from_first
+from manyhands.training.rank_checks.settings import (
+    Settings,
+    check_same_samples,
+    check_same_settings,
+    describe_loader,
+    describe_model,
+    describe_optimizer,
+    describe_options,
+    describe_plan,
+    describe_spec,
+)
+
+#: Options of a run that decide when ranks synchronize. The others concern one host, or only what rank 0 writes.
+_COMMON_OPTIONS = ("resume", "evaluate", "checkpoint", "keep_best", "patience")
+#: Paths to which rank 0 alone writes. All ranks take part in collecting what it writes there.
+_OUTPUTS = ("out", "trace")
+
+_SETTINGS_ADVICE = (
+    "All ranks train one task by one plan: start them with the same arguments and code. Paths, threads and timeouts "
+    "may differ."
+)
+_DATA_ADVICE = (
+    "Every rank needs the same data, of which it takes its share. Copy the same files to all hosts, and make a factory "
+    "return the same samples everywhere."
+)
+
+
+def adopt_outputs(options: dict[str, Any], comm: Communicator) -> None:
+    """Fill in the output paths that only rank 0 was given. Collective."""
+    for name, path in from_first(comm, {name: options[name] for name in _OUTPUTS}).items():
+        options[name] = options[name] or path
+
+
+def check_same_request(
+    decision: Decision, options: Mapping[str, Any], callbacks: Sequence[Any], comm: Communicator
+) -> None:
+    """Raise `BadInput` on all ranks, with the differences, unless they are about to train the same. Collective."""
+    settings = _describe_task(decision.task, decision.model) | describe_plan(decision.request)
+    settings |= _describe_fetchers(decision.request)
+    settings |= {name: str(options[name]) for name in _COMMON_OPTIONS}
+    settings |= {name: "given" for name in _OUTPUTS if options[name] is not None}
+    settings["methods of callbacks"] = ", ".join(callback_objects.check(callbacks)) or "none"
+    settings |= _describe_data(decision.task, decision.splits) | describe_model("model", decision.model)
+    check_same_settings(settings, comm, advice=_SETTINGS_ADVICE)
+    check_same_samples("training data", decision.splits.train, comm, advice=_DATA_ADVICE)
+    check_same_samples("test data", decision.splits.test, comm, advice=_DATA_ADVICE)
+
+
+def _describe_task(task: Task, model: nn.Module) -> Settings:
+    """Return all of a task but its data. Live objects are inspected, since their names hide their options."""
+    values = {field.name: getattr(task, field.name) for field in dataclasses.fields(task)} | task.length
+    values["metrics"] = listed(task.metrics)
+    del values["data"]
+    settings: Settings = {name: str(value) for name, value in values.items() if value is not None}
+    for name in ("model", "loss", "optimizer", "schedule"):
+        if values[name] is not None:
+            settings[name] = describe_spec(values[name])
+    if isinstance(task.loss, nn.Module) and type(task.loss).__module__.startswith("torch."):
+        settings |= describe_options("loss", vars(task.loss))
+    with Apart(task.seed):
+        optimizer = optimizers.trial(task.optimizer, lambda: model)
+        settings |= describe_optimizer("optimizer", optimizer)
+        if (schedule := schedules.build(task.schedule, optimizer, steps=task.steps or 100)) is not None:
+            settings |= describe_options("schedule", getattr(schedule, "__dict__", {}))
+    return settings
+
+
+def _describe_fetchers(plan: Decided) -> Settings:
+    """Return whether processes fetch, if several ranks read the same samples: random augmentation depends on it."""
+    if plan.mesh["data"] == plan.workers and not plan.strategy.whole_batch:
+        return {}
+    return {"fetchers": str(plan.fetchers) if plan.fetchers in ("auto", 0) else "1 or more"}
+
+
+def _describe_data(task: Task, splits: Splits) -> Settings:
+    """Return the sizes of the data. Its spec counts only for a stream, whose samples cannot be compared."""
+    settings: Settings = {
+        "data": describe_spec(task.data) if isinstance(splits.train, Stream) else splits.name,
+        "training samples": str(len(splits.train)),
+        "test samples": str(0 if splits.test is None else len(splits.test)),
+        "shape of inputs": str(splits.inputs),
+        "classes": str(splits.classes),
+    }
+    if isinstance(splits.train, Loaded):
+        settings |= describe_loader("loader", splits.train.loader)
+    return settings

@@ -1,0 +1,262 @@
+"""Start the workers of a run, or join those that a launcher started; check and lock the run's folder."""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import os
+import threading
+from collections.abc import Callable, Iterator, Sequence
+from pathlib import Path
+from typing import Any, Protocol
+
+import torch
+from torch import nn
+
+from manyhands._internal.host.folder_lock import FolderLock, check_free
+from manyhands._internal.torch_compat import storage_use_count
+from manyhands.communication import transport_named
+from manyhands.communication.communicator import Communicator
+from manyhands.errors import BadInput, WorkerFailed
+from manyhands.launch.interruption import NONE, PATIENCE_S, Halt, agreed, halting, terminating
+from manyhands.launch.worker_group import Team, team
+from manyhands.launch.worker_process import Member
+from manyhands.plan import Decided, server_ranks
+from manyhands.task import Task
+from manyhands.training.json_collectives import first_decides
+from manyhands.training.logging.trace import check_writable
+from manyhands.training.loop import work
+
+JOB = "manyhands.training.loop:work"
+#: Signals within this time count as one: when a launcher is interrupted in a terminal, its ranks get the terminal's
+#: signal and the launcher's.
+LAUNCHERS_S = 1.0
+#: The owner of the folder, for messages.
+OWNER = "the run's"
+
+
+class Supervisor(Protocol):
+    """Accompanies a team of processes while it trains."""
+
+    def poll(self, workers: Team) -> None:
+        """See `Team.poll`."""
+
+    def hear(self, workers: Team, value: object) -> None:
+        """Act on what worker 0 reports."""
+
+
+def launched_here(
+    task: Task,
+    plan: Decided,
+    options: dict[str, Any],
+    model: torch.nn.Module,
+    callbacks: Sequence[Any] = (),
+    supervisor: Supervisor | None = None,
+) -> dict[str, Any]:
+    """Start workers here, run the task, stop them, and return worker 0's report. ``model`` will hold the result."""
+    tables = None
+    if not transport_named(plan.transport).takes_objects():
+        tables = {"task": task.as_table(), "plan": plan.as_table()}
+        parts = [
+            k
+            for k in ("model", "data", "optimizer", "loss", "schedule", "metrics")
+            if str(tables["task"].get(k, "")).startswith("<")
+        ]
+        if parts:
+            raise BadInput(
+                f"transport mpi with a live {' and '.join(parts)}: mpiexec starts processes that receive only text. "
+                "Name them as my_pkg.module:factory, or use transport=shared or gloo."
+            )
+    with (
+        terminating(),
+        team(
+            plan.transport,
+            plan.workers + server_ranks(plan),
+            threads=plan.threads,
+            timeout_s=plan.timeout_s,
+            allocator=plan.allocator,  # type: ignore[arg-type]
+            live=None if tables else (task, plan, callbacks),
+        ) as workers,
+    ):
+        # Worker 0 writes the folder. If the model is split, a worker may be the only one that holds its part.
+        undivided = plan.mesh["data"] == plan.workers
+        survives = plan.strategy.survives and undivided
+        may_lose = range(1, plan.workers) if survives else ()
+        halted: set[int] = set()
+        spare = Spare(model)
+        if supervisor is not None:
+            workers.poll = lambda: supervisor.poll(workers)
+
+        def hear(rank: int, value: object) -> None:
+            if isinstance(value, torch.nn.Module):
+                spare.release(value)
+            elif value == "halted":
+                halted.add(rank)
+                if len(halted | workers.lost) == plan.workers:
+                    arrived()
+            elif supervisor is not None and rank == 0:
+                supervisor.hear(workers, value)
+
+        try:
+            # A run without a folder has nothing to save, and ends at once.
+            with contextlib.nullcontext(bool) if options["out"] is None else halting(workers.halt) as arrived:
+                outcome: dict[str, Any] = workers.run(JOB, options, tables, report=hear, may_lose=may_lose)[0]
+        except WorkerFailed as e:
+            if e.rank >= plan.workers:
+                e.args = (f"server {e.rank - plan.workers} (rank {e.rank}) failed: {e.reason}",)
+            raise
+        finally:
+            spare.restore()
+        return outcome
+
+
+def joined(
+    task: Task,
+    plan: Decided,
+    options: dict[str, Any],
+    *,
+    compare: Callable[[Communicator], None],
+    settle: Callable[[Communicator], Decided],
+    callbacks: Sequence[Any] = (),
+) -> dict[str, Any]:
+    """Run this rank's part of a launched run, by the plan that ``settle`` decides together with the other ranks.
+
+    ``compare`` comes before any exchange that depends on the request, and rejects ranks whose requests differ.
+    """
+    from manyhands._internal.host.process_memory import tune
+
+    torch.set_num_threads(plan.threads)
+    allocator = "tuned" if plan.allocator == "tuned" and tune() else "plain"
+    comm = join_launcher(plan)
+    locks = contextlib.ExitStack()
+    try:
+        compare(comm)
+        if options["out"] is not None or options["trace"] is not None:
+            # Rank 0 locks the folder for all, so that all ranks get the same answer.
+            folder = None if options["out"] is None else Path(options["out"])
+            first_decides(comm, lambda: locks.enter_context(holding(folder, options["resume"], options["trace"])))
+        plan = settle(comm)
+        torch.set_num_threads(plan.threads)
+        member = Member(comm, (task, plan, callbacks), allocator=allocator)
+        if options["out"] is None:
+            return work(member, options, None)
+        with halting(lambda: halt_launched(comm, member.halt), once_s=LAUNCHERS_S) as arrived:
+            member.report = lambda _: arrived()
+            return work(member, options, None)
+    except BaseException:
+        comm.fail()
+        raise
+    finally:
+        locks.close()
+        comm.close()
+
+
+def halt_launched(comm: Communicator, halt: Halt) -> bool:
+    """End the run together with the other ranks, which get a signal of their own; False if they cannot agree."""
+    if halt.begun == NONE or not comm.gathers_aside:
+        return False
+
+    def agree() -> None:
+        with contextlib.suppress(RuntimeError):  # a rank got no signal; `halting` soon ends this one
+            # Signals are handled between two operations, and an operation ends only while all ranks go on. So no rank
+            # is asked, which stops it, before all have handled their signal.
+            comm.gather_aside(0, PATIENCE_S)
+            halt.settle(agreed(comm.gather_aside(halt.ask(), PATIENCE_S)) or 0)
+
+    threading.Thread(target=agree, daemon=True, name="halt").start()
+    return True
+
+
+def join_launcher(plan: Decided) -> Communicator:
+    """This rank's communicator in the group that a launcher started."""
+    return transport_named(plan.transport).join_launcher(timeout_s=plan.timeout_s)
+
+
+def check_folder(out: Path | None, resume: bool) -> None:
+    """Refuse a folder that is in use, cannot be written, or holds a run that is not resumed. Changes nothing."""
+    if out is not None:
+        check_free(out, OWNER)
+        _check_content(out, resume)
+
+
+def _check_content(out: Path, resume: bool) -> None:
+    try:
+        exists = out.is_dir()
+        saved = sorted(out.glob("checkpoints/step-*")) if exists and os.listdir(out) else []
+    except OSError as e:
+        raise _cannot_be_written(out, e) from e
+    if resume and not exists:
+        raise BadInput(
+            f"There is no folder {out} to resume from. Name the folder of the run to continue, or leave out resume "
+            "(--resume) to start a new run."
+        )
+    if saved and not resume:
+        raise BadInput(
+            f"{out} already holds a run ({saved[-1].name}). Continue it with resume=True (--resume), or choose another "
+            "folder with out= (--out)."
+        )
+
+
+@contextlib.contextmanager
+def holding(out: Path | None, resume: bool, trace: str | os.PathLike[str] | None) -> Iterator[None]:
+    """Refuse a folder or trace file that cannot be written; inside, the folder exists and is locked for this run."""
+    check_folder(out, resume)
+    if trace is not None:
+        check_writable(Path(trace))
+    if out is None:
+        yield
+        return
+    try:
+        out.mkdir(parents=True, exist_ok=True)
+        lock = FolderLock(out, OWNER)
+    except OSError as e:
+        raise _cannot_be_written(out, e) from e
+    try:
+        _check_content(out, resume)  # another run may have come and gone since the first look
+        yield
+    finally:
+        lock.release()
+
+
+def _cannot_be_written(out: Path, e: OSError) -> BadInput:
+    return BadInput(f"{out} cannot be written ({e.strerror or e}). Choose another folder with out= (--out).")
+
+
+class Spare:
+    """The model that will hold the result; its memory is free while another copy is trained in this process.
+
+    Nobody reads its values between `release` and `restore`.
+    """
+
+    def __init__(self, model: nn.Module) -> None:
+        self._model = model
+        self._released: list[tuple[torch.UntypedStorage, int]] = []
+
+    def release(self, trained: nn.Module) -> None:
+        """Free the memory that only this model uses.
+
+        A factory may return the same module or tensors at every call, or make parameters of tensors that its user
+        keeps.
+        """
+        used_elsewhere = {storage.data_ptr() for storage in _storages(trained)}
+        for storage in _storages(self._model):
+            if storage.data_ptr() not in used_elsewhere and storage.resizable() and _is_used_once(storage):
+                self._released.append((storage, storage.nbytes()))
+                storage.resize_(0)
+
+    def restore(self) -> None:
+        """Allocate the memory again; the caller sets the values."""
+        for storage, size_B in self._released:
+            storage.resize_(size_B)
+        self._released = []
+
+
+def _is_used_once(storage: torch.UntypedStorage) -> bool:
+    """Whether only one tensor uses the storage; False if this torch version does not tell."""
+    return storage_use_count(storage) == 2  # that tensor, and ``storage`` itself
+
+
+def _storages(model: nn.Module) -> Iterator[torch.UntypedStorage]:
+    for tensor in itertools.chain(model.parameters(), model.buffers()):
+        if tensor.layout is torch.strided and not tensor.is_meta and tensor.numel():
+            yield tensor.untyped_storage()

@@ -1,0 +1,175 @@
+"""Build the model and data that the user described, and report whose fault it is if that fails."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import threading
+import weakref
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import torch
+from torch import nn
+from torch.nn.modules.module import register_module_parameter_registration_hook
+from torch.nn.parameter import is_lazy
+
+from manyhands import models
+from manyhands._internal.limits import MAX_PARAMETER_TENSORS
+from manyhands._internal.number_checks import check_memory
+from manyhands.data import Splits
+from manyhands.data.dataset import Collated
+from manyhands.data.loaders.data_loader import Loaded
+from manyhands.data.stream import Stream
+from manyhands.errors import BadInput, FactoryFailed, ManyhandsError
+from manyhands.launch import environment
+from manyhands.launch.failure_reports import own_traceback
+from manyhands.models.factory import ModelFactory, fitted
+from manyhands.task import Task, described
+
+#: A built-in model is counted on the meta device from this size. Smaller ones are spared its imports, about a second.
+DRY_RUN_FROM_B = 2**28
+#: The size is checked when it has grown by this much, since each check asks the system.
+CHECK_EVERY_B = 2**20
+
+
+@contextlib.contextmanager
+def the_users(what: str, spec: object) -> Iterator[None]:
+    """Inside, an exception that is not ours is raised as `FactoryFailed` of the user's ``spec``."""
+    try:
+        yield
+    except ManyhandsError:
+        raise
+    except Exception as e:
+        if _is_out_of_memory(e):
+            reason = str(e).rpartition("DefaultCPUAllocator: ")[2] or type(e).__name__
+            raise BadInput(f"{what} {described(spec)} does not fit into memory: {reason}. Use a smaller one.") from e
+        raise FactoryFailed(f"{what} {described(spec)}", f"{type(e).__name__}: {e}", own_traceback(e)) from e
+
+
+def _is_out_of_memory(error: Exception) -> bool:
+    """Whether an allocation failed. torch's CPU allocator has no exception class, so only its message tells."""
+    messages = ("DefaultCPUAllocator", "Storage size calculation overflowed")
+    by_torch = isinstance(error, RuntimeError) and any(message in str(error) for message in messages)
+    return by_torch or isinstance(error, MemoryError)
+
+
+def built(task: Task, data_dir: Path | None) -> tuple[torch.nn.Module, Splits]:
+    """Build the model and load the data in this process, to find bad data or a bad factory before anything is started.
+
+    The model will hold the result. torch's random generator is left as it was.
+    """
+    from manyhands import data
+    from manyhands.data.loading import opened_anew
+
+    generator = torch.get_rng_state()
+    try:
+        with the_users("data", task.data):
+            splits = data.load(opened_anew(task.data), folder=data_dir)  # leaves the workers' own data set unopened
+        with the_users("model", task.model):
+            model = build_within_limits(task.model, inputs=splits.inputs, classes=splits.classes)
+            fitted(model, splits, loss=task.loss, name=described(task.model))
+        return model, splits
+    finally:
+        torch.set_rng_state(generator)
+
+
+class _LargeModel(Exception):
+    """Stops building a built-in model at `DRY_RUN_FROM_B`."""
+
+
+def build_within_limits(
+    spec: str | ModelFactory | nn.Module, *, inputs: tuple[int, ...] | None, classes: int | None = None
+) -> nn.Module:
+    """Build a model as `models.build` does; raise `BadInput` as soon as it exceeds the limits.
+
+    torch's layers register a parameter before they initialise it, and untouched memory is not resident. So a hook on
+    the registration sees the size in time. A built-in model that turns out large is first counted on the meta device;
+    the user's factory is not, since it may load or cache tensors.
+    """
+    name = described(spec)
+
+    def build(on_growth: Callable[[int], None], device: str = "cpu") -> nn.Module:
+        with _count_parameters(name, on_growth, device):
+            return models.build(spec, inputs=inputs, classes=classes)
+
+    def check(size_B: int) -> None:
+        cure = "Use a smaller model: every command builds it whole on this machine."
+        what = f"model {name}: its parameters"
+        check_memory(what, size_B, cure, memory_B=environment.memory_B())
+
+    def stop_if_large(size_B: int) -> None:
+        check(size_B)
+        if size_B >= DRY_RUN_FROM_B:
+            raise _LargeModel
+
+    if isinstance(spec, str) and ":" not in spec:
+        generator = torch.get_rng_state()
+        with contextlib.suppress(_LargeModel):
+            return build(stop_if_large)
+        with torch.device("meta"):
+            build(check, "meta")
+        torch.set_rng_state(generator)
+    return build(check)
+
+
+@contextlib.contextmanager
+def _count_parameters(name: str, on_growth: Callable[[int], None], device: str) -> Iterator[None]:
+    """Report the bytes of the living parameters that this thread registers on ``device``."""
+    thread = threading.get_ident()
+    finalizers: dict[int, weakref.finalize[[int, int], nn.Parameter]] = {}
+    total_B = reported_B = 0
+
+    def forget(key: int, size_B: int) -> None:
+        nonlocal total_B
+        total_B -= size_B
+        del finalizers[key]
+
+    def count(module: nn.Module, key: str, parameter: nn.Parameter) -> None:
+        nonlocal total_B, reported_B
+        if threading.get_ident() != thread or id(parameter) in finalizers or is_lazy(parameter):
+            return
+        if parameter.device.type != device:
+            return
+        size_B = parameter.numel() * parameter.element_size()
+        finalizers[id(parameter)] = weakref.finalize(parameter, forget, id(parameter), size_B)
+        total_B += size_B
+        if len(finalizers) > MAX_PARAMETER_TENSORS:
+            raise BadInput(
+                f"model {name} has more than {MAX_PARAMETER_TENSORS:,} parameter tensors, which is the limit. Use "
+                "fewer layers."
+            )
+        if total_B - reported_B >= CHECK_EVERY_B:
+            reported_B = total_B
+            on_growth(total_B)
+
+    handle = register_module_parameter_registration_hook(count)
+    try:
+        yield
+    finally:
+        handle.remove()
+        for finalizer in list(finalizers.values()):
+            finalizer.detach()
+
+
+def with_its_batches(task: Task, splits: Splits) -> Task:
+    """Return the task with the global batch of its `DataLoader`, if it has one.
+
+    Refuses a different ``batch_size`` in the task, and samples without a target if the task has a loss.
+    """
+    of_users = isinstance(splits.train, Collated | Stream) and splits.inputs is None
+    if task.loss is not None and of_users and splits.train.rows(torch.tensor([0]))[1] is None:
+        raise BadInput(
+            f"data {splits.name} gives mappings without a target, and loss={described(task.loss)} needs one. If the "
+            "model returns its own loss, use loss=None (--loss none); else make each sample a pair (inputs, target)."
+        )
+    size = splits.train.batch_size if isinstance(splits.train, Loaded | Stream) else None
+    if size is None or size == task.batch_size:
+        return task
+    if task.batch_size != Task.batch_size:
+        raise BadInput(
+            f"batch_size={task.batch_size} with a DataLoader whose batches have {size} samples: the DataLoader's batch "
+            "is the global one, which is divided among the workers. Leave batch_size out, or make the DataLoader with "
+            f"batch_size={task.batch_size}."
+        )
+    return dataclasses.replace(task, batch_size=size)

@@ -1,0 +1,75 @@
+"""Predict what a plan will cost: from short real runs where it can run here, else from a model."""
+
+from __future__ import annotations
+
+import dataclasses
+import os
+import time
+from typing import TYPE_CHECKING
+
+from manyhands.api.common.device_guard import borrowing
+from manyhands.api.common.resolve_plan import Decision, priced_machine
+from manyhands.errors import UnknownName
+from manyhands.plan import Plan
+from manyhands.plan.shares import check_equal
+from manyhands.task import Task
+
+if TYPE_CHECKING:
+    from manyhands.cluster import Cluster
+    from manyhands.prediction.step_time import Prediction, Source
+
+
+@borrowing
+def predict(
+    task: Task,
+    plan: Plan | None = None,
+    cluster: Cluster | str | os.PathLike[str] | None = None,
+    *,
+    compute: Source | None = None,
+    memory: bool = True,
+    fresh: bool = False,
+    data_dir: str | os.PathLike[str] | None = None,
+) -> Prediction:
+    """Predict what ``plan`` costs on ``cluster``: step time in parts, memory and bytes, with an error bar.
+
+        guess = mh.predict(mh.Task(model="cnn", data="mnist"), mh.Plan(workers=2))
+        guess.summary.step_s.median, guess.error
+
+    A plan that can run on this machine is run five times for a moment, as `train` would run it; your model stays
+    untrained. With ``cluster`` or ``compute``, or if it cannot run here, its step is modelled.
+
+    cluster  name of a ready cluster, or a file; you need not own the machines. Default: this machine
+    compute  source of a modelled step's computing time: ``measured`` times the task's own step here, ``operators`` uses
+             this machine's tables, ``roofline`` the device's specification. Default: the best that is available
+    memory   also predict memory, in parts; a note says by how much a plan does not fit, and what would fit
+    fresh    measure a modelled step again; otherwise that is reused for a day. Short runs are never reused
+
+    Raises `BadInput` before anything is measured, and what `train` raises if the first steps fail.
+    """
+    from manyhands.api.common import trial_run
+    from manyhands.prediction import step_time
+    from manyhands.prediction.context import Given
+    from manyhands.prediction.memory.capacity import fits
+    from manyhands.prediction.memory.gpu import gpu_notes
+    from manyhands.prediction.step_time.extrapolation import extrapolated
+
+    check_equal(plan)
+    if compute is not None and compute not in step_time.SOURCES:
+        raise UnknownName("source of the computing time", compute, step_time.SOURCES)
+    target, local, notes = priced_machine(cluster)
+    decision = Decision(task, plan or Plan(), None if local else target, starts=False)
+    decision.build(data_dir)
+    decision.complete()
+    folder = None if data_dir is None else os.fspath(data_dir)
+    given = Given(decision.task, target, decision.model, decision.splits, local, folder)
+    began, decided = time.perf_counter(), decision.plan
+    needed = step_time.memory_of(given, decided) if memory else None
+    has_room = needed is None or not (fits(needed, target, decided.workers) or gpu_notes(given, decided, needed))
+    if cluster is None and compute is None and has_room and trial_run.runs_here(given, decided):
+        estimate = extrapolated(given, decided, trial_run.short_runs(given, decided))
+        notes = ()  # nothing is assumed
+    else:
+        estimate = step_time.predicted(given, decided, compute=compute, fresh=fresh)
+    notes = (*notes, *decision.notes, *estimate.notes)
+    estimate = dataclasses.replace(estimate, notes=notes, took_s=time.perf_counter() - began)
+    return estimate if needed is None else step_time.with_memory(given, estimate, needed)

@@ -1,0 +1,268 @@
+"""Scale: simulate the time and money that a result takes as workers grow."""
+
+from __future__ import annotations
+
+import itertools
+import os
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING
+
+from manyhands._internal.limits import MAX_WORKERS
+from manyhands._internal.number_checks import is_positive, is_whole
+from manyhands.api.common.device_guard import borrowing
+from manyhands.api.common.resolve_plan import Decision
+from manyhands.api.predict import predict
+from manyhands.api.simulate import DEFAULT_CLUSTER, simulate
+from manyhands.errors import BadInput
+from manyhands.interfaces import Strategy
+from manyhands.optim import optimizers
+from manyhands.plan import Decided, Plan, strategy_from
+from manyhands.plan.engines import EAGER
+from manyhands.simulation.scaling import Curve, Scaling, Size, knee_of, steps_for
+from manyhands.task import Task, described
+
+if TYPE_CHECKING:
+    from manyhands.cluster import Cluster
+    from manyhands.simulation.faults.failures import Failures
+    from manyhands.simulation.faults.stragglers import Stragglers
+    from manyhands.simulation.simulator import Options
+    from manyhands.simulation.sized.run import Sized
+
+#: The most workers by default.
+DEFAULT_WORKERS = 2**17
+#: How often the run that looks for a target accuracy is evaluated, if it takes its full length.
+EVALUATIONS = 100
+
+
+@borrowing
+def scale(
+    task: Task,
+    plan: Plan | None = None,
+    cluster: Cluster | str | os.PathLike[str] = DEFAULT_CLUSTER,
+    *,
+    workers: Sequence[int] | None = None,
+    strategies: Sequence[Strategy | str] | str | None = None,
+    grow_batch: bool = False,
+    critical_batch: float | None = None,
+    price_per_worker_hour: float | None = None,
+    stragglers: Sequence[Stragglers | str] | Stragglers | str | None = None,
+    failures: Failures | str | None = None,
+    compute_s: float | None = None,
+    update_s: float | None = None,
+    data_dir: str | os.PathLike[str] | None = None,
+    progress: Callable[[str], None] | None = None,
+) -> Scaling:
+    """Simulate, with sizes only, how long many workers take to reach what one worker reaches with ``task``.
+
+        result = mh.scale(mh.Task(data="digits", steps=10_000), grow_batch=True, critical_batch=4096)
+        result.curves[0].knee.workers
+
+    If the task has a target accuracy, one worker really trains to it first, to count the steps.
+
+    workers         by default powers of two, as far as cluster, batch and steps allow
+    strategies      by default the plan's
+    grow_batch      every worker gets the task's batch; otherwise they divide it
+    critical_batch  the global batch that needs twice the samples of a very small one (`simulation.scaling`)
+    compute_s       time of one worker's gradients for the task's batch; by default from `predict` for the cluster
+    progress        called with a line of text before each simulation
+
+    The others are as in `simulate`; failures count with their expected time. A run that cannot work is listed with its
+    reason; if none can, the first reason is raised as `BadInput`.
+    """
+    from manyhands.cluster import Cluster, load
+    from manyhands.prediction.search.ranking import KNEE
+    from manyhands.simulation.faults.failures import failures_from
+    from manyhands.simulation.simulator import Options, kinds
+
+    _check(task, workers, critical_batch=critical_batch, price=price_per_worker_hour, compute_s=compute_s)
+    if critical_batch is not None and not grow_batch:
+        raise BadInput(
+            f"critical_batch={critical_batch:g} with a fixed global batch: it matters only if the batch grows with the "
+            "workers. Use --batch-per-worker (grow_batch=True), or leave it out."
+        )
+    options = Options(kinds(stragglers), None if failures is None else failures_from(failures), compute_s, update_s)
+    options.check()
+    plan = plan or Plan()
+    chosen = [
+        strategy_from(s) for s in ([strategies] if isinstance(strategies, str) else strategies or [plan.strategy])
+    ]
+    target = cluster if isinstance(cluster, Cluster) else load(cluster)
+    alone = Decision(task, Plan(workers=1, precision=plan.precision, engine=EAGER), target)
+    alone.build(data_dir)
+    _check_plans(alone.task, plan, chosen, workers, target, grow_batch=grow_batch)
+    first = _first_run(alone, target, options, data_dir)
+    runs = _Runs(alone, first, target, options, grow_batch, critical_batch, price_per_worker_hour)
+    curves, refused = [], []
+    for strategy in dict.fromkeys(chosen):
+        sizes = []
+        for count in runs.counts() if workers is None else sorted(set(workers)):
+            if progress is not None:
+                progress(f"simulating {strategy} with workers={count}")
+            try:
+                sizes.append(runs.size(replace(plan, strategy=strategy, workers=count, engine=EAGER)))
+            except BadInput as error:
+                refused.append((str(strategy), count, str(error)))
+        if sizes:
+            curves.append(Curve(str(strategy), tuple(sizes), knee_of(sizes, KNEE)))
+    if not curves:
+        raise BadInput(refused[0][2])
+    title = f"{described(task.model)} on {alone.splits.name}, on {target.name}"
+    return Scaling(title, tuple(curves), tuple(runs.assumptions()), tuple(refused))
+
+
+def _check(task: Task, workers: Sequence[int] | None, **positive: float | None) -> None:
+    listed = isinstance(workers, Sequence) and workers and all(is_whole(n, 1) and n <= MAX_WORKERS for n in workers)
+    if workers is not None and not listed:
+        raise BadInput(f"workers={workers!r}: it is a list of whole numbers from 1 to {MAX_WORKERS:,}, e.g. 1,8,64.")
+    for name, value in positive.items():
+        if value is not None and not is_positive(value):
+            raise BadInput(f"{name}={value!r}: it must be a number above 0. Give one, or leave it out.")
+    if task.seconds is not None:
+        raise BadInput("scale with seconds: the time is what it computes. Give steps, epochs or target_accuracy.")
+
+
+def _check_plans(
+    task: Task, plan: Plan, chosen: list[Strategy], workers: Sequence[int] | None, cluster: Cluster, *, grow_batch: bool
+) -> None:
+    """Raise the first refusal if no plan can run, before one worker is timed or trained."""
+    from manyhands.simulation.costs.exchange import Prices
+    from manyhands.simulation.simulator import refuse_cuts
+
+    errors = []
+    for strategy, count in itertools.product(chosen, sorted(workers or _powers_of_two(DEFAULT_WORKERS))):
+        grown = replace(task, batch_size=task.batch_size * (count if grow_batch else 1))
+        try:
+            refuse_cuts(Decision(grown, replace(plan, strategy=strategy, workers=count, engine=EAGER), cluster).plan)
+            Prices(cluster, count)  # refuses a cluster that lacks a link
+        except BadInput as error:
+            errors.append(error)
+        else:
+            return
+    raise errors[0]
+
+
+def _powers_of_two(most: int) -> list[int]:
+    return [2**k for k in range(most.bit_length())]
+
+
+def _first_run(alone: Decision, cluster: Cluster, options: Options, data_dir: str | os.PathLike[str] | None) -> Sized:
+    """The run of one worker to the result."""
+    from manyhands.simulation.costs.compute import StepCost
+    from manyhands.simulation.replica import sizes_of
+    from manyhands.simulation.simulator import sized_of
+
+    task, batch = alone.task, alone.task.batch_size
+    optimizer = optimizers.build(task.optimizer, alone.model)
+    pieces = sizes_of(alone.model, optimizer)
+    compute_s, update_s = options.compute_s, options.update_s or 0.0
+    if compute_s is None:
+        one_step = replace(task, epochs=None, steps=1, target_accuracy=None)
+        parts = predict(one_step, alone.asked, cluster, data_dir=data_dir).summary.step_parts_s
+        assert parts is not None
+        compute_s, update_s, batch = parts.compute, parts.update, min(batch, len(alone.splits.train))
+    cost = StepCost(compute_s, update_s, batch, sum(piece.numel for piece in pieces))
+    run = sized_of(task, alone.plan, cluster, options, alone.splits, pieces, optimizer, cost)
+    if task.target_accuracy is None:
+        return run
+    every = max(1, run.extent()[0] // EVALUATIONS)
+    trained = simulate(task, alone.asked, cluster, compute_s=compute_s, evaluate=every, data_dir=data_dir).summary
+    if (trained.test_accuracy or 0.0) < task.target_accuracy:
+        raise BadInput(
+            f"target_accuracy={task.target_accuracy}: one worker must reach it, but had "
+            f"{trained.test_accuracy or 0:.3f} after {trained.steps:,} steps. Train for longer, or lower the target."
+        )
+    return run.cut_to(trained.steps)
+
+
+@dataclass(frozen=True)
+class _Runs:
+    """Derives the runs of many workers from the ``first``, which has one."""
+
+    alone: Decision
+    first: Sized
+    cluster: Cluster
+    options: Options
+    grow_batch: bool
+    critical_batch: float | None
+    price: float | None
+
+    def counts(self) -> list[int]:
+        """Powers of two, up to one sample for each worker, or to the whole run in one batch."""
+        useful = self.first.extent()[0] if self.grow_batch else self.first.batch_size
+        return _powers_of_two(min(useful, self.cluster.devices or DEFAULT_WORKERS, DEFAULT_WORKERS))
+
+    def size(self, plan: Plan) -> Size:
+        """Simulates one plan."""
+        from manyhands.simulation.faults.failures import mean_wall
+        from manyhands.simulation.faults.stragglers import Delays
+        from manyhands.simulation.sized import large
+
+        first, workers, failures = self.first, plan.workers or 1, self.options.failures
+        batch = first.batch_size * (workers if self.grow_batch else 1)
+        steps = steps_for(batch, first.batch_size, first.extent()[0], self.critical_batch)
+        run = replace(
+            first.cut_to(steps),
+            strategy=self._decided(plan, batch).strategy,
+            workers=workers,
+            samples=batch if self.grow_batch else first.samples,
+            batch_size=batch,
+            delays=Delays(self.options.stragglers, workers, self.alone.task.seed),
+            shares_memory=self.cluster.nodes_for(workers) == 1,
+        )
+        outcome = large.run(run, self.cluster)
+        work_s = max(outcome.clocks.last) + large.last_mean_s(run, self.cluster)
+        time_s = work_s if failures is None else mean_wall(work_s, failures, workers).wall_s[-1]
+        hours = workers * time_s / 3600
+        return Size(
+            workers=workers,
+            sites=self.cluster.sites_for(workers),
+            global_batch=batch,
+            steps=steps,
+            step_s=work_s / steps,
+            useful=work_s / time_s,
+            time_s=time_s,
+            worker_hours=hours,
+            money=None if self.price is None else self.price * hours,
+            approximations=tuple(outcome.approximations),
+        )
+
+    def _decided(self, plan: Plan, batch: int) -> Decided:
+        from manyhands.simulation.simulator import refuse_cuts
+
+        decision = Decision(replace(self.alone.task, batch_size=batch), plan, self.cluster)
+        refuse_cuts(decision.plan)
+        decision.model, decision.splits = self.alone.model, self.alone.splits
+        decision.complete(simulated=True)
+        return decision.plan
+
+    def assumptions(self) -> Iterator[str]:
+        """What the figures rest on, a sentence each."""
+        first, options, accuracy = self.first, self.options, self.alone.task.target_accuracy
+        result = "what" if accuracy is None else f"an accuracy of {accuracy:g}, which"
+        steps, samples = first.extent()
+        batch = f"{'' if self.grow_batch or samples == steps * first.batch_size else 'up to '}{first.batch_size:,}"
+        yield f"The result is {result} one worker reaches in {steps:,} step{'s' * (steps > 1)} of {batch} samples."
+        if self.critical_batch is not None:
+            yield f"Larger batches need more samples, by a critical batch of {self.critical_batch:,.0f}."
+        elif self.grow_batch:
+            yield "Larger batches need no more samples. This is optimistic: give --critical-batch."
+        yield "All strategies are given the same steps; stale, local or compressed updates may need more."
+        source = "as predicted for the cluster's device" if options.compute_s is None else "as given"
+        yield (
+            f"A worker computes {first.cost.samples:,} samples in {first.cost.compute_s:.3g} s, {source}, and fewer in "
+            f"proportion. It holds all {first.cost.elements:,} parameters; whether they fit is not checked."
+        )
+        if first.cost.update_s:
+            yield f"An update of all parameters takes {first.cost.update_s:.3g} s."
+        if options.stragglers:
+            yield f"Workers are late by {', '.join(map(str, options.stragglers))}."
+        if failures := options.failures:
+            interval = f"after every {failures.every_s:g} s of work" if failures.every_s else "at the best interval"
+            yield (
+                f"A worker fails about every {failures.mtbf_s:,.0f} s. All then restart in {failures.restart_s:g} s "
+                f"from the last checkpoint, which is written {interval} and takes {failures.checkpoint_s:g} s. Times "
+                "are means; downtime is the share of checkpoints, restarts and lost work."
+            )
+        if self.price is not None:
+            yield f"A worker costs {self.price:g} an hour; links and servers are free."

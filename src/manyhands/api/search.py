@@ -1,0 +1,234 @@
+"""Search: rank many plans, and find how many workers are worth it. It has an answer early, and improves it."""
+
+from __future__ import annotations
+
+import dataclasses
+import functools
+import itertools
+import math
+import os
+import time
+from collections.abc import Callable, Iterable, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from manyhands._internal.host import futex
+from manyhands.api.common.device_guard import borrowing
+from manyhands.api.common.loader_processes import with_fetchers
+from manyhands.api.common.metric_checks import judged, with_best
+from manyhands.api.common.resolve_plan import facts, priced_machine
+from manyhands.api.common.user_objects import built, with_its_batches
+from manyhands.communication import transport_named
+from manyhands.data.stream import Stream
+from manyhands.errors import BadInput, UnknownName
+from manyhands.interfaces import Strategy
+from manyhands.launch import environment
+from manyhands.launch.groups import fork_server
+from manyhands.launch.interruption import Terminated
+from manyhands.models import metric_functions, metrics
+from manyhands.plan import Plan, Resolved, resolve
+from manyhands.plan.engines import AUTO, EAGER
+from manyhands.plan.shares import check_equal
+from manyhands.task import Task
+from manyhands.training.evaluation.best import OWN, more_is_better
+
+if TYPE_CHECKING:
+    from manyhands.cluster import Cluster
+    from manyhands.prediction.context import Given
+    from manyhands.prediction.search.findings import Samples
+    from manyhands.prediction.search.ranking import Ranking
+    from manyhands.prediction.search.target import Target
+    from manyhands.prediction.step_time import Source
+
+#: The default time of a search that runs plans or lets them learn. With the start of Python it stays under a minute.
+SECONDS = 50.0
+#: A search looks at most this often whether its answer has changed; sorting a thousand plans takes milliseconds.
+ANSWER_EVERY_S = 0.05
+
+
+@borrowing
+def search(
+    task: Task,
+    cluster: Cluster | str | os.PathLike[str] | None = None,
+    *,
+    workers: Sequence[int] | None = None,
+    strategies: Sequence[str | Strategy] | None = None,
+    compressors: Sequence[str] | None = None,
+    threads: Sequence[int] | None = None,
+    meshes: Sequence[str] | None = None,
+    micro_batches: Sequence[int] | None = None,
+    recompute: Sequence[bool] | None = None,
+    plan: Plan | None = None,
+    measure: int = 0,
+    limit: int = 1000,
+    price_per_worker_hour: float | None = None,
+    study: Samples | None = None,
+    compute: Source | None = None,
+    fresh: bool = False,
+    data_dir: str | os.PathLike[str] | None = None,
+    seconds: float | None = None,
+    target: str | None = None,
+    on_answer: Callable[[Ranking], None] | None = None,
+) -> Ranking:
+    """Rank the plans for ``task`` on ``cluster`` (default: this machine), and find how many workers are worth it.
+
+        ranking = mh.search(mh.Task(model="cnn", data="mnist"), target="accuracy=0.97")
+        ranking.choice.plan, ranking.ties, ranking.worth.knee.workers
+
+    Candidates are all combinations of the lists, each of which has a default (`prediction.search.space`). Plans that cannot
+    work or do not fit into memory are in ``refused`` with the reason. The others are ranked by the time of an epoch. On
+    this machine they are run for a moment, the fastest several times; with ``cluster`` or ``compute`` they are
+    modelled. Your model stays untrained. Ctrl-C returns the answer so far, with ``interrupted`` set.
+
+    seconds    how long the search may take (default: 50, or no limit if plans are only modelled); it may end earlier
+    target     rank by the time to a result on the test set: ``accuracy=0.97``, ``loss=0.3`` or a metric; by default the
+               task's ``target_accuracy``. The samples that each strategy needs are simulated on your data
+    on_answer  called with the first answer, and whenever another plan takes the lead
+    plan       options that all plans have in common
+    limit      the largest number of plans
+    measure    run this many of the best plans three times at least
+    study      the samples to a target as a study has measured them (`studies.analysis.target_samples.samples_to_target`)
+    fresh      measure the steps of a model again; otherwise they are reused for a day. Runs are never reused
+
+    Raises `BadInput` before anything is measured; one plan that cannot work raises nothing.
+    """
+    from manyhands.api.common.search_stages import Stages
+    from manyhands.prediction import step_time
+    from manyhands.prediction.auto import engine_choice
+    from manyhands.prediction.context import Given
+    from manyhands.prediction.search import costs, ranker, space
+    from manyhands.prediction.search.findings import Findings
+    from manyhands.prediction.search.target import parse
+
+    began = time.monotonic()
+    check_equal(plan)
+    if compute is not None and compute not in step_time.SOURCES:
+        raise UnknownName("source of the computing time", compute, step_time.SOURCES)
+    if environment.launched() is not None:
+        raise BadInput(
+            "search under a launcher: one process considers any number of workers. Start it without a launcher."
+        )
+    machine, local, assumptions = priced_machine(cluster)
+    ranker.check(
+        measure=measure,
+        limit=limit,
+        price=price_per_worker_hour,
+        here=local,
+        cluster=machine.name,
+        study=study,
+        seconds=seconds,
+        target=target,
+    )
+    goal = None if target is None else parse(target)
+    lists = space.check(
+        workers=workers,
+        threads=threads,
+        strategies=strategies,
+        meshes=meshes,
+        compressors=compressors,
+        micro_batches=micro_batches,
+        recompute=recompute,
+    )
+    base, by_runs = plan or Plan(), cluster is None and compute is None
+    plans = space.asked(lists, machine, here=local, cores=futex.cores(), most=task.batch_size, base=base, limit=limit)
+    facts(task)  # refuses what is wrong with the task itself
+    forks = base.transport == AUTO or transport_named(base.transport).forked()
+    if by_runs and forks and any(each.workers != 1 for each in plans):
+        fork_server.start()  # in parallel to what this process does first
+    model, splits = built(task, None if data_dir is None else Path(data_dir))
+    task = with_its_batches(task, splits)
+    if base.engine not in (AUTO, EAGER):
+        engine_choice.check(task, base, model, splits)
+    given = Given(task, machine, model, splits, local, None if data_dir is None else os.fspath(data_dir))
+    notes: list[str] = []
+    if goal is not None:
+        given, goal = _checked(given, goal)
+    elif study is None and task.target_accuracy is not None:
+        try:
+            given, goal = _checked(given, parse(f"accuracy={task.target_accuracy}"))
+        except BadInput as e:  # the task may be meant for `train`, where this is no error either
+            notes.append(f"plans are ranked by the time of an epoch. {e}")
+    findings, pricer = Findings(study), costs.Costs(given, compute=compute, fresh=fresh)
+    findings.decide(plans, _decider(given, notes, by_runs=by_runs, runs=by_runs or measure > 0))
+    seconds = seconds or (SECONDS if by_runs or goal is not None else math.inf)  # a model's work has its own limits
+    stages = Stages(given, findings, pricer, began + seconds, any_engine=by_runs and base.engine == AUTO)
+
+    def answer(not_reached: str) -> Ranking:
+        ranking = findings.ranking(machine.name, not_reached)
+        assumed = assumptions if any(entry.timed is None for entry in findings.entries) else ()
+        return dataclasses.replace(
+            ranking,
+            price_per_worker_hour=price_per_worker_hour,
+            notes=(*assumed, *notes, *stages.notes),
+            took_s=time.monotonic() - began,
+            measuring_s=stages.running_s + pricer.measuring_s,
+            here=local,
+            target=str(goal) if goal is not None and ranking.by == "target" else None,
+        )
+
+    work = itertools.chain(stages.by_runs(goal) if by_runs else stages.by_model(goal), stages.run_best(measure))
+    try:
+        _announcing(work, lambda: answer("its turn has not come yet."), on_answer)
+        if stages.hurried:
+            notes.append(
+                "the time was too short for all of the search; more seconds (--seconds) may find a better plan"
+            )
+        return ranker.with_memory(answer("the search had no time left. Give it more seconds (--seconds)."), pricer)
+    except KeyboardInterrupt as e:
+        if isinstance(e, Terminated) or not findings.entries:
+            raise
+        return dataclasses.replace(answer("the search was interrupted."), interrupted=True)
+
+
+def _announcing(work: Iterable[None], answer: Callable[[], Ranking], tell: Callable[[Ranking], None] | None) -> None:
+    """Do ``work``, and ``tell`` each answer whose first plan, or whose criterion, is another than before."""
+    told, looked_at = None, -math.inf
+    for _ in work:
+        if tell is None or time.monotonic() < looked_at + ANSWER_EVERY_S:
+            continue
+        ranking, looked_at = answer(), time.monotonic()
+        if ranking.choice is not None and (ranking.choice.plan, ranking.by) != told:
+            told = ranking.choice.plan, ranking.by
+            tell(ranking)
+
+
+def _decider(given: Given, notes: list[str], *, by_runs: bool, runs: bool) -> Callable[[Plan], Resolved]:
+    """A function that decides a plan as `train` would; ``by_runs``: but for its engine. ``runs``: it may be run."""
+    from manyhands.prediction.auto.engine_choice import choose
+
+    task = given.task
+    facts_for = functools.cache(lambda nodes: facts(task, nodes=nodes))
+
+    def decide(asked: Plan) -> Resolved:
+        resolved = resolve(asked, facts_for(None if given.here else given.cluster.nodes_for(asked.workers or 1)))
+        if runs:
+            resolved = with_fetchers(resolved, task, given.splits)
+        if by_runs or resolved.plan.engine != AUTO:
+            return resolved
+        choice = choose(given.model)
+        if choice.note and choice.note not in notes:
+            notes.append(choice.note)
+        return dataclasses.replace(resolved, plan=dataclasses.replace(resolved.plan, engine=choice.engine))
+
+    return decide
+
+
+def _checked(given: Given, target: Target) -> tuple[Given, Target]:
+    """The task with the target's metric, and the target with its direction; `BadInput` if it cannot be simulated."""
+    task, figure, asked = with_best(given.task, target.figure), target.figure, f"target {target}"
+    if isinstance(given.splits.train, Stream):
+        raise BadInput(
+            f"{asked} with data {given.splits.name}, a stream: learning is simulated on numbered samples. Use a data "
+            "set that has them, or leave the target out."
+        )
+    found = judged(task, given.model, given.splits)
+    figures = {"test_loss": 0.0, "test_accuracy": None if found.no_accuracy else 0.0, **(found.metrics or {})}
+    if found.blind or figures.get(figure, 0.0) is None:
+        lack = found.blind or found.no_accuracy or "its first samples gave none"
+        cure = "Give data=(train, test)" if found.blind else "Use e.g. target loss=0.3"
+        raise BadInput(f"{asked}: it is a figure of the test set, and {lack}. {cure}, or leave the target out.")
+    if figure not in OWN and found.metrics is not None and figure not in found.metrics:
+        names = dict.fromkeys(("accuracy", "loss", *found.metrics, *metric_functions))
+        raise UnknownName("figure for a target", figure, names, also="Add others with metrics= (--metrics).")
+    higher = more_is_better(figure, metrics.build(task.metrics))
+    return dataclasses.replace(given, task=task), dataclasses.replace(target, higher=higher)

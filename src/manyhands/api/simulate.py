@@ -1,0 +1,137 @@
+"""Simulate: run the strategy's own code in virtual time, on a cluster that you need not own."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from manyhands._internal.limits import MAX_WORKERS, MAX_WORKERS_IN_PROCESS
+from manyhands._internal.number_checks import check_memory, format_integer
+from manyhands.api.common.device_guard import borrowing
+from manyhands.api.common.metric_checks import judged, target_note
+from manyhands.api.common.resolve_plan import Decision, log
+from manyhands.communication.topology import Mesh
+from manyhands.data.stream import Stream
+from manyhands.engines.native import end_native
+from manyhands.errors import BadInput
+from manyhands.launch import environment
+from manyhands.plan import Plan
+from manyhands.task import Task
+
+if TYPE_CHECKING:
+    from manyhands.cluster import Cluster
+    from manyhands.simulation.faults.failures import Failures
+    from manyhands.simulation.faults.stragglers import Stragglers
+    from manyhands.simulation.simulator import Simulation
+
+#: The cluster if none is given: servers of 16 cores, as many as the plan needs.
+DEFAULT_CLUSTER = "ethernet_10g"
+_USE_SIZES = f"Use sizes=True (--sizes) for times and traffic of up to {MAX_WORKERS:,} workers."
+
+
+@borrowing
+def simulate(
+    task: Task,
+    plan: Plan | None = None,
+    cluster: Cluster | str | os.PathLike[str] = DEFAULT_CLUSTER,
+    *,
+    stragglers: Sequence[Stragglers | str] | Stragglers | str | None = None,
+    failures: Failures | str | None = None,
+    compute_s: float | None = None,
+    update_s: float | None = None,
+    sizes: bool = False,
+    evaluate: str | int = "epoch",
+    trace: str | os.PathLike[str] | None = None,
+    data_dir: str | os.PathLike[str] | None = None,
+    exact: bool = False,
+) -> Simulation:
+    """Train ``task`` by ``plan`` in virtual time, in this process, on a cluster that you need not own.
+
+        result = mh.simulate(mh.Task(data="digits"), mh.Plan(strategy="ssp", workers=64), "ethernet_1g",
+                             stragglers="lognormal(sigma=0.3)")
+        result.summary.step_s.median, result.history[-1]["test_accuracy"]
+
+    The strategy's own code runs, on real gradients. The result is deterministic: the same seed and the same given costs
+    give the same result bit for bit. A live model is copied and keeps its weights; the trained ones are in ``state``.
+
+    cluster     name of a ready cluster, a file or a `Cluster`
+    stragglers  what slows down workers' steps (`simulation.faults.stragglers`)
+    failures    what interrupts workers (`simulation.faults.failures`)
+    compute_s   time of a worker's gradients in a step; by default measured here for a quarter of a second
+    update_s    time of a worker's optimizer in a step; likewise
+    sizes       tensors have sizes but no values: for thousands of workers, and only for times and traffic
+    trace       a file for Perfetto that shows what each worker did when
+    exact       with ``sizes``: simulate every step of every worker, however long that takes (as with ``trace``).
+                Otherwise large runs are approximated, and the result's ``approximations`` say how
+
+    Raises `BadInput` before anything is computed, and what training raises.
+    """
+    from manyhands.cluster import Cluster, load
+    from manyhands.simulation import simulator
+    from manyhands.simulation.faults.failures import failures_from
+
+    options = simulator.Options(
+        simulator.kinds(stragglers),
+        None if failures is None else failures_from(failures),
+        compute_s,
+        update_s,
+        sizes,
+        evaluate,
+        trace is not None,
+        exact,
+    )
+    options.check()
+    target = cluster if isinstance(cluster, Cluster) else load(cluster)
+    plan = plan or Plan()
+    if not sizes:
+        _check_worker_count(plan)
+    decision = Decision(task, plan, target)
+    decision.build(data_dir)
+    if not sizes:
+        _check_replica_memory(decision)
+    task, splits = decision.task, decision.splits
+    if isinstance(splits.train, Stream) and not sizes:
+        raise BadInput(
+            f"simulate with data {splits.name}, a stream: virtual workers read samples by number. Use a data set with "
+            "numbered samples, or sizes=True (--sizes) if times and traffic are enough."
+        )
+    decision.complete(simulated=True)
+    needs_figures = not sizes and (task.metrics is not None or task.target_accuracy is not None)
+    ema_note = "" if task.ema is None else "ema: a simulation keeps no average of the weights"
+    for note in (
+        *decision.notes,
+        ema_note,
+        target_note(task, judged(task, decision.model, splits)) if needs_figures else "",
+    ):
+        if note:
+            log.warning("%s", note)
+    if sizes and (task.seconds is not None or task.target_accuracy is not None):
+        raise BadInput(
+            "sizes with seconds or target_accuracy: a run without values needs a fixed length. Give steps or epochs."
+        )
+    try:
+        simulation = simulator.simulated(task, decision.plan, target, options, decision.model, splits)
+    finally:
+        end_native(decision.model)
+    if trace is not None:
+        assert simulation.trace is not None
+        simulation.trace.write(Path(trace))
+    return simulation
+
+
+def _check_worker_count(plan: Plan) -> None:
+    workers = plan.mesh.size if plan.workers is None and isinstance(plan.mesh, Mesh) else plan.workers
+    if isinstance(workers, int) and workers > MAX_WORKERS_IN_PROCESS:
+        raise BadInput(
+            f"simulate with workers={format_integer(workers)}: with values every worker computes in this process, and "
+            f"the limit is {MAX_WORKERS_IN_PROCESS:,}. {_USE_SIZES}"
+        )
+
+
+def _check_replica_memory(decision: Decision) -> None:
+    workers = decision.plan.workers
+    size_B = workers * sum(p.numel() * p.element_size() for p in decision.model.parameters())
+    what = f"simulate with values: the parameters of {workers:,} workers"
+    check_memory(what, size_B, _USE_SIZES, memory_B=environment.memory_B())

@@ -1,0 +1,280 @@
+"""Train on real workers, started here or joined under a launcher, and return the result."""
+
+from __future__ import annotations
+
+import dataclasses
+import os
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from manyhands._internal.host import futex
+from manyhands._internal.number_checks import is_whole
+from manyhands.api.common.add_worker import run_with_joins
+from manyhands.api.common.device_guard import borrowing
+from manyhands.api.common.metric_checks import Judged, check_best, check_figure, judged, target_note, with_best
+from manyhands.api.common.request_check import adopt_outputs, check_same_request
+from manyhands.api.common.resolve_plan import Decision, log, log_notes
+from manyhands.api.common.run_workers import check_folder, holding, joined
+from manyhands.communication import transport_named
+from manyhands.communication.communicator import Communicator
+from manyhands.data.loaders.random_state import seed_pythons
+from manyhands.errors import BadInput
+from manyhands.interfaces import Measurement, load_state
+from manyhands.launch import environment
+from manyhands.launch.groups import fork_server
+from manyhands.models.multiple_inputs import as_it_was
+from manyhands.plan import Decided, Plan
+from manyhands.plan.defaults import Defaults, format_defaults
+from manyhands.task import Task
+from manyhands.training.callbacks import check as check_callbacks
+from manyhands.training.checkpoints import migrations
+from manyhands.training.checkpoints.checkpoint import CheckpointNotWritten, check_model_storable
+from manyhands.training.evaluation.best import Best
+from manyhands.training.logging import trackers
+from manyhands.training.run import Options
+from manyhands.training.sampling import batchnorm_min_batch
+from manyhands.training.setup import signature
+
+
+@dataclass(frozen=True)
+class Result:
+    """The result of `train`. Under a launcher, all ranks but 0 get only ``plan``, ``out`` and ``notes``."""
+
+    model: torch.nn.Module | None
+    plan: Plan
+    summary: Measurement | None
+    history: list[dict[str, Any]]
+    out: Path | None
+    notes: tuple[str, ...] = ()
+    state: Mapping[str, Any] = field(default_factory=dict, repr=False)  # the final state_dict
+    best: Best | None = None  # the best evaluation, if ``keep_best`` or ``patience`` is given
+    ema: Mapping[str, Any] | None = field(default=None, repr=False)  # the averaged weights, as a state_dict
+
+
+class LastCheckpointNotWritten(CheckpointNotWritten):
+    """Training is done, but its last checkpoint could not be written: the folder does not hold the final model.
+
+    This is an error because whoever gave ``out`` expects the model there, and a job scheduler would take exit status 0
+    for success. A script loses nothing: ``result`` is what `train` would have returned, with model and history.
+    ``summary.json`` was written if there was room for it.
+    """
+
+    def __init__(self, reason: str, result: Result) -> None:
+        self.result = result
+        summary = result.summary
+        assert summary is not None
+        figures = [f"{summary.steps} steps"]
+        if summary.train_loss is not None:
+            figures.append(f"training loss {summary.train_loss:.4g}")
+        if summary.test_accuracy is not None:
+            figures.append(f"test accuracy {summary.test_accuracy:.2%}")
+        super().__init__(
+            f"Training is done ({', '.join(figures)}), but {result.out} does not hold the final model. {reason} "
+            "In Python, the result is this error's .result"
+            + (
+                "; on the command line, --resume repeats the steps since the last checkpoint."
+                if result.out is not None and result.out.is_dir()
+                else "."
+            )
+        )
+
+
+@borrowing
+def train(
+    task: Task,
+    plan: Plan | None = None,
+    *,
+    out: str | os.PathLike[str] | None = None,
+    resume: bool = False,
+    data_dir: str | os.PathLike[str] | None = None,
+    evaluate: str | int = "epoch",
+    checkpoint: str | int = "epoch",
+    keep: int = 3,
+    progress: bool = True,
+    trace: str | os.PathLike[str] | None = None,
+    keep_best: str | None = None,
+    patience: int | None = None,
+    callbacks: Sequence[Any] = (),
+    log: str | Sequence[str] | None = None,
+) -> Result:
+    """Train ``task`` by ``plan`` on real workers. Under torchrun or mpirun this joins the ranks they started.
+
+        result = mh.train(mh.Task(model="cnn", data="mnist", epochs=1), mh.Plan(workers=2), out="runs/first")
+        result.summary.test_accuracy
+
+    A live model that was passed in holds the final parameters afterwards, on the device where it was.
+
+    out         folder for the plan, metrics, summary and checkpoints; `manyhands join` adds workers through it
+    resume      continue exactly from the newest good checkpoint in ``out``, also in the middle of an epoch and on
+                another number of workers
+    evaluate    when to evaluate: every ``epoch``, at the ``end``, ``never``, or a number of steps between evaluations
+    checkpoint  when to write a checkpoint: every ``epoch``, or a number of steps between them; there is always one at
+                the ``end``
+    keep        how many of the newest checkpoints are kept
+    keep_best   ``test_loss``, ``test_accuracy`` or a metric: the checkpoint of the best evaluation is kept too, as
+                ``best`` in the folder
+    patience    the run ends after this many evaluations without a better ``keep_best`` (default: ``test_loss``)
+    callbacks   objects with ``on_step``, ``on_evaluate`` or ``on_checkpoint``, called with a
+                `training.callbacks.Moment` in worker 0's process; one that returns True ends the run
+    log         trackers that record the run: ``tensorboard``, ``wandb``, ``mlflow`` (`training.logging.trackers`) or ``none``;
+                by default TensorBoard, if it is installed
+    trace       a file for Perfetto that shows what each worker did when (`training.logging.trace_recorder`)
+
+    Raises
+
+    - `BadInput` if the request cannot work. This is found before anything is started, or before the first step for a
+      resume and for ranks whose task, plan, options or data differ; no file is changed.
+    - `WorkerFailed` with the worker's traceback, or `FactoryFailed` with that of a factory.
+    - `NonFiniteLoss`, or a `CommunicationError` such as `DeadlineExceeded`.
+    - `LastCheckpointNotWritten`, which carries the result.
+    """
+    _check_evaluation(evaluate, task)
+    if resume and out is None:
+        raise BadInput("resume without out: name the folder of the run to continue, e.g. out='runs/first' (--out).")
+    if checkpoint not in ("epoch", "end") and not is_whole(checkpoint, 1):
+        raise BadInput(f"checkpoint={checkpoint!r}: it is epoch, end, or a whole number of steps from 1.")
+    if not is_whole(keep, 1):
+        raise BadInput(f"keep={keep!r}: the number of checkpoints to keep is a whole number from 1.")
+    check_best(keep_best, patience, evaluate, kept=out is not None)
+    task = with_best(task, keep_best)
+    folder = None if out is None else Path(out)
+    plan = plan or Plan()
+    inherited: Defaults = {}
+    if resume and folder is not None:
+        task, plan, inherited = migrations.restore_request(task, plan, folder)
+    decision = Decision(task, plan, resumed=folder if resume else None)
+    started = environment.launched()
+    under_launcher = started is not None and started.size > 1
+    if not under_launcher:
+        check_folder(folder, resume)  # before anything is loaded; the folder is locked further below
+    tracker_names = trackers.named(log, kept=out is not None)
+    check_callbacks(callbacks, "" if under_launcher else decision.plan.transport)
+    if not under_launcher and transport_named(decision.plan.transport).forked():
+        fork_server.start()  # in parallel to what this process does first
+    if under_launcher:  # ranks compare their data, so a factory has to draw what it will draw in `prepare`
+        seed_pythons(task.seed)
+    decision.build(data_dir)
+    task, model, splits = decision.task, decision.model, decision.splits
+    if folder is not None:
+        check_model_storable(model)
+    batchnorm_min_batch.check(task, model, splits)
+    decision.complete(launched=under_launcher)
+    for note in migrations.describe_restored(task, plan, inherited) if inherited else ():
+        decision.note(note)
+    judged_figure = keep_best or ("test_loss" if patience else None)
+    needs_figures = judged_figure is not None or task.metrics is not None or task.target_accuracy is not None
+    expected = judged(task, model, splits) if needs_figures else Judged()
+    if judged_figure is not None:
+        check_figure(judged_figure, expected, averaged=task.ema is not None)
+    if warning := target_note(task, expected):
+        decision.note(warning)
+    run_options: dict[str, Any] = {"evaluate": evaluate, "checkpoint": checkpoint, "keep": keep}
+    optional = {"keep_best": keep_best, "patience": patience, "log": tracker_names}
+    run_options |= {name: value for name, value in optional.items() if value is not None}
+    options = dataclasses.asdict(
+        Options(
+            out=None if folder is None else str(folder),
+            resume=resume,
+            data_dir=None if data_dir is None else os.fspath(data_dir),
+            **run_options,
+            judge=judged_figure,
+            progress=progress,
+            described="" if folder is None else _plan_file(decision, run_options, inherited),
+            inherited=format_defaults(inherited),
+            data=signature(splits),
+            trace=None if trace is None else os.path.abspath(trace),
+            warned=bool(warning),
+        )
+    )
+    logged_notes = [note for note in decision.notes if not (under_launcher and note in decision.partition_notes)]
+    log_notes(logged_notes)
+    if not under_launcher:
+        with holding(folder, resume, trace):
+            outcome = run_with_joins(decision, options, callbacks, lambda: _plan_file(decision, run_options, inherited))
+            return _result(decision, folder, outcome)
+
+    def compare(comm: Communicator) -> None:
+        adopt_outputs(options, comm)
+        check_same_request(decision, options, callbacks, comm)
+
+    def settle(comm: Communicator) -> Decided:
+        """Decide what the launcher's ranks have to try together."""
+        decision.complete(comm)
+        log_notes([note for note in decision.notes if note not in logged_notes])
+        if folder is not None:
+            options["described"] = _plan_file(decision, run_options, inherited)
+        return decision.plan
+
+    outcome = joined(task, decision.plan, options, compare=compare, settle=settle, callbacks=callbacks)
+    return _result(decision, folder, outcome)
+
+
+def _check_evaluation(evaluate: str | int, task: Task) -> None:
+    if evaluate not in ("epoch", "end", "never") and not is_whole(evaluate, 1):
+        raise BadInput(f"evaluate={evaluate!r}: it is epoch, end, never, or a whole number of steps from 1.")
+    if task.target_accuracy is not None and evaluate in ("end", "never"):
+        raise BadInput(
+            f"target_accuracy={task.target_accuracy} with evaluate={evaluate}: a run ends at its target only if it is "
+            "evaluated during the run. Use evaluate='epoch', or a number of steps, e.g. evaluate=100."
+        )
+
+
+def _plan_file(decision: Decision, watched: Mapping[str, Any], inherited: Defaults) -> str:
+    """Return ``plan.toml``: the decided plan, and the requested options and defaults, which a resume has to keep."""
+    import tomli_w
+
+    defaults = Plan().as_table()
+    tables = {
+        "task": decision.task.as_table(),
+        "plan": decision.plan.as_table(),
+        "asked": {k: v for k, v in decision.asked.as_table().items() if v != defaults.get(k)},
+        "run": dict(watched),
+        "machine": machine(),
+    }
+    left_out = format_defaults(migrations.collect_defaults(tables, inherited))
+    return tomli_w.dumps({"format": migrations.FORMAT, **tables, "defaults": left_out})
+
+
+def machine() -> dict[str, Any]:
+    """Return ``[machine]`` of ``plan.toml``: where the run took place."""
+    import platform
+
+    return {
+        "cores": futex.cores(),
+        "processor": platform.machine(),
+        "system": platform.platform(),
+        "python": platform.python_version(),
+        "torch": torch.__version__,
+    }
+
+
+def _result(decision: Decision, folder: Path | None, outcome: dict[str, Any]) -> Result:
+    plan, notes, model = decision.plan, decision.notes, decision.model
+    if not outcome:
+        return Result(None, plan, None, [], folder, notes)
+    summary = Measurement.from_dict(outcome["summary"])
+    values = outcome["model"]
+    load_state(model, values)
+    as_it_was(model)
+    result = Result(model, plan, summary, outcome["history"], folder, notes, values)
+    if outcome["best"] is not None:
+        result = dataclasses.replace(result, best=Best(*outcome["best"]))
+    if outcome["ema"] is not None:
+        result = dataclasses.replace(result, ema=outcome["ema"])
+    if outcome["found_finished"]:
+        log.warning(
+            "the run in %s was already complete (step %d), so nothing was done. To continue it, give more epochs= "
+            "(--epochs) or steps= (--steps)%s",
+            folder,
+            summary.steps,
+            "" if result.best is None else " or patience= (--patience)",
+        )
+    if outcome["untraced"]:
+        log.warning("the run has no trace: %s", outcome["untraced"])
+    if outcome["unsaved"]:
+        raise LastCheckpointNotWritten(outcome["unsaved"], result)
+    return result

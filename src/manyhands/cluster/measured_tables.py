@@ -1,0 +1,211 @@
+"""Reads and writes the tables under [measured] of a cluster file, one line per curve, and checks every number.
+
+    [measured]
+    when = "2026-11-21T19:00:00Z"
+    [measured.host]                   # plain values
+    cores = 2
+    [measured.curves]                 # by transport, operation and ranks
+    shared.all_reduce.2 = { unit = "s", sizes_B = [64, 4096], times = [1.1e-05, 1.5e-05], spread = [0.02, 0.01] }
+    [measured.operators]
+    unit = "s"
+    columns = ["name", "phase", …]
+    rows = [
+      ["addmm", "forward", …],
+    ]
+
+Times may be in any unit of time. A time that implies a rate above `FASTEST_BPS` is refused, because its unit must be
+wrong.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import datetime
+import itertools
+import math
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+import tomli_w
+
+from manyhands._internal.number_checks import is_whole
+from manyhands.cluster.file_location import Location
+from manyhands.cluster.measured import COMMON_GATHER, OPERATIONS, REREAD, Curve, Measured, OperatorTime
+from manyhands.cluster.quantity import UNITS, Plausible
+from manyhands.communication import transports
+
+_TIME = Plausible("the time of an operation", "time", 1e-9, 1e4, "12 us")
+_SIZE = Plausible("the size of a tensor", "size", 0, 1e13, "4096 B")
+#: Ten times the bandwidth of the fastest accelerator memory.
+FASTEST_BPS = 1e14
+#: The shortest time used for that check. With a few bytes, a rank may have all its data before the last rank arrives,
+#: when the measured time begins.
+SHORTEST_S = 1e-8
+#: Operations whose time does not follow from the bytes: they may move nothing, or cost nothing extra.
+_WITHOUT_RATE = ("barrier", COMMON_GATHER, REREAD)
+_CURVE = ("unit", "sizes_B", "times", "spread", "oversubscribed", "probe")
+_CURVES_RULE = "it must be a table by transport, operation and ranks, e.g. shared.all_reduce.2 = { … }."
+_COLUMNS = tuple(f.name for f in dataclasses.fields(OperatorTime))
+
+
+def measured_text(measured: Measured) -> str:
+    """The text that `measured_from` reads back as an equal `Measured`."""
+    head: dict[str, Any] = {"when": measured.when}
+    if measured.notes:
+        head["notes"] = list(measured.notes)
+    if measured.host:
+        head["host"] = dict(measured.host)
+    text = tomli_w.dumps({"measured": head})
+    if measured.curves:
+        text += "\n# Median from the arrival of the last rank, by the bytes of one rank's tensor; relative spread.\n"
+        text += "[measured.curves]\n" + "".join(map(_curve_line, measured.curves))
+    if measured.operators:
+        columns = ", ".join(map(_value, _COLUMNS))
+        text += f'\n[measured.operators]\nunit = "s"\ncolumns = [{columns}]\nrows = [\n'
+        text += "".join(f"  {_value([getattr(o, c) for c in _COLUMNS])},\n" for o in measured.operators) + "]\n"
+    return text
+
+
+def _curve_line(curve: Curve) -> str:
+    entry: dict[str, Any] = {"unit": "s", "sizes_B": curve.sizes_B, "times": curve.seconds, "spread": curve.spread}
+    if curve.oversubscribed:
+        entry["oversubscribed"] = True
+    if curve.probe_s:
+        entry["probe"] = curve.probe_s
+    inside = ", ".join(f"{name} = {_value(value)}" for name, value in entry.items())
+    return f"{curve.transport}.{curve.operation}.{curve.ranks} = {{ {inside} }}\n"
+
+
+def _value(value: Any) -> str:
+    if isinstance(value, list | tuple):
+        return f"[{', '.join(map(_value, value))}]"
+    return tomli_w.dumps({"v": value}).removeprefix("v = ").rstrip("\n")
+
+
+def measured_from(entry: Any, at: Location) -> Measured:
+    """The measurements in the table [measured]."""
+    table = at.table(entry, ("when", "notes", "host", "curves", "operators"))
+    when = table.get("when")
+    try:
+        datetime.datetime.fromisoformat(when)  # type: ignore[arg-type]
+    except (TypeError, ValueError):
+        (at / "when").refuse('it is missing or is not a time; write e.g. when = "2026-11-21T19:00:00Z".')
+    notes = table.get("notes", [])
+    if not isinstance(notes, list) or not all(isinstance(n, str) for n in notes):
+        (at / "notes").refuse("it must be a list of texts.")
+    host = (at / "host").table(table.get("host", {}))
+    for name, value in host.items():
+        if not _plain(value):
+            (at / "host" / name).refuse("it must be a number, a text, or a list or table of these.")
+    return Measured(
+        when=str(when),
+        curves=tuple(_curves(table.get("curves", {}), at / "curves")),
+        operators=tuple(_operators(table.get("operators", {}), at / "operators")),
+        host=dict(host),
+        notes=tuple(notes),
+    )
+
+
+def _plain(value: Any) -> bool:
+    if isinstance(value, list):
+        return all(map(_plain, value))
+    if isinstance(value, dict):
+        return all(map(_plain, value.values()))
+    return isinstance(value, str | bool | int) or (isinstance(value, float) and math.isfinite(value))
+
+
+def _curves(table: Any, at: Location) -> Iterator[Curve]:
+    for transport, operations in at.table(table, transports).items():
+        for operation, curves in (at / transport).table(operations, OPERATIONS, rule=_CURVES_RULE).items():
+            for ranks, entry in (at / transport / operation).table(curves, rule=_CURVES_RULE).items():
+                yield _curve(transport, operation, ranks, entry, at / transport / operation / ranks)
+
+
+def _curve(transport: str, operation: str, ranks: str, entry: Any, at: Location) -> Curve:
+    if not (ranks.isascii() and ranks.isdigit() and 2 <= int(ranks) <= 1_000_000):
+        at.refuse(f"{ranks!r} is not a number of ranks from 2, e.g. {transport}.{operation}.2.")
+    at.table(entry, _CURVE, rule=_CURVES_RULE)
+    for name in _CURVE[:4]:
+        if name not in entry:
+            at.refuse(f'{name} is missing; a curve is {{ unit = "s", sizes_B = …, times = …, spread = … }}.')
+    unit, sizes, spread = entry["unit"], entry["sizes_B"], _numbers(entry["spread"], "spread", at)
+    times = [_seconds(t, unit, at) for t in _numbers(entry["times"], "times", at)]
+    for size in _numbers(sizes, "sizes_B", at):
+        if complaint := _SIZE.complaint(size, "B"):
+            at.refuse(complaint)
+        if not isinstance(size, int):
+            at.refuse(f"a size of {size} B: a size must be a whole number of bytes.")
+    if not len(sizes) == len(times) == len(spread) > 0:
+        at.refuse(f"{len(sizes)} sizes, {len(times)} times, {len(spread)} spreads; each size needs one of each.")
+    if any(b <= a for a, b in itertools.pairwise(sizes)):
+        at.refuse("the sizes must increase from left to right.")
+    for value in spread:
+        at.check_spread(value)
+    oversubscribed, probe = entry.get("oversubscribed", False), entry.get("probe", [])
+    if not isinstance(oversubscribed, bool):
+        at.refuse("oversubscribed must be true or false.")
+    for size, time, written in zip(sizes, times, entry["times"], strict=True):
+        if operation not in _WITHOUT_RATE and size > FASTEST_BPS * max(time, SHORTEST_S):
+            at.refuse(f"{size} B in {written:g} {unit} cannot be right: no memory is that fast. Is the unit right?")
+    probes = tuple(_seconds(t, unit, at) for t in _numbers(probe, "probe", at))
+    return Curve(
+        transport=transport,
+        operation=operation,
+        ranks=int(ranks),
+        sizes_B=tuple(sizes),
+        seconds=tuple(times),
+        spread=tuple(map(float, spread)),
+        oversubscribed=oversubscribed,
+        probe_s=probes,
+    )
+
+
+def _operators(table: Any, at: Location) -> list[OperatorTime]:
+    if not at.table(table, ("unit", "columns", "rows")):
+        return []
+    columns, rows, unit = table.get("columns"), table.get("rows"), table.get("unit")
+    if not isinstance(columns, list) or sorted(map(str, columns)) != sorted(_COLUMNS):
+        (at / "columns").refuse(f"the columns must be {', '.join(_COLUMNS)}.")
+    if not isinstance(rows, list):
+        (at / "rows").refuse("it must be a list with one row for each operator.")
+    return [_operator(columns, row, unit, at / "rows" / str(i)) for i, row in enumerate(rows)]
+
+
+def _operator(columns: Sequence[str], row: Any, unit: Any, at: Location) -> OperatorTime:
+    if not isinstance(row, list) or len(row) != len(columns):
+        at.refuse(f"a row must have {len(columns)} values, one for each column.")
+    values = dict(zip(columns, row, strict=True))
+    for name in ("name", "phase", "options", "dtype", "layout"):
+        if not isinstance(values[name], str):
+            at.refuse(f"{name} must be text, not {values[name]!r}.")
+    for name in ("operands", "results"):
+        if not _are_shapes(values[name]):
+            at.refuse(f"{name} must be shapes, e.g. [[64, 784], [784, 50]], not {values[name]!r}.")
+    for name, least in (("threads", 1), ("co_runners", 1), ("flops", 0), ("moved_B", 0)):
+        if not is_whole(values[name], least):
+            at.refuse(f"{name} must be a whole number from {least}, not {values[name]!r}.")
+    time, spread = (_numbers([values[name]], name, at)[0] for name in ("seconds", "spread"))
+    at.check_spread(spread)
+    shapes = {name: tuple(tuple(shape) for shape in values[name]) for name in ("operands", "results")}
+    return OperatorTime(**{**values, **shapes, "seconds": _seconds(time, unit, at), "spread": float(spread)})
+
+
+def _seconds(value: float, unit: Any, at: Location) -> float:
+    if value == 0 and unit in _TIME.units:  # too short to be measured
+        return 0.0
+    if complaint := _TIME.complaint(value, unit):
+        at.refuse(complaint)
+    return value * UNITS[unit][1]
+
+
+def _numbers(values: Any, name: str, at: Location) -> list[float]:
+    if not isinstance(values, list):
+        at.refuse(f"{name} must be a list of numbers.")
+    for value in values:
+        if isinstance(value, bool) or not isinstance(value, int | float) or not math.isfinite(value):
+            at.refuse(f"{name}: {value!r} is not a finite number.")
+    return values
+
+
+def _are_shapes(value: Any) -> bool:
+    return isinstance(value, list) and all(isinstance(s, list) and all(is_whole(n, 0) for n in s) for s in value)

@@ -1,0 +1,1 @@
+"""Building blocks of compressors: payloads, bit packing, error feedback state and metering."""

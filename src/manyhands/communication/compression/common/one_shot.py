@@ -1,0 +1,240 @@
+"""Compressors that make one payload per worker, and the three routes by which payloads are exchanged.
+
+The route with the fewest bytes is taken (c: bytes of a payload, n: of the dense vector):
+
+    gather    every worker gets every payload                           (P−1) · c
+    scatter   each slice goes to its owner, who sums, encodes again     2(P−1)/P · c      `OneShot.scatters`
+              (with its own residual) and sends the result to all
+    dense     the decoded vector is all-reduced: the payload is longer  2(P−1)/P · n
+
+If a payload's length depends on the values, the workers first tell each other their lengths (8 bytes per worker,
+counted as ``control``) and then all make the same choice. So no one-shot compressor ever sends more than a dense
+exchange. With 4 bytes per entry, the dense route starts to win at k/n = 2/P entries.
+"""
+
+from __future__ import annotations
+
+from abc import abstractmethod
+from collections.abc import Callable, Sequence
+from typing import Any, ClassVar, NamedTuple
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor
+
+from manyhands.communication.communicator import Communicator
+from manyhands.communication.compression.common.layout import Layout
+from manyhands.communication.compression.common.state import State
+from manyhands.communication.compression.compressor import NOTHING, Compressor, Cost, Round, Sent, sum_cost
+from manyhands.communication.counting import reference_B
+from manyhands.communication.reduction import slices
+from manyhands.communication.topology import shares
+from manyhands.errors import DamagedPayload
+
+#: If fewer than one element in ``FEW`` is non-zero, only these are processed: each costs one or two cache misses.
+FEW = 64
+
+
+class Entries(NamedTuple):
+    """Some elements of a vector whose others are zero: their positions, ascending, and their values."""
+
+    indices: NDArray[Any]
+    values: NDArray[Any]
+
+
+class OneShot(Compressor):
+    """One payload per worker, encoded independently; the module's docstring has the routes."""
+
+    #: Slices can be encoded separately, and their mean again, in payloads of known length.
+    scatters: ClassVar[bool] = False
+
+    @abstractmethod
+    def encode(self, x: Tensor, state: State) -> Tensor:
+        """The payload, as bytes, that represents ``x``."""
+
+    @abstractmethod
+    def add_(self, out: Tensor, payload: Tensor, state: State, sign: int = 1) -> None:
+        """Add the decoded ``payload`` to ``out``, or subtract it if ``sign`` is −1.
+
+        Raises `DamagedPayload` for a payload that does not fit, before anything is written out of bounds.
+        """
+
+    def entries(self, payload: Tensor, state: State) -> Entries | None:
+        """The decoded ``payload`` if it holds some entries; None if it is a whole vector. Raises as `add_` does."""
+        return None
+
+    def trim(self, state: State) -> None:
+        """Called after a payload has been sent, to change the residual; does nothing by default."""
+
+    def decode(self, payload: Tensor, state: State) -> Tensor:
+        """The vector that ``payload`` represents."""
+        out = torch.zeros(state.layout.numel, dtype=state.layout.dtype)
+        self.add_(out, payload, state)
+        return out
+
+    def _scales_and_codes(
+        self, payload: Tensor, layout: Layout, count: int, most: float = 1.0
+    ) -> tuple[NDArray[Any], NDArray[np.uint8]]:
+        """Check a payload of fixed length, and split it into ``count`` scales and codes of numbers up to ``most``."""
+        check_length(payload, self.payload_B(layout), self.name)
+        coded, head_B = payload.numpy(), count * layout.itemsize
+        scales = coded[:head_B].view(layout.scalar)
+        check_numbers(scales, self.name, most)
+        return scales, coded[head_B:]
+
+    def start(self, layout: Layout, rank: int = 0, size: int = 1, index: int = 0) -> State:
+        """The state before the first step, including the state of each slice where slices are encoded separately."""
+        state = super().start(layout, rank, size, index)
+        if self.cost(layout, size).route == "scatter":
+            cuts = slices(layout.numel, size)
+            for p, (lo, hi) in enumerate([*cuts, cuts[rank]]):
+                part = State(layout.part(lo, hi), rank, size, index * (size + 1) + p)
+                self.prepare(part)
+                if p < size:  # these residuals are parts of the whole vector's
+                    part.tensors.pop("residual", None)
+                state.parts.append(part)
+        return state
+
+    def cost(self, layout: Layout, size: int) -> Cost:
+        """The cost of the cheapest route; of equal ones, that with the fewest messages."""
+        if size == 1 or not layout.numel:
+            return NOTHING
+        payload_B = self.payload_B(layout)
+        routes = [Cost((size - 1) * payload_B, size - 1, "gather")]
+        if self.scatters and slices(layout.numel, size)[-1][0] < layout.numel:  # no slice is empty
+            slice_B = self._slice_B(layout, size)
+            routes.append(Cost(2 * (size - 1) * slice_B, 2 * (size - 1), "scatter"))
+        routes.append(sum_cost("dense", size, layout.numel * layout.itemsize))
+        best = min(routes, key=lambda cost: cost[:2])
+        # The lengths decide the route during the step, so the number of messages is an upper bound, too.
+        return best._replace(messages=2 * (size - 1)) if self.variable else best
+
+    def rounds(self, layout: Layout, size: int, payload_B: int) -> list[Round]:
+        """See `Compressor.rounds`; those of the route that is taken."""
+        if size == 1 or not layout.numel:
+            return []
+        if self.cost(layout, size).route == "scatter":
+            both_B = size * self._slice_B(layout, size)
+            return [("all_to_all", both_B), ("all_gather", both_B)]
+        gathered_B, dense_B = size * payload_B, layout.numel * layout.itemsize
+        if reference_B("all_gather", gathered_B, size) <= reference_B("all_reduce", dense_B, size):
+            return [("all_gather", gathered_B)]
+        return [("all_reduce", dense_B)]
+
+    def _slice_B(self, layout: Layout, size: int) -> int:
+        """Bytes of the longest slice's payload: messages to all owners have this length."""
+        return max(self.payload_B(layout.part(lo, hi)) for lo, hi in slices(layout.numel, size))
+
+    def exchange(self, x: Tensor, out: Tensor, comm: Communicator, state: State) -> Sent:
+        """Exchange by the cheapest route."""
+        layout, size = state.layout, comm.size
+        if not layout.numel:
+            return lambda _: None
+        route = self.cost(layout, size).route
+        if route == "scatter":
+            return self._scatter(x, out, comm, state)
+        payload = self.encode(x, state)
+        lengths = [payload.numel()] * size
+        if self.variable:
+            lengths = _gather_lengths(payload.numel(), comm)
+            dense_B = reference_B("all_reduce", layout.numel * layout.itemsize, size)
+            route = "gather" if reference_B("all_gather", sum(lengths), size) <= dense_B else "dense"
+        if route == "dense":
+            out.copy_(self.decode(payload, state))
+            comm.all_reduce(out).wait()
+            out.mul_(1 / size)
+        else:
+            self._set_mean(out, gather(payload, lengths, comm, meanwhile=out.zero_), state)
+        return lambda residual: self.add_(residual, payload, state, -1)
+
+    def _set_mean(self, out: Tensor, payloads: Sequence[Tensor], state: State) -> None:
+        """Write the payloads' mean into ``out``, which is zero; if few elements change, only these are processed."""
+        entries = [self.entries(part, state) for part in payloads]
+        sparse = [part for part in entries if part is not None]
+        if len(sparse) < len(entries) or sum(part.indices.size for part in sparse) * FEW > out.numel():
+            for payload, part in zip(payloads, entries, strict=True):
+                if part is None:
+                    self.add_(out, payload, state)
+                else:
+                    out.numpy()[part.indices] += part.values
+            out.mul_(1 / len(payloads))
+            return
+        all_indices = np.sort(np.concatenate([part.indices for part in sparse]).astype(np.int64))
+        where = all_indices[np.diff(all_indices, prepend=-1) > 0]
+        values = np.zeros(where.size, state.layout.scalar)
+        for part in sparse:
+            values[np.searchsorted(where, part.indices)] += part.values
+        values *= 1 / len(payloads)
+        out.numpy()[where] = values
+        state.touched = torch.from_numpy(where)
+
+    def _scatter(self, x: Tensor, out: Tensor, comm: Communicator, state: State) -> Sent:
+        layout, size = state.layout, comm.size
+        cuts, slice_B = slices(layout.numel, size), self._slice_B(layout, size)
+        *parts, own = state.parts
+        payloads = [self.encode(x[lo:hi], part) for (lo, hi), part in zip(cuts, parts, strict=True)]
+        outgoing = torch.zeros(size, slice_B, dtype=torch.uint8)
+        for row, payload in zip(outgoing, payloads, strict=True):
+            row[: payload.numel()] = payload
+        incoming = comm.all_to_all(outgoing.view(-1)).view(size, slice_B)
+        mean = torch.zeros(own.layout.numel, dtype=layout.dtype)
+        for row in incoming:
+            self.add_(mean, row[: self.payload_B(own.layout)], own)
+        mean.mul_(1 / size)
+        if self.feedback:
+            mean = own.tensors["residual"].add_(mean)
+        summary = self.encode(mean, own)
+        if self.feedback:
+            self.add_(mean, summary, own, -1)
+        summaries = torch.zeros(size, slice_B, dtype=torch.uint8)
+        summaries[comm.rank, : summary.numel()] = summary
+        comm.all_gather(summaries.view(-1), shares(summaries.numel(), size)).wait()
+        out.zero_()
+        for (lo, hi), part, row in zip(cuts, parts, summaries, strict=True):
+            self.add_(out[lo:hi], row[: self.payload_B(part.layout)], part)
+
+        def subtract(residual: Tensor) -> None:
+            for (lo, hi), part, payload in zip(cuts, parts, payloads, strict=True):
+                self.add_(residual[lo:hi], payload, part, -1)
+
+        return subtract
+
+
+def gather(
+    payload: Tensor, lengths: Sequence[int], comm: Communicator, *, meanwhile: Callable[[], object] | None = None
+) -> list[Tensor]:
+    """Every rank's payload, in rank order. Collective; ``meanwhile`` is called during the transfer."""
+    ends = np.cumsum(lengths).tolist()
+    bounds = [(end - length, end) for end, length in zip(ends, lengths, strict=True)]
+    all_payloads = torch.empty(ends[-1], dtype=torch.uint8)
+    all_payloads[slice(*bounds[comm.rank])] = payload
+    work = comm.all_gather(all_payloads, bounds)
+    if meanwhile is not None:
+        meanwhile()
+    work.wait()
+    return [all_payloads[lo:hi] for lo, hi in bounds]
+
+
+def _gather_lengths(length: int, comm: Communicator) -> list[int]:
+    lengths = torch.zeros(comm.size, dtype=torch.int64)
+    lengths[comm.rank] = length
+    with comm.counting("control"):
+        comm.all_gather(lengths, [(p, p + 1) for p in range(comm.size)]).wait()
+    result: list[int] = lengths.tolist()
+    if min(result) < 0:
+        raise DamagedPayload(f"a rank announced a payload of {min(result)} bytes")
+    return result
+
+
+def check_length(payload: Tensor | NDArray[np.uint8], wanted: int, name: str) -> None:
+    """Refuse a payload whose length is not the scheme's."""
+    if payload.nbytes != wanted:
+        raise DamagedPayload(f"{name}: the payload has {payload.nbytes} bytes; this vector needs {wanted}")
+
+
+def check_numbers(numbers: NDArray[Any], name: str, most: float = 1.0) -> None:
+    """Refuse values of a payload that are not finite, or would not be when multiplied by ``most``."""
+    largest = np.abs(numbers).max(initial=0)
+    if not largest <= np.finfo(numbers.dtype).max / most:
+        raise DamagedPayload(f"{name}: the payload has a value of {largest}, which is too large or not a number")

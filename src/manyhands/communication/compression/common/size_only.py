@@ -1,0 +1,87 @@
+"""Imitates an exchange of compressed vectors that have no values: the same operations with the same lengths.
+
+If a payload's length depends on the values, that of a normally distributed vector is assumed, of which one value in a
+hundred exceeds the threshold. A share that falls during the run is taken `STEP` steps after the scheme's ``warmup``,
+where `threshold.density` is a hundredth. So every step has the same price, and the first steps of a real run send more.
+"""
+
+from __future__ import annotations
+
+import functools
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from manyhands.communication.communicator import Communicator
+from manyhands.communication.compression.common.layout import Layout
+from manyhands.communication.compression.common.one_shot import OneShot
+from manyhands.communication.compression.compressor import Compressor, compressor_from
+from manyhands.communication.topology import shares
+
+#: Length of the vector that is encoded to measure its payload.
+SAMPLE = 1 << 14
+#: A normal variable exceeds this many standard deviations once in a hundred times.
+ONE_IN_A_HUNDRED = 2.576
+#: Stands for a threshold that the scheme chooses. `threshold.best` can choose this one; its next is a quarter higher.
+CHOSEN_THRESHOLD = 2.0**-9
+STEP = 800
+#: Cached, since every step asks for the same bounds, of possibly 100,000 ranks.
+_shares = functools.lru_cache(maxsize=4)(shares)
+
+
+def sample(compressor: Compressor, numel: int) -> Tensor:
+    """A normally distributed vector of which one value in a hundred exceeds the scheme's threshold, if it has one."""
+    inner = compressor_from(getattr(compressor, "of", compressor))
+    deviation = (getattr(inner, "threshold", None) or CHOSEN_THRESHOLD) / ONE_IN_A_HUNDRED
+    return torch.from_numpy(np.random.Generator(np.random.SFC64(0)).normal(0, deviation, numel).astype(np.float32))
+
+
+def typical_B(compressor: Compressor, layout: Layout) -> int:
+    """Bytes of a payload; for `variable` schemes, estimated from a `sample`."""
+    if not compressor.variable or not layout.numel:
+        return compressor.payload_B(layout)
+    assert isinstance(compressor, OneShot)
+    return min(compressor.payload_B(layout), round(layout.numel * _bytes_per_value(compressor, layout.dtype)))
+
+
+@functools.lru_cache(maxsize=64)
+def _bytes_per_value(compressor: OneShot, dtype: torch.dtype) -> float:
+    state = Compressor.start(compressor, Layout(((SAMPLE,),), dtype), 0, 2)
+    state.numbers["step"] = getattr(compressor, "warmup", 0) + STEP
+    return compressor.encode(sample(compressor, SAMPLE).to(dtype), state).numel() / SAMPLE
+
+
+def rehearse(x: Tensor, compressor: Compressor, comm: Communicator, layout: Layout) -> None:
+    """Run the operations of `Compressor.aggregate` on ``comm``, with tensors that, like ``x``, have no values."""
+    meter = comm.counters.compression
+    before_B = comm.counters.sent_B(comm.context.purpose)
+    for operation, n_B in compressor.rounds(layout, comm.size, typical_B(compressor, layout)):
+        if operation == "all_reduce":
+            comm.all_reduce(x.new_empty(n_B // 2, dtype=torch.float16)).wait()  # nothing is added, only moved
+        elif operation == "all_gather":
+            comm.all_gather(x.new_empty(n_B, dtype=torch.uint8), _shares(n_B, comm.size)).wait()
+        else:
+            comm.all_to_all(x.new_empty(n_B, dtype=torch.uint8))
+    meter.dense_B += 2 * (comm.size - 1) * x.nbytes // comm.size
+    meter.sent_B += comm.counters.sent_B(comm.context.purpose) - before_B
+
+
+def takes_sums(compressor: Compressor, layout: Layout) -> bool:
+    """Whether each worker encodes independently and payloads are only ever added up, as float16 and bfloat16 do."""
+    return isinstance(compressor, OneShot) and compressor.cost(layout, 2).route == "sum"
+
+
+def codings(compressor: Compressor, layout: Layout, size: int) -> tuple[float, float]:
+    """How many whole vectors each of ``size`` ranks encodes and decodes per exchange, with feedback's subtraction."""
+    operations = [name for name, _ in compressor.rounds(layout, size, typical_B(compressor, layout))]
+    subtractions = float(compressor.feedback)
+    if not operations:
+        return 0.0, 0.0
+    if not isinstance(compressor, OneShot):
+        return 1.0, 1.0  # it already has what it subtracts
+    if takes_sums(compressor, layout):
+        return 1.0, subtractions  # a sum needs no decoding
+    if "all_to_all" in operations:
+        return 1 + 1 / size, 2 + subtractions * (1 + 1 / size)
+    return (1.0, size + subtractions) if operations == ["all_gather"] else (1.0, 1 + subtractions)

@@ -1,0 +1,114 @@
+"""Sparse vectors: finding the largest entries, index-value pairs as bytes, and the base class `Sparsifier`.
+
+An entry is 4 bytes of index and 4 (or 8) of value; all indices come first, in ascending order.
+"""
+
+from __future__ import annotations
+
+import math
+from abc import abstractmethod
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+from torch import Tensor
+
+from manyhands.communication.compression.common.bits import as_payload, chunks
+from manyhands.communication.compression.common.layout import Layout
+from manyhands.communication.compression.common.one_shot import Entries, OneShot, check_length, check_numbers
+from manyhands.communication.compression.common.state import State
+from manyhands.errors import DamagedPayload
+
+#: Indices have 31 bits.
+LONGEST = 2**31 - 1
+#: How many values are sampled to estimate the k-th largest.
+SAMPLE = 16_384
+
+
+class Sparsifier(OneShot):
+    """A scheme whose payload holds some entries of the vector; all others are zero."""
+
+    longest = LONGEST
+
+    @abstractmethod
+    def entries(self, payload: Tensor, state: State) -> Entries | None:
+        """The decoded ``payload``; None only where the scheme has an `add_` of its own."""
+
+    def add_(self, out: Tensor, payload: Tensor, state: State, sign: int = 1) -> None:
+        received = self.entries(payload, state)
+        assert received is not None
+        out.numpy()[received.indices] += received.values if sign > 0 else -received.values
+
+
+def entries(ratio: float, numel: int) -> int:
+    """How many entries a share of ``ratio`` of ``numel`` values is; at least one."""
+    return min(numel, max(1, math.ceil(ratio * numel))) if numel else 0
+
+
+def check_ratio(ratio: object, name: str = "ratio") -> None:
+    """Refuse anything but a share above 0 and up to 1."""
+    if isinstance(ratio, bool) or not isinstance(ratio, int | float) or not 0 < ratio <= 1:
+        raise ValueError(f"{name}={ratio!r}: the share of the values to send must be above 0 and at most 1")
+
+
+def beyond(x: NDArray[Any], threshold: float) -> NDArray[np.int64]:
+    """The positions where |x| ≥ threshold, ascending."""
+    positions, parts = [], chunks(x.size)
+    flags = np.empty((2, parts[0].stop if parts else 0), bool)
+    for part in parts:
+        above, below = flags[:, : part.stop - part.start]
+        np.greater_equal(x[part], threshold, out=above)
+        np.less_equal(x[part], -threshold, out=below)
+        indices = np.flatnonzero(np.logical_or(above, below, out=above))
+        indices += part.start
+        positions.append(indices)
+    return np.concatenate(positions) if positions else np.zeros(0, np.int64)
+
+
+def largest(x: NDArray[Any], k: int) -> NDArray[np.int64]:
+    """The positions of the k largest |x|, ascending.
+
+    A sample gives a lower bound for the k-th largest, and only values above the bound are sorted. If too few are, all
+    values are sorted, so the result is always exact.
+    """
+    n = x.size
+    if k >= n:
+        return np.arange(n)
+    candidates = None
+    if n > 2 * SAMPLE and 8 * k < n:
+        sample = np.abs(x[:: n // SAMPLE])
+        expected = k * sample.size / n
+        rank = min(sample.size, math.ceil(expected + 4 * math.sqrt(expected) + 4))  # four standard deviations
+        bound = np.partition(sample, sample.size - rank)[sample.size - rank]
+        if bound > 0:
+            candidates = beyond(x, bound)
+    if candidates is None or candidates.size < k:
+        candidates = np.arange(n)
+    magnitudes = np.abs(x[candidates])
+    chosen = np.argpartition(magnitudes, magnitudes.size - k)[magnitudes.size - k :]
+    return np.sort(candidates[chosen])
+
+
+def pack(indices: NDArray[np.int64], values: NDArray[Any]) -> Tensor:
+    """Entries as bytes."""
+    return as_payload(indices.astype(np.int32), values)
+
+
+def unpack(payload: Tensor, layout: Layout, name: str) -> Entries:
+    """The indices and values of `pack`, checked so that the caller does not write outside the vector."""
+    coded = payload.numpy()
+    k = coded.size // (4 + layout.itemsize)
+    check_length(coded, k * (4 + layout.itemsize), name)
+    indices = coded[: 4 * k].view(np.int32)
+    check_indices(indices, layout.numel, name)
+    values = coded[4 * k :].view(layout.scalar)
+    check_numbers(values, name)
+    return Entries(indices, values)
+
+
+def check_indices(indices: NDArray[Any], numel: int, name: str) -> None:
+    """Refuse indices outside the vector, or not in ascending order."""
+    if not indices.size:
+        return
+    if indices[0] < 0 or indices[-1] >= numel or not bool((indices[1:] > indices[:-1]).all()):
+        raise DamagedPayload(f"{name}: the payload's indices must ascend and lie between 0 and {numel - 1}")

@@ -1,0 +1,78 @@
+"""What a worker keeps from step to step for one compressed vector, and the random numbers it draws for it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+from torch import Tensor
+
+from manyhands.communication.compression.common import meter
+from manyhands.communication.compression.common.layout import Layout
+
+
+@dataclass
+class State:
+    """What a worker keeps from step to step for one vector; an exact resume needs all of it."""
+
+    layout: Layout
+    rank: int = 0
+    size: int = 1
+    index: int = 0  # number of the worker's vector; each draws its own random numbers
+    tensors: dict[str, Tensor] = field(default_factory=dict)
+    numbers: dict[str, float] = field(default_factory=dict)
+    #: The states of the slices, then that of this rank's own slice when it is encoded again; see the scatter route.
+    parts: list[State] = field(default_factory=list)
+    exchanges: int = 0  # by this process; not in a checkpoint
+    #: The ascending positions where the last mean may be non-zero, if they are few; else None. Not in a checkpoint.
+    touched: Tensor | None = None
+
+    def measures_error(self) -> bool:
+        """Whether the error of the exchange that begins now is measured (see `meter`)."""
+        self.exchanges += 1
+        return (self.exchanges - 1) % meter.EVERY == meter.FIRST
+
+    def count(self, name: str = "step") -> int:
+        """How often this has been called before with ``name``."""
+        value = int(self.numbers.get(name, 0))
+        self.numbers[name] = value + 1
+        return value
+
+    def random(self, seed: int, *, alike: bool = False) -> np.random.Generator:
+        """Random numbers of this step, the same on all ranks if ``alike``, else each rank's own; reproducible."""
+        stream = 0 if alike else self.rank + 1
+        return np.random.Generator(np.random.SFC64([seed, self.index, self.count("draws"), stream]))
+
+    def uniform(self, seed: int) -> Callable[[int], NDArray[Any]]:
+        """A function that draws ``count`` numbers from [0, 1) in the vector's dtype, new for each step and rank."""
+        random = self.random(seed)
+        if self.layout.itemsize == 8:
+            return random.random
+        bits = random.bit_generator
+
+        def draw(count: int) -> NDArray[Any]:
+            # Twice as fast as NumPy's: 23 random bits become the mantissa of a float32 in [1, 2).
+            words: NDArray[Any] = bits.random_raw((count + 1) // 2).view(np.uint32)[:count]
+            words >>= np.uint32(9)
+            words |= np.float32(1).view(np.uint32)
+            numbers = words.view(np.float32)
+            numbers -= 1
+            return numbers
+
+        return draw
+
+    def state_dict(self) -> dict[str, Any]:
+        """Tensors and numbers."""
+        parts = [part.state_dict() for part in self.parts]
+        return {"tensors": dict(self.tensors), "numbers": dict(self.numbers), "parts": parts}
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Restore a `state_dict` of the same rank."""
+        for name, saved in state["tensors"].items():
+            self.tensors[name] = saved.clone()
+        self.numbers = dict(state["numbers"])
+        for part, saved in zip(self.parts, state["parts"], strict=True):
+            part.load_state_dict(saved)

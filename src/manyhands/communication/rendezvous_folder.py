@@ -1,0 +1,68 @@
+"""The temporary folder in which the workers of a team meet. It is always deleted in the end, however the processes die.
+
+The launcher holds a lock on a file in the folder, which the kernel releases when the launcher ends for any reason.
+Workers whose launcher is gone delete the folder (`member`). If they were killed too, the next team deletes all folders
+whose lock is free. A process id would not do: another process may have it by then, and the processes of another
+container that shares the temporary directory are not visible from here.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import shutil
+import tempfile
+from collections.abc import Iterator
+from pathlib import Path
+
+from manyhands._internal.host import file_lock
+from manyhands.communication.transport import Rendezvous
+
+PREFIX = "manyhands-"
+OWNER = "owner"
+
+
+class TeamFolder(Rendezvous):
+    """A new folder at ``path``, owned by this process until it is closed. Workers meet in it by a file or a socket.
+
+    It lies in ``place``, by default the temporary directory.
+    """
+
+    def __init__(self, place: str | None = None) -> None:
+        for abandoned in _abandoned(Path(place or tempfile.gettempdir())):
+            shutil.rmtree(abandoned, ignore_errors=True)
+        self.path = Path(tempfile.mkdtemp(prefix=f"{PREFIX}{os.getpid()}-", dir=place))
+        self.folder = str(self.path)
+        # The lock file gets its final name once it is locked: a process that cleans up meanwhile finds no file and
+        # leaves the folder alone.
+        unnamed_lock = self.path / f".{OWNER}"
+        self._lock = os.open(unnamed_lock, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o600)
+        with contextlib.suppress(OSError):  # a file system without locks: then nobody can clean up either
+            file_lock.lock(self._lock)
+            unnamed_lock.rename(self.path / OWNER)
+
+    def close(self) -> None:
+        """Delete the folder."""
+        shutil.rmtree(self.path, ignore_errors=True)
+        if self._lock >= 0:
+            os.close(self._lock)
+            self._lock = -1
+
+
+def _abandoned(place: Path) -> Iterator[Path]:
+    """Folders of this user whose owners are gone; this process holds each one's lock while the caller uses it."""
+    own_folders: list[Path] = []
+    with contextlib.suppress(OSError), os.scandir(place) as entries:
+        own_folders = [Path(entry.path) for entry in entries if entry.name.startswith(PREFIX) and _is_ours(entry)]
+    for folder in own_folders:
+        with contextlib.suppress(OSError):
+            lock = os.open(folder / OWNER, os.O_RDWR | os.O_NOFOLLOW)
+            try:
+                file_lock.lock(lock)
+                yield folder
+            finally:
+                os.close(lock)
+
+
+def _is_ours(entry: os.DirEntry[str]) -> bool:
+    return entry.is_dir(follow_symlinks=False) and entry.stat(follow_symlinks=False).st_uid == os.geteuid()

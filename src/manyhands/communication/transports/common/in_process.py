@@ -1,0 +1,348 @@
+"""Communicators of ranks that are threads of one process.
+
+A collective is a `Meeting`: every rank brings its tensor, the last one to arrive moves the data for all (`exchange`),
+and then all continue. A message is a copy in the receiver's mailbox. Both are *events*. How a rank waits until an event
+is due depends on its `World`, so `single`, `threads` and `simulated` share all code that touches data.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any, ClassVar
+
+import torch
+from torch import Tensor
+
+from manyhands._internal.torch_compat import storage_id
+from manyhands.communication.communicator import DONE, Board, Communicator, Lock, Received, Work
+from manyhands.communication.topology import name_ranks
+from manyhands.communication.transports.common import exchange
+from manyhands.communication.transports.common.events import (
+    Counters,
+    Elapsed,
+    FarEnough,
+    Group,
+    Meeting,
+    Message,
+    OneFarEnough,
+    Operation,
+    Receive,
+    Turn,
+    Turns,
+    amount,
+)
+from manyhands.communication.transports.common.world import World
+from manyhands.errors import CommunicationError
+
+
+class InProcessCommunicator(Communicator):
+    """One rank's communicator in a group whose ranks are threads of this process."""
+
+    shares_memory: ClassVar[bool] = True
+    counts_moved: ClassVar[bool] = True
+
+    def __init__(self, world: World[InProcessCommunicator], group: Group, index: int) -> None:
+        super().__init__(index, len(group.members), timeout_s=world.timeout_s)
+        self.world = world
+        self.group = group
+        self.world_rank = group.members[index]
+
+    def fail(self) -> None:
+        """Make peers that wait raise `PeerLost` now, and the others at their next operation."""
+        self.world.abort(self.world_rank, f"rank {self.world_rank} reported its failure")
+
+    # -- collectives -----------------------------------------------------------------------------------------------
+
+    def _allocate(self, numel: int, dtype: torch.dtype, common: bool) -> Tensor:
+        world = self.world
+
+        def make(offers: list[None]) -> list[Tensor]:
+            if not common:
+                return [world.zeros(numel, dtype) for _ in offers]
+            memory = world.zeros(numel, dtype)
+            world.common[_address(memory)] = memory, frozenset(self.group.members)
+            return [memory for _ in offers]
+
+        result: Tensor = self._meet("allocate", None, None, make, "common" if common else "", numel, dtype)
+        return result
+
+    def is_common(self, x: Tensor) -> bool:
+        entry = self.world.common.get(_address(x))
+        return entry is not None and entry[1].issuperset(self.group.members)
+
+    def _all_reduce(self, x: Tensor, weight: float | None) -> Work:
+        self._reduce("all_reduce", exchange.all_reduce, x, weight)
+        self.counters.moved_B += x.nbytes
+        return DONE
+
+    def _reduce_scatter(self, x: Tensor, weight: float | None) -> None:
+        self._reduce("reduce_scatter", exchange.reduce_scatter, x, weight)
+        self.counters.moved_B += x.nbytes // self.size
+
+    def _reduce(self, name: str, move: Callable[..., None], x: Tensor, weight: float | None) -> None:
+        """Meet and call ``move`` with all ranks' tensors and all their weights."""
+        detail = "" if weight is None else "weighted"
+        self._meet(name, x, (x, weight), lambda offers: move([t for t, _ in offers], [w for _, w in offers]), detail)
+
+    def _all_gather(self, x: Tensor, bounds: Sequence[tuple[int, int]]) -> Work:
+        spans = tuple((lo, hi) for lo, hi in bounds)
+        self._meet("all_gather", x, x, lambda parts: exchange.all_gather(parts, spans), spans)
+        if not self.is_common(x):
+            others = sum(hi - lo for i, (lo, hi) in enumerate(spans) if i != self.rank)
+            self.counters.moved_B += others * x.element_size()
+        return DONE
+
+    def _all_to_all(self, x: Tensor) -> Tensor:
+        result: Tensor = self._meet("all_to_all", x, x, exchange.all_to_all)
+        self.counters.moved_B += x.nbytes // self.size * (self.size - 1)
+        return result
+
+    def _broadcast(self, x: Tensor, root: int) -> Work:
+        self._meet("broadcast", x, x, lambda parts: exchange.broadcast(parts, root), f"from rank {root}", root=root)
+        if self.rank != root and not self.is_common(x):
+            self.counters.moved_B += x.nbytes
+        return DONE
+
+    def _barrier(self) -> None:
+        self._meet("barrier", None, None, lambda offers: None)
+
+    def _split(self, color: int) -> Communicator:
+        members = self.group.members
+
+        def make(colors: list[int]) -> list[tuple[Group, int]]:
+            groups = {}
+            for c in set(colors):
+                chosen = tuple(r for r, own in zip(members, colors, strict=True) if own == c)
+                groups[c] = Group(chosen, f" of {name_ranks(chosen)}")
+            return [(groups[c], groups[c].members.index(r)) for r, c in zip(members, colors, strict=True)]
+
+        group, index = self._meet("split", None, color, make)
+        return self.world.join(group, index)
+
+    def _alone(self) -> Communicator:
+        return self.world.join(Group((self.world_rank,), f" of {name_ranks([self.world_rank])}"), 0)
+
+    # -- common memory ---------------------------------------------------------------------------------------------
+
+    def locks(self, count: int) -> list[Lock]:
+        """Locks that pass from rank to rank in the order of asking."""
+        shared = self._make_once(lambda: [Turns(f"lock {i}") for i in range(count)], "locks", count)
+        return [self._lock(turns) for turns in shared]
+
+    def board(self) -> Board:
+        """Counters in the process's memory that record when they changed."""
+        return self._board(self._make_once(lambda: Counters(self.size), "board"))
+
+    def _make_once(self, make: Callable[[], object], what: str, count: int | None = None) -> Any:
+        """One object for all ranks of the group. Collective."""
+        return self._meet("allocate", None, None, lambda _: [make()] * self.size, what, count)
+
+    def _lock(self, turns: Turns) -> Lock:
+        return InProcessLock(self, turns)
+
+    def _board(self, counters: Counters) -> Board:
+        return InProcessBoard(self, counters)
+
+    def _access(self, operation: str, x: Tensor, at: int) -> None:
+        world, me = self.world, self.world_rank
+        priced = Operation(
+            operation, x.nbytes, 2, (me,), me, self.group.members[at % self.size], True, self.context.purpose
+        )
+        with _Timed(self, operation):
+            with world.exclusive():
+                ends, cost_s = world.charge(priced, (me,))
+            world.wait(self, Elapsed(ends, operation, cost_s))
+        self.counters.moved_B += x.nbytes
+
+    # -- messages --------------------------------------------------------------------------------------------------
+
+    def _send(self, x: Tensor, to: int, tag: int) -> Work:
+        world, group = self.world, self.group
+        destination = group.members[to]
+        ranks = self.world_rank, destination
+        operation = Operation("send", x.nbytes, 2, ranks, *ranks, self.is_common(x), self.context.purpose)
+        with _Timed(self, f"send(to rank {destination}, tag {tag})"):
+            copy = x.detach().clone()
+            with world.exclusive():
+                at, cost_s = world.charge(operation, (self.world_rank,))
+                group.mailboxes[to][self.rank, tag].append(Message(at, self.rank, copy))
+                world.wake((destination,))
+            world.wait(self, Elapsed(at, "send", cost_s))
+        self.counters.moved_B += x.nbytes
+        return DONE
+
+    def _recv(self, like: Tensor, frm: int | None, tag: int) -> Received:
+        receive = Receive(self.group, self.rank, frm, tag)
+        with _Timed(self, str(receive)):
+            self.world.wait(self, receive)
+            with self.world.exclusive():
+                _, source, tensor = receive.take()
+            if tensor.shape != like.shape or tensor.dtype != like.dtype:
+                raise CommunicationError(
+                    f"rank {self.world_rank} in {receive} expects {amount(like.numel(), like.dtype)}, but rank "
+                    f"{self.group.members[source]} sent {amount(tensor.numel(), tensor.dtype)}: the receiving tensor "
+                    "must have the length and dtype of the message"
+                )
+            with torch.no_grad():
+                like.copy_(tensor)
+        return Received(source, like)
+
+    def _arrived(self, tag: int) -> bool:
+        with self.world.exclusive():
+            return Receive(self.group, self.rank, None, tag).due() is not None
+
+    # -- meeting ---------------------------------------------------------------------------------------------------
+
+    def _meet(
+        self,
+        name: str,
+        x: Tensor | None,
+        offer: object,
+        move: Callable[[list[Any]], Any],
+        detail: object = "",
+        numel: int | None = None,
+        dtype: torch.dtype | None = None,
+        *,
+        root: int | None = None,
+    ) -> Any:
+        """Meet all ranks of the group; the last to arrive calls ``move`` on all offers. Returns this rank's result."""
+        world, group = self.world, self.group
+        if x is None:
+            payload_B, common = 0, False
+        else:
+            numel, dtype, payload_B, common = x.numel(), x.dtype, x.nbytes, self.is_common(x)
+        source = None if root is None else group.members[root]
+        operation = Operation(name, payload_B, self.size, group.members, source, None, common, self.context.purpose)
+        with _Timed(self, name):
+            with world.exclusive():
+                meeting = group.join(self.rank, operation, (name, numel, dtype, detail), offer)
+                complete = len(meeting.offers) == self.size
+                if meeting.error is not None:
+                    meeting.at = world.now(self.world_rank)
+                    world.wake(group.members)
+            if meeting.error is None:
+                if complete:
+                    self._conclude(meeting, move)
+                world.wait(self, meeting)
+        if meeting.error is not None:
+            raise CommunicationError(meeting.error)
+        if meeting.raised is not None:
+            raise _copy_of_error(meeting.raised)
+        return None if meeting.results is None else meeting.results[self.rank]
+
+    def _conclude(self, meeting: Meeting, move: Callable[[list[Any]], Any]) -> None:
+        world, group = self.world, self.group
+        try:
+            # Outside `exclusive`, so that ranks of other groups can continue. All ranks of this group are here.
+            with torch.no_grad():
+                meeting.results = move([meeting.offers[i] for i in range(self.size)])
+        except Exception as e:
+            meeting.raised = e
+        with world.exclusive():
+            meeting.at, meeting.cost_s = world.charge(meeting.operation, group.members)
+            group.meeting = None
+            world.wake(group.members)
+
+
+class _Timed:
+    """Counts the time inside as communicating, without waits; refuses to begin in an aborted world.
+
+    A class, because a generator takes twice as long.
+    """
+
+    __slots__ = ("_begun", "_comm", "_doing", "_waited")
+
+    def __init__(self, comm: InProcessCommunicator, doing: str) -> None:
+        self._comm, self._doing = comm, doing
+
+    def __enter__(self) -> None:
+        comm = self._comm
+        if comm.world.failure is not None:
+            raise comm.world.lost(comm, self._doing)
+        comm.world.settle(comm)
+        self._begun, self._waited = comm.world.now(comm.world_rank), comm.context.counters.wait_s
+
+    def __exit__(self, *_: object) -> None:
+        comm = self._comm
+        counters = comm.context.counters
+        counters.communicate_s += comm.world.now(comm.world_rank) - self._begun - (counters.wait_s - self._waited)
+
+
+class InProcessBoard:
+    """One rank's view of a board."""
+
+    def __init__(self, comm: InProcessCommunicator, counters: Counters) -> None:
+        self._comm, self._counters = comm, counters
+
+    def post(self, value: int) -> None:
+        comm = self._comm
+        comm.world.settle(comm)
+        with comm.world.exclusive():
+            counters = self._counters
+            if counters.post(comm.rank, value, comm.world.now(comm.world_rank)) and counters.waiting:
+                comm.world.wake(sorted(counters.waiting))
+
+    def read(self) -> list[int]:
+        return list(self._counters.values)
+
+    def wait(self, least: int, doing: str, *, rank: int | None = None) -> int:
+        comm = self._comm
+        self._until(FarEnough(self._counters, comm.group.members, least, doing, me=comm.rank, only=rank))
+        return self._counters.least
+
+    def wait_for_one(self, least: int, doing: str) -> None:
+        comm = self._comm
+        self._until(OneFarEnough(self._counters, comm.group.members, least, doing, me=comm.rank))
+
+    def _until(self, event: FarEnough) -> None:
+        comm, counters = self._comm, self._counters
+        with _Timed(comm, event.doing):
+            with comm.world.exclusive():
+                counters.careful += event.careful
+                counters.waiting.add(comm.world_rank)
+            try:
+                comm.world.wait(comm, event)
+            finally:
+                with comm.world.exclusive():
+                    counters.careful -= event.careful
+                    counters.waiting.discard(comm.world_rank)
+
+
+class InProcessLock:
+    """One rank's view of a lock."""
+
+    def __init__(self, comm: InProcessCommunicator, turns: Turns) -> None:
+        self._comm, self._turns = comm, turns
+        self._turn = Turn(turns, comm.rank, comm.world_rank)
+        self.lost: list[int] = []  # a thread's death ends the world
+
+    def __enter__(self) -> None:
+        comm, turns = self._comm, self._turns
+        comm.world.settle(comm)
+        with comm.world.exclusive():
+            turns.queue.append(self._turn.me)
+            free = len(turns.queue) == 1 and turns.free_at <= comm.world.now(comm.world_rank)
+        if not free or comm.world.failure is not None:
+            with _Timed(comm, turns.label):
+                comm.world.wait(comm, self._turn)
+
+    def __exit__(self, *_: object) -> None:
+        world, turns = self._comm.world, self._turns
+        with world.exclusive():
+            turns.queue.popleft()
+            turns.free_at = world.now(self._comm.world_rank)
+            if turns.queue:
+                turns.free_at += world.woken_s
+                world.wake([turns.queue[0][1]])
+
+
+def _copy_of_error(e: Exception) -> Exception:
+    """A copy of ``e``: the error of the last rank to arrive concerns all ranks, and each thread must raise its own."""
+    copy = type(e).__new__(type(e))
+    copy.__dict__.update(e.__dict__)
+    copy.args = e.args
+    return copy
+
+
+def _address(x: Tensor) -> int:
+    return storage_id(x)

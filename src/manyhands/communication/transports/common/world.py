@@ -1,0 +1,174 @@
+"""All ranks of one process, and how they wait for each other. Each in-process transport has its own `World`:
+
+single     there is no other rank to wait for
+threads    ranks run freely and sleep on conditions, each wait with a deadline
+simulated  one rank runs at a time, the one whose virtual clock is earliest
+"""
+
+from __future__ import annotations
+
+import itertools
+import math
+import queue
+import threading
+import time
+import traceback
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager
+from typing import Any, Generic, Protocol, TypeVar
+
+import torch
+from torch import Tensor
+
+from manyhands.communication.transports.common.events import Event, Group, Operation
+from manyhands.errors import CommunicationError, PeerLost, WorkerFailed
+
+
+class _Rank(Protocol):
+    """What a world reads of a communicator, for error messages."""
+
+    world_rank: int
+    step: int | None
+
+
+Comm = TypeVar("Comm", bound=_Rank)
+
+
+class World(ABC, Generic[Comm]):
+    """All ranks of one run, and how they wait for each other."""
+
+    #: Seconds from the release of a lock until the next rank continues; 0 where clocks are real and include it.
+    woken_s = 0.0
+
+    def __init__(self, size: int, *, timeout_s: float = 60.0) -> None:
+        self.size = size
+        self.timeout_s = timeout_s
+        self.everyone = Group(tuple(range(size)))
+        self.failure: tuple[int | None, str] | None = None
+        # Common memory by the address of its storage. It is kept until `run` ends, because an address is unique only as
+        # long as its memory is not freed.
+        self.common: dict[int, tuple[Tensor, frozenset[int]]] = {}
+        self._stamps = itertools.count()
+
+    @abstractmethod
+    def join(self, group: Group, index: int) -> Comm:
+        """The communicator of rank ``index`` of ``group``."""
+
+    def zeros(self, numel: int, dtype: torch.dtype) -> Tensor:
+        """Symmetric memory for one rank, or for all ranks that share it."""
+        return torch.zeros(numel, dtype=dtype)
+
+    @abstractmethod
+    def exclusive(self) -> AbstractContextManager[object]:
+        """A context in which no other rank changes meetings and mailboxes."""
+
+    def now(self, rank: int) -> float:
+        """Seconds on the clock that measures the time of ``rank``; wall time by default."""
+        return time.perf_counter()
+
+    def settle(self, comm: Comm) -> None:
+        """Called before ``comm``'s rank does something that others may see."""
+        return
+
+    def charge(self, operation: Operation, ranks: Sequence[int]) -> tuple[float, float]:
+        """``ranks`` begin ``operation`` now: return when it ends and what it costs. Called inside `exclusive`."""
+        # Real time passes by itself; operations are only numbered, so that messages arrive in order.
+        return float(next(self._stamps)), 0.0
+
+    @abstractmethod
+    def wake(self, ranks: Sequence[int]) -> None:
+        """Something that ``ranks`` may be waiting for has happened. Called inside `exclusive`."""
+
+    @abstractmethod
+    def wait(self, comm: Comm, event: Event) -> None:
+        """Return when ``event`` is due. Called outside `exclusive`."""
+
+    def communicator(self, rank: int) -> Comm:
+        """The communicator of ``rank``."""
+        return self.join(self.everyone, rank)
+
+    def abort(self, rank: int | None, reason: str) -> None:
+        """``rank`` has failed (None: the caller of `run` stops the run); peers that wait raise `PeerLost`."""
+        with self.exclusive():
+            if self.failure is None:
+                self.failure = rank, reason
+            self.wake(range(self.size))
+
+    def lost(self, comm: Comm, doing: str) -> CommunicationError:
+        """The error that a rank raises when it finds the world aborted."""
+        peer, reason = self.failure or (None, "")
+        error = PeerLost(comm.world_rank, peer, comm.step, doing)
+        error.add_note(reason)
+        return error
+
+    # -- running a function on every rank --------------------------------------------------------------------------
+
+    def run(self, fn: Callable[..., Any], *args: Any) -> list[Any]:
+        """Run ``fn(comm, *args)`` on every rank, each in its own thread; return the results in rank order.
+
+        The error of the first rank that fails is raised here, and `PeerLost` ends the others. A `CommunicationError` is
+        raised as it is, since it names its ranks; any other error becomes a `WorkerFailed` with the original as its
+        cause.
+        """
+        if self.failure is not None:
+            raise CommunicationError(f"this world was ended ({self.failure[1]}); make a new one for another run")
+        outcomes: queue.SimpleQueue[tuple[int, Any, BaseException | None, int | None]] = queue.SimpleQueue()
+
+        def body(rank: int) -> None:
+            comm = self.communicator(rank)
+            self._enter(rank)
+            try:
+                outcomes.put((rank, fn(comm, *args), None, None))
+            except BaseException as e:
+                # Report first, then abort: so the cause leaves the queue before its consequences.
+                outcomes.put((rank, None, e, comm.step))
+                self.abort(rank, f"{type(e).__name__}: {e}")
+            finally:
+                self._leave(rank)
+
+        threads = [threading.Thread(target=body, args=(r,), name=f"rank {r}", daemon=True) for r in range(self.size)]
+        results: dict[int, Any] = {}
+        failed: tuple[int, BaseException, int | None] | None = None
+        try:
+            for thread in threads:
+                thread.start()
+            self._open()
+            give_up_at = math.inf
+            while len(results) < self.size:
+                remaining_s = None if failed is None else max(0.0, give_up_at - time.monotonic())
+                rank, results[rank], error, step = outcomes.get(timeout=remaining_s)
+                if error is not None and failed is None:
+                    failed, give_up_at = (rank, error, step), time.monotonic() + self.timeout_s
+        except queue.Empty:
+            pass  # a rank still computes and has not noticed: it is a daemon thread, and the cause is known
+        except BaseException:
+            self.abort(None, "the run was interrupted")
+            for thread in threads:
+                if thread.is_alive():
+                    thread.join(timeout=1.0)  # a rank that is inside an operation ends at once
+            raise
+        else:
+            for thread in threads:
+                thread.join()
+            self.common.clear()
+        if failed is None:
+            return [results[rank] for rank in range(self.size)]
+        rank, error, step = failed
+        if isinstance(error, CommunicationError):
+            raise error
+        raise WorkerFailed(
+            rank, step, f"{type(error).__name__}: {error}", "".join(traceback.format_exception(error))
+        ) from error
+
+    def _enter(self, rank: int) -> None:
+        """``rank``'s thread has started."""
+        return
+
+    def _leave(self, rank: int) -> None:
+        """``rank``'s thread ends."""
+        return
+
+    def _open(self) -> None:
+        """All threads have started."""
+        return

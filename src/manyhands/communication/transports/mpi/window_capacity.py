@@ -1,0 +1,51 @@
+"""Check that a window fits into ``/dev/shm``, where MPI keeps the windows of ranks that share a host.
+
+MPI creates the file without reserving its pages. If they do not fit, the first write kills the rank with a bus error.
+Docker gives a container 64 MB unless it is told otherwise.
+"""
+
+from __future__ import annotations
+
+import math
+import zlib
+from collections import defaultdict
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from manyhands._internal.host import quota
+from manyhands.errors import BadInput
+
+#: Room that a large window leaves for each rank's message buffers, which fill later. MPICH 5.0 has 4 MB for two ranks.
+BUFFERS_B = 2 * 2**20
+
+
+class Request(NamedTuple):
+    """One rank's part of a window, and the ``/dev/shm`` of its host, whose ``total_B`` is 0 if it has no limit."""
+
+    host: int
+    size_B: int
+    total_B: int
+    free_B: int
+
+
+def request(host: str, size_B: int) -> Request:
+    """This rank's request, as numbers that the ranks can gather."""
+    return Request(zlib.crc32(host.encode()), size_B, *(quota.shm_room() or (0, 0)))
+
+
+def check(requests: Sequence[Request]) -> None:
+    """Raise `BadInput` if any host lacks room. All ranks have the same requests, so all raise or none does."""
+    by_host = defaultdict(list)
+    for part in requests:
+        by_host[part.host].append(part)
+    for parts in by_host.values():
+        total_B, free_B = parts[0].total_B, min(part.free_B for part in parts)
+        needed_B = sum(part.size_B for part in parts)
+        needed_B += min(needed_B, BUFFERS_B * len(parts))
+        if len(parts) > 1 and total_B and needed_B > free_B:
+            advised_GiB = math.ceil((total_B - free_B + 4 * needed_B) / 2**30)  # more windows may follow
+            raise BadInput(
+                f"transport mpi needs {needed_B / 1e6:,.1f} MB for one-sided access between {len(parts)} workers of a "
+                f"host: MPI keeps that memory in /dev/shm, which has {free_B / 1e6:,.1f} MB free. Enlarge it (docker "
+                f"run --shm-size {advised_GiB}g), or use transport=shared on one machine."
+            )

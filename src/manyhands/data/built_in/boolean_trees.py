@@ -1,0 +1,89 @@
+"""Generated Boolean expressions, as binary trees of different shapes; the task is to tell whether they are true.
+
+    leaves: 0 false, 1 true      operators: 2 and, 3 or, 4 exclusive or, 5 not both
+
+The number of leaves is drawn uniformly from 2 to ``leaves``, and of n leaves 1 to n − 1 are on the left, also
+uniformly; so are operators and leaves. Places in the tree are numbered as in a heap: the root is 1, the children of i
+are 2i and 2i + 1.
+"""
+
+from __future__ import annotations
+
+import numpy as np
+import torch
+
+from manyhands._internal.number_checks import check_memory, whole
+from manyhands.data.dataset import Arrays, Splits
+from manyhands.errors import BadInput
+
+OPERATORS = (
+    lambda a, b: a and b,
+    lambda a, b: a or b,
+    lambda a, b: a != b,
+    lambda a, b: not (a and b),
+)
+_MAX_LEAVES = 62  # place numbers are 64-bit integers
+
+
+def boolean_trees(*, samples: int = 10_000, test: int = 1000, leaves: int = 8, seed: int = 0) -> Splits:
+    """Boolean expressions, as items ``({"token": (2·leaves − 1,), "place": (2·leaves − 1,)}, 0 or 1)``, int64; place 0
+    is padding.
+
+    Places are in ascending order. The same arguments give the same trees, drawn by NumPy's PCG64 from ``seed``.
+    """
+    whole("data boolean_trees: leaves", leaves, at_least=2)
+    whole("data boolean_trees: seed", seed, at_least=0, at_most=None)
+    if leaves > _MAX_LEAVES:
+        raise BadInput(
+            f"data boolean_trees: leaves={leaves}; positions in such a deep tree do not fit into 64 bits. Use at "
+            "most 62."
+        )
+    count = whole("data boolean_trees: samples", samples) + whole("data boolean_trees: test", test)
+    check_memory(f"data boolean_trees: {count:,} expressions", count * 32 * leaves, "Take fewer.")
+    generator = np.random.default_rng(seed)
+    train = _draw(samples, leaves, generator)
+    held_out = _draw(test, leaves, generator)
+    return Splits(
+        train,
+        held_out,
+        inputs=None,
+        classes=2,
+        name="boolean_trees",
+        source=f"boolean_trees: {samples:,} + {test:,} expressions of at most {leaves} leaves, seed {seed}",
+    )
+
+
+def value(tokens: dict[int, int], place: int = 1) -> bool:
+    """Whether the expression at ``place`` is true; ``tokens`` maps places to tokens."""
+    token = tokens[place]
+    if token < 2:
+        return bool(token)
+    return bool(OPERATORS[token - 2](value(tokens, 2 * place), value(tokens, 2 * place + 1)))
+
+
+def _draw(n: int, leaves: int, generator: np.random.Generator) -> Arrays:
+    token = np.zeros((n, 2 * leaves - 1), dtype=np.int64)
+    place = np.zeros((n, 2 * leaves - 1), dtype=np.int64)
+    target = np.zeros(n, dtype=np.int64)
+    for i in range(n):
+        tokens = _tree(int(generator.integers(2, leaves + 1)), generator)
+        places = sorted(tokens)
+        place[i, : len(places)] = places
+        token[i, : len(places)] = [tokens[p] for p in places]
+        target[i] = value(tokens)
+    return Arrays({"token": torch.from_numpy(token), "place": torch.from_numpy(place)}, torch.from_numpy(target))
+
+
+def _tree(leaves: int, generator: np.random.Generator) -> dict[int, int]:
+    """A random tree, as a map from places to tokens."""
+    tokens = {}
+    pending = [(1, leaves)]
+    while pending:
+        place, n = pending.pop()
+        if n == 1:
+            tokens[place] = int(generator.integers(2))
+            continue
+        tokens[place] = 2 + int(generator.integers(len(OPERATORS)))
+        n_left = int(generator.integers(1, n))
+        pending += [(2 * place, n_left), (2 * place + 1, n - n_left)]
+    return tokens

@@ -1,0 +1,106 @@
+"""Reads idx files, plain or gzipped, whose length is known beforehand, usually with the SHA-256 of their content.
+
+The checksum is that of the *decompressed* content, so plain files and files compressed by another program are both
+accepted. No more is read or unpacked than a valid file can have: a gzip bomb ends one byte after the expected length.
+
+    idx: two zero bytes, type (8 = unsigned byte), number of dims d, d sizes (big-endian, 4 bytes each), the elements
+"""
+
+from __future__ import annotations
+
+import hashlib
+import struct
+import zlib
+from collections.abc import Sequence
+from dataclasses import dataclass
+from math import prod
+from pathlib import Path
+
+import numpy as np
+from numpy.typing import NDArray
+
+from manyhands.data.files.paths import contents, plain_name
+from manyhands.errors import DamagedFile
+
+_GZIP = b"\x1f\x8b"
+_WRONG_CONTENT = "some of its bytes differ, or it belongs to another data set whose files have the same names"
+_PACKED_OVERHEAD = 1 << 16  # what gzip may add to incompressible content: 5 bytes in 16 KiB, and the file's name
+
+
+@dataclass(frozen=True)
+class IdxFile:
+    """The expected format of one idx file of unsigned bytes. Without a checksum only its format is checked."""
+
+    name: str
+    shape: tuple[int, ...]
+    sha256: str
+
+    @property
+    def header(self) -> bytes:
+        """The first bytes: magic number and sizes."""
+        return struct.pack(f">4B{len(self.shape)}I", 0, 0, 8, len(self.shape), *self.shape)
+
+    @property
+    def content_B(self) -> int:
+        """Length of the decompressed content."""
+        return len(self.header) + prod(self.shape)
+
+    @property
+    def file_cap_B(self) -> int:
+        """The maximum size of a valid file, plain or compressed."""
+        return self.content_B + self.content_B // 1000 + _PACKED_OVERHEAD
+
+    def elements(self, path: Path) -> NDArray[np.uint8]:
+        """The elements in the file ``path``, read-only; raises `DamagedFile` if anything is not as expected."""
+        with path.open("rb") as f:
+            raw = f.read(self.file_cap_B + 1)
+        return self.decode(raw, str(path))
+
+    def decode(self, raw: bytes, where: str) -> NDArray[np.uint8]:
+        """As `elements`, from the bytes of a file; ``where`` names it in messages."""
+        content, trouble = raw, ""
+        if raw.startswith(_GZIP):
+            unpack = zlib.decompressobj(wbits=zlib.MAX_WBITS | 16)
+            try:
+                content = unpack.decompress(raw, self.content_B + 1)
+            except zlib.error as e:
+                content, trouble = b"", f"it cannot be unpacked ({e})"
+        trouble = trouble or self._difference(content)
+        if self.sha256 and (digest := hashlib.sha256(content).hexdigest()) != self.sha256:
+            raise DamagedFile(
+                f"{where} is damaged: {trouble or _WRONG_CONTENT}. SHA-256 of its content: found {digest}, expected "
+                f"{self.sha256}. Delete the file and get {self.name} again: a fresh copy, plain or as .gz, works."
+            )
+        if trouble:
+            raise DamagedFile(f"{where} is not a valid {self.name}: {trouble}. Get the file again, plain or as .gz.")
+        return np.frombuffer(content, np.uint8, offset=len(self.header)).reshape(self.shape)
+
+    def _difference(self, content: bytes) -> str:
+        """How the format differs from the expected one; empty if it does not."""
+        magic = self.header[:4]
+        if content[:4] != magic:
+            return f"it begins with {content[:4].hex() or 'nothing'}; such an idx file begins with {magic.hex()}"
+        if len(content) < self.content_B:
+            return f"it ends after {len(content):,} of {self.content_B:,} bytes"
+        if len(content) > self.content_B:
+            return f"it has more than the expected {self.content_B:,} bytes"
+        sizes = content[4 : len(self.header)]
+        return (
+            "" if sizes == self.header[4:] else f"its dims are {sizes.hex(' ', 4)}, not {self.header[4:].hex(' ', 4)}"
+        )
+
+
+def find_files(place: Path, files: Sequence[IdxFile]) -> list[Path] | None:
+    """The path of each of ``files`` in a folder, or None if one is missing. Names may differ in case and punctuation,
+    and plain files come before gzipped ones.
+
+    Kaggle's copies, for example, are named ``train-images.idx3-ubyte``, or each lies in a folder of its own name.
+    """
+    available: dict[str, Path] = {}
+    exact = {name for file in files for name in (file.name, f"{file.name}.gz")}
+    for path in sorted(contents(place), key=lambda p: p.name not in exact):
+        inner = path / path.name if path.is_dir() else path
+        if inner.is_file():
+            available.setdefault(plain_name(path.name), inner)
+    paths = [available.get(plain_name(f.name)) or available.get(plain_name(f"{f.name}.gz")) for f in files]
+    return [path for path in paths if path is not None] if all(paths) else None

@@ -1,0 +1,1 @@
+"""Support for `torch.utils.data.DataLoader`: batch order, random state and loader processes."""

@@ -1,0 +1,65 @@
+"""Fetches and joins the samples of the next batches in other processes while a worker computes."""
+
+from __future__ import annotations
+
+from collections.abc import Generator, Iterable
+from typing import Any
+
+import torch
+from torch.utils.data import DataLoader
+
+from manyhands.data.dataset import Collated
+from manyhands.data.loaders.data_loader import Loaded
+from manyhands.data.loaders.open_handles import open_thing
+from manyhands.data.loaders.processes import METHOD, Begin, running
+from manyhands.data.loaders.random_state import seed_all
+
+#: The sample numbers of a batch, and a seed for its random draws, so that results do not depend on the process.
+Request = tuple[Any, int]
+
+
+class _Batches(torch.utils.data.Dataset[Any]):
+    """A data set whose items are whole batches, one for each request."""
+
+    def __init__(self, data: Collated) -> None:
+        self._data = data
+
+    def __getitem__(self, request: Request) -> tuple[Any, Any]:
+        numbers, seed = request
+        seed_all(seed)
+        return self._data.rows(numbers)
+
+
+def can_fetch(data: Any) -> bool:
+    """Whether other processes may fetch from ``data``: it has numbered samples of the user's, not in memory, and no
+    open file or the like.
+
+    Processes that read from a file that was opened before would share its position.
+    """
+    if isinstance(data, Loaded) and data.arrays is not None:
+        return False
+    return isinstance(data, Collated) and open_thing(data.apart().items) is None
+
+
+def fetched(data: Collated, requests: Iterable[Request], processes: int, *, pinned: bool) -> Generator[tuple[Any, Any]]:
+    """``data.rows`` for each request, in order, fetched by ``processes`` processes up to two batches ahead.
+
+    Every process reads from a copy of the data set made before its first item was fetched.
+    """
+    user_loader = data.loader if isinstance(data, Loaded) else None
+    separate = data.apart()
+    loader: DataLoader[Any] = DataLoader(
+        _Batches(separate),
+        batch_size=None,  # an item of `_Batches` is a batch
+        sampler=requests,
+        num_workers=processes,
+        collate_fn=lambda batch: batch,
+        pin_memory=pinned,
+        worker_init_fn=Begin(separate.items, None if user_loader is None else user_loader.worker_init_fn),
+        timeout=0 if user_loader is None else user_loader.timeout,
+        prefetch_factor=None if user_loader is None else user_loader.prefetch_factor,
+        multiprocessing_context=METHOD,
+        generator=torch.Generator(),  # the shared generator is for the model
+    )
+    with running(loader) as batches:
+        yield from batches

@@ -1,0 +1,1 @@
+"""The commands that inspect this installation: ``doctor``, ``verify`` and ``list``."""

@@ -1,0 +1,277 @@
+"""Checks what this machine has for parallel training, and says how to get what is missing.
+
+It looks at versions, cores, memory, transports and data. Each transport is tried: two workers start and sum a vector.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import importlib.metadata
+import importlib.util
+import os
+import platform
+import subprocess
+import sys
+import time
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from manyhands._internal.host import futex, memory_file
+from manyhands._internal.host.quota import cpu_quota, memory_limit_B, shm_room, usable_memory_B
+from manyhands.communication import transport_named
+from manyhands.communication.transports import default, processes, transports
+from manyhands.communication.transports.mpi import mpiexec
+from manyhands.data.built_in import mnist
+from manyhands.errors import BadInput, ManyhandsError
+from manyhands.launch.smoke_job import SUM_RANKS
+from manyhands.launch.worker_group import team
+from manyhands.operators.bindings import library
+from manyhands.version import VERSION
+
+#: A transport that takes longer than this for one sum, which needs microseconds, is broken.
+DEADLINE_S = 20.0
+#: File descriptors that a host with a worker on each core may need: a pipe, a sentinel and torch's own for each.
+DESCRIPTORS = 1024
+#: A /dev/shm up to this size is probably the default of a container, 64 MiB.
+SMALL_SHM_B = 2**27
+
+SYSTEMS = {
+    "linux": "Linux",
+    "darwin": "macOS: workers are processes over gloo; the shared transport and the native library need Linux",
+    "win32": "Windows: one worker, or several threads; all that starts worker processes needs WSL 2",
+}
+
+#: By module: the package to install, and what is missing without it.
+EXTRAS = {
+    "mpi4py": ("mpi4py", "the mpi transport"),
+    "tensorboard": ("tensorboard", "event files for TensorBoard in a run's folder"),
+    "wandb": ("wandb", "--log wandb"),
+    "mlflow": ("mlflow-skinny", "--log mlflow"),
+}
+
+
+@dataclass(frozen=True)
+class Finding:
+    """The result of one check. ``ok`` is None if it is neither good nor bad."""
+
+    name: str
+    value: str
+    ok: bool | None = None
+    cure: str = ""
+
+
+@dataclass(frozen=True)
+class Diagnosis:
+    """All findings, by section."""
+
+    sections: dict[str, list[Finding]]
+    default_transport: str
+
+    @property
+    def works(self) -> bool:
+        """Whether the default transport works."""
+        return all(f.ok is not False for f in self.sections["transports"] if f.name == self.default_transport)
+
+    def as_dict(self) -> dict[str, Any]:
+        """Plain values only."""
+        sections = {k: [dataclasses.asdict(f) for f in findings] for k, findings in self.sections.items()}
+        return {"works": self.works, "default_transport": self.default_transport, **sections}
+
+    def lines(self) -> list[str]:
+        """A line for each finding, with a mark, and below it how to fix a problem."""
+        width = max(len(f.name) for findings in self.sections.values() for f in findings)
+        text = []
+        for section, findings in self.sections.items():
+            text.append(section)
+            for f in findings:
+                mark = {True: "+", False: "-", None: " "}[f.ok]
+                text.append(f"  {mark} {f.name:<{width}}  {f.value}")
+                if f.cure:
+                    text.append(f"    {'':<{width}}  → {f.cure}")
+            text.append("")
+        verdict = "works" if self.works else "does NOT work"
+        return [*text, f"The default transport on this machine, {self.default_transport}, {verdict}."]
+
+
+def examine(*, quick: bool = False, data_dir: Path | None = None) -> Diagnosis:
+    """Run all checks; with ``quick`` no workers are started."""
+    sections = {
+        "versions": list(_versions()),
+        "machine": list(_machine()),
+        "transports": [_transport(name, quick=quick) for name in transports],
+        "data": list(_data(data_dir)),
+    }
+    return Diagnosis(sections, default())
+
+
+# -- versions ----------------------------------------------------------------------------------------------------------
+
+
+def _versions() -> Iterator[Finding]:
+    has_gil = getattr(sys, "_is_gil_enabled", lambda: True)()
+    yield Finding("manyhands", VERSION)
+    yield Finding("Python", platform.python_version() + ("" if has_gil else ", free-threaded"))
+    yield Finding("torch", torch.__version__)
+    yield Finding("numpy", importlib.metadata.version("numpy"))
+    for package, (distribution, feature) in EXTRAS.items():
+        if importlib.util.find_spec(package) is None:
+            yield Finding(package, f"not installed: no {feature}", cure=f"pip install {distribution}")
+        else:
+            yield Finding(package, _version(package))
+    yield _mpi()
+    yield _native()
+
+
+def _version(package: str) -> str:
+    try:
+        return importlib.metadata.version(package)
+    except importlib.metadata.PackageNotFoundError:
+        # MLflow's client is distributed under another name. Finding it reads the file lists of all that is installed.
+        return importlib.metadata.version(importlib.metadata.packages_distributions().get(package, [package])[0])
+
+
+def _mpi() -> Finding:
+    try:
+        program = mpiexec(1)[0]
+    except BadInput:
+        return Finding("mpiexec", "none found", cure="pip install mpich")
+    try:
+        answer = subprocess.run([program, "--version"], capture_output=True, text=True, timeout=10, check=False)
+    except (OSError, subprocess.TimeoutExpired) as e:
+        return Finding("mpiexec", f"{program} does not run: {e}", ok=False, cure="pip install mpich")
+    version_lines = answer.stdout.strip().splitlines() or ["unknown version"]
+    if version_lines[0].startswith("HYDRA"):
+        version = next((x.split(":")[1].strip() for x in version_lines if "Version:" in x), "unknown version")
+        return Finding("mpiexec", f"MPICH {version}: {program}")
+    return Finding("mpiexec", f"{version_lines[0]}: {program}")
+
+
+def _native() -> Finding:
+    native = library.search()
+    if native.library is None:
+        return Finding("native library", f"none: {native.reason}", cure=native.cure)
+    return Finding("native library", f"the build for {native.name}", ok=True)
+
+
+# -- machine -----------------------------------------------------------------------------------------------------------
+
+
+def _machine() -> Iterator[Finding]:
+    yield Finding("system", SYSTEMS.get(sys.platform, sys.platform))
+    cores, all_cores = futex.affinity(), os.cpu_count() or 1
+    rest = f" of {all_cores}" if cores != all_cores else ""
+    yield Finding("cores", f"{cores}{rest} for this process ({platform.machine()})")
+    quota = cpu_quota()
+    if quota is not None:
+        too_small = quota < cores
+        yield Finding(
+            "CPU quota",
+            f"{quota:.3g} cores by the control group",
+            ok=not too_small,
+            cure=f"--workers {max(1, int(quota))}: more would share the same CPU time" if too_small else "",
+        )
+    yield from _memory()
+    yield _memfd()
+    if futex.AVAILABLE:
+        yield Finding("futex", "available", ok=True)
+    else:
+        cure = f"the shared transport is for Linux on x86-64; {default()} is used instead"
+        yield Finding("futex", f"not used on {sys.platform} {platform.machine()}", ok=False, cure=cure)
+    if sys.platform != "win32":
+        yield _open_files()
+    gpus = (
+        [torch.cuda.get_device_name(i) for i in range(torch.cuda.device_count())] if torch.cuda.is_available() else []
+    )
+    yield Finding("GPUs", ", ".join(gpus) if gpus else "torch finds none")
+
+
+def _memory() -> Iterator[Finding]:
+    total_B, free_B = memory()
+    if total_B:
+        yield Finding("memory", f"{_gb(free_B)} free of {_gb(total_B)}")
+    elif usable_B := usable_memory_B():
+        yield Finding("memory", _gb(usable_B))
+    if limit_B := memory_limit_B():
+        yield Finding("memory limit", f"{_gb(limit_B)} by the control group")
+    if room := shm_room():
+        cure = "if you use them in a container: docker run --shm-size 1g" if room.total_B <= SMALL_SHM_B else ""
+        yield Finding("/dev/shm", f"{_gb(room.free_B)} free, for MPI and for processes that fetch samples", cure=cure)
+
+
+def _open_files() -> Finding:
+    import resource
+
+    soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+    too_few = soft != resource.RLIM_INFINITY and soft < DESCRIPTORS
+    return Finding(
+        "open files",
+        "no limit" if soft == resource.RLIM_INFINITY else f"at most {soft}",
+        ok=not too_few,
+        cure=f"ulimit -n {DESCRIPTORS}" if too_few else "",
+    )
+
+
+def _memfd() -> Finding:
+    if reason := memory_file.refusal():
+        return Finding(
+            "memfd", reason, ok=False, cure=f"only the shared transport needs it; {default()} is used instead"
+        )
+    return Finding("memfd", "available", ok=True)
+
+
+def memory() -> tuple[int, int]:
+    """Total and free memory in bytes; zeros if the system does not tell."""
+    try:
+        lines = dict(line.split(":", 1) for line in Path("/proc/meminfo").read_text().splitlines())
+        return int(lines["MemTotal"].split()[0]) * 1024, int(lines["MemAvailable"].split()[0]) * 1024
+    except (OSError, KeyError, ValueError):
+        return 0, 0
+
+
+def _gb(value: float) -> str:
+    return f"{value / 1e9:.3g} GB"
+
+
+# -- transports --------------------------------------------------------------------------------------------------------
+
+
+def _transport(name: str, *, quick: bool) -> Finding:
+    kind = transport_named(name)
+    missing = kind.unstartable() or kind.missing()
+    if missing is not None:
+        return Finding(name, missing.reason, ok=False if missing.broken else None, cure=missing.cure)
+    if quick:
+        return Finding(name, "seems to work; not tried (--quick)")
+    workers = 1 if kind.alone() else 2 if "cpu" in kind.devices else min(2, torch.cuda.device_count())
+    cure = f"--transport {next(other for other in processes() if other != name)}"
+    began = time.perf_counter()
+    try:
+        with team(name, workers, threads=1, timeout_s=DEADLINE_S / 2, allocator="plain") as crew:
+            sums = crew.run(SUM_RANKS, deadline_s=DEADLINE_S)
+    except (ManyhandsError, OSError) as e:
+        reason = str(e).splitlines()[0]
+        return Finding(name, f"does not work: {reason}", ok=False, cure=cure)
+    right = sums == [workers * (workers + 1) / 2] * workers
+    took = f"{workers} worker{'s' * (workers > 1)} started and summed a vector in {time.perf_counter() - began:.1f} s"
+    return Finding(name, took if right else f"wrong sums: {sums}", ok=right, cure="" if right else cure)
+
+
+# -- data --------------------------------------------------------------------------------------------------------------
+
+
+def _data(data_dir: Path | None) -> Iterator[Finding]:
+    folder = mnist.at_hand(data_dir)
+    if folder is not None:
+        yield Finding("mnist", f"in {folder}", ok=True)
+    else:
+        searched = ", ".join(map(str, mnist.places(data_dir)))
+        yield Finding(
+            "mnist",
+            f"not found in {searched}",
+            cure="--data mnist downloads it; or give its folder by --data-dir or MANYHANDS_DATA",
+        )
+    yield Finding("digits", "1,797 scans of 8×8 pixels come with manyhands", ok=True)

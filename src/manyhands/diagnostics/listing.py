@@ -1,0 +1,321 @@
+"""The catalogue of ``manyhands list``: all names, and the details of each kind, read from the classes themselves.
+
+Names need no torch import; details import what they describe.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import inspect
+import math
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+from manyhands._internal.grammar import format_value
+from manyhands._internal.registry import Catalogue
+from manyhands.cluster import Cluster, clusters
+from manyhands.communication.compression import compressors
+from manyhands.communication.transports import transports
+from manyhands.data import datasets
+from manyhands.engines import engines
+from manyhands.errors import UnknownName
+from manyhands.literature.formulas import formulas
+from manyhands.models import loss_functions, metric_functions, models, optimizer_classes, schedule_classes
+from manyhands.operators import operators
+from manyhands.parallelism import cut_strategies, partitions
+from manyhands.parallelism.pipeline import schedules as pipelines
+from manyhands.parallelism.tensor import schemes
+from manyhands.simulation.faults.registry import failures, stragglers
+from manyhands.strategies import strategies
+from manyhands.strategies.robust import aggregations
+
+KINDS: Mapping[str, Catalogue] = {
+    "strategies": Catalogue("strategy", {**strategies, **cut_strategies}),
+    "aggregations": aggregations,
+    "compressors": compressors,
+    "transports": transports,
+    "models": models,
+    "data": datasets,
+    "losses": loss_functions,
+    "metrics": metric_functions,
+    "optimizers": optimizer_classes,
+    "schedules": schedule_classes,
+    "engines": engines,
+    "operators": operators,
+    "partitions": partitions,
+    "schemes": schemes,
+    "pipelines": pipelines,
+    "clusters": clusters,
+    "formulas": formulas,
+    "stragglers": stragglers,
+    "failures": failures,
+}
+
+#: Parameters that users do not write: the data set, the run or the command line fills them in.
+FILLED = ("params", "optimizer", "folder", "last_epoch", "model", "group", "ranks", "micro_batches", "asked")
+NOTES = {
+    "strategies": "n: the number of parameters. What is sent is the payload of one worker, a mean over many steps.",
+    "compressors": "Give one by --compress, e.g. --compress 'top_k(ratio=0.01)'. n: the number of parameters. Bytes "
+    "are those of one worker for a layer of 1024 × 1024 in float32. Recommended settings lost least in "
+    "docs/compression.md; thresholds and rates depend on the task.",
+    "aggregations": "An option of synchronous and backup_workers, e.g. aggregate=krum(f=1). n: workers waited for.",
+    "engines": "How one worker computes its gradients, e.g. --engine native. By default a rule chooses.",
+    "operators": "These are names in mh.operators. A module that stands for one of torch's takes its arguments, too. "
+    "manyhands operators MODEL measures the algorithms.",
+    "partitions": "The axes of --mesh, e.g. --mesh data=2,tensor=2.",
+    "pipelines": "The order of micro-batches, e.g. --mesh pipeline=2 --pipeline \"gpipe(cut='block2')\". The option "
+    "cut= names the modules with which stages begin. pipedream needs --strategy pipedream.",
+    "schemes": "How a network is cut along the mesh's tensor axis, e.g. --mesh tensor=4 --tensor cannon. "
+    "one_weird_trick cuts along the data axis.",
+    "clusters": "Bandwidths are in one direction for each device, while all devices of a node send. Your own cluster "
+    "is a TOML file.",
+    "formulas": "What published models predict for a plan, as functions in SI units: manyhands.literature.formulas.",
+    "stragglers": "Give them by --stragglers of simulate, e.g. --stragglers 'lognormal(sigma=0.3)'. Several multiply.",
+    "failures": "Give them by --failures of simulate, e.g. --failures 'failures(mtbf_s=2.6e6, checkpoint_s=30)'.",
+    "metrics": "Give them by --metrics, e.g. --metrics f1,top5. Your own is a function (outputs, targets) that returns "
+    "a mean over the samples or (total, count), or an object of torchmetrics.",
+    "schedules": "These change the rate at every step: where torch's text says epoch, read step.",
+}
+
+
+#: Numbers of workers for which a compressor's route is listed.
+WORKERS = (2, 3, 4, 6, 8, 16, 32, 64, 128, 256)
+
+
+@dataclass(frozen=True)
+class Entry:
+    """The details of one entry."""
+
+    name: str
+    about: str
+    parameters: dict[str, Any] = field(default_factory=dict)  # with their defaults; … marks a required one
+    facts: dict[str, Any] = field(default_factory=dict)
+    paper: str = ""
+    survey: str = ""
+
+    def as_dict(self) -> dict[str, Any]:
+        """Plain values; a required parameter has no ``default``."""
+        parameters = [
+            {"name": name, "default": default} if default is not ... else {"name": name}
+            for name, default in self.parameters.items()
+        ]
+        return {**dataclasses.asdict(self), "parameters": parameters}
+
+
+def names() -> dict[str, list[str]]:
+    """The names of all entries, by kind."""
+    return {kind: list(catalogue) for kind, catalogue in KINDS.items()}
+
+
+def name_lines(names_by_kind: Mapping[str, Sequence[str]]) -> list[str]:
+    """The output of `names` as text."""
+    width = max(map(len, names_by_kind))
+    lines = [f"{kind:<{width}}  {', '.join(entries)}" for kind, entries in names_by_kind.items()]
+    return [*lines, "", "For details: manyhands list KIND. Give your own as my_pkg.module:name."]
+
+
+def details(kind: str) -> list[Entry]:
+    """All entries of one kind, in the catalogue's order."""
+    if kind not in KINDS:
+        raise UnknownName("kind of entry", kind, KINDS)
+    return [_entry(kind, name, KINDS[kind].load(name)) for name in KINDS[kind]]
+
+
+def detail_lines(kind: str, entries: Sequence[Entry]) -> list[str]:
+    """The output of `details` as text."""
+    lines = []
+    for e in entries:
+        lines.append(_signature(e))
+        lines.append(f"    {e.about}")
+        lines.extend(f"    {name}: {value}" for name, value in e.facts.items())
+        if e.paper:
+            lines.append(f"    {e.paper}" + (f" (survey §{e.survey})" if e.survey else ""))
+        lines.append("")
+    return [*lines, NOTES[kind]] if kind in NOTES else lines[:-1]
+
+
+def _signature(entry: Entry) -> str:
+    inner = [
+        name if default is ... else f"{name}={format_value(default)}" for name, default in entry.parameters.items()
+    ]
+    return f"{entry.name}({', '.join(inner)})" if inner else entry.name
+
+
+def _entry(kind: str, name: str, loaded: Any) -> Entry:
+    paper = getattr(loaded, "paper", None)
+    return Entry(
+        name,
+        _about(kind, name, loaded),
+        {} if kind in ("transports", "partitions", "formulas", "metrics") else _parameters(loaded),
+        _facts(kind, name, loaded),
+        str(paper) if paper is not None else "",
+        paper.survey if paper is not None else "",
+    )
+
+
+def _about(kind: str, name: str, loaded: Any) -> str:
+    # These are described by their file's docstring, not their class's: a transport's class is only one end of it, a
+    # partition's says what a strategy sees, and a schedule's file says what it is for. Two engines share a file.
+    own_file = kind in ("partitions", "pipelines", "engines") or (
+        kind in ("transports", "formulas") and loaded.__module__.rpartition(".")[2] == name
+    )
+    text = inspect.getdoc(inspect.getmodule(loaded) if own_file else loaded) or ""
+    return " ".join(text.split("\n\n")[0].split()).replace("``", "`")
+
+
+def _parameters(loaded: Any) -> dict[str, Any]:
+    parameters = {}
+    for p in inspect.signature(loaded).parameters.values():
+        is_filled = p.name in FILLED or (p.name in ("inputs", "classes") and p.default is p.empty)
+        if not is_filled and p.kind not in (p.VAR_POSITIONAL, p.VAR_KEYWORD):
+            parameters[p.name] = ... if p.default is p.empty else p.default
+    return parameters
+
+
+def _facts(kind: str, name: str, loaded: Any) -> dict[str, Any]:
+    if kind == "strategies":
+        strategy = loaded()
+        return {
+            **_guarantees(loaded),
+            "replicas": "none: its workers own parts of one model"
+            if not strategy.scheduled
+            else "bit-identical"
+            if strategy.identical
+            else "may differ",
+            "results": "repeat bit for bit" if strategy.deterministic else "differ from run to run",
+            "sends": "what passes between its nodes or stages" if strategy.updates_within else _sends(strategy),
+        }
+    if kind == "operators":
+        return _algorithms(getattr(loaded, "algorithms", ()))
+    if kind == "pipelines":
+        return _pipeline(name, loaded)
+    if kind == "aggregations":
+        rule = loaded()
+        return {"needs": rule.needs, "bears": f"{rule.bears(5)} of 5 workers by default"}
+    if kind == "compressors":
+        return _compression(name, loaded())
+    if kind == "transports":
+        return {
+            "shares memory": _yes(loaded.shares_memory),
+            "one-sided memory": _yes(loaded.one_sided),  # holds the parameters that servers hold otherwise
+            "communicates beside compute": _yes(loaded.overlaps),
+        }
+    if kind == "optimizers":
+        from manyhands.optim.optimizers import ELEMENTWISE
+
+        return {
+            "element by element": _yes(loaded in ELEMENTWISE) + ("" if loaded in ELEMENTWISE else ", never sharded")
+        }
+    if kind == "clusters":
+        return _hardware(loaded())
+    if kind == "metrics":
+        return {"better": "more" if loaded.higher_is_better else "less"}
+    if kind == "losses":
+        return {"over workers": "added" if loaded.reduction == "sum" else "averaged"}
+    return {}
+
+
+def _algorithms(algorithms: Catalogue | Sequence[str]) -> dict[str, Any]:
+    """An operator's algorithms; a line for each if they have a table of their own."""
+    if not isinstance(algorithms, Catalogue):
+        return {"algorithms": ", ".join(algorithms)} if algorithms else {}
+    classes = {name: algorithms.load(name) for name in algorithms}
+    return {
+        f"algorithm {name}": f"{_about('algorithms', name, cls)} {cls.paper.authors} ({cls.paper.year})"
+        for name, cls in classes.items()
+    }
+
+
+def _compression(name: str, compressor: Any) -> dict[str, Any]:
+    from manyhands.communication.compression.common.layout import Layout
+    from manyhands.literature.compression_study.settings import recommended
+
+    n = 2**20
+    layout = Layout(((1024, 1024),))
+    traffic = []
+    for workers in (2, 8):
+        cost = compressor.cost(layout, workers)
+        traffic.append(f"{cost.sent_B / n:.3g} n bytes with {workers} workers ({cost.route})")
+    routes: dict[str, int] = {}
+    for workers in () if compressor.variable else WORKERS:
+        routes.setdefault(compressor.cost(layout, workers).route, workers)
+    first, *others = routes.items() or [("gather, or dense in steps where that sends less", 2)]
+    contraction, variance = compressor.contraction(n), compressor.variance(n)
+    promises = [
+        "lossless" if compressor.lossless else "",
+        "unbiased" if compressor.unbiased and not compressor.lossless and not compressor.feedback else "",
+        f"‖x − C(x)‖² ≤ {1 - contraction:.3g} ‖x‖²" if 1e-3 < contraction < 1 else "",
+        f"E ‖x − C(x)‖² ≤ {variance:.3g} ‖x‖²" if 0 < variance < math.inf else "",
+        "sent and residual add up to the gradients" if compressor.feedback else "",
+    ]
+    return {
+        "sends": ("at most " if compressor.variable else "") + ", ".join(traffic) + "; dense 4 n, 7 n",
+        "payloads": "added by an all-reduce" if compressor.summable else "decoded by every worker",
+        "route": ", ".join([first[0], *(f"{route} from {workers} workers" for route, workers in others)]),
+        "promises": "; ".join(filter(None, promises)) or "nothing about a single step",
+        "recommended": "; ".join(f"{s.compress} with {s.optimizer} on {task}" for task, s in recommended(name)),
+    }
+
+
+def _hardware(cluster: Cluster) -> dict[str, Any]:
+    device, users = cluster.device, cluster.devices_per_node
+    peaks = ", ".join(f"{dtype} {peak}" for dtype, peak in device.peak.items())
+    links = {
+        f"link {level}": f"{link.kind}, {link.bandwidth_Bps(users) / 1e9:.3g} GB/s, {link.latency}"
+        for level, link in cluster.links.items()
+    }
+    return {
+        "a node": f"{users} × {device.name}, {device.memory}, {device.memory_bandwidth}",
+        "peak": peaks,
+        **links,
+    }
+
+
+def _pipeline(name: str, schedule: Any) -> dict[str, Any]:
+    """Bubble and micro-batches in flight for four ranks and eight micro-batches, with stages of equal cost."""
+    from manyhands.parallelism.pipeline.scheduling.schedule import bubble, in_flight
+
+    if name == "written":
+        return {}
+    order = schedule(4, 8)
+    return {
+        "bubble": f"{bubble(order):.3f} with 4 ranks and 8 micro-batches",
+        "in flight": f"{', '.join(map(str, in_flight(order)))} there, by rank",
+    }
+
+
+def _yes(value: bool) -> str:
+    return "yes" if value else "no"
+
+
+def _sends(strategy: Any) -> str:
+    """Bytes sent in a step with 2 and with 8 workers."""
+    n = 2**20
+    with_2, with_8 = (strategy.traffic(n, workers, 1).sent_B_per_step / n for workers in (2, 8))
+    if not with_8:
+        return "nothing in a step"
+    change = f" with 2 workers, {with_8:.3g} n with 8" if with_8 != with_2 else ""
+    return f"{'at most ' if strategy.sends_at_most else ''}{with_2:.3g} n a step{change}"
+
+
+def _guarantees(cls: Any) -> dict[str, str]:
+    from manyhands.diagnostics.verify import variants
+
+    every = [cls()] if cls().updates_within else variants([cls.name])
+    texts = {str(s): guarantee(s) for s in every}
+    first, *others = dict.fromkeys(texts.values())
+    return {f"guarantee of {text}": value for text, value in texts.items()} if others else {"guarantee": first}
+
+
+def guarantee(strategy: Any) -> str:
+    """How N workers compare with one on the joined batch."""
+    from manyhands.communication.transports.shared import Shared
+    from manyhands.interfaces import Setting
+
+    setting = Setting(workers=2, transport=Shared.name, shares_memory=True, elementwise=True, stateless=True)
+    if strategy.exact(dataclasses.replace(setting, stateless=False)):
+        return "exact: N workers equal one on the joined batch, up to summation order"
+    if strategy.exact(setting):
+        return "exact with an optimizer that keeps no state (plain SGD), else an approximation"
+    return "an approximation"

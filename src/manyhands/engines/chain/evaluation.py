@@ -1,0 +1,72 @@
+"""Evaluates a model with its native chain."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.nn import functional as F
+
+from manyhands.engines.chain.lowering import Lowered
+from manyhands.engines.chain.snapshot import Snapshot
+from manyhands.operators.bindings.chain import Chain
+
+#: Greatest difference that rounding may make, as a part of the norm of a batch's outputs.
+ALIKE = 1e-3
+#: Samples that go through the layers together; all their activations are in memory at once.
+GROUP = 64
+
+
+class NativeOutputs(nn.Module):
+    """Replaces ``model`` in evaluations.
+
+    The first outputs are the model's own, and the chain is used only if it agrees with them and the model is
+    unchanged. Torch evaluates models with batch normalisation, because that uses other statistics in evaluations than
+    in training.
+    """
+
+    def __init__(self, model: nn.Module) -> None:
+        super().__init__()
+        self.model = model
+        self._chain: Chain | None = None
+        self._snapshot = Snapshot(())
+        self._agreed = False
+        self._shape: tuple[int, ...] = ()
+        self._outputs: tuple[int, ...] = ()
+        self._logarithms = False
+
+    def prepare(self, lowered: Lowered, shape: tuple[int, ...]) -> None:
+        """Use the chain ``lowered`` for samples of ``shape``; both are known after the first training batch."""
+        self._shape, self._outputs, self._logarithms = shape, lowered.outputs, lowered.logarithms
+        layers = [layer for layer in lowered.layers if layer.kind != "dropout"]
+        if layers and not any(layer.kind == "batch_normalisation" for layer in layers):
+            self._chain = Chain(layers, lowered.shape, gradients={})
+            self._snapshot = Snapshot(self.model.modules(), training=False)
+
+    def forward(self, inputs: Any, *more: Any) -> Any:
+        chain = None if self.training or torch.is_grad_enabled() else self._chain
+        if chain is None or more or not self._takes(inputs) or not self._snapshot.is_current():
+            return self.model(inputs, *more)
+        outputs = self._answer(chain, inputs.contiguous())
+        if self._agreed:
+            return outputs
+        expected = self.model(inputs)
+        self._agreed = type(expected) is Tensor and expected.shape == outputs.shape and _near(outputs, expected)
+        if not self._agreed:
+            self._chain = None
+        return expected
+
+    def _takes(self, inputs: Any) -> bool:
+        plain = type(inputs) is Tensor and inputs.dtype is torch.float32 and inputs.is_cpu
+        return plain and tuple(inputs.shape[1:]) == self._shape and len(inputs) > 0
+
+    def _answer(self, chain: Chain, inputs: Tensor) -> Tensor:
+        outputs = inputs.new_empty(len(inputs), *self._outputs)
+        for group, outputs_of_group in zip(torch.split(inputs, GROUP), torch.split(outputs, GROUP), strict=True):
+            chain.forward(group, outputs_of_group)
+        return F.log_softmax(outputs, 1) if self._logarithms else outputs
+
+
+def _near(outputs: Tensor, own: Tensor) -> bool:
+    return float((own - outputs).norm()) <= ALIKE * float(own.norm())

@@ -1,0 +1,244 @@
+"""Translates a model into a chain of native layers by watching its forward pass, or says why it cannot.
+
+A chain replaces the model's Python, and one pass cannot show what a user's code does in the next. So only modules whose
+forward is torch's or ours are translated. They compute a sample once while every torch function that they call is
+recorded (`TorchFunctionMode`, which does not affect other threads), and a layer is matched by torch's own signature
+(`torch_functions`).
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import operator
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+from torch import Tensor, fx, nn
+from torch.overrides import TorchFunctionMode, resolve_name
+
+from manyhands._internal.torch_compat import (
+    BatchNormBase,
+    backward_hooks,
+    backward_pre_hooks,
+    forward_hooks,
+    forward_pre_hooks,
+    gradient_hooks,
+    has_global_module_hooks,
+    post_accumulate_hooks,
+    tree_leaves,
+)
+from manyhands.engines.chain.torch_functions import HANDLERS, Unfit, UserCode
+from manyhands.operators.bindings.chain import Layer
+from manyhands.operators.common.class_swap import as_torch
+from manyhands.operators.common.user_code import find_patched_function, find_user_method, is_library_function
+from manyhands.operators.operator import AUTO, Operator
+
+
+@dataclass(frozen=True)
+class Lowered:
+    """The layers of a model, with its own parameters.
+
+    - ``shape``: (channels, height, width) of a sample.
+    - ``outputs``: the shape of a sample's outputs.
+    - ``logarithms``: whether a log-softmax follows the layers.
+    """
+
+    layers: list[Layer]
+    shape: tuple[int, int, int]
+    outputs: tuple[int, ...]
+    logarithms: bool
+
+
+def lower(model: nn.Module, inputs: Any, *, part: bool = False) -> Lowered:
+    """Translate ``model`` into a chain of native layers, with some samples ``inputs``. Raises `Unfit`.
+
+    ``part``: ``model`` is only a part of a network, so its outputs may be feature maps and all parameters may be
+    frozen. Torch's generator, the model's buffers and the inputs are left as they were.
+    """
+    if not isinstance(inputs, Tensor) or inputs.dtype != torch.float32 or inputs.device.type != "cpu":
+        raise Unfit("its inputs are not one float32 tensor in the host's memory")
+    # Two samples, since a forward that mixes samples does not show it with one; a copy, since some overwrite their
+    # input.
+    inputs = torch.cat((inputs, inputs)) if len(inputs) < 2 else inputs.clone()
+    check_modules(model)
+    while isinstance(model, nn.Sequential) and len(model) > 1 and changes_layout_alone(model[0]):
+        model = nn.Sequential(*list(model)[1:])
+    record = _Record(inputs)
+    with restoring(model), as_torch(model), torch.no_grad(), record:
+        outputs = model(inputs)
+    if outputs is not record.newest:
+        raise Unfit("it returns something other than its last layer's output")
+    if outputs.dim() != 2 and not (part and outputs.dim() == 4):
+        raise Unfit(f"its outputs have {outputs.dim()} dims instead of two (samples, numbers)")
+    layers = [_with_batch_count(layer, model) for layer in _fuse(record.layers)]
+    logarithms = bool(layers) and layers[-1].kind == "log_softmax"
+    if logarithms:
+        layers = layers[:-1]
+    if any(layer.kind == "log_softmax" for layer in layers) or (logarithms and part):
+        raise Unfit("log_softmax is not its last layer")
+    if layers and layers[0].kind == "flatten":
+        layers = layers[1:]
+        shape = (inputs[0].numel(), 1, 1)
+    elif inputs.dim() == 4:
+        shape = (inputs.shape[1], inputs.shape[2], inputs.shape[3])
+    elif inputs.dim() == 2:
+        shape = (inputs.shape[1], 1, 1)
+    else:
+        raise Unfit(f"its inputs have {inputs.dim()} dims")
+    if not part and not any(p is not None and p.requires_grad for layer in layers for p in (layer.weight, layer.bias)):
+        raise Unfit("no layer that it uses has a trainable parameter")
+    return Lowered(layers, shape, tuple(outputs.shape[1:]), logarithms)
+
+
+@contextlib.contextmanager
+def restoring(model: nn.Module) -> Iterator[None]:
+    """After ``with``, torch's generator and the model's buffers are as before."""
+    generator, buffers = torch.get_rng_state(), [(b, b.clone()) for b in model.buffers()]
+    try:
+        yield
+    finally:
+        torch.set_rng_state(generator)
+        for buffer, before in buffers:
+            buffer.data.copy_(before)
+
+
+class _Record(TorchFunctionMode):
+    """Follows the activations from one function call to the next."""
+
+    def __init__(self, inputs: Tensor) -> None:
+        super().__init__()
+        self.newest = inputs
+        self.layers: list[Layer] = []
+        self._older: list[Tensor] = []  # kept, so that no new tensor takes the memory of an old one
+
+    def __torch_function__(
+        self, func: Callable[..., Any], types: Any, args: tuple[Any, ...] = (), kwargs: dict[str, Any] | None = None
+    ) -> Any:
+        kwargs = kwargs or {}
+        result = func(*args, **kwargs)
+        activations = [x for x in tree_leaves((args, kwargs)) if x is self.newest or any(x is o for o in self._older)]
+        if not activations or func in _QUESTIONS:
+            return result
+        name = (
+            (resolve_name(func) or getattr(func, "__name__", str(func)))
+            .removeprefix("torch.")
+            .replace("nn.functional.", "")
+        )
+        if len(activations) > 1 or activations[0] is not self.newest or not args or args[0] is not self.newest:
+            raise Unfit(f"{name} uses an earlier layer's output")
+        handler = HANDLERS.get(func)
+        if handler is None:
+            raise Unfit(f"{name} is not among the native layers")
+        try:
+            layer = handler(*args, **kwargs)
+        except TypeError as e:
+            raise Unfit(f"{name} is called with options that the native layers lack") from e
+        if isinstance(result, Tensor) and layer is not None:
+            if layer.kind == "flatten" and result.shape != (len(args[0]), args[0][0].numel()):
+                raise Unfit(f"{name} does not make one vector of each sample")
+            if layer.kind != "flatten" or args[0].dim() > 2:
+                self.layers.append(dataclasses.replace(layer, outputs=result.shape[1:].numel()))
+        if result is not self.newest:
+            self._older.append(self.newest)
+            self.newest = result
+        return result
+
+
+#: Functions that read a tensor's properties, not its numbers.
+_QUESTIONS = {
+    Tensor.size,
+    Tensor.dim,
+    Tensor.__len__,
+    Tensor.numel,
+    Tensor.is_floating_point,
+    *(
+        getattr(Tensor, name).__get__
+        for name in ("shape", "ndim", "dtype", "device", "is_cuda", "requires_grad", "layout")
+    ),
+}
+
+# -- layers joined -----------------------------------------------------------------------------------------------------
+
+
+def _fuse(layers: list[Layer]) -> list[Layer]:
+    """Merge ReLU, and pooling in windows of 2×2, into the layer before; either order gives the same numbers."""
+    joined = layers[:1]
+    for layer in layers[1:]:
+        last = joined[-1]
+        if layer.kind == "relu" and last.kind in ("linear", "convolution") and not last.options[-1]:
+            joined[-1] = dataclasses.replace(last, options=(*last.options[:-1], 1))
+        elif last.kind == "convolution" and layer.options == (2, 2, 2, 2, 0, 0, 0) and last.options[7] == 1:
+            joined[-1] = dataclasses.replace(last, options=(*last.options[:7], 2, last.options[8]))
+        else:
+            joined.append(layer)
+    return joined
+
+
+def _with_batch_count(layer: Layer, model: nn.Module) -> Layer:
+    """Add its module's count of batches to a batch normalisation; no torch function receives that count."""
+    for module in model.modules() if layer.running else ():
+        if isinstance(module, BatchNormBase) and module.running_mean is layer.running[0]:
+            assert module.num_batches_tracked is not None
+            return dataclasses.replace(layer, running=(*layer.running, module.num_batches_tracked))
+    if layer.running:
+        raise Unfit("a batch normalisation's running statistics belong to no module")
+    return layer
+
+
+# -- what a forward pass does not show ---------------------------------------------------------------------------------
+
+
+def check_modules(model: nn.Module) -> None:
+    """Raise `Unfit` for a user's code, hooks and whatever else a chain would leave out."""
+    if has_global_module_hooks():
+        raise Unfit("torch has hooks for all modules")
+    if name := find_patched_function():
+        raise UserCode(f"torch.nn.functional.{name} was replaced")
+    for module in model.modules():
+        if (name := find_user_method(module)) and not _is_graph_of_layers(module):
+            raise UserCode(f"{type(module).__name__} has its own {name}, which must run in every step")
+        if isinstance(module, BatchNormBase) and module.momentum is None:
+            raise Unfit(f"{type(module).__name__} averages over all batches")
+        if isinstance(module, nn.SyncBatchNorm):
+            raise Unfit(f"{type(module).__name__} looks at all workers' samples")
+        if isinstance(module, Operator) and module.algorithm != AUTO:
+            raise Unfit(f"{type(module).__name__} was given the algorithm {module.algorithm}")
+        if has_hooks(module):
+            raise Unfit(f"{type(module).__name__} has hooks")
+    for name, p in model.named_parameters():
+        if has_gradient_hooks(p):
+            raise Unfit(f"parameter {name} has hooks")
+        if p.dtype != torch.float32 or p.device.type != "cpu" or p.layout != torch.strided:
+            raise Unfit(f"parameter {name} is not float32 in the host's memory")
+
+
+def changes_layout_alone(module: nn.Module) -> bool:
+    """Return whether ``module`` only helps torch's kernels, so that a chain can leave it out."""
+    return getattr(module, "changes_layout_alone", False) and not find_user_method(module) and not has_hooks(module)
+
+
+def has_hooks(module: nn.Module) -> bool:
+    """Whether hooks are registered on ``module``."""
+    return any(hooks(module) for hooks in (forward_hooks, forward_pre_hooks, backward_hooks, backward_pre_hooks))
+
+
+def has_gradient_hooks(parameter: Tensor) -> bool:
+    """Return whether a user's hooks wait for the gradient of ``parameter``."""
+    hooks = post_accumulate_hooks(parameter).values()
+    return bool(gradient_hooks(parameter)) or not all(is_library_function(getattr(h, "__func__", h)) for h in hooks)
+
+
+def _is_graph_of_layers(module: nn.Module) -> bool:
+    """Return whether torch.fx has generated the forward, as for a pipeline stage, from only layers and sizes."""
+    if not isinstance(module, fx.GraphModule) or "forward" in vars(module):
+        return False
+    functions = {*HANDLERS, *_QUESTIONS, len, getattr, operator.getitem, operator.mul, operator.floordiv}
+    return all(
+        node.op in ("placeholder", "call_module", "output")
+        or (node.op == "call_function" and node.target in functions)
+        or (node.op == "call_method" and getattr(Tensor, str(node.target), None) in functions)
+        for node in module.graph.nodes
+    )

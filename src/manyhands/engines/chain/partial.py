@@ -1,0 +1,126 @@
+"""Computes an `nn.Sequential` of which only some modules are native: each run of these is one operator.
+
+Torch computes the other modules and the loss. These may be the user's and change anything, so each run checks that its
+modules are unchanged before it computes.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any, TypeGuard
+
+import torch
+from torch import Tensor, nn
+
+from manyhands.data.loaders import random_state
+from manyhands.engines.chain.function import Run, is_plain_batch
+from manyhands.engines.chain.lowering import changes_layout_alone, has_hooks, lower, restoring
+from manyhands.engines.chain.snapshot import Snapshot
+from manyhands.engines.chain.torch_functions import Unfit
+from manyhands.operators.common.layer_calls import working_copy
+from manyhands.operators.common.user_code import find_user_method
+
+
+class Parts:
+    """Calls the modules of ``model`` in order, each native run as one; until `prepare`, calls the model itself.
+
+    ``splits_backward``: see `Run`.
+    """
+
+    def __init__(self, model: nn.Module, *, splits_backward: bool = False) -> None:
+        self._model = model
+        self._splits_backward = splits_backward
+        self._parts: Sequence[Callable[[Any], Any]] = ()
+        self._containers = Snapshot(())
+        #: The modules in native runs.
+        self.covered: set[nn.Module] = set()
+
+    def __call__(self, *inputs: Any) -> Any:
+        """The model's outputs."""
+        if not self._parts or len(inputs) > 1 or not self._model.training:
+            return self._model(*inputs)
+        (x,) = inputs
+        if not self._containers.is_current():
+            return self._model(x.clone())  # unlike a chain, a module may overwrite its inputs
+        for part in self._parts:
+            x = part(x)
+        return x
+
+    def prepare(self, inputs: Any) -> int:
+        """Find the native runs with some samples; returns how many modules they cover."""
+        if not _is_plain_sequence(self._model) or not isinstance(inputs, Tensor):
+            return 0
+        parts: list[Callable[[Any], Any]] = []
+        covered = 0
+        x = inputs[:2].clone() if len(inputs) > 1 else torch.cat((inputs, inputs))
+        with restoring(self._model):
+            calls = []  # whether each module is native, the module, and its inputs
+            for module in _modules(self._model):
+                calls.append((native := _is_native(module, x), module, x))
+                try:
+                    with torch.no_grad(), random_state.Apart(0):
+                        x = (module if native else working_copy(module))(x)  # it may keep a state
+                except Exception:  # it takes only whole batches; the step reports a real fault
+                    return 0
+            for native, group in itertools.groupby(calls, lambda call: call[0]):
+                _, modules, their_inputs = zip(*group, strict=True)
+                if native and (run := _run(modules, their_inputs[0], splits_backward=self._splits_backward)):
+                    parts.append(run)
+                    covered += len(modules)
+                    self.covered.update(inner for module in modules for inner in module.modules())
+                else:
+                    parts += modules
+        if covered:
+            self._parts = parts
+            skipped = (m for m in self._model.modules() if _is_plain_sequence(m) or changes_layout_alone(m))
+            self._containers = Snapshot(skipped)
+        return covered
+
+
+def _is_plain_sequence(module: nn.Module) -> TypeGuard[nn.Sequential]:
+    """Return whether ``module`` does nothing but call its children in order."""
+    return isinstance(module, nn.Sequential) and not find_user_method(module) and not has_hooks(module)
+
+
+def _modules(model: nn.Sequential) -> Iterator[nn.Module]:
+    for module in model:
+        if changes_layout_alone(module):
+            continue
+        if _is_plain_sequence(module):
+            yield from _modules(module)
+        else:
+            yield module
+
+
+def _is_native(module: nn.Module, x: Any) -> bool:
+    try:
+        lower(module, x, part=True)
+    except Unfit:
+        return False
+    return True
+
+
+def _run(modules: Sequence[nn.Module], x: Tensor, *, splits_backward: bool) -> Callable[[Tensor], Tensor] | None:
+    """Consecutive modules as one operator; None if none of them learns or it does not agree with them on ``x``."""
+    if not any(p.requires_grad for module in modules for p in module.parameters()):
+        return None
+    sequence = nn.Sequential(*modules)
+    try:
+        run = Run(lower(sequence, x, part=True), splits_backward=splits_backward)
+        if not run.agrees(sequence, x):
+            return None
+    except (Unfit, ValueError):
+        return None
+    shape = x.shape[1:]  # a chain is built for one shape of a sample
+    snapshot = Snapshot(inner for module in modules for inner in module.modules())
+
+    def compute(inputs: Any) -> Any:
+        if is_plain_batch(inputs) and inputs.shape[1:] == shape and snapshot.is_current():
+            return run(inputs)
+        x = inputs.clone()  # unlike a chain, a module may overwrite its inputs
+        for module in modules:
+            x = module(x)
+        return x
+
+    return compute

@@ -1,0 +1,52 @@
+"""Estimates from layer sizes alone whether a chain's program is faster than the recorded step of the same model.
+
+    recorded   Python + Σ work / threads ** 0.8
+    chain      Σ factor · work, on one core
+
+A layer's work is the time of its products, weights and outputs in the recorded step. The constants are fitted to 21
+perceptrons and convolutional networks at several batch sizes, on one x86-64 core with AVX-512. Nothing is timed, so a
+run repeats bit for bit.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from manyhands.operators.bindings.chain import Layer
+
+#: The Python of a recorded step, and of each of its layers.
+STEP_S, LAYER_S = 50e-6, 10e-6
+#: Forward and backward, for a multiply-add of the forward pass, for a weight and for an output.
+PRODUCT_S, WEIGHT_S, OUTPUT_S = 25e-12, 0.5e-9, 1e-9
+#: Assumed: two threads make the recorded step 1.75 times as fast.
+THREAD_EXPONENT = 0.8
+#: A chain's factors. It skips the zeros behind ReLU and pooling, but its products are not blocked for the cache.
+SMALL_LINEAR, POOLED_CONVOLUTION, OTHER_PRODUCT = 0.65, 0.5, 1.15
+MAX_SMALL_LINEAR_WEIGHTS, MAX_POOLED_WEIGHTS = 2**18 - 1, 2**14
+#: A chain draws masks with torch's own loop, and normalizes whole batches outside the cache.
+SLOW_LAYERS = {"dropout": 9.0, "batch_normalisation": 3.0}
+
+
+def estimate_chain_gain(layers: Sequence[Layer], samples: int, threads: int) -> float:
+    """Estimate the recorded step's time over the chain's, for a pass over ``samples`` samples."""
+    work_s = [_estimate_work_s(layer, samples) for layer in layers]
+    chain_s = sum(seconds * _get_factor(layer) for seconds, layer in zip(work_s, layers, strict=True))
+    recorded_s = STEP_S + LAYER_S * len(layers) + sum(work_s) / float(threads**THREAD_EXPONENT)
+    return recorded_s / (LAYER_S + chain_s)
+
+
+def _estimate_work_s(layer: Layer, samples: int) -> float:
+    if layer.weight is None or layer.kind not in ("linear", "convolution"):
+        return samples * layer.outputs * OUTPUT_S
+    output_s = OUTPUT_S + layer.weight.shape[1:].numel() * PRODUCT_S
+    return layer.weight.numel() * WEIGHT_S + samples * layer.outputs * output_s
+
+
+def _get_factor(layer: Layer) -> float:
+    weights = 0 if layer.weight is None else layer.weight.numel()
+    if layer.kind == "linear":
+        return SMALL_LINEAR if weights <= MAX_SMALL_LINEAR_WEIGHTS else OTHER_PRODUCT
+    if layer.kind == "convolution":
+        *_, pooling, _has_relu = layer.options
+        return POOLED_CONVOLUTION if pooling > 1 and weights <= MAX_POOLED_WEIGHTS else OTHER_PRODUCT
+    return SLOW_LAYERS.get(layer.kind, 1.0)

@@ -1,0 +1,185 @@
+"""The native layer for each torch function: one handler each, with the signature of the torch function.
+
+Torch computes functions without an entry in `HANDLERS`, and calls with other options.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.nn import functional as F
+
+from manyhands._internal.torch_compat import builtin_avg_pool2d, builtin_gelu, builtin_linear
+from manyhands.operators.bindings.chain import Layer
+
+
+class Unfit(Exception):
+    """Raised for something that a native chain cannot compute; the message says what."""
+
+
+class UserCode(Unfit):
+    """Raised for a user's Python that a native chain would skip."""
+
+
+def _pair(value: Any) -> tuple[int, int]:
+    return (int(value), int(value)) if isinstance(value, int) else (int(value[0]), int(value[-1]))
+
+
+def _require(fits: bool, reason: str) -> None:
+    if not fits:
+        raise Unfit(reason)
+
+
+def _leaf(parameter: Any, layer: str) -> Any:
+    _require(parameter is None or type(parameter) is nn.Parameter, f"{layer} has a weight that is computed")
+    return parameter
+
+
+def _conv2d(
+    input: Tensor,
+    weight: Tensor,
+    bias: Tensor | None = None,
+    stride: Any = 1,
+    padding: Any = 0,
+    dilation: Any = 1,
+    groups: int = 1,
+) -> Layer:
+    kernel = (weight.shape[2], weight.shape[3])
+    _require(input.dim() == 4, "a convolution's inputs are not a batch of images")
+    _require(groups == 1 and _pair(dilation) == (1, 1), "a convolution has groups or dilation")
+    if isinstance(padding, str):
+        _require(
+            padding == "valid" or (kernel[0] % 2 == 1 and kernel[1] % 2 == 1),
+            "a convolution pads one side more than the other",
+        )
+        padding = 0 if padding == "valid" else (kernel[0] // 2, kernel[1] // 2)
+    options = (weight.shape[0], *kernel, *_pair(stride), *_pair(padding), 1, 0)
+    return Layer("convolution", options, _leaf(weight, "a convolution"), _leaf(bias, "a convolution"))
+
+
+def _linear(input: Tensor, weight: Tensor, bias: Tensor | None = None) -> Layer:
+    _require(input.dim() == 2, "a linear layer's inputs are not a batch of vectors")
+    _require(weight.is_contiguous(), "a linear layer's weight is not contiguous")
+    return Layer("linear", (weight.shape[0], 0), _leaf(weight, "a linear layer"), _leaf(bias, "a linear layer"))
+
+
+def _max_pool2d(
+    input: Tensor,
+    kernel_size: Any,
+    stride: Any = None,
+    padding: Any = 0,
+    dilation: Any = 1,
+    ceil_mode: bool = False,
+    return_indices: bool = False,
+) -> Layer:
+    _require(input.dim() == 4, "pooling's inputs are not a batch of images")
+    _require(
+        not ceil_mode and not return_indices and _pair(dilation) == (1, 1),
+        "max-pooling has dilation, ceil_mode or indices",
+    )
+    return Layer("pooling", (*_pair(kernel_size), *_pair(stride or kernel_size), *_pair(padding), 0))
+
+
+def _avg_pool2d(
+    input: Tensor,
+    kernel_size: Any,
+    stride: Any = None,
+    padding: Any = 0,
+    ceil_mode: bool = False,
+    count_include_pad: bool = True,
+    divisor_override: int | None = None,
+) -> Layer:
+    _require(input.dim() == 4, "pooling's inputs are not a batch of images")
+    _require(not ceil_mode and divisor_override is None, "average pooling has ceil_mode or a divisor")
+    mean = 1 if count_include_pad else 2
+    return Layer("pooling", (*_pair(kernel_size), *_pair(stride or kernel_size), *_pair(padding), mean))
+
+
+def _adaptive_avg_pool2d(input: Tensor, output_size: Any) -> Layer:
+    _require(input.dim() == 4, "pooling's inputs are not a batch of images")
+    requested = (output_size, output_size) if isinstance(output_size, int | None) else tuple(output_size)
+    sides = tuple(input.shape[2:])
+    sizes = [side if size is None else size for side, size in zip(sides, requested, strict=True)]
+    _require(
+        all(side % size == 0 for side, size in zip(sides, sizes, strict=True)), "adaptive pooling has uneven windows"
+    )
+    window = tuple(side // size for side, size in zip(sides, sizes, strict=True))
+    return Layer("pooling", (*window, *window, 0, 0, 1))
+
+
+def _batch_norm(
+    input: Tensor,
+    running_mean: Tensor | None,
+    running_var: Tensor | None,
+    weight: Tensor | None = None,
+    bias: Tensor | None = None,
+    training: bool = False,
+    momentum: float = 0.1,
+    eps: float = 1e-5,
+) -> Layer:
+    _require(training, "a batch normalisation uses its running statistics")
+    _require(input.dim() in (2, 4), "a batch normalisation's inputs are neither vectors nor images")
+    running = () if running_mean is None or running_var is None else (running_mean, running_var)
+    leaves = _leaf(weight, "a batch normalisation"), _leaf(bias, "a batch normalisation")
+    return Layer("batch_normalisation", (), *leaves, running=running, numbers=(momentum, eps))
+
+
+def _relu(input: Tensor, inplace: bool = False) -> Layer:
+    return Layer("relu")
+
+
+def _sigmoid(input: Tensor) -> Layer:
+    return Layer("sigmoid")
+
+
+def _tanh(input: Tensor) -> Layer:
+    return Layer("tanh")
+
+
+def _gelu(input: Tensor, approximate: str = "none") -> Layer:
+    _require(approximate == "none", "gelu is approximated")
+    return Layer("gelu")
+
+
+def _dropout(input: Tensor, p: float = 0.5, training: bool = True, inplace: bool = False) -> Layer | None:
+    if not training or p == 0:
+        return None
+    # Torch draws in the order in which numbers lie in memory.
+    channels_last = input.dim() == 4 and not input.is_contiguous()
+    return Layer("dropout", (*input.shape[1:], *(1,) * channels_last), drops=float(p))
+
+
+def _log_softmax(input: Tensor, dim: int | None = None, _stacklevel: int = 3, dtype: Any = None) -> Layer:
+    _require(
+        input.dim() == 2 and dim in (1, -1) and dtype is None, "log_softmax is not over the outputs of each sample"
+    )
+    return Layer("log_softmax")
+
+
+def _flatten(input: Tensor, *shape: Any, **options: Any) -> Layer:
+    return Layer("flatten")  # `lowering` compares the shapes
+
+
+def _same(input: Tensor, *args: Any, **options: Any) -> None:
+    """Handles functions that only change the layout in memory: they are no layer."""
+
+
+HANDLERS: dict[Any, Callable[..., Layer | None]] = {
+    **dict.fromkeys((torch.conv2d, F.conv2d), _conv2d),
+    **dict.fromkeys((F.linear, builtin_linear), _linear),
+    **dict.fromkeys((torch.max_pool2d, F.max_pool2d), _max_pool2d),
+    **dict.fromkeys((F.avg_pool2d, builtin_avg_pool2d), _avg_pool2d),
+    F.adaptive_avg_pool2d: _adaptive_avg_pool2d,
+    **dict.fromkeys((torch.relu, torch.relu_, F.relu, F.relu_, Tensor.relu, Tensor.relu_), _relu),
+    **dict.fromkeys((torch.sigmoid, F.sigmoid, Tensor.sigmoid), _sigmoid),
+    **dict.fromkeys((torch.tanh, F.tanh, Tensor.tanh), _tanh),
+    **dict.fromkeys((F.gelu, builtin_gelu), _gelu),
+    F.dropout: _dropout,
+    F.batch_norm: _batch_norm,
+    **dict.fromkeys((torch.log_softmax, F.log_softmax, Tensor.log_softmax), _log_softmax),
+    **dict.fromkeys((torch.flatten, Tensor.flatten, Tensor.view, Tensor.reshape, torch.reshape), _flatten),
+    Tensor.contiguous: _same,
+}

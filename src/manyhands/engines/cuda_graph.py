@@ -1,0 +1,237 @@
+"""CUDA graphs: the kernels of forward, loss and backward are recorded once, and then launched without Python.
+
+Each shape of batch gets one graph for forward with the loss, and one for backward. Between the two the replica scales
+the loss as it always does, so uneven shares, micro-batches and loss scaling need no second implementation. The kernels
+are those of ``eager``. Updates and evaluations are not captured, and gradients are sent only after backward.
+
+Torch computes the first batch of each shape, shapes beyond `MOST_SHAPES`, and steps that use ``mh.gather``. A
+changed attribute of a module, such as a dropout rate, leads to a new capture. Other Python values that the model
+reads stay as they were at capture.
+
+Cost: a copy of a batch for each shape, and activations and a second set of gradients that stay allocated.
+"""
+
+from __future__ import annotations
+
+import copy
+import functools
+import gc
+import logging
+from collections.abc import Sequence
+from typing import Any, ClassVar
+
+import torch
+from torch import Tensor, nn
+
+from manyhands._internal.torch_compat import (
+    foreach_add_,
+    own_buffers,
+    post_accumulate_hooks,
+    tree_flatten,
+    tree_map_only,
+    tree_unflatten,
+)
+from manyhands.engines.chain.snapshot import Snapshot
+from manyhands.engines.chain.torch_functions import Unfit
+from manyhands.engines.cuda_graph_checks import model_problem, pass_problem, undone
+from manyhands.engines.engine import Engine, Forward, Program
+from manyhands.errors import ManyhandsError
+from manyhands.models.loss_terms import Terms, UsersLoss, own_loss
+
+log = logging.getLogger(__name__)
+
+#: Full and last batches, each in micro-batches of two sizes, make four; data padded to a few lengths makes more.
+MOST_SHAPES = 8
+#: How many shapes are remembered until they come a second time.
+MOST_SEEN = 1024
+#: Passes before a capture, in which cuDNN and cuBLAS set themselves up; as in `torch.cuda.make_graphed_callables`.
+WARM_UP = 3
+
+
+class Graph(Engine):
+    """Replays forward and backward as CUDA graphs; for small models on a GPU, whose kernels are quicker than Python."""
+
+    name: ClassVar[str] = "graph"
+
+    def refusal(self, model: nn.Module, loss: Any, inputs: Any = None) -> str:
+        """Why one of the modules cannot be captured."""
+        return model_problem(model)
+
+    def refusal_on(self, device: str, model: nn.Module, loss: Any, inputs: Any, target: Any) -> str:
+        """Also watches a forward pass. It runs where the model lies, so that the launcher occupies no GPU."""
+        home = next(model.parameters()).device
+        loss = copy.deepcopy(loss).to(home) if isinstance(loss, nn.Module) else loss
+        terms = loss.terms if isinstance(loss, UsersLoss) else Terms()
+        terms.keeps = True
+
+        def forward(inputs: Any, target: Any) -> Any:
+            if loss is not None:
+                return loss(model(inputs), target)
+            return own_loss(model(inputs) if target is None else model(inputs, target), target, terms)
+
+        batch = tree_map_only(Tensor, lambda x: x.to(home, copy=True), (inputs, target))
+        with undone(model, home):
+            forward(*batch)  # a first pass may fill caches; in a run it is not captured either
+            if terms.sums:
+                return "the loss has named terms, which Python adds up in every step"
+            return model_problem(model) or pass_problem(forward, batch, model, loss)
+
+    def start(self, model: nn.Module, loss: Any) -> Program:
+        """The program for ``model``; graphs are captured as batches come."""
+        return Program(model, wrap=functools.partial(GraphedForward, model, loss))
+
+
+class GraphedForward:
+    """Replaces ``forward``; backward from its result adds to the parameters' ``grad``, and must precede the next call.
+
+    Because of that order, all graphs can share their memory.
+    """
+
+    def __init__(self, model: nn.Module, loss: Any, forward: Forward) -> None:
+        self._model, self._loss, self._forward = model, loss, forward
+        self._modules = list(model.modules())
+        self._with_buffers: list[nn.Module] = []
+        self._addresses: list[int] = []
+        self._snapshot = Snapshot(())
+        self._captures: dict[Any, Capture] = {}
+        self._seen: set[Any] = set()
+        self._captures_left = MOST_SHAPES
+        self._stream = torch.cuda.Stream()  # type: ignore[no-untyped-call]
+        self._warned = False
+
+    def __call__(self, inputs: Any, target: Any) -> Any:
+        """The loss's result for this batch."""
+        if not torch.is_grad_enabled():
+            return self._forward(inputs, target)
+        plain = type(inputs) is Tensor and type(target) is Tensor
+        leaves, structure = ([inputs, target], None) if plain else tree_flatten((inputs, target))
+        shapes = [(x.shape, x.dtype) if isinstance(x, Tensor) else x for x in leaves]
+        if not plain and not all(map(_is_static, leaves)):
+            self._warn("torch computes batches that hold more than dense tensors, numbers and text")
+            return self._forward(inputs, target)
+        if self._buffer_addresses() != self._addresses or not self._snapshot.has_same_attributes():
+            self._captures.clear()  # they use the old buffers and settings
+        key = (str(structure), *shapes, *(module.training for module in self._modules))
+        capture = self._captures.get(key) or self._capture(key, (inputs, target))
+        return self._forward(inputs, target) if capture is None else capture(leaves)
+
+    def _capture(self, key: Any, batch: tuple[Any, Any]) -> Capture | None:
+        if key not in self._seen:
+            if len(self._seen) == MOST_SEEN:
+                self._seen.clear()
+            self._seen.add(key)
+            return None
+        if not self._captures_left:
+            self._warn(
+                f"torch computes batches of further shapes or settings, since at most {MOST_SHAPES} are captured"
+            )
+            return None
+        pool = next((capture.forward.pool() for capture in self._captures.values()), None)
+        try:
+            self._captures[key] = Capture(self._forward, batch, self._model, self._loss, self._stream, pool)
+        except Unfit as e:
+            self._warn(f"torch computes this model, since {e}")
+            self._captures_left = 0
+            return None
+        except RuntimeError as e:  # a failed capture may leave the GPU's generator unusable, so the run cannot go on
+            cause = str(e.__context__ or e).partition("\n")[0]
+            raise ManyhandsError(f"engine=graph: the model cannot be captured ({cause}). Use engine=eager.") from e
+        self._captures_left -= 1
+        self._with_buffers = [module for module in self._modules if own_buffers(module)]
+        self._addresses = self._buffer_addresses()
+        self._snapshot = Snapshot(self._model.modules())
+        return self._captures[key]
+
+    def _buffer_addresses(self) -> list[int]:
+        return [b.data_ptr() for module in self._with_buffers for b in own_buffers(module).values() if b is not None]
+
+    def _warn(self, message: str) -> None:
+        if not self._warned:
+            log.warning("engine=graph: %s", message)
+        self._warned = True
+
+
+def _is_static(leaf: Any) -> bool:
+    """Whether a part of a batch can be copied into a graph's inputs, or be part of its key."""
+    if isinstance(leaf, Tensor):
+        return leaf.is_cuda and leaf.layout is torch.strided and not leaf.is_nested
+    return leaf is None or isinstance(leaf, int | float | str)
+
+
+class Capture:
+    """The two graphs for batches of one shape. Capturing changes no gradient, buffer or generator. Raises `Unfit`."""
+
+    def __init__(
+        self, forward: Forward, batch: tuple[Any, Any], model: nn.Module, loss: Any, stream: Any, pool: Any
+    ) -> None:
+        leaves, structure = tree_flatten(batch)
+        self._inputs = [x.detach().clone() if isinstance(x, Tensor) else x for x in leaves]
+        static = functools.partial(tree_unflatten, self._inputs, structure)
+        self.forward, self.backward = torch.cuda.CUDAGraph(), torch.cuda.CUDAGraph()
+        # Other threads, such as NCCL's watchdog, may go on using the GPU.
+        capturing = functools.partial(torch.cuda.graph, stream=stream, capture_error_mode="thread_local")
+        trained = [p for p in model.parameters() if p.requires_grad and p.grad is not None]
+        places = [p.data_ptr() for p in trained]
+        with undone(model, trained[0].device):
+            if problem := model_problem(model) or pass_problem(forward, static(), model, loss):
+                raise Unfit(problem)
+            if places != [p.data_ptr() for p in trained]:
+                raise Unfit("its forward pass moves parameters, as flatten_parameters() does")
+            gc.collect()  # freeing an earlier run's graphs in the middle of a capture would break it
+            for _ in range(WARM_UP):
+                self._fill(leaves)  # a model may overwrite its input
+                torch.cuda.synchronize()
+                with torch.cuda.stream(stream):
+                    self.parameters = _reached(_parts(forward(*static()))[0], trained)
+                torch.cuda.synchronize()
+            with capturing(self.forward, pool=pool):
+                value, *count = _parts(forward(*static()))
+            self.value: Tensor = value.detach()
+            self.scale = torch.ones_like(value)
+            with capturing(self.backward, pool=self.forward.pool()):
+                gradients = torch.autograd.grad(value, self.parameters, self.scale)
+                foreach_add_([p.grad for p in self.parameters if p.grad is not None], gradients)
+        self._count = [x.detach() if isinstance(x, Tensor) else x for x in count]
+        self._leaf = torch.zeros_like(self.value).requires_grad_()  # makes autograd call `_Replay.backward`
+
+    def __call__(self, leaves: Sequence[Any]) -> Any:
+        """Replay forward on a flattened batch. Results are copies, since the next replay overwrites the graph's own."""
+        self._fill(leaves)
+        self.forward.replay()
+        value = _Replay.apply(self._leaf, self)  # type: ignore[no-untyped-call]
+        return (value, *(x.clone() if isinstance(x, Tensor) else x for x in self._count)) if self._count else value
+
+    def _fill(self, leaves: Sequence[Any]) -> None:
+        for static, leaf in zip(self._inputs, leaves, strict=True):
+            if isinstance(static, Tensor):
+                static.data.copy_(leaf)
+
+
+def _parts(result: Any) -> Sequence[Any]:
+    """A loss's result as ``(mean,)`` or ``(total, count)``."""
+    return (result,) if isinstance(result, Tensor) else result
+
+
+def _reached(value: Tensor, parameters: Sequence[Tensor]) -> list[Tensor]:
+    """Run backward without changing any ``grad``; return the parameters that get a gradient."""
+    gradients: Sequence[Tensor | None] = torch.autograd.grad(value, parameters, allow_unused=True)
+    return [p for p, gradient in zip(parameters, gradients, strict=True) if gradient is not None]
+
+
+class _Replay(torch.autograd.Function):
+    """The loss of a replayed forward pass; its backward replays the other graph."""
+
+    @staticmethod
+    def forward(ctx: Any, leaf: Tensor, capture: Capture) -> Tensor:
+        ctx.capture = capture
+        return capture.value.clone()
+
+    @staticmethod
+    def backward(ctx: Any, scale: Tensor) -> tuple[None, None]:
+        capture = ctx.capture
+        capture.scale.copy_(scale)
+        capture.backward.replay()
+        for parameter in reversed(capture.parameters):  # the replica learns from these hooks which gradients are there
+            for hook in post_accumulate_hooks(parameter).values():
+                hook(parameter)
+        return None, None

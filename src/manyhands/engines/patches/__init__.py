@@ -1,0 +1,1 @@
+"""Native replacements for calls of the user's script: optimizer step, gradient clipping and layers."""

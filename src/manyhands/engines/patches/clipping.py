@@ -1,0 +1,119 @@
+"""Computes the two halves of `torch.nn.utils.clip_grad_norm_`, the 2-norm and the scaling, in one native call each.
+
+The norm differs from torch's by rounding. For a given norm the scaled gradients are torch's, bit for bit.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import threading
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.autograd.graph import increment_version
+from torch.nn.utils import clip_grad
+
+from manyhands._internal.torch_compat import CLIP_WITH_NORM, TOTAL_NORM
+from manyhands.operators.bindings import library
+from manyhands.operators.bindings.kernels import kernel
+from manyhands.operators.bindings.tensor_list import TensorList, count_threads, is_dense, is_intercepted
+
+#: The number of different lists of gradients whose layout a thread remembers: one for each optimizer of a loop.
+MAX_LAYOUTS = 4
+
+
+@contextlib.contextmanager
+def native_clipping() -> Iterator[None]:
+    """Inside, this thread clips natively where possible. Entries may end in any order.
+
+    Enter it before other wrappers of torch's two functions: one that is already wrapped stays as it is.
+    """
+    if library.load() is None:
+        yield
+        return
+    thread = threading.get_ident()
+    _PATCH.enter(thread)
+    try:
+        yield
+    finally:
+        _PATCH.leave(thread)
+
+
+class _Patch:
+    """The replacement of torch's two functions, which all entries of a process share."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._entries: list[int] = []  # the thread of each
+        self._layouts: dict[int, list[TensorList]] = {}  # by thread
+        self._wrappers: dict[str, Callable[..., Any]] = {TOTAL_NORM: self._total_norm, CLIP_WITH_NORM: self._clip}
+        self._originals: dict[str, Callable[..., Any]] = {}
+
+    def enter(self, thread: int) -> None:
+        with self._lock:
+            self._entries.append(thread)
+            self._layouts.setdefault(thread, [])
+            for name, wrapper in self._wrappers.items():
+                current = getattr(clip_grad, name, None)
+                if current is not None and getattr(current, "__globals__", None) is vars(clip_grad):
+                    self._originals[name] = current
+                    setattr(clip_grad, name, wrapper)
+
+    def leave(self, thread: int) -> None:
+        with self._lock:
+            self._entries.remove(thread)
+            if thread not in self._entries:
+                del self._layouts[thread]
+            for name, wrapper in self._wrappers.items():
+                if not self._entries and getattr(clip_grad, name, None) is wrapper:
+                    setattr(clip_grad, name, self._originals[name])
+
+    def _bind(self, gradients: Sequence[Tensor]) -> TensorList | None:
+        """Return the native form of ``gradients``; None if torch has to compute."""
+        layouts = self._layouts.get(threading.get_ident())
+        if layouts is None or not gradients or is_intercepted():
+            return None
+        for layout in layouts:
+            if layout.bind(gradients):
+                return layout
+        if not all(map(is_dense, gradients)):
+            return None
+        layout = TensorList(gradients)
+        if not layout.bind(gradients):
+            return None
+        layouts[:] = [layout, *layouts[: MAX_LAYOUTS - 1]]
+        return layout
+
+    def _total_norm(
+        self, tensors: Any, norm_type: float = 2.0, error_if_nonfinite: bool = False, foreach: bool | None = None
+    ) -> Any:
+        tensors = [tensors] if isinstance(tensors, Tensor) else list(tensors)
+        if not torch.compiler.is_compiling() and float(norm_type) == 2 and (bound := self._bind(tensors)):
+            threads = count_threads(bound.elements)
+            norm = kernel("mh_total_norm", "ppli", "f")(bound.addresses, bound.sizes, bound.count, threads)
+            if math.isfinite(norm) or not error_if_nonfinite:
+                return torch.scalar_tensor(norm, dtype=torch.float32)
+        return self._originals[TOTAL_NORM](tensors, norm_type, error_if_nonfinite, foreach)
+
+    def _clip(self, parameters: Any, max_norm: float, total_norm: Tensor, foreach: bool | None = None) -> None:
+        parameters = [parameters] if isinstance(parameters, Tensor) else list(parameters)
+        if not torch.compiler.is_compiling() and _is_plain_number(total_norm):
+            gradients = [grad for p in parameters if (grad := p.grad) is not None]
+            if bound := self._bind(gradients):
+                threads = count_threads(bound.elements)
+                kernel("mh_clip", "pplffi")(
+                    bound.addresses, bound.sizes, bound.count, float(max_norm), total_norm.item(), threads
+                )
+                increment_version(gradients)
+                return
+        self._originals[CLIP_WITH_NORM](parameters, max_norm, total_norm, foreach)
+
+
+def _is_plain_number(norm: Any) -> bool:
+    return type(norm) is Tensor and norm.dtype == torch.float32 and norm.is_cpu and not norm.dim()
+
+
+_PATCH = _Patch()

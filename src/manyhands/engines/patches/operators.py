@@ -1,0 +1,70 @@
+"""The native operators in a user's loop: a layer's calls go to its operator where the operator's rule expects a gain.
+
+The layer keeps its class, so copies, pickles, type checks and TorchScript see plain torch. Torch computes a layer that
+has hooks, a parametrization or a patched method, and every call that the operator does not take.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import torch
+from torch import nn
+from torch.overrides import has_torch_function
+
+from manyhands._internal.patching import around_call
+from manyhands._internal.torch_compat import call_override, has_global_module_hooks
+from manyhands.engines.chain.lowering import has_hooks
+from manyhands.engines.chain.single_operators import check_algorithm
+from manyhands.operators.bindings.kernels import is_watched
+from manyhands.operators.common.class_swap import is_patched, replaceable, view_as_operator
+from manyhands.operators.common.layer_calls import by_position
+from manyhands.operators.operator import TORCH, Operator
+
+#: A smaller linear layer gains less than the choice of an algorithm costs.
+MIN_LINEAR_WEIGHTS = 2**16
+
+
+@contextlib.contextmanager
+def native_operators(model: nn.Module) -> Iterator[None]:
+    """Compute the layers of ``model`` with operators, except those that are operators or compiled already."""
+    with contextlib.ExitStack() as stack:
+        for layer in replaceable(model).values():
+            is_small = isinstance(layer, nn.Linear) and layer.in_features * layer.out_features < MIN_LINEAR_WEIGHTS
+            if not (is_small or isinstance(layer, Operator)) and call_override(layer) is None:
+                stack.enter_context(around_call(layer, _OperatorCall(layer)))
+        yield
+
+
+class _OperatorCall:
+    """Handles the calls of one layer. Each algorithm is compared with torch's before its first use."""
+
+    def __init__(self, layer: nn.Module) -> None:
+        self._layer = layer
+        self._operator = view_as_operator(layer)
+        self._agrees: dict[tuple[str, bool], bool] = {}  # by algorithm and gradient mode
+
+    def __call__(self, call: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        if not is_watched() and self._is_plain():
+            inputs = by_position(self._layer, args, kwargs)
+            if inputs and self._takes(inputs):
+                return self._operator.forward(*inputs)
+        return call(*args, **kwargs)
+
+    def _is_plain(self) -> bool:
+        """Return whether a call of the layer would run torch's own ``forward`` and nothing else."""
+        layer = self._layer
+        if type(layer) is not self._operator.replaces or "forward" in vars(layer) or has_hooks(layer):
+            return False
+        return not has_global_module_hooks()
+
+    def _takes(self, inputs: tuple[Any, ...]) -> bool:
+        algorithm = self._operator.algorithm_for(*inputs)
+        if algorithm == TORCH or is_patched(self._layer) or has_torch_function(inputs):
+            return False
+        key = algorithm, torch.is_grad_enabled()
+        if key not in self._agrees:
+            self._agrees[key] = check_algorithm(self._operator, inputs, algorithm)
+        return self._agrees[key]

@@ -1,0 +1,346 @@
+"""Runs the step of the user's own optimizer as one native call over all parameters.
+
+The optimizer keeps its state, in torch's form, and each step reads the groups, gradients and state anew. So the user
+may change any of them at any time. Results are those of torch's default step on the CPU (`operators.bindings.updates`), except
+that square roots are rounded correctly, as in its fused step: MKL's take as long as all the rest of Adam's update.
+Whatever is not recognized exactly goes to torch's step.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import inspect
+import struct
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from itertools import chain
+from operator import itemgetter
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+from torch import Tensor
+from torch.autograd.graph import increment_version
+from torch.optim import SGD, Adagrad, Adam, AdamW, Optimizer, RMSprop, lr_scheduler
+
+from manyhands._internal.patching import around_method
+from manyhands._internal.torch_compat import is_profiling, list_step_hooks, mark_stepped
+from manyhands.operators.bindings import library, updates
+from manyhands.operators.bindings.kernels import kernel
+from manyhands.operators.bindings.tensor_list import TensorList, count_threads, is_dense, is_intercepted
+from manyhands.optim.update_rules import Apply, adagrad_, adam_, rmsprop_, sgd_
+
+Group = Mapping[str, Any]
+
+#: The types of options with which torch computes in double precision. Tensors and ``np.float32`` round differently.
+NUMBERS = frozenset({float, int, bool, np.float64})
+#: The size of ``Options`` in ``updates.cpp``, in doubles.
+MAX_OPTIONS = 8
+#: The position of a tensor that a parameter does not have.
+ABSENT = -1
+
+
+@dataclass(frozen=True)
+class Rule:
+    """How one class of optimizer maps to ``mh_update``."""
+
+    number: int
+    apply: Apply
+    read_options: Callable[[Group], tuple[Any, ...]]
+    #: Returns the keys of the step count and the kernel's state vectors; None for those that the options leave out.
+    list_keys: Callable[[Group], tuple[str | None, ...]]
+
+
+def _read(*names: str) -> Callable[[Group], tuple[Any, ...]]:
+    return itemgetter("maximize", "lr", "weight_decay", *names)
+
+
+_read_adam = _read("eps", "amsgrad", "decoupled_weight_decay")
+_ADAM = Rule(
+    number=1,
+    apply=adam_,
+    read_options=lambda group: (*_read_adam(group), *group["betas"]),
+    list_keys=lambda group: ("step", "exp_avg", "exp_avg_sq", "max_exp_avg_sq" if group["amsgrad"] else None),
+)
+RULES: Mapping[type, Rule] = {
+    SGD: Rule(
+        number=0,
+        apply=sgd_,
+        read_options=_read("momentum", "dampening", "nesterov"),
+        list_keys=lambda group: (None, "momentum_buffer" if group["momentum"] != 0 else None, None, None),
+    ),
+    Adam: _ADAM,
+    AdamW: _ADAM,
+    RMSprop: Rule(
+        number=2,
+        apply=rmsprop_,
+        read_options=_read("eps", "alpha", "momentum", "centered"),
+        list_keys=lambda group: (
+            "step",
+            "square_avg",
+            "momentum_buffer" if group["momentum"] > 0 else None,
+            "grad_avg" if group["centered"] else None,
+        ),
+    ),
+    Adagrad: Rule(
+        number=3, apply=adagrad_, read_options=_read("eps", "lr_decay"), list_keys=lambda _: ("step", "sum", None, None)
+    ),
+}
+
+
+@contextlib.contextmanager
+def native_update(optimizer: Optimizer) -> Iterator[NativeUpdate]:
+    """Inside, ``optimizer.step()`` is one native call where possible. Enter it before other wrappers of ``step``."""
+    update = NativeUpdate(optimizer)
+    with contextlib.ExitStack() as stack:
+        if not update.reason and _is_torch_method(optimizer, "zero_grad"):
+            stack.enter_context(around_method(optimizer, "zero_grad", update.zero_grad))
+        stack.enter_context(around_method(optimizer, "step", update.step))
+        yield update
+
+
+class _Unsupported(Exception):
+    """This step is torch's, for the reason given."""
+
+
+class _GroupLayout(NamedTuple):
+    """Which tensors a group has in a step."""
+
+    parameters: int  # those with a gradient
+    keys: tuple[str | None, ...]
+
+
+class NativeUpdate:
+    """The native ``step`` and ``zero_grad`` of one optimizer, and how often they were possible."""
+
+    def __init__(self, optimizer: Optimizer) -> None:
+        self.native_steps = 0
+        self.torch_steps = 0
+        #: Why torch computed the latest of ``torch_steps``, or will compute all; empty if there is none.
+        self.reason = _find_obstacle(optimizer)
+        self._optimizer = optimizer
+        self._rule = None if self.reason else RULES[type(optimizer)]
+        self._class_step = type(optimizer).step
+        self._call: _Call | None = None
+
+    def zero_grad(self, method: Callable[..., None], /, set_to_none: bool = True) -> None:
+        """Do what ``method``, torch's ``zero_grad``, does."""
+        if is_profiling():
+            return method(set_to_none)
+        for group in self._optimizer.param_groups:
+            for parameter in group["params"]:
+                if set_to_none:
+                    parameter.grad = None
+                elif (grad := parameter.grad) is not None:
+                    (grad.requires_grad_(False) if grad.grad_fn is None else grad.detach_()).zero_()
+        return None
+
+    def step(self, method: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        """Do what ``method``, torch's ``step``, does."""
+        optimizer = self._optimizer
+        if self._rule is not None and type(optimizer).step is not self._class_step:
+            self._class_step = type(optimizer).step
+            if not _is_torch_function(self._class_step):
+                self._rule = None
+                self.reason = "its step has been replaced"
+        if self._rule is None:
+            self.torch_steps += 1
+            return method(*args, **kwargs)
+        mark_stepped(optimizer)
+        args = (optimizer, *args)
+        if is_profiling():
+            return Optimizer.profile_hook_step(self._step)(*args, **kwargs)
+        for hook in list_step_hooks(optimizer)[0]:
+            if (changed := hook(optimizer, args, kwargs)) is not None:
+                if not isinstance(changed, tuple) or len(changed) != 2:
+                    raise RuntimeError(f"{hook} must return None or a tuple of (new_args, new_kwargs), not {changed}.")
+                args, kwargs = changed
+        loss = self._step(*args, **kwargs)
+        for hook in list_step_hooks(optimizer)[1]:
+            hook(optimizer, args, kwargs)
+        return loss
+
+    def _step(self, optimizer: Optimizer, closure: Callable[[], Any] | None = None) -> Any:
+        loss = None
+        if closure is not None:
+            with torch.enable_grad():
+                loss = closure()
+        try:
+            self._update()
+        except _Unsupported as error:
+            self.reason = str(error)
+        else:
+            self.native_steps += 1
+            return loss
+        self.torch_steps += 1
+        with torch.set_grad_enabled(optimizer.defaults["differentiable"]):
+            inspect.unwrap(self._class_step)(optimizer)  # without the hooks, which run around this method
+        return loss
+
+    def _update(self) -> None:
+        """Update all parameters, or raise `_Unsupported` before anything has changed."""
+        optimizer = self._optimizer
+        if is_intercepted():
+            raise _Unsupported("a function mode or dispatch mode of torch is active")
+        if getattr(optimizer, "found_inf", None) is not None or getattr(optimizer, "grad_scale", None) is not None:
+            raise _Unsupported("a GradScaler leaves the unscaling to the fused step")
+        options = self._pack_options()
+        try:
+            layout, tensors = self._gather(optimizer.state)
+        except KeyError:
+            return self._update_with_new_state(options)
+        call = self._call
+        if call is None or layout != call.layout or not call.tensors.bind(tensors):
+            call = self._call = _Call(self._require_rule(), layout, tensors)
+        return call.run(tensors, options)
+
+    def _require_rule(self) -> Rule:
+        assert self._rule is not None
+        return self._rule
+
+    def _pack_options(self) -> bytes:
+        read_options = self._require_rule().read_options
+        packed = []
+        for group in self._optimizer.param_groups:
+            try:
+                values = read_options(group)
+            except KeyError as error:
+                raise _Unsupported(f"a group lacks the option {error}") from None
+            if len(values) > MAX_OPTIONS or not NUMBERS.issuperset(map(type, values)):
+                raise _Unsupported("an option is not a Python number")
+            if group.get("capturable") or group.get("differentiable"):
+                raise _Unsupported("it is capturable or differentiable")
+            packed.append(struct.pack(f"{len(values)}d", *values).ljust(8 * MAX_OPTIONS, b"\0"))
+        return b"".join(packed)
+
+    def _gather(self, states: Mapping[Tensor, Any]) -> tuple[list[_GroupLayout], list[Any]]:
+        """List for each group its parameters, their gradients, and their state key by key; KeyError if any is new."""
+        list_keys = self._require_rule().list_keys
+        layout = []
+        tensors: list[Any] = []
+        for group in self._optimizer.param_groups:
+            parameters = group["params"]
+            gradients = [grad for p in parameters if (grad := p.grad) is not None]
+            if len(gradients) < len(parameters):
+                parameters = [p for p in parameters if p.grad is not None]
+            keys = list_keys(group)
+            layout.append(_GroupLayout(len(parameters), keys))
+            tensors += parameters
+            tensors += gradients
+            if any(keys):
+                own_states = list(map(states.__getitem__, parameters))
+                for key in filter(None, keys):
+                    tensors += map(itemgetter(key), own_states)
+        return layout, tensors
+
+    def _update_with_new_state(self, options: bytes) -> None:
+        """Create the state of parameters that have none, as torch does, and update."""
+        optimizer, rule = self._optimizer, self._require_rule()
+        if torch.get_default_dtype() == torch.float64:
+            raise _Unsupported("the default dtype is float64")
+        new = {}
+        for group in optimizer.param_groups:
+            for p in group["params"]:
+                if p.grad is not None and any(keys := rule.list_keys(group)) and not optimizer.state[p]:
+                    _require_dense([p, p.grad])
+                    start = optimizer.defaults["initial_accumulator_value"] if rule.apply is adagrad_ else 0.0
+                    new[p] = {
+                        key: torch.zeros((), dtype=torch.float32) if key == "step" else torch.full_like(p, start)
+                        for key in filter(None, keys)
+                    }
+        try:
+            layout, tensors = self._gather({**optimizer.state, **new})
+        except KeyError as error:
+            raise _Unsupported(f"the state of a parameter lacks {error}") from None
+        call = _Call(rule, layout, tensors, new=frozenset(map(id, new)))
+        for p, state in new.items():
+            optimizer.state[p].update(state)
+        call.run(tensors, options)
+
+
+class _Call:
+    """The arguments of ``mh_update`` for one layout of tensors. ``new`` has the ids of parameters with new state."""
+
+    def __init__(
+        self, rule: Rule, layout: list[_GroupLayout], tensors: Sequence[Any], new: frozenset[int] = frozenset()
+    ) -> None:
+        _require_dense(tensors)
+        self.layout = layout
+        self.tensors = TensorList(tensors)
+        if not self.tensors.bind(tensors):
+            raise _Unsupported("parameters, gradients or state share memory")
+        entries = []
+        self._written: list[slice] = []
+        start = 0
+        for number, (count, keys) in enumerate(layout):
+            present = list(filter(None, keys))
+            for theta in range(start, start + count):
+                step, *state = (theta + (2 + present.index(key)) * count if key else ABSENT for key in keys)
+                parameter = tensors[theta]
+                _require_same_order(parameter, [tensors[i] for i in (theta + count, *state) if i != ABSENT])
+                if step != ABSENT and tensors[step].numel() != 1:
+                    raise _Unsupported("a step count is not a single number")
+                is_new = id(parameter) in new
+                entries.append((parameter.numel(), number * MAX_OPTIONS, is_new, theta, theta + count, step, *state))
+            end = start + (2 + len(present)) * count
+            self._written += [slice(start, start + count), slice(start + 2 * count, end)]
+            start = end
+        self._elements = sum(size for size, *_ in entries)
+        table = np.array(entries, dtype=np.int64).tobytes()
+        self._arguments = (rule.number, None, table, len(entries))
+
+    def run(self, tensors: Sequence[Tensor], options: bytes) -> None:
+        """Update ``tensors``, which must be bound."""
+        kernel("mh_update", "lpplppi")(*self._arguments, self.tensors.addresses, options, count_threads(self._elements))
+        increment_version(chain.from_iterable(map(tensors.__getitem__, self._written)))
+
+
+def _require_dense(tensors: Sequence[Any]) -> None:
+    if not all(map(is_dense, tensors)):
+        raise _Unsupported("a parameter, gradient or state is not a dense float32 tensor on the CPU")
+
+
+def _require_same_order(parameter: Tensor, others: Sequence[Tensor]) -> None:
+    shape, strides = parameter.shape, parameter.stride()
+    for other in others:
+        if other.shape != shape or any(
+            a != b and n > 1 for a, b, n in zip(other.stride(), strides, shape, strict=True)
+        ):
+            raise _Unsupported("a gradient or state has another shape or memory format than its parameter")
+
+
+def _find_obstacle(optimizer: Optimizer) -> str:
+    """Return why no step of ``optimizer`` can be native; empty if there is no such reason."""
+    rule = RULES.get(type(optimizer))
+    if rule is None:
+        return f"{type(optimizer).__name__} has no native update"
+    if not _is_torch_method(optimizer, "step"):
+        return "its step has been replaced"
+    if library.load() is None:
+        return f"there is no native library: {library.missing()}"
+    if not updates.is_exact(rule.apply):
+        return "this build of torch rounds differently from the native update"
+    return ""
+
+
+def _is_torch_method(optimizer: Optimizer, name: str) -> bool:
+    """Whether nothing but a scheduler has wrapped or replaced this method."""
+    function = getattr(type(optimizer), name)
+    if name in vars(optimizer):
+        wrapper = vars(optimizer)[name]
+        if not inspect.isfunction(wrapper) or wrapper.__code__.co_filename != lr_scheduler.__file__:
+            return False
+        if not _is_torch_function(wrapper):
+            return False
+    return _is_torch_function(function)
+
+
+def _is_torch_function(function: Any) -> bool:
+    """Whether ``function`` and all that it wraps are defined in torch."""
+    folder = Path(torch.__file__).parent
+    while inspect.isfunction(function) and Path(function.__code__.co_filename).is_relative_to(folder):
+        if not hasattr(function, "__wrapped__"):
+            return True
+        function = function.__wrapped__
+    return False

@@ -1,0 +1,44 @@
+"""The types that partition and consistency share, and how a tensor of any dtype is sent.
+
+A *partition* decides where the network is cut and creates a `Replica`. A *consistency* strategy decides when replicas
+agree: it gets a replica and a communicator and creates a `Worker`. Neither imports the other.
+"""
+
+from manyhands._internal.registry import Reference
+from manyhands.interfaces.block import Block
+from manyhands.interfaces.buffer import OWN_STREAM, Buffer, Kept, buffers_of, load_state, takes
+from manyhands.interfaces.measurement import Measurement, Spread, StepParts
+from manyhands.interfaces.replica import BUCKET_B, Batch, Piece, Ready, Replica, StateSlice
+from manyhands.interfaces.strategy import Exchange, Parameters, Partners, Setting, Strategy, Traffic, Worker
+from manyhands.interfaces.tensors import carried, is_finite, put_down, rows_of
+
+__all__ = [
+    "BUCKET_B",
+    "OWN_STREAM",
+    "Batch",
+    "Block",
+    "Buffer",
+    "Exchange",
+    "Kept",
+    "Measurement",
+    "Parameters",
+    "Partners",
+    "Piece",
+    "Ready",
+    "Reference",
+    "Replica",
+    "Setting",
+    "Spread",
+    "StateSlice",
+    "StepParts",
+    "Strategy",
+    "Traffic",
+    "Worker",
+    "buffers_of",
+    "carried",
+    "is_finite",
+    "load_state",
+    "put_down",
+    "rows_of",
+    "takes",
+]

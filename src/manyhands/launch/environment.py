@@ -1,0 +1,129 @@
+"""Where this process runs: the machine's memory, and the launcher (torchrun, mpirun, srun) that started it as a rank.
+
+Only the launchers' own variables are read.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import os
+import re
+from dataclasses import dataclass
+from pathlib import Path
+
+from manyhands._internal.host import futex, quota
+
+
+@dataclass(frozen=True)
+class Launched:
+    """A rank that a launcher has started."""
+
+    launcher: str  # "torchrun", "mpi" or "slurm"
+    rank: int
+    size: int
+    local_rank: int
+    local_size: int | None = None  # ranks on this host; None if the launcher does not tell
+
+
+#: Variables with rank, size, local rank and local size, by launcher. Inside an allocation torchrun and mpirun may run
+#: under srun, so they are checked first.
+_VARIABLES = (
+    ("torchrun", "RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE"),
+    ("mpi", "OMPI_COMM_WORLD_RANK", "OMPI_COMM_WORLD_SIZE", "OMPI_COMM_WORLD_LOCAL_RANK", "OMPI_COMM_WORLD_LOCAL_SIZE"),
+    ("mpi", "PMI_RANK", "PMI_SIZE", "MPI_LOCALRANKID", "MPI_LOCALNRANKS"),
+    ("slurm", "SLURM_PROCID", "SLURM_STEP_NUM_TASKS", "SLURM_LOCALID", "SLURM_STEP_TASKS_PER_NODE"),
+    ("slurm", "SLURM_PROCID", "SLURM_NTASKS", "SLURM_LOCALID", "SLURM_TASKS_PER_NODE"),
+)
+#: Step numbers from here on stand for a batch script or the shell of salloc (SLURM_MAX_NORMAL_STEP_ID).
+_SPECIAL_STEPS = 0xFFFFFFF0
+
+
+def launched() -> Launched | None:
+    """Return what a launcher says of this process; None without a launcher."""
+    env = os.environ
+    for launcher, rank, size, local, local_size in _VARIABLES:
+        if rank not in env or size not in env:
+            continue
+        if launcher == "torchrun" and "MASTER_ADDR" not in env:
+            continue
+        if launcher == "slurm" and not _started_by_srun():
+            continue
+        if launcher == "mpi" and local not in env and "SLURM_STEP_ID" in env:
+            continue  # srun itself sets PMI_RANK on some clusters, whether or not Python has an MPI
+        ranks_here = _tasks_of_this_node(env.get(local_size, "")) if launcher == "slurm" else _count(local_size)
+        return Launched(launcher, int(env[rank]), int(env[size]), int(env.get(local, env[rank])), ranks_here)
+    return None
+
+
+def host_cores(rank: Launched) -> int:
+    """Return how many cores the ranks on this host have together.
+
+    A rank may be bound to a part of them. Slurm says how many it gave; another launcher is an ancestor of this
+    process, and may run on all of them.
+    """
+    cores = futex.cores()
+    if rank.launcher == "slurm":
+        per_task = _count("SLURM_CPUS_PER_TASK")
+        cores = per_task * rank.local_size if per_task and rank.local_size else _count("SLURM_CPUS_ON_NODE") or cores
+    else:
+        with contextlib.suppress(AttributeError, OSError):  # only Linux tells
+            cores = max(cores, len(os.sched_getaffinity(_launcher_pid(rank))))
+    return min(cores, math.ceil(quota.own_quota() or cores))
+
+
+def _launcher_pid(rank: Launched) -> int:
+    """Return the nearest ancestor that was not started as this rank, as a shell script in between was."""
+    names = [name for launcher, *names in _VARIABLES if launcher == rank.launcher for name in names]
+    marks = {f"{name}={os.environ[name]}".encode() for name in names if name in os.environ}
+    pid = os.getppid()
+    with contextlib.suppress(OSError):
+        while pid > 1 and marks.issubset(Path(f"/proc/{pid}/environ").read_bytes().split(b"\0")):
+            pid = int(Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()[1])
+    return pid
+
+
+def _count(variable: str) -> int | None:
+    """The variable's value if it is a positive number."""
+    value = os.environ.get(variable, "")
+    return (int(value) or None) if value.isdecimal() else None
+
+
+def _tasks_of_this_node(counts: str) -> int | None:
+    """Read Slurm's list of tasks per node, in which ``4(x2),3`` stands for 4, 4, 3."""
+    node = _count("SLURM_NODEID") or 0
+    for tasks, repeats in re.findall(r"(\d+)(?:\(x(\d+)\))?", counts):
+        node -= int(repeats or 1)
+        if node < 0:
+            return int(tasks)
+    return None
+
+
+def _started_by_srun() -> bool:
+    """False in an allocation without srun, and in a shell within one: no ranks were started there."""
+    env = os.environ
+    step, tasks = env.get("SLURM_STEP_ID", ""), env.get("SLURM_STEP_NUM_TASKS", env.get("SLURM_NTASKS", "1"))
+    return step.isdecimal() and int(step) < _SPECIAL_STEPS and tasks != "1" and not _is_in_pty_shell()
+
+
+def _is_in_pty_shell() -> bool:
+    """Return whether this command was typed into the shell of ``srun --pty``, whose other tasks have ended at once.
+
+    ``SLURM_PTY_PORT`` does not settle that: the tasks of a further srun inherit it, and ``srun --pty python`` does
+    start ranks. Only a shell has a terminal and runs each command in a new process group.
+    """
+    env = os.environ
+    if "SLURM_PTY_PORT" not in env or env["SLURM_PROCID"] != "0":
+        return False
+    if (task := _count("SLURM_TASK_PID")) is None:
+        return True
+    try:
+        _, _, group, _, terminal = Path(f"/proc/{task}/stat").read_bytes().rpartition(b")")[2].split()[:5]
+    except OSError:  # a container may hide the task
+        return os.isatty(0)
+    return int(terminal) != 0 and int(group) != os.getpgrp()
+
+
+def memory_B() -> int | None:
+    """Return the machine's memory, or the lower limit of a container or job; None if the system does not tell."""
+    return quota.usable_memory_B()

@@ -1,0 +1,95 @@
+"""Report a worker that fails or dies, and find which failure of several is the cause.
+
+A worker that raises sends its error with its traceback; for one that is killed the launcher finds the exit status. The
+others then fail as well, or wait in vain. The user sees the first cause, once.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import signal
+import traceback
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+from manyhands import errors
+from manyhands.errors import ManyhandsError, PeerLost, WorkerFailed
+
+#: Files of ours that only pass on calls of a user's code.
+_FORWARDING_FILES = (
+    "launch/worker_process.py",
+    "launch/groups/in_process.py",
+    "api/common/user_objects.py",
+    "api/common/resolve_plan.py",
+    "user_loop/run/interpreter.py",
+    "user_loop/run/script.py",
+    "user_loop/step/torch_hooks.py",
+    "_internal/factories.py",
+    "data/loading.py",
+    "models/factory.py",
+)
+
+
+def failure(rank: int, step: int | None, error: BaseException) -> list[Any]:
+    """Return an exception as a message: whether a peer caused it, what it says, and its traceback."""
+    return [
+        "failed",
+        {
+            "rank": rank,
+            "step": step,
+            "peer_lost": isinstance(error, PeerLost),
+            "reason": f"{type(error).__name__}: {error}" if not isinstance(error, ManyhandsError) else str(error),
+            "kind": family(error),
+            "details": error.details() if isinstance(error, ManyhandsError) else {},
+            "traceback": own_traceback(error),
+        },
+    ]
+
+
+def own_traceback(error: BaseException) -> str:
+    """Return the traceback of ``error`` without frames of our files that only pass the call on."""
+    passing_files = {str(Path(__file__).parents[1] / name) for name in _FORWARDING_FILES}
+    passing_files |= {"<frozen importlib._bootstrap>", "<frozen importlib._bootstrap_external>"}
+    frames = traceback.TracebackException.from_exception(error)
+    frames.stack = traceback.StackSummary.from_list([f for f in frames.stack if f.filename not in passing_files])
+    return "".join(frames.format())
+
+
+def ended(exitcode: int) -> str:
+    """Return an exit status in words."""
+    if exitcode < 0:
+        with contextlib.suppress(ValueError):
+            return f"was killed by {signal.Signals(-exitcode).name}"
+    return f"exited with status {exitcode}"
+
+
+def raise_cause(failures: Sequence[dict[str, Any]]) -> None:
+    """Raise the first cause: a rank's own error rather than its peers' complaints about it."""
+    own = [f for f in failures if not f["peer_lost"]]
+    cause = (own or list(failures))[0]
+    step = cause["step"]
+    if step is None:
+        # A killed worker cannot say where it was; its peers can.
+        step = next((f["step"] for f in failures if f["step"] is not None), None)
+    if cause["kind"] is not None and not cause["peer_lost"]:
+        error = rebuilt(cause["kind"], cause["reason"])
+        error.__dict__.update(cause["details"])
+        raise error
+    raise WorkerFailed(cause["rank"], step, cause["reason"], cause["traceback"])
+
+
+def family(error: BaseException) -> str | None:
+    """Return the name of the class in `errors` that ``error`` is or descends from; None if it is not ours.
+
+    A user's class that only has the same name as one of ours does not count.
+    """
+    return next((c.__name__ for c in type(error).__mro__ if getattr(errors, c.__name__, None) is c), None)
+
+
+def rebuilt(kind: str, message: str) -> ManyhandsError:
+    """Return an error of the class ``kind`` with ``message``, as it came from another process."""
+    error_class: type[ManyhandsError] = getattr(errors, kind)
+    error = error_class.__new__(error_class)
+    Exception.__init__(error, message)
+    return error

@@ -1,0 +1,36 @@
+"""Start the server that worker processes are forked from, before they are needed.
+
+Importing torch takes two seconds. If the server starts early, it does so on another core, while its launcher imports
+torch itself, loads the data and chooses the engine.
+"""
+
+from __future__ import annotations
+
+import multiprocessing
+import os
+import signal
+from multiprocessing import forkserver, resource_tracker
+
+from manyhands._internal.host import socket_paths
+
+#: The module that the server imports, so that its workers need not.
+PRELOADED = "manyhands.training.preload"
+
+
+def start() -> None:
+    """Start the server if there is none, without waiting for it."""
+    if not hasattr(os, "fork"):  # the plan takes threads, or is refused
+        return
+    if getattr(multiprocessing.current_process(), "_inheriting", False):
+        # This process is a worker that runs the user's script again. The launcher says what is wrong.
+        raise SystemExit(1)
+    socket_paths.shorten_for_multiprocessing()
+    multiprocessing.get_context("forkserver").set_forkserver_preload([PRELOADED])
+    # Ctrl-C goes to the whole terminal group, but only this process may react. The resource tracker comes first,
+    # because starting it unblocks the signal again.
+    resource_tracker.ensure_running()
+    blocked = signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGINT])
+    try:
+        forkserver.ensure_running()
+    finally:
+        signal.pthread_sigmask(signal.SIG_SETMASK, blocked)

@@ -1,0 +1,187 @@
+"""Workers forked from a server that has already imported torch: 0.06 s each once it is warm."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import multiprocessing
+import os
+import sys
+import time
+from collections.abc import Iterator, Sequence
+from multiprocessing import reduction
+from multiprocessing.connection import Connection
+from pathlib import Path
+from types import ModuleType
+from typing import Any
+
+from manyhands.communication import transport_named
+from manyhands.errors import BadInput, WorkerFailed
+from manyhands.launch.failure_reports import ended
+from manyhands.launch.groups import fork_server
+from manyhands.launch.groups.process_group import START_S, ProcessTeam
+from manyhands.launch.transfer.object_transfer import Belongings
+from manyhands.launch.worker_process import Setup, serve
+
+#: Errors by which starting a process says that an object cannot be sent: not found under its name, local, or of a kind
+#: (a lock, a file, a process group) that cannot. The first is pickle's own, and is known by its name because no source
+#: here imports that module.
+_UNSENDABLE = ("PicklingError", "AttributeError", "TypeError", "NotImplementedError", "RuntimeError")
+_MAIN_ADVICE = (
+    "The task names something that is defined in the main script, so each worker ran that script again, and it failed. "
+    'Put code that should run only once under `if __name__ == "__main__":`, or move the factories into a module '
+    "and name them as my_module:factory, or use transport='threads'."
+)
+
+
+class _SentDescriptor:
+    """A file descriptor that is sent to a process while it starts.
+
+    `DupFd` must be called while the process is being pickled: otherwise multiprocessing serves the descriptor from a
+    thread and a socket of this process.
+    """
+
+    def __init__(self, fd: int) -> None:
+        self._fd = fd
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _unchanged, (reduction.DupFd(self._fd),)
+
+
+def _unchanged(handle: Any) -> Any:
+    return handle
+
+
+class ForkserverTeam(ProcessTeam):
+    """Workers forked from a server that has already imported torch."""
+
+    def __init__(self, setups: Sequence[Setup], live: Any) -> None:
+        super().__init__(setups[0].transport, len(setups))
+        self._processes: list[Any] = []
+        self._needs_main = False
+        context = multiprocessing.get_context("forkserver")
+        fork_server.start()
+        belongings = Belongings(live)
+        self._rendezvous = transport_named(self.transport).rendezvous(self.size)
+        environment, folder = dict(os.environ), self._rendezvous.folder
+        try:
+            for setup in [dataclasses.replace(s, environment=environment, team_folder=folder) for s in setups]:
+                own_end, worker_end = context.Pipe()
+                self._connections.append(own_end)
+                try:
+                    self._processes.append(self._started(context, setup, worker_end, belongings))
+                finally:
+                    worker_end.close()
+            try:
+                self._collect("ready", None, START_S)
+            except WorkerFailed as e:
+                if self._needs_main and not e.traceback:  # it died while it ran the main script
+                    raise BadInput(f"{e}. {_MAIN_ADVICE}") from None
+                raise
+        except BaseException:
+            self.abandon()
+            raise
+        finally:
+            belongings.forget()
+
+    def _started(self, context: Any, setup: Setup, worker_end: Any, live: Belongings) -> Any:
+        if not self._needs_main:
+            try:
+                with _main_module_hidden():
+                    return self._start(context, setup, worker_end, live)
+            except Exception as e:
+                if type(e).__name__ not in _UNSENDABLE:
+                    raise
+                # Something of __main__ is among the live objects, so the worker must run the main script, too.
+                _check_main(e)
+                self._needs_main = True
+        try:
+            return self._start(context, setup, worker_end, live)
+        except Exception as e:
+            if type(e).__name__ not in _UNSENDABLE:
+                raise
+            raise _cannot_be_sent(e) from None
+
+    def _start(self, context: Any, setup: Setup, worker_end: Any, live: Belongings) -> Any:
+        memory_fd = self._rendezvous.memory_fd
+        memory = _SentDescriptor(memory_fd) if memory_fd >= 0 else None
+        process = context.Process(
+            target=_serve_forked,
+            args=(setup, worker_end, memory, live),
+            name=f"manyhands-worker-{setup.rank}",
+            daemon=True,
+        )
+        process.start()
+        return process
+
+    @property
+    def pids(self) -> list[int]:
+        """Process ids of the workers."""
+        return [p.pid for p in self._processes]
+
+    def _alive(self, rank: int) -> str | None:
+        if rank >= len(self._processes):
+            return None
+        code = self._processes[rank].exitcode
+        return None if code is None else ended(code)
+
+    def _lose(self, rank: int) -> bool:
+        return self._rendezvous.lose(rank)
+
+    def _fail(self, rank: int) -> None:
+        self._rendezvous.fail(rank)
+
+    def _step_of(self, rank: int) -> int | None:
+        return self._rendezvous.step_of(rank)
+
+    def _end(self, patience_s: float) -> None:
+        end = time.monotonic() + patience_s
+        for process in self._processes:
+            process.join(max(0.0, end - time.monotonic()))
+        for process in self._processes:
+            if process.exitcode is None:
+                process.kill()
+        for process in self._processes:
+            process.join()
+            process.close()
+        self._processes = []
+        self._rendezvous.close()
+
+
+def _check_main(error: Exception) -> None:
+    """Refuse objects of a main program that workers cannot run again, such as a notebook."""
+    main = sys.modules["__main__"]
+    if getattr(multiprocessing.current_process(), "_inheriting", False):
+        # This process is a worker that runs the user's script again. The launcher says what is wrong.
+        raise SystemExit(1)
+    file = getattr(main, "__file__", None)
+    if getattr(main, "__spec__", None) is None and (file is None or not Path(file).is_file()):
+        raise _cannot_be_sent(error) from None
+
+
+def _cannot_be_sent(error: Exception) -> BadInput:
+    return BadInput(
+        f"the task or plan cannot be sent to another process ({type(error).__name__}: {error}). Workers can import "
+        "only what a module defines, not what is defined in a notebook, on standard input or inside a function. "
+        "Put the model and data factories into a module and name them as my_module:factory, or use "
+        "transport='threads'."
+    )
+
+
+def _serve_forked(setup: Setup, connection: Connection, memory: Any, live: Any) -> None:
+    serve(setup, connection, memory.detach() if memory is not None else -1, live)
+
+
+@contextlib.contextmanager
+def _main_module_hidden() -> Iterator[None]:
+    """Start a child without running the user's script in it, as multiprocessing does to provide ``__main__``.
+
+    So a script needs no ``if __name__ == "__main__"``, unless it hands over something that it defines.
+    """
+    main = sys.modules["__main__"]
+    blank = ModuleType("__main__")
+    sys.modules["__main__"] = blank
+    try:
+        yield
+    finally:
+        sys.modules["__main__"] = main

@@ -1,0 +1,68 @@
+"""Workers inside this process: the process itself, or threads of it."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from typing import Any
+
+from manyhands._internal.host.process_memory import Allocator, tune
+from manyhands._internal.registry import import_object
+from manyhands.communication.communicator import Communicator
+from manyhands.communication.transport import Transport
+from manyhands.errors import ManyhandsError, WorkerFailed
+from manyhands.launch.failure_reports import own_traceback
+from manyhands.launch.groups.base import Report, Team
+from manyhands.launch.interruption import Halt, halt_together
+from manyhands.launch.worker_process import Member
+
+
+class InProcessTeam(Team):
+    """One worker that is this very process, or workers that are threads of it."""
+
+    def __init__(
+        self, transport: type[Transport], size: int, allocator: Allocator, threads: int, timeout_s: float, live: Any
+    ) -> None:
+        super().__init__(transport.name, size)
+        self._kind, self._timeout_s = transport, timeout_s
+        self._allocator, self._threads, self._live = allocator, threads, live
+        self._halts = [Halt() for _ in range(size)]
+
+    def halt(self) -> bool:
+        return halt_together(self._halts)
+
+    def run(
+        self,
+        job: str,
+        *arguments: Any,
+        report: Report | None = None,
+        deadline_s: float | None = None,
+        may_lose: Collection[int] = (),
+    ) -> list[Any]:
+        """Run the job here, or on new threads that end before this returns or raises.
+
+        ``deadline_s`` is ignored: a thread cannot be ended from outside. The waits inside have their own deadlines.
+        """
+        import torch
+
+        function = import_object(job, kind="job")
+        tuned = self._kind.alone() and self._allocator == "tuned" and tune()
+
+        def work(comm: Communicator) -> Any:
+            send = (lambda value: report(comm.rank, value)) if report else (lambda _: None)
+            allocator = "tuned" if tuned else "plain"
+            return function(Member(comm, self._live, send, allocator, self._halts[comm.rank]), *arguments)
+
+        world = self._kind.world(self.size, timeout_s=self._timeout_s)
+        threads_before = torch.get_num_threads()
+        torch.set_num_threads(self._threads)
+        try:
+            with torch.random.fork_rng(devices=[]):
+                return world.run(work)
+        except WorkerFailed as e:
+            if isinstance(e.__cause__, ManyhandsError):
+                raise e.__cause__ from None
+            if e.__cause__ is not None:
+                e.traceback = own_traceback(e.__cause__)
+            raise
+        finally:
+            torch.set_num_threads(threads_before)

@@ -1,0 +1,129 @@
+"""Workers started by ``mpiexec`` on this host: MPI moves the data, a private Unix socket the jobs."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import secrets
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Sequence
+from multiprocessing.connection import Listener
+from typing import Any
+
+from manyhands._internal.host import socket_paths
+from manyhands.communication.rendezvous_folder import TeamFolder
+from manyhands.communication.transports.mpi.launcher import ANOTHER_MPI, mpiexec, variables
+from manyhands.errors import BadInput, WorkerFailed
+from manyhands.launch.groups.process_group import START_S, ProcessTeam
+from manyhands.launch.transfer.messages import decode, encode
+from manyhands.launch.worker_process import Setup
+
+
+class MpiTeam(ProcessTeam):
+    """Workers started by ``mpiexec``."""
+
+    def __init__(self, setups: Sequence[Setup], live: Any, *, prints: bool = False) -> None:
+        super().__init__(setups[0].transport, len(setups))
+        if live is not None:
+            raise BadInput(
+                "live objects cannot be sent to workers under mpiexec. Give model and data as text or as "
+                "my_module:factory, or use another transport."
+            )
+        self._folder = TeamFolder(socket_paths.place())
+        self._pids: dict[int, int] = {}
+        self._process: subprocess.Popen[bytes] | None = None
+        folder = self._folder.path
+        key = secrets.token_bytes(32)
+        (folder / "key").touch(mode=0o600)
+        (folder / "key").write_bytes(key)
+        setup = setups[0]
+        (folder / "setup").write_bytes(encode({**setup.__dict__, "rank": 0, "team_folder": str(folder)}))
+        try:
+            with Listener(str(folder / "socket"), "AF_UNIX", backlog=len(setups), authkey=key) as listener:
+                self._process = subprocess.Popen(
+                    [*mpiexec(len(setups)), sys.executable, "-m", "manyhands.launch.groups.mpi_rank", str(folder)],
+                    stdin=subprocess.DEVNULL,
+                    env=variables(),
+                    stdout=sys.stderr.fileno() if not prints and _has_fileno(sys.stderr) else None,
+                    start_new_session=True,
+                )
+                is_one_group = self._accept(listener)
+            self._collect("ready", None, START_S)
+        except BaseException:
+            self.abandon()
+            raise
+        if not is_one_group:
+            self.close()
+            raise BadInput(f"transport mpi with {self.size} workers: {ANOTHER_MPI}")
+
+    def _accept(self, listener: Listener) -> bool:
+        """Wait until all workers have connected; return whether they have different ranks."""
+        is_one_group = True
+        by_rank: dict[int, Any] = {}
+        listener._listener._socket.settimeout(0.1)  # type: ignore[attr-defined]
+        end = time.monotonic() + START_S
+        while len(by_rank) < self.size:
+            assert self._process is not None
+            if (status := self._process.poll()) is not None or time.monotonic() > end:
+                missing = sorted(set(range(self.size)) - set(by_rank))
+                what = f"stalled for {START_S:.0f} s" if status is None else f"ended with status {status}"
+                raise WorkerFailed(
+                    missing[0],
+                    None,
+                    f"mpiexec {what} before ranks {missing} reported. Its own messages, if any, are above on standard "
+                    "error. transport=auto needs no MPI.",
+                )
+            try:
+                connection = listener.accept()
+            except TimeoutError:
+                continue
+            _, rank, pid = decode(connection.recv_bytes())
+            if rank in by_rank:  # each takes itself for rank 0
+                rank, is_one_group = len(by_rank), False
+            by_rank[rank], self._pids[rank] = connection, pid
+        self._connections = [by_rank[r] for r in range(self.size)]
+        return is_one_group
+
+    @property
+    def pids(self) -> list[int]:
+        """Process ids of the workers."""
+        return [self._pids[r] for r in sorted(self._pids)]
+
+    def _alive(self, rank: int) -> str | None:
+        pid = self._pids.get(rank)
+        if pid is None:
+            return None
+        try:
+            os.kill(pid, 0)
+        except ProcessLookupError:
+            return "ended"
+        return None
+
+    def _end(self, patience_s: float) -> None:
+        if self._process is not None:
+            try:
+                self._process.wait(patience_s)
+            except subprocess.TimeoutExpired:
+                for pid in self._pids.values():
+                    with contextlib.suppress(ProcessLookupError):
+                        os.kill(pid, signal.SIGKILL)
+                with contextlib.suppress(ProcessLookupError):
+                    os.killpg(self._process.pid, signal.SIGTERM)
+                try:
+                    self._process.wait(2.0)
+                except subprocess.TimeoutExpired:
+                    with contextlib.suppress(ProcessLookupError):
+                        os.killpg(self._process.pid, signal.SIGKILL)
+                    self._process.wait()
+        self._folder.close()
+
+
+def _has_fileno(stream: Any) -> bool:
+    try:
+        stream.fileno()
+    except (AttributeError, OSError, ValueError):
+        return False
+    return True

@@ -1,0 +1,242 @@
+"""The base of teams of processes: one connection per worker, jobs, failures, and the end."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import selectors
+import time
+from abc import abstractmethod
+from collections.abc import Collection
+from multiprocessing.connection import Connection
+from typing import Any
+
+from manyhands import errors
+from manyhands.errors import BadInput
+from manyhands.launch.failure_reports import raise_cause
+from manyhands.launch.groups.base import Report, Team
+from manyhands.launch.interruption import NEVER, agreed
+from manyhands.launch.transfer.messages import decode, encode
+from manyhands.launch.worker_process import HALT, PAUSE
+
+log = logging.getLogger(__name__)
+
+#: How long others may still report after the first failure, which is not always the cause.
+GRACE_S = 2.0
+#: How long a worker may take to import torch and join.
+START_S = 120.0
+#: How long a worker may take to end when it is asked; then it is killed.
+END_S = 10.0
+#: How often the launcher looks after its workers while none of them reports.
+POLL_S = 0.2
+
+
+class ProcessTeam(Team):
+    """A team of processes, with one connection per worker."""
+
+    def __init__(self, transport: str, size: int) -> None:
+        super().__init__(transport, size)
+        self._connections: list[Connection] = []
+        self._closed = False
+        self._halting = self._pausing = False
+        self._begun: dict[int, int] | None = None  # by rank, once the workers are asked to halt or pause
+        self._settled = False  # they have been told where
+        self._end_at: float | None = None
+
+    def end_within(self, seconds: float) -> None:
+        self._end_at = time.monotonic() + seconds
+
+    def halt(self) -> bool:
+        """See `Team.halt`. `run` asks the workers, as the signal may have come in the middle of a message."""
+        self._halting = True
+        return True
+
+    def pause(self) -> None:
+        self._pausing = True
+
+    def end_pause(self) -> None:
+        self._pausing, self._begun, self._settled = False, None, False
+
+    def _lose(self, rank: int) -> bool:
+        """Tell the other workers that ``rank`` has died and that they go on; False if that is impossible."""
+        return False
+
+    def _fail(self, rank: int) -> None:
+        """Tell the other workers that ``rank`` is gone, if that is possible."""
+
+    @abstractmethod
+    def _alive(self, rank: int) -> str | None:
+        """Return None while the worker runs, else how it ended."""
+
+    def _step_of(self, rank: int) -> int | None:
+        return None
+
+    def _end(self, patience_s: float) -> None:
+        """Wait for the workers to end, for ``patience_s`` at most, then make sure that none runs any more."""
+
+    def run(
+        self,
+        job: str,
+        *arguments: Any,
+        report: Report | None = None,
+        deadline_s: float | None = None,
+        may_lose: Collection[int] = (),
+    ) -> list[Any]:
+        """Send the job to all workers and collect their results."""
+        if self._closed:
+            raise BadInput("this team is closed; make a new one.")
+        message = encode(["job", job, list(arguments)])
+        try:
+            for connection in self._connections:
+                with contextlib.suppress(BrokenPipeError, ConnectionResetError):
+                    connection.send_bytes(message)
+            return self._collect("result", report, deadline_s, may_lose=may_lose)
+        except BaseException:
+            self.abandon()
+            raise
+
+    def _collect(
+        self, wanted: str, report: Report | None, deadline_s: float | None, *, may_lose: Collection[int] = ()
+    ) -> list[Any]:
+        # One selector for the whole job: on Linux it lists connections in the order in which they became ready. When a
+        # worker is killed, mpiexec kills the others at once, and only that order tells which was first.
+        with selectors.DefaultSelector() as selector:
+            for rank, connection in enumerate(self._connections):
+                selector.register(connection, selectors.EVENT_READ, rank)
+            return self._receive(selector, wanted, report, deadline_s, may_lose)
+
+    def _receive(
+        self,
+        selector: selectors.BaseSelector,
+        wanted: str,
+        report: Report | None,
+        deadline_s: float | None,
+        may_lose: Collection[int],
+    ) -> list[Any]:
+        results: dict[int, Any] = {}
+        failures: list[dict[str, Any]] = []
+        survived: list[dict[str, Any]] = []  # deaths after which the others go on
+        ended: set[int] = set()
+        end = time.monotonic() + deadline_s if deadline_s is not None else None
+        self.end_pause()
+        poll_at = time.monotonic() + POLL_S
+        while len(results) + len(ended) < self.size:
+            undisturbed = not (self._halting or self._begun is not None or results or failures)
+            if self.poll is not None and undisturbed and time.monotonic() >= poll_at:
+                self.poll()
+                poll_at = time.monotonic() + POLL_S
+            if (self._halting or self._pausing) and self._begun is None:
+                self._begun = {}
+                self._send_to_all(HALT)
+            for key in [key for key in selector.get_map().values() if key.data in results or key.data in ended]:
+                selector.unregister(key.fileobj)
+            ready = [key.data for key, _ in selector.select(POLL_S)]
+            for rank in ready:
+                try:
+                    kind, *rest = decode(self._connections[rank].recv_bytes())
+                except (EOFError, ConnectionResetError):
+                    ended.add(rank)
+                    self._handle_death(rank, rank in may_lose, survived, failures)
+                    continue
+                if kind == wanted:
+                    results[rank] = rest[0] if rest else None
+                elif kind == "failed":
+                    failures.append(rest[0])
+                    ended.add(rank)
+                    self._fail(rank)
+                elif kind == "failing":
+                    failures.append(rest[0])
+                elif kind == "begun" and self._begun is not None:
+                    self._begun[rank] = rest[0]
+                elif kind == "report" and report is not None:
+                    report(rank, rest[0])
+            for rank in range(self.size):
+                if rank not in results and rank not in ended and rank not in ready:
+                    ending = self._alive(rank)
+                    if ending is not None and not self._connections[rank].poll(0):
+                        ended.add(rank)
+                        self._handle_death(rank, rank in may_lose, survived, failures)
+            if self._begun and not self._settled and len(self._begun.keys() | results.keys() | ended) == self.size:
+                self._settle(agreed(self._begun.values()), some_are_done=bool(results))
+            now = time.monotonic()
+            if self._end_at is not None:
+                end = self._end_at
+            elif failures:
+                end = now + GRACE_S if end is None else min(end, now + GRACE_S)
+            if end is not None and now > end:
+                break
+        if failures:
+            raise_cause([*failures, *survived])  # others may have failed for lack of one that may be lost
+        if len(results) + len(ended) < self.size:
+            late_ranks = [r for r in range(self.size) if r not in results]
+            raise errors.DeadlineExceeded(
+                late_ranks[0], "its own job to end", self._step_of(late_ranks[0]), deadline_s or 0.0, "run"
+            )
+        return [results.get(r) for r in range(self.size)]
+
+    def _settle(self, step: int | None, *, some_are_done: bool) -> None:
+        """Tell the workers before which step they halt or pause; None: no worker has begun a step."""
+        word, self._settled = PAUSE, True
+        if self._halting:
+            word, self._halting = HALT, False
+            if step is None:
+                raise KeyboardInterrupt  # nothing to save
+        self._send_to_all(word + str(NEVER if some_are_done or step is None else step).encode())
+        if step is None:
+            self.end_pause()
+
+    def _send_to_all(self, message: bytes) -> None:
+        for connection in self._connections:
+            with contextlib.suppress(OSError):
+                connection.send_bytes(message)
+
+    def _handle_death(
+        self, rank: int, may_be_lost: bool, survived: list[dict[str, Any]], failures: list[dict[str, Any]]
+    ) -> None:
+        death = self._death_report(rank)
+        if may_be_lost and self._lose(rank):
+            log.warning("worker %d is lost (%s); the others continue", rank, death["reason"])
+            survived.append(death)
+            self.lost.add(rank)
+        else:
+            failures.append(death)
+            self._fail(rank)
+
+    def _death_report(self, rank: int) -> dict[str, Any]:
+        ending = None
+        for _ in range(50):
+            if (ending := self._alive(rank)) is not None:
+                break
+            time.sleep(0.01)
+        return {
+            "rank": rank,
+            "step": self._step_of(rank),
+            "peer_lost": False,
+            "reason": f"its process {ending or 'closed its connection'}",
+            "kind": None,
+            "details": {},
+            "traceback": "",
+        }
+
+    def dismiss(self) -> None:
+        if not self._closed:
+            for connection in self._connections:
+                with contextlib.suppress(OSError):
+                    connection.send_bytes(encode(["end"]))
+
+    def close(self) -> None:
+        """Ask the workers to end, then make sure that they do."""
+        if not self._closed:
+            self.dismiss()
+            self._leave(END_S)
+
+    def abandon(self) -> None:
+        """End the workers at once, whatever they are doing."""
+        if not self._closed:
+            self._leave(0.0)
+
+    def _leave(self, patience_s: float) -> None:
+        self._closed, self.poll = True, None
+        self._end(patience_s)
+        for connection in self._connections:
+            connection.close()

@@ -1,0 +1,1 @@
+"""How values and live objects pass between the launcher and its workers."""

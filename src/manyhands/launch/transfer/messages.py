@@ -1,0 +1,48 @@
+"""Encode values between the launcher and its workers as bytes: JSON with tensors behind it, and no pickle.
+
+    message = length of header (8 bytes) | header (JSON) | tensors, one after the other
+
+A value can be whatever a checkpoint can hold (`state_tree`); anything else is refused.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from manyhands._internal import state_tree
+from manyhands.errors import BadInput
+
+
+def encode(value: Any) -> bytes:
+    """Return ``value`` as bytes; raises TypeError for what cannot be sent."""
+    try:
+        structure, tensors = state_tree.encode(value)
+    except BadInput as e:  # the job is wrong, not the user's request
+        raise TypeError(str(e)) from None
+    places, bodies, at = {}, [], 0
+    for name, tensor in tensors.items():
+        body = tensor.detach().cpu().contiguous().reshape(-1).view(torch.uint8).numpy().tobytes()
+        places[name] = [str(tensor.dtype).removeprefix("torch."), list(tensor.shape), at]
+        bodies.append(body)
+        at += len(body)
+    header = json.dumps([structure, places]).encode()
+    return b"".join([len(header).to_bytes(8, "little"), header, *bodies])
+
+
+def decode(data: bytes) -> Any:
+    """Return what `encode` was given."""
+    n = int.from_bytes(data[:8], "little")
+    structure, places = json.loads(data[8 : 8 + n])
+    body = memoryview(data)[8 + n :]
+    return state_tree.decode(structure, {name: _tensor(body, *place) for name, place in places.items()})
+
+
+def _tensor(body: memoryview, name: str, shape: list[int], at: int) -> Tensor:
+    dtype = getattr(torch, name)
+    raw = bytearray(body[at : at + math.prod(shape) * dtype.itemsize])
+    return torch.frombuffer(raw, dtype=dtype).reshape(shape) if raw else torch.empty(shape, dtype=dtype)

@@ -1,0 +1,253 @@
+"""Send live objects to a starting worker, which gets every tensor in them for itself.
+
+PyTorch's own way shares one memory of a tensor among all processes, so what one worker counts or averages in a buffer
+appears in all others. It also needs a descriptor for each tensor, and a process has 250 of them. Here
+
+    parameters and buffers of modules   are copied, through one file in memory
+    other tensors from `LARGE_B` on     stay where they are, and a worker that writes to one gets its own pages
+    all others                          likewise, in one file in memory
+
+so that all workers share one copy of a data set's samples. Large tensors count among the others if ``/dev/shm`` is too
+small for them, as in a container; the launcher then keeps a second copy.
+"""
+
+from __future__ import annotations
+
+import io
+import mmap
+import os
+import sys
+import threading
+from collections.abc import Callable, Sequence
+from multiprocessing import reduction
+from multiprocessing.reduction import ForkingPickler
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.nn.utils import parametrize
+
+from manyhands._internal.host import memory_file, quota
+from manyhands._internal.torch_compat import (
+    BUFFER_TABLE,
+    LOAD_PRE_HOOKS,
+    PARAMETER_TABLE,
+    gradient_hooks,
+    share_storage,
+)
+from manyhands.models.factory import hooked
+
+#: Tensors from this size on are not copied but get a descriptor, up to this many of them.
+LARGE_B, DESCRIPTORS = 2**20, 64
+
+#: While objects arrive, ``files`` holds their storages (`_ArrivingFiles`).
+_arriving = threading.local()
+
+
+class Belongings:
+    """``live`` objects, packed once for any number of processes that are being started."""
+
+    def __init__(self, live: Any) -> None:
+        self._live = live
+        self._packed: _Packed | None = None
+
+    def forget(self) -> None:
+        """Drop the packed objects; a worker that has them keeps them."""
+        if self._packed is not None:
+            self._packed.close()
+            self._packed = None
+
+    def __reduce__(self) -> tuple[Callable[..., Any], tuple[Any, ...]]:
+        if self._packed is None:
+            self._packed = _Packed(self._live)
+        packed = self._packed
+        files = [None if file.fd < 0 else reduction.DupFd(file.fd) for file in (packed.own, packed.common)]
+        return _unpacked, (packed.text, *files, [(reduction.DupFd(fd), size_B) for fd, size_B in packed.large])
+
+
+class _File:
+    """An anonymous file in memory, to which bytes are appended."""
+
+    def __init__(self) -> None:
+        self.fd = -1
+        self.size_B = 0
+
+    def append(self, content: Tensor) -> int:
+        """Append ``content`` (bytes), and return where it begins."""
+        if self.fd < 0:
+            self.fd = memory_file.create("manyhands-live")
+        at = self.size_B
+        view = memoryview(content.numpy())  # type: ignore[arg-type]
+        while view:
+            view = view[os.pwrite(self.fd, view, self.size_B) :]
+            self.size_B = at + len(content) - len(view)
+        self.size_B = -(-self.size_B // 64) * 64
+        return at
+
+    def close(self) -> None:
+        """Close the file; its memory stays while somebody has it mapped."""
+        if self.fd >= 0:
+            os.close(self.fd)
+            self.fd = -1
+
+
+class _Packed:
+    """The objects of `Belongings`, pickled, with the bytes of tensors in files."""
+
+    def __init__(self, live: Any) -> None:
+        self.own, self.common = _File(), _File()
+        self.large: list[tuple[int, int]] = []
+        text = io.BytesIO()
+        try:
+            _Packer(text, self).dump(live)
+        except BaseException:
+            self.close()
+            raise
+        self.text = text.getvalue()
+
+    def close(self) -> None:
+        self.own.close()
+        self.common.close()
+
+
+class _Packer(ForkingPickler):
+    """Pickles objects, but puts the bytes of tensors into files."""
+
+    def __init__(self, text: io.BytesIO, packed: _Packed) -> None:
+        super().__init__(text)
+        self._packed = packed
+        self._owned: set[int] = set()  # storages of modules
+        self._seen: dict[int, tuple[Any, ...]] = {}
+
+    def reducer_override(self, obj: Any) -> Any:
+        """Handle the bytes of tensors; torch does the rest."""
+        if isinstance(obj, nn.Module):
+            tensors = [*vars(obj).get(PARAMETER_TABLE, {}).values(), *vars(obj).get(BUFFER_TABLE, {}).values()]
+            self._owned |= {address for t in tensors if (address := _address(t))}
+            if parametrize.is_parametrized(obj):
+                return _parametrized, _plain(obj), _state(obj)
+        elif isinstance(obj, nn.Parameter) and gradient_hooks(obj):
+            return hooked, (nn.Parameter(obj.detach(), obj.requires_grad), list(gradient_hooks(obj).values()))
+        elif isinstance(obj, torch.UntypedStorage) and obj.device.type == "cpu":
+            return _storage, self._place(obj)
+        return NotImplemented
+
+    def _place(self, storage: torch.UntypedStorage) -> tuple[Any, ...]:
+        address, size_B = storage.data_ptr(), storage.nbytes()
+        if size_B == 0:
+            return "own", 0, 0
+        if address not in self._seen:
+            self._seen[address] = self._write_storage(storage, size_B, owned=address in self._owned)
+        return self._seen[address]
+
+    def _write_storage(self, storage: torch.UntypedStorage, size_B: int, *, owned: bool) -> tuple[Any, ...]:
+        packed = self._packed
+        if not owned and size_B >= LARGE_B and len(packed.large) < DESCRIPTORS and _can_share(storage):
+            packed.large.append(share_storage(storage))
+            return "large", len(packed.large) - 1, size_B
+        content = torch.empty(0, dtype=torch.uint8).set_(storage)
+        return (
+            ("own", packed.own.append(content), size_B) if owned else ("common", packed.common.append(content), size_B)
+        )
+
+
+def _can_share(storage: torch.UntypedStorage) -> bool:
+    """Whether torch may move a storage to ``/dev/shm``. Half of the room is left for processes that fetch samples."""
+    room = quota.shm_room()
+    return sys.platform == "linux" and (storage.is_shared() or room is None or storage.nbytes() <= room.free_B // 2)
+
+
+def _plain(module: nn.Module) -> tuple[type[nn.Module], list[str]]:
+    """Return a module's class from before tensors were parametrized, and the names of those tensors."""
+    assert isinstance(module.parametrizations, nn.ModuleDict)
+    return parametrize.type_before_parametrizations(module), list(module.parametrizations)
+
+
+def _state(module: nn.Module) -> Any:
+    """Return the state that a module's own class pickles, without torch's hook that reads old ``weight_norm`` files."""
+    state: Any = _plain(module)[0].__getstate__(module)  # type: ignore[no-untyped-call]
+    hooks = LOAD_PRE_HOOKS
+    if not isinstance(state, dict) or hooks not in state:
+        return state
+    own_hooks = {k: hook for k, hook in state[hooks].items() if hook.__module__ != "torch.nn.utils.parametrizations"}
+    return {**state, hooks: type(state[hooks])(own_hooks)}
+
+
+def _address(tensor: Tensor | None) -> int:
+    """Return the address of a tensor's memory; 0 if it is not dense memory of the CPU."""
+    plain = tensor is not None and tensor.layout is torch.strided and tensor.device.type == "cpu"
+    return tensor.untyped_storage().data_ptr() if plain and tensor is not None else 0
+
+
+# -- in the worker -----------------------------------------------------------------------------------------------------
+
+
+class _ArrivingFiles:
+    """The files of packed objects, from which each storage is made once."""
+
+    def __init__(self, own: Any, common: Any, large: Sequence[tuple[Any, int]]) -> None:
+        self._own = -1 if own is None else own.detach()
+        self._common = None if common is None else _mapped(common.detach())
+        self._large = [torch.frombuffer(_mapped(fd.detach()), dtype=torch.uint8) for fd, _ in large]
+        self._storages: dict[tuple[str, int], torch.UntypedStorage] = {}
+
+    def storage(self, kind: str, place: int, size_B: int) -> torch.UntypedStorage:
+        """Return the memory that stands for a storage of the launcher's."""
+        if (kind, place) not in self._storages:
+            self._storages[kind, place] = self._new_storage(kind, place, size_B)
+        return self._storages[kind, place]
+
+    def _new_storage(self, kind: str, place: int, size_B: int) -> torch.UntypedStorage:
+        if kind == "large":
+            return self._large[place].untyped_storage()
+        if kind == "common":
+            assert self._common is not None
+            return torch.frombuffer(self._common, dtype=torch.uint8, count=size_B, offset=place).untyped_storage()
+        content = torch.empty(size_B, dtype=torch.uint8)
+        view = memoryview(content.numpy())  # type: ignore[arg-type]
+        while view:
+            view = view[os.preadv(self._own, [view], place + size_B - len(view)) :]
+        return content.untyped_storage()
+
+    def close(self) -> None:
+        """Close the file of copied tensors, once all objects have arrived."""
+        if self._own >= 0:
+            os.close(self._own)
+
+
+def _mapped(fd: int) -> mmap.mmap:
+    """Map a whole file; what is written to it stays with this process."""
+    try:
+        return mmap.mmap(fd, 0, flags=mmap.MAP_PRIVATE)
+    finally:
+        os.close(fd)
+
+
+def _unpacked(text: bytes, own: Any, common: Any, large: Sequence[tuple[Any, int]]) -> Any:
+    _arriving.files = files = _ArrivingFiles(own, common, large)
+    try:
+        return ForkingPickler.loads(text)
+    finally:
+        files.close()
+        del _arriving.files
+
+
+def _storage(kind: str, place: int, size_B: int) -> torch.UntypedStorage:
+    if size_B == 0:
+        return torch.UntypedStorage(0)  # type: ignore[no-untyped-call]
+    storage: torch.UntypedStorage = _arriving.files.storage(kind, place, size_B)
+    return storage
+
+
+def _parametrized(plain: type[nn.Module], names: Sequence[str]) -> nn.Module:
+    """Return a module of the class that torch makes for each one with parametrized tensors; its state comes later.
+
+    Torch refuses to pickle such a module, because its class has no name to be imported by.
+    """
+    module = plain.__new__(plain)
+    nn.Module.__init__(module)
+    for name in names:
+        module.register_buffer(name, torch.zeros(()))
+        parametrize.register_parametrization(module, name, nn.Identity())
+    vars(module).clear()
+    return module

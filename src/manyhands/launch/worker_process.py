@@ -1,0 +1,195 @@
+"""A worker process: it joins the group, does the launcher's jobs, reports how they end, and never outlives it.
+
+It is started by `team` through multiprocessing's forkserver, or by ``mpiexec``, which runs `mpi_rank` as a program. A
+job is ``module:function`` with arguments that can be sent as text and tensors; the function is called as
+``function(member, *arguments)``.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import faulthandler
+import os
+import queue
+import shutil
+import signal
+import sys
+import threading
+import time
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from multiprocessing.connection import Client, Connection
+from pathlib import Path
+from typing import Any
+
+from manyhands._internal.host.process_memory import Allocator, tune
+from manyhands._internal.registry import import_object
+from manyhands.communication import transport_named
+from manyhands.communication.communicator import Communicator
+from manyhands.communication.transport import Seat
+from manyhands.launch.failure_reports import failure
+from manyhands.launch.interruption import Halt
+from manyhands.launch.transfer.messages import decode, encode
+
+#: Exit status of a worker whose launcher is gone.
+ABANDONED = 71
+#: A message that begins with this is for `Halt`: alone it asks, followed by a step it settles. Other messages begin
+#: with a length.
+HALT = b"halt"
+#: Followed by a step, it settles a halt after which another team continues the run.
+PAUSE = b"pause"
+
+
+@dataclass
+class Member:
+    """What a job gets from its worker: the communicator, live objects, and ways to report and to halt."""
+
+    comm: Communicator
+    live: Any = None  # objects handed over when the worker was started
+    report: Callable[[Any], None] = field(default=lambda _: None)  # send a value to the launcher at any time
+    allocator: str = "plain"  # the one that this process really uses
+    halt: Halt = field(default_factory=Halt)  # by which the launcher ends a run early
+    #: Report the error that the job is about to raise, before a clean-up that may be slow.
+    failing: Callable[[BaseException], None] = field(default=lambda _: None)
+
+
+@dataclass(frozen=True)
+class Setup:
+    """What a worker needs before it can join; plain values only."""
+
+    transport: str
+    rank: int
+    size: int
+    threads: int
+    timeout_s: float
+    allocator: Allocator
+    team_folder: str = ""  # private and temporary, if the transport needs one
+    folder: str = "."
+    environment: Mapping[str, str] | None = None  # the launcher's; None: this process has it already
+
+
+class LauncherLine:
+    """The connection to the launcher; ``team_folder`` is removed if the launcher is gone.
+
+    A thread reads, so that the launcher gets an answer whatever the worker is doing, and so that the worker notices
+    when the launcher is gone: then nobody is left to work for, nor to remove the team's folder.
+    """
+
+    def __init__(self, connection: Connection, team_folder: str) -> None:
+        self.halt = Halt()
+        self._connection, self._team_folder = connection, team_folder
+        self._jobs: queue.SimpleQueue[bytes | None] = queue.SimpleQueue()
+        self._sending = threading.Lock()  # a long message goes out in parts
+        self._closed = False
+        os.register_at_fork(after_in_child=connection.close)  # a child would hide this process's death
+        threading.Thread(target=self._read, daemon=True, name="launcher-watch").start()
+
+    def next_job(self) -> Any:
+        """Return the next message that is a job; None if the launcher is gone."""
+        message = self._jobs.get()
+        return None if message is None else decode(message)
+
+    def send(self, *message: Any) -> None:
+        """Send a message to the launcher; raises OSError if it is gone."""
+        data = encode(list(message))
+        with self._sending:
+            self._connection.send_bytes(data)
+
+    def close(self) -> None:
+        """Close the connection, because this process is about to end by itself."""
+        self._closed = True
+        self._connection.close()
+
+    def _read(self) -> None:
+        with contextlib.suppress(EOFError, OSError):
+            while True:
+                message = self._connection.recv_bytes()
+                if message == HALT:
+                    self.send("begun", self.halt.ask())
+                elif message.startswith(HALT):
+                    self.halt.settle(int(message.removeprefix(HALT)))
+                elif message.startswith(PAUSE):
+                    self.halt.settle(int(message.removeprefix(PAUSE)), pauses=True)
+                else:
+                    self._jobs.put(message)
+        if self._closed:
+            return
+        self._jobs.put(None)
+        # A worker that was told to end closes by itself within a moment.
+        time.sleep(1.0)
+        if self._team_folder:
+            shutil.rmtree(self._team_folder, ignore_errors=True)
+        if os.getpgrp() == os.getpid():  # a terminal that closes does not reach the children in this group
+            os.killpg(0, signal.SIGHUP)
+        os._exit(ABANDONED)
+
+
+def serve(setup: Setup, connection: Connection, memory_fd: int = -1, live: Any = None) -> None:
+    """Work as rank ``setup.rank`` until the launcher ends this worker or is gone."""
+    prepare_process(setup)
+    line = LauncherLine(connection, setup.team_folder)
+    allocator = "tuned" if setup.allocator == "tuned" and tune() else "plain"
+    comm: Communicator | None = None
+    try:
+        import torch
+
+        torch.set_num_threads(setup.threads)
+        seat = Seat(setup.rank, setup.size, setup.timeout_s, setup.team_folder, memory_fd)
+        comm = transport_named(setup.transport).join(seat)
+        member = Member(comm, live, lambda value: line.send("report", value), allocator, line.halt)
+        member.failing = lambda error: line.send("failing", failure(setup.rank, member.comm.step, error)[1])
+        line.send("ready")
+    except BaseException as e:
+        with contextlib.suppress(OSError):
+            line.send(*failure(setup.rank, None, e))
+        raise SystemExit(1) from None
+    mark: int | None = None
+    while True:
+        job = line.next_job()
+        if job is None or job[0] == "end":
+            break
+        _, path, arguments = job
+        comm.step = None
+        try:
+            # The previous job's memory is released now, when all workers are here. At that job's end the first to be
+            # done would wait for the last.
+            if mark is None:
+                mark = comm.mark()
+            else:
+                comm.release(mark)
+            line.send("result", import_object(path, kind="job")(member, *arguments))
+        except BaseException as e:
+            comm.fail()
+            with contextlib.suppress(OSError):  # a launcher that has gone needs no report
+                line.send(*failure(setup.rank, comm.step, e))
+            break
+    comm.close()
+    line.close()
+
+
+def prepare_process(setup: Setup) -> None:
+    """Set folder, environment and signals."""
+    faulthandler.enable()
+    if setup.environment is not None:
+        # A fork server keeps the environment in which it was started; a user's factory reads the current one.
+        for name in os.environ.keys() - setup.environment.keys():
+            del os.environ[name]
+        os.environ.update(setup.environment)
+    os.chdir(setup.folder)
+    sys.path[:0] = [p for p in (setup.folder,) if p not in sys.path]
+    # Ctrl-C reaches the whole terminal group; the launcher decides what happens, so that it happens once.
+    signal.signal(signal.SIGINT, signal.SIG_IGN)
+    signal.signal(signal.SIGTERM, signal.SIG_DFL)
+
+
+def main(folder: str) -> None:
+    """Run a worker started by ``mpiexec``; the folder holds the socket, its key and the setup."""
+    from mpi4py import MPI
+
+    path = Path(folder)
+    rank, size = MPI.COMM_WORLD.rank, MPI.COMM_WORLD.size
+    connection = Client(str(path / "socket"), "AF_UNIX", authkey=(path / "key").read_bytes())
+    connection.send_bytes(encode(["hello", rank, os.getpid()]))
+    values = decode((path / "setup").read_bytes())
+    setup = Setup(**{**values, "rank": rank, "size": size})
+    serve(setup, connection)

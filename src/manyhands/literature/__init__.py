@@ -1,0 +1,1 @@
+"""Schemes, experiments and formulas from individual papers. The core reaches them only through registries."""

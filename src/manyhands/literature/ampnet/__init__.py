@@ -1,0 +1,44 @@
+"""AMPNet: asynchronous pipelined training of dynamic networks (survey §V-C; Gaunt et al. 2017, arXiv 1705.09786).
+
+Modules:
+
+    message, nodes, graph   the intermediate representation: messages, what nodes do with them, how nodes are connected
+    place                   which rank owns which node
+    learning, runtime       when a node updates; the loop of a rank, and the controller
+    wire                    how messages are sent between ranks
+    replica, strategy       what the training loop uses
+
+A graph:
+
+    graph = ampnet.Graph({"x": Source(pick), "a": Transform(nn.Linear(4, 2)), "loss": Loss()}, ["x -> a", "a -> loss"])
+"""
+
+from manyhands.literature.ampnet.graph import Graph
+from manyhands.literature.ampnet.message import Message, State
+from manyhands.literature.ampnet.nodes.concat import Broadcast, Concat, Split
+from manyhands.literature.ampnet.nodes.control import Add, Begin, Cond, Drop, Isu, Phi
+from manyhands.literature.ampnet.nodes.group import Flatmap, Group, Ungroup
+from manyhands.literature.ampnet.nodes.node import Loss, Node, Source
+from manyhands.literature.ampnet.nodes.transform import Transform
+
+__all__ = [
+    "Add",
+    "Begin",
+    "Broadcast",
+    "Concat",
+    "Cond",
+    "Drop",
+    "Flatmap",
+    "Graph",
+    "Group",
+    "Isu",
+    "Loss",
+    "Message",
+    "Node",
+    "Phi",
+    "Source",
+    "Split",
+    "State",
+    "Transform",
+    "Ungroup",
+]

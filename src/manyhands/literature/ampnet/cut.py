@@ -1,0 +1,109 @@
+"""Cuts an AMPNet graph: each node lies on one rank of the pipeline axis and updates by itself. See the package."""
+
+from __future__ import annotations
+
+import copy
+import functools
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from typing import cast
+
+import torch
+from torch import nn
+
+from manyhands.communication.communicator import Communicator
+from manyhands.errors import BadInput, Problem
+from manyhands.interfaces import Setting, rows_of
+from manyhands.literature.ampnet.graph import Graph, check_norms, graph_of
+from manyhands.literature.ampnet.placement import fitted, sent_B
+from manyhands.literature.ampnet.replica import GraphReplica, keep_nodes
+from manyhands.literature.ampnet.strategy import AMPNet
+from manyhands.parallelism.cut import Cut, Division, Held, Workload
+
+#: If each sample has its own graph, the traffic of this many samples is measured, and that of the others estimated.
+FEW = 64
+
+
+@dataclass(frozen=True)
+class AMPNetCut(Cut):
+    """Nodes of a graph on different ranks, between which messages pass without a schedule."""
+
+    @property
+    def strategy(self) -> AMPNet:
+        """The plan's strategy, to which this cut belongs."""
+        return cast(AMPNet, self.asked.strategy)
+
+    @property
+    def ranks(self) -> int:
+        """The number of ranks that own nodes."""
+        return self.asked.mesh["pipeline"]
+
+    def problems(self, setting: Setting) -> list[Problem]:
+        """Also refuses schedules, micro-batches and the tensor axis."""
+        asked, problems = self.asked, super().problems(setting)
+        for name, value in (
+            ("pipeline", asked.pipeline),
+            ("recompute", asked.recompute),
+            ("micro_batches", None if asked.micro_batches == 1 else asked.micro_batches),
+        ):
+            if value:
+                problems.append(
+                    Problem(
+                        f"{name}={value!r} with {self.strategy}",
+                        "nodes process messages as they arrive, so there is no schedule of micro-batches.",
+                        f"Leave {name} out; ampnet's samples= sets how many samples go together.",
+                    )
+                )
+        if asked.mesh["tensor"] > 1:
+            problems.append(
+                Problem(
+                    f"tensor={asked.mesh['tensor']} with {self.strategy}",
+                    "ampnet does not divide a node among ranks.",
+                    f"Use mesh=pipeline={asked.mesh['tensor']} (--mesh pipeline={asked.mesh['tensor']}).",
+                )
+            )
+        return problems
+
+    def fit(self, model: nn.Module, workload: Workload, notes: list[str]) -> dict[str, str]:
+        if workload.loss is None:
+            raise BadInput(
+                "ampnet with loss=None: the graph ends in a loss node, which needs a loss. Give the loss to the task."
+            )
+        graph, place = fitted(model, self.strategy, self.ranks, workload.sample[0])
+        check_norms(graph, self.strategy.samples, workload.batch_sizes())
+        nodes = [", ".join(name for name, at in place.items() if at == rank) for rank in range(self.ranks)]
+        notes.append("; ".join(f"nodes of worker {rank}: {names}" for rank, names in enumerate(nodes)))
+        return {}
+
+    def divide(self, model: nn.Module, workload: Workload, comm: Communicator) -> Division:
+        """Rank 0 decides which rank owns which node."""
+        group, graph = comm.over(frozenset({"pipeline"})), graph_of(model)
+        ranks = torch.zeros(len(graph.nodes), dtype=torch.int64)
+        if comm.rank == 0:
+            place = fitted(model, self.strategy, group.size, workload.sample[0])[1]
+            ranks = torch.tensor([place[name] for name in graph.nodes])
+        with comm.counting("control"):
+            comm.broadcast(ranks).wait()
+        return self._on(model, graph, dict(zip(graph.nodes, ranks.tolist(), strict=True)), group.rank)
+
+    def _on(self, model: nn.Module, graph: Graph, place: dict[str, int], rank: int) -> Division:
+        keep_nodes(model, graph, place, rank)
+        replica = functools.partial(GraphReplica, graph=graph, place=place, strategy=self.strategy)
+        return Division(replica, nodes=tuple(name for name, at in place.items() if at == rank))
+
+    def stages(self, model: nn.Module, workload: Workload, comm: Communicator) -> Sequence[nn.Module]:
+        """The memory prediction treats all nodes as one stage."""
+        return [model]
+
+    def outline(self, model: nn.Module, workload: Workload, ranks: Sequence[int]) -> Iterator[Held]:
+        """If each sample has a graph of its own, the first samples stand for all."""
+        rows = self.share(workload)
+        inputs = workload.inputs(rows)
+        graph, place = fitted(model, self.strategy, self.ranks, rows_of(inputs, 0, 1))
+        measured = rows if graph.batched else min(rows, FEW)
+        bounds = [(0, measured)] if graph.batched else [(i, i + 1) for i in range(measured)]
+        by_sample = [sent_B(graph, place, self.ranks, rows_of(inputs, lo, hi)) for lo, hi in bounds]
+        for rank in ranks:
+            copied = copy.deepcopy(model)
+            division = self._on(copied, graph_of(copied), place, rank)
+            yield Held(rank, copied, division, sum(sent[rank] for sent in by_sample) * rows // measured)

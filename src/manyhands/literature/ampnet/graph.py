@@ -1,0 +1,332 @@
+"""An AMPNet graph: named nodes and edges between their ports, checked when it is created, printed as it was written.
+
+    Graph(
+        {"x": Source(pick), "hidden": Transform(nn.Linear(4, 8)), "head": Transform(nn.Linear(8, 2)), "loss": Loss()},
+        ["x -> hidden", "hidden -> head", "head -> loss"],
+    )
+
+``cond.1 -> phi.0`` names ports; a name alone is port 0. A graph is a module with parameters called
+``node.parameter``. Calling it runs it in one process with autograd through everything; a distributed run must equal it.
+"""
+
+from __future__ import annotations
+
+import graphlib
+import itertools
+from collections import deque
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor, nn
+
+from manyhands.errors import BadInput, UnknownName
+from manyhands.interfaces import rows_of
+from manyhands.literature.ampnet.message import Message
+from manyhands.literature.ampnet.nodes.node import Loss, Node, Source, Store
+from manyhands.literature.ampnet.nodes.transform import Transform
+from manyhands.parallelism.common.inspection import batch_norms, tensors_in
+
+
+class Port(NamedTuple):
+    """A port of a node; prints as it is written."""
+
+    node: str
+    number: int
+
+    def __str__(self) -> str:
+        return self.node if self.number == 0 else f"{self.node}.{self.number}"
+
+
+class Edge(NamedTuple):
+    """From an out port to an in port."""
+
+    start: Port
+    end: Port
+
+    def __str__(self) -> str:
+        return f"{self.start} -> {self.end}"
+
+
+class Graph(nn.Module):
+    """Nodes by name, and edges as text. Raises `BadInput` with everything that is wrong.
+
+    - Every port has one edge (a `Broadcast` fans out, a `Phi` or `Concat` joins).
+    - There is one `Loss` and a `Source` or more.
+    - A cycle leads through a node that changes the state.
+
+    ``batched``: an instance may hold several samples along the first dim of its tensors; otherwise it is one sample,
+    with a graph of its own.
+    """
+
+    def __init__(self, nodes: Mapping[str, Node], edges: Sequence[str], *, batched: bool = False) -> None:
+        super().__init__()
+        self.nodes = dict(nodes)
+        self.batched = batched
+        for name, node in self.nodes.items():
+            taken = isinstance(node, Transform) and (hasattr(self, name) or name in ("edges", "leaving", "coming"))
+            if not name.isidentifier() or taken:
+                raise BadInput(
+                    f"A node is named {name!r}: a name must be a Python identifier and no attribute that a Graph "
+                    "already has."
+                )
+            if isinstance(node, Transform):
+                self.add_module(name, node.module)
+        self.edges = [_edge(text, self.nodes) for text in edges]
+        #: By port, the number of the edge that leaves an out port, and of the edge that enters an in port.
+        self.leaving = {e.start: i for i, e in enumerate(self.edges)}
+        self.coming = {e.end: i for i, e in enumerate(self.edges)}
+        faults = [*_ports(self), *_kinds(self)]
+        if not faults:
+            faults = [*_cycles(self), *_shared(self), *_widths(self)]
+        if faults:
+            raise BadInput("This graph is not valid: " + "; ".join(faults) + f".\n{self}")
+
+    @property
+    def sources(self) -> dict[str, Source]:
+        """The nodes where instances enter."""
+        return {name: node for name, node in self.nodes.items() if isinstance(node, Source)}
+
+    @property
+    def loss(self) -> str:
+        """The name of the node where outputs arrive."""
+        return next(name for name, node in self.nodes.items() if isinstance(node, Loss))
+
+    @property
+    def learners(self) -> list[str]:
+        """The names of nodes with trainable parameters."""
+        return [name for name, node in self.nodes.items() if isinstance(node, Transform) and node.learns]
+
+    def __repr__(self) -> str:
+        lines = [f"  {name}: {node}" for name, node in self.nodes.items()] + [f"  {e}" for e in self.edges]
+        return "\n".join(["Graph(", *lines, ")"])
+
+    def forward(self, inputs: Any) -> Tensor:
+        """The outputs of all samples, in order along the first dim, with autograd's graph."""
+        count = rows_in(inputs)
+        if self.batched:
+            return self._instance(inputs)
+        return torch.cat([self._instance(rows_of(inputs, i, i + 1)) for i in range(count)])
+
+    def _instance(self, inputs: Any) -> Tensor:
+        (output,) = [output_of(message) for edge, message in self.passing(inputs) if edge.end.node == self.loss]
+        return output
+
+    def passing(self, inputs: Any) -> Iterator[tuple[Edge, Message]]:
+        """Run an instance forward; yields each message at the end of its edge, before the node there takes it.
+
+        Raises `BadInput` at the end unless the instance has reached the loss once and left nothing behind.
+        """
+        stores = {name: Store(learning=False) for name in self.nodes}
+        queue = deque((self._leaving(name, 0), source.begin(0, inputs)) for name, source in self.sources.items())
+        outputs = 0
+        while queue:
+            edge, message = queue.popleft()
+            yield edge, message
+            (name, port), node = edge.end, self.nodes[edge.end.node]
+            if isinstance(node, Loss):
+                output_of(message)
+                outputs += 1
+                continue
+            queue.extend((self._leaving(name, way), sent) for way, sent in node.forward(port, message, stores[name]))
+        stuck = [f"{name} {store.left()}" for name, store in stores.items() if not store.empty]
+        if stuck or not outputs:
+            raise BadInput(f"An instance does not reach the loss: {'; '.join(stuck) or 'no message arrives there'}.")
+        if outputs > 1:
+            raise BadInput(
+                f"An instance reaches the loss {outputs} times: it must reach it once, with one output, which may "
+                "have several rows."
+            )
+
+    def _leaving(self, name: str, way: int) -> Edge:
+        return self.edges[self.leaving[Port(name, way)]]
+
+
+def modules_of(graph: Graph) -> dict[str, nn.Module]:
+    """The module of each node that has one."""
+    return {name: node.module for name, node in graph.nodes.items() if isinstance(node, Transform)}
+
+
+def output_of(message: Message) -> Tensor:
+    """The tensor that a message brings to the loss. Raises `BadInput` unless it is one tensor."""
+    if len(message.payload) != 1 or message.payload[0] is None:
+        raise BadInput(
+            f"{message.state} brings {len(message.payload)} tensors to the loss, which takes one. Let the last module "
+            "return one."
+        )
+    return message.payload[0]
+
+
+def check_norms(graph: Graph, samples: int, batches: Iterable[int]) -> None:
+    """Refuse instances of one sample with BatchNorm, which needs a variance; ``batches``: the sizes of batches."""
+    if not batch_norms(graph):
+        return
+    sizes = set(batches)
+
+    def fewest(samples: int) -> int:
+        return min(min(n, n % samples or samples) for n in sizes)
+
+    if fewest(samples) >= 2:
+        return
+    working = next((s for s in range(max(2, samples), max(sizes) + 1) if fewest(s) >= 2), None)
+    raise BadInput(
+        f"ampnet(samples={samples}) with BatchNorm, on batches of {' and '.join(map(str, sorted(sizes)))}: it "
+        f"normalises within an instance, and the smallest is of {fewest(samples)} sample, which has no variance. "
+        + (
+            "Use another norm, or another batch size."
+            if working is None or not graph.batched
+            else f"Use samples={working}."
+        )
+    )
+
+
+def check_samples(graph: Graph, samples: int) -> None:
+    """Refuse instances of several samples where each sample has a graph of its own."""
+    if samples > 1 and not graph.batched:
+        raise BadInput(
+            f"ampnet(samples={samples}) for a graph that takes one sample at a time: each sample may take its own "
+            "path through it. Use samples=1, or Graph(…, batched=True) if all samples take the same path."
+        )
+
+
+def rows_in(inputs: Any) -> int:
+    """How many samples a pytree of tensors holds."""
+    return len(tensors_in(inputs)[0])
+
+
+def _edge(text: str, nodes: Mapping[str, Node]) -> Edge:
+    start, arrow, end = text.partition("->")
+    if not arrow:
+        raise BadInput(f"edge {text!r}: the form is 'a -> b', with ports as in 'a.1 -> b.0'.")
+    return Edge(_port(start, nodes), _port(end, nodes))
+
+
+def _port(text: str, nodes: Mapping[str, Node]) -> Port:
+    name, dot, number = text.strip().partition(".")
+    if name not in nodes:
+        raise UnknownName("node", name, nodes)
+    if dot and not number.isdecimal():
+        raise BadInput(f"port {text.strip()!r}: a port is a number from 0, as in {name}.1.")
+    return Port(name, int(number) if dot else 0)
+
+
+def _ports(graph: Graph) -> list[str]:
+    """Ports that do not exist, have no edge, or several."""
+    faults = []
+    starts, ends = [e.start for e in graph.edges], [e.end for e in graph.edges]
+    for name, node in graph.nodes.items():
+        for ports, ways, what in ((starts, node.ways_out, "out"), (ends, node.ways_in, "in")):
+            used = [p.number for p in ports if p.node == name]
+            faults += [f"{name} has no {what} port {n}" for n in sorted(set(used)) if n >= ways]
+            faults += [f"{what} port {n} of {name} has no edge" for n in range(ways) if n not in used]
+            faults += [
+                f"{what} port {n} of {name} has {used.count(n)} edges instead of one"
+                for n in set(used)
+                if used.count(n) > 1
+            ]
+    return faults
+
+
+def _kinds(graph: Graph) -> list[str]:
+    faults = [] if graph.sources else ["it has no source"]
+    losses = sum(isinstance(node, Loss) for node in graph.nodes.values())
+    return faults if losses == 1 else [*faults, f"it has {losses} losses instead of one"]
+
+
+def _cycles(graph: Graph) -> list[str]:
+    """Nodes that no source leads to, and cycles on which the state stays as it is.
+
+    Two rounds of such a cycle could not be told apart.
+    """
+    after: dict[str, list[str]] = {name: [] for name in graph.nodes}
+    for e in graph.edges:
+        after[e.start.node].append(e.end.node)
+    try:
+        graphlib.TopologicalSorter({n: after[n] for n, node in graph.nodes.items() if not node.changes_state}).prepare()
+    except graphlib.CycleError as error:
+        on_cycle = [name for name in graph.nodes if name in error.args[1]]
+        return [f"a cycle among {', '.join(on_cycle)} has no node that changes the state"]
+    reached, pending = set(graph.sources), list(graph.sources)
+    while pending:
+        for other in after[pending.pop()]:
+            if other not in reached:
+                reached.add(other)
+                pending.append(other)
+    return [f"no source leads to {name}" for name in graph.nodes if name not in reached]
+
+
+def _shared(graph: Graph) -> list[str]:
+    owner: dict[int, str] = {}
+    faults = []
+    for name, module in modules_of(graph).items():
+        for p in module.parameters():
+            if owner.setdefault(id(p), name) != name:
+                faults.append(f"{owner[id(p)]} and {name} share a parameter (let a loop visit one node twice)")
+    return list(dict.fromkeys(faults))
+
+
+def _widths(graph: Graph) -> list[str]:
+    """Edges whose two ends have different numbers of features, where both are known."""
+    known: dict[Port, int | None] = {}
+    faults: dict[str, None] = {}
+    for _ in graph.nodes:  # each round passes the known widths on by one node
+        for name, node in graph.nodes.items():
+            incoming = [known.get(graph.edges[graph.coming[Port(name, i)]].start) for i in range(node.ways_in)]
+            try:
+                for i, width in enumerate(node.widths(incoming)):
+                    known[Port(name, i)] = width
+            except ValueError as e:
+                faults[f"{name} {e}"] = None
+    return list(faults)
+
+
+def graph_of(model: nn.Module) -> Graph:
+    """``model`` if it is a graph; if it is a chain, a graph that holds the model's own modules.
+
+    Raises `BadInput` for other models.
+    """
+    if isinstance(model, Graph):
+        return model
+    if not _is_chain(model):
+        raise BadInput(
+            f"ampnet with a {type(model).__name__}: the model must be an ampnet Graph or a plain nn.Sequential, which "
+            "say which part sends its outputs to which. Let the model's factory return either, or use mesh=pipeline=2 "
+            "with strategy=synchronous, which traces models."
+        )
+    nodes: dict[str, Node] = {"source": Source(whole_input)}
+    for i, parts in enumerate(_parts(model)):
+        nodes[f"part{i}"] = Transform(parts[0] if len(parts) == 1 else nn.Sequential(*parts))
+    nodes["loss"] = Loss()
+    names = list(nodes)
+    return Graph(nodes, [f"{a} -> {b}" for a, b in itertools.pairwise(names)], batched=True)
+
+
+def whole_input(inputs: Any) -> tuple[tuple[Tensor, ...], dict[str, int]]:
+    """All of an instance's input, in one message."""
+    return ((inputs,) if isinstance(inputs, Tensor) else tuple(inputs)), {}
+
+
+def _is_chain(module: nn.Module) -> bool:
+    return isinstance(module, nn.Sequential) and type(module).forward is nn.Sequential.forward
+
+
+def _leaves(module: nn.Module) -> Iterator[nn.Module]:
+    assert isinstance(module, nn.Sequential), "a chain is an nn.Sequential"
+    for child in module:  # not children(), which leaves out repeated modules
+        if _is_chain(child):
+            yield from _leaves(child)
+        else:
+            yield child
+
+
+def _parts(model: nn.Module) -> list[list[nn.Module]]:
+    """Modules in order, in groups: each module with parameters begins a new one, except the first."""
+    parts: list[list[nn.Module]] = [[]]
+    learns = False
+    for module in _leaves(model):
+        has_parameters = any(True for _ in module.parameters())
+        if has_parameters and learns:
+            parts.append([])
+        learns = learns or has_parameters
+        parts[-1].append(module)
+    return parts

@@ -1,0 +1,130 @@
+"""Nodes that join or divide messages of one state: `Concat`, `Split`, `Broadcast`."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+import torch
+
+from manyhands.errors import BadInput
+from manyhands.literature.ampnet.message import (
+    Message,
+    Payload,
+    add_gradients,
+    join_gradients,
+    mark_like,
+    only_tensor,
+)
+from manyhands.literature.ampnet.nodes.node import Node, Sent, Store
+
+
+@dataclass(frozen=True, eq=False)
+class Concat(Node):
+    """Joins messages of one state, one from each port: tensors along ``dim``; None: side by side, as a tuple."""
+
+    ways: int = 2
+    dim: int | None = None
+
+    @property
+    def ways_in(self) -> int:
+        return self.ways
+
+    def forward(self, port: int, message: Message, store: Store) -> Sent:
+        messages = store.join(message.state, port, message, self.ways)
+        if messages is None:
+            return []
+        if self.dim is None:
+            store.keep(message.state, [len(m.payload) for m in messages])
+            return [(0, Message(tuple(x for m in messages for x in m.payload), message.state))]
+        parts = [only_tensor(m) for m in messages]
+        store.keep(message.state, [x.shape[self.dim] for x in parts])
+        return [(0, Message((mark_like(torch.cat(parts, self.dim), parts),), message.state))]
+
+    def backward(self, port: int, message: Message, store: Store) -> Sent:
+        sizes = store.take(message.state)
+        if self.dim is None:
+            parts = _split_payload(message.payload, sizes)
+        else:
+            (g,) = message.payload
+            parts = [(None,)] * self.ways if g is None else [(x,) for x in g.split_with_sizes(sizes, self.dim)]
+        return [(i, Message(part, message.state)) for i, part in enumerate(parts)]
+
+    def widths(self, before: Sequence[int | None]) -> list[int | None]:
+        if self.dim != -1 or None in before:
+            return [None]
+        return [sum(w for w in before if w is not None)]
+
+
+@dataclass(frozen=True, eq=False)
+class Split(Node):
+    """Divides a message into one for each port: its tensor into ``sizes`` along ``dim``.
+
+    ``dim=None``: ``sizes`` are the numbers of tensors that each port gets.
+    """
+
+    sizes: tuple[int, ...]
+    dim: int | None = None
+
+    @property
+    def ways_out(self) -> int:
+        return len(self.sizes)
+
+    def forward(self, port: int, message: Message, store: Store) -> Sent:
+        if self.dim is None:
+            if len(message.payload) != sum(self.sizes):
+                raise BadInput(
+                    f"a split received {len(message.payload)} tensors; its sizes {self.sizes} need {sum(self.sizes)}."
+                )
+            parts = _split_payload(message.payload, self.sizes)
+        else:
+            x = only_tensor(message)
+            parts = [(mark_like(part, [x]),) for part in x.split_with_sizes(list(self.sizes), self.dim)]
+        store.keep(message.state, [None if self.dim is None else part[0] for part in parts])
+        return [(i, Message(part, message.state)) for i, part in enumerate(parts)]
+
+    def backward(self, port: int, message: Message, store: Store) -> Sent:
+        gradients = store.join(message.state, port, message, self.ways_out)
+        if gradients is None:
+            return []
+        likes = store.take(message.state)
+        if self.dim is None:
+            return [(0, Message(tuple(g for m in gradients for g in m.payload), message.state))]
+        return [(0, Message((join_gradients([m.payload[0] for m in gradients], likes, self.dim),), message.state))]
+
+    def widths(self, before: Sequence[int | None]) -> list[int | None]:
+        if self.dim != -1:
+            return [None] * self.ways_out
+        if before[0] is not None and before[0] != sum(self.sizes):
+            raise ValueError(f"splits {sum(self.sizes)} features and is sent {before[0]}")
+        return list(self.sizes)
+
+
+@dataclass(frozen=True, eq=False)
+class Broadcast(Node):
+    """Sends a message to every port; the gradients are added in the order of the ports."""
+
+    ways: int = 2
+
+    @property
+    def ways_out(self) -> int:
+        return self.ways
+
+    def forward(self, port: int, message: Message, store: Store) -> Sent:
+        store.keep(message.state, None)
+        return [(i, message) for i in range(self.ways)]
+
+    def backward(self, port: int, message: Message, store: Store) -> Sent:
+        gradients = store.join(message.state, port, message, self.ways)
+        if gradients is None:
+            return []
+        store.take(message.state)
+        return [(0, Message(add_gradients([m.payload for m in gradients]), message.state))]
+
+    def widths(self, before: Sequence[int | None]) -> list[int | None]:
+        return [before[0]] * self.ways
+
+
+def _split_payload(payload: Payload, sizes: Sequence[int]) -> list[Payload]:
+    return [payload[lo:hi] for lo, hi in itertools.pairwise(itertools.accumulate(sizes, initial=0))]

@@ -1,0 +1,146 @@
+"""Nodes that look only at the state: branches (`Cond`), joins (`Phi`) and invertible state updates (`Isu`).
+
+A loop is a branch that leads back to a join, with a change of state that counts its rounds.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import ClassVar
+
+from manyhands.errors import BadInput
+from manyhands.literature.ampnet.message import Message, State
+from manyhands.literature.ampnet.nodes.node import Node, Sent, Store
+
+
+@dataclass(frozen=True, eq=False)
+class Cond(Node):
+    """A branch: a message leaves by the port ``choose(state)``; True is 1."""
+
+    choose: Callable[[State], int]
+    ways: int = 2
+
+    @property
+    def ways_out(self) -> int:
+        return self.ways
+
+    def forward(self, port: int, message: Message, store: Store) -> Sent:
+        way = int(self.choose(message.state))
+        if not 0 <= way < self.ways:
+            raise BadInput(f"a branch chose way {way} for {message.state}; it has ways 0 to {self.ways - 1}.")
+        return [(way, message)]
+
+    def backward(self, port: int, message: Message, store: Store) -> Sent:
+        return [(0, message)]
+
+    def widths(self, before: Sequence[int | None]) -> list[int | None]:
+        return [before[0]] * self.ways
+
+
+@dataclass(frozen=True, eq=False)
+class Phi(Node):
+    """A join of branches or of a loop: every message goes on, and its gradient goes back the way it came."""
+
+    ways: int = 2
+
+    @property
+    def ways_in(self) -> int:
+        return self.ways
+
+    def forward(self, port: int, message: Message, store: Store) -> Sent:
+        store.keep(message.state, port)
+        return [(0, message)]
+
+    def backward(self, port: int, message: Message, store: Store) -> Sent:
+        return [(store.take(message.state), message)]
+
+    def widths(self, before: Sequence[int | None]) -> list[int | None]:
+        known = {w for w in before if w is not None}
+        if len(known) > 1:
+            raise ValueError(f"joins branches of {' and '.join(map(str, sorted(known)))} features")
+        return [known.pop() if known else None]
+
+
+@dataclass(frozen=True)
+class Add:
+    """A change of state: adds ``by`` to a counter."""
+
+    name: str
+    by: int = 1
+
+    def __call__(self, state: State) -> State:
+        return state.put(**{self.name: state[self.name] + self.by})
+
+    @property
+    def inverse(self) -> Add:
+        """The change that undoes this one."""
+        return Add(self.name, -self.by)
+
+
+@dataclass(frozen=True)
+class Begin:
+    """A change of state: adds a counter that begins at ``value``."""
+
+    name: str
+    value: int = 0
+
+    def __call__(self, state: State) -> State:
+        if self.name in state:
+            raise BadInput(f"Begin({self.name!r}) adds a counter that {state} already has.")
+        return state.put(**{self.name: self.value})
+
+    @property
+    def inverse(self) -> Drop:
+        """The change that undoes this one."""
+        return Drop(self.name)
+
+
+@dataclass(frozen=True)
+class Drop:
+    """A change of state: removes counters. It has no inverse of its own, so the earlier state must be stored."""
+
+    names: tuple[str, ...]
+
+    def __init__(self, *names: str) -> None:
+        object.__setattr__(self, "names", names)
+
+    def __call__(self, state: State) -> State:
+        return state.without(*self.names)
+
+
+@dataclass(frozen=True, eq=False)
+class Isu(Node):
+    """An invertible change of state.
+
+    ``inverse=None`` means that of ``change``; if that has none, the node stores the earlier states.
+    """
+
+    change: Callable[[State], State]
+    inverse: Callable[[State], State] | None = None
+    changes_state: ClassVar[bool] = True
+
+    @property
+    def _inverse_change(self) -> Callable[[State], State] | None:
+        return self.inverse or getattr(self.change, "inverse", None)
+
+    def forward(self, port: int, message: Message, store: Store) -> Sent:
+        after, back = self.change(message.state), self._inverse_change
+        if back is None:
+            store.keep(after, message.state)
+        elif back(after) != message.state:
+            raise BadInput(
+                f"the inverse of a change of state must restore the state: it turns {after} into {back(after)}, not "
+                f"{message.state}."
+            )
+        return [(0, Message(message.payload, after))]
+
+    def backward(self, port: int, message: Message, store: Store) -> Sent:
+        before = store.take(message.state) if self._inverse_change is None else self._inverse_change(message.state)
+        return [(0, Message(message.payload, before))]
+
+    def widths(self, before: Sequence[int | None]) -> list[int | None]:
+        return [before[0]]
+
+    def __str__(self) -> str:
+        return f"Isu({self.change})"

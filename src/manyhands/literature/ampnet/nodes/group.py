@@ -1,0 +1,121 @@
+"""Nodes that divide a message among states (`Ungroup`, `Flatmap`) or join them (`Group`); the data decide how many."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import ClassVar
+
+import torch
+
+from manyhands.errors import BadInput
+from manyhands.literature.ampnet.message import (
+    Message,
+    Payload,
+    State,
+    add_gradients,
+    join_gradients,
+    mark_like,
+    tensor,
+)
+from manyhands.literature.ampnet.nodes.node import Node, Sent, Store
+
+#: Maps a message's state and payload to the states of the messages that it becomes.
+ToStates = Callable[[State, Payload], Sequence[State]]
+
+
+@dataclass(frozen=True, eq=False)
+class Ungroup(Node):
+    """Divides a message into one for each row of its tensors, with the states ``to``; rows keep their first dim."""
+
+    to: ToStates
+    changes_state: ClassVar[bool] = True
+
+    def forward(self, port: int, message: Message, store: Store) -> Sent:
+        states = _distinct(self.to(message.state, message.payload), message.state)
+        tensors = [x for x in message.payload if x is not None]
+        if len(tensors) != len(message.payload) or any(len(x) != len(states) for x in tensors):
+            raise BadInput(
+                f"{message.state} becomes {len(states)} states, but its tensors have {[len(x) for x in tensors]} "
+                "rows: each row needs a state."
+            )
+        for i, state in enumerate(states):
+            store.keep(state, (message.state, i, states, tensors))
+        return [
+            (0, Message(tuple(mark_like(x[i : i + 1], [x]) for x in tensors), state)) for i, state in enumerate(states)
+        ]
+
+    def backward(self, port: int, message: Message, store: Store) -> Sent:
+        before, i, states, tensors = store.held[message.state]
+        returned = store.join(before, i, message, len(states))
+        if returned is None:
+            return []
+        for state in states:
+            store.take(state)
+        gradients = [
+            join_gradients([m.payload[k] for m in returned], [x[:1]] * len(states), 0) for k, x in enumerate(tensors)
+        ]
+        return [(0, Message(tuple(gradients), before))]
+
+
+@dataclass(frozen=True, eq=False)
+class Flatmap(Node):
+    """Sends a whole message once for each of the states ``to``; the gradients are added in their order."""
+
+    to: ToStates
+    changes_state: ClassVar[bool] = True
+
+    def forward(self, port: int, message: Message, store: Store) -> Sent:
+        states = _distinct(self.to(message.state, message.payload), message.state)
+        for i, state in enumerate(states):
+            store.keep(state, (message.state, i, states))
+        return [(0, Message(message.payload, state)) for state in states]
+
+    def backward(self, port: int, message: Message, store: Store) -> Sent:
+        before, i, states = store.held[message.state]
+        gradients = store.join(before, i, message, len(states))
+        if gradients is None:
+            return []
+        for state in states:
+            store.take(state)
+        return [(0, Message(add_gradients([m.payload for m in gradients]), before))]
+
+    def widths(self, before: Sequence[int | None]) -> list[int | None]:
+        return [before[0]]
+
+
+@dataclass(frozen=True, eq=False)
+class Group(Node):
+    """Joins messages with the same ``by(state)`` into one of that state: tensors along their first dim.
+
+    They are in the order of ``place(state)``, which counts from 0; ``count`` of the common state is their number.
+    """
+
+    by: Callable[[State], State]
+    place: Callable[[State], int]
+    count: Callable[[State], int]
+    changes_state: ClassVar[bool] = True
+
+    def forward(self, port: int, message: Message, store: Store) -> Sent:
+        state = self.by(message.state)
+        messages = store.join(state, self.place(message.state), message, self.count(state))
+        if messages is None:
+            return []
+        columns = [[tensor(m.payload[k]) for m in messages] for k in range(len(message.payload))]
+        store.keep(state, ([m.state for m in messages], [len(x) for x in columns[0]]))
+        return [(0, Message(tuple(mark_like(torch.cat(column), column) for column in columns), state))]
+
+    def backward(self, port: int, message: Message, store: Store) -> Sent:
+        states, sizes = store.take(message.state)
+        columns = [[None] * len(states) if g is None else g.split_with_sizes(sizes) for g in message.payload]
+        return [(0, Message(tuple(column[i] for column in columns), state)) for i, state in enumerate(states)]
+
+
+def _distinct(states: Sequence[State], parent: State) -> list[State]:
+    distinct = list(states)
+    if not distinct or len(set(distinct)) < len(distinct) or any(s.key != parent.key for s in distinct):
+        raise BadInput(
+            f"{parent} becomes {len(distinct)} states: there must be at least one, all different and of the same "
+            "instance."
+        )
+    return distinct

@@ -1,0 +1,153 @@
+"""The interface of an AMPNet node, what it stores for instances under way, and a graph's ends: `Source` and `Loss`.
+
+A node defines what it sends for a message that comes forward and for a gradient that comes back. All nodes keep one
+invariant: each message that went along an edge forward comes back along it once, with the same state and the gradient
+of its payload, or with None where no gradient is needed. A node stores what it needs for that under the state, and the
+message that comes back frees it. So when an instance's messages are back where they came from, no node holds anything
+of it.
+
+A node is a description; what it holds in one run lies in a `Store`. Structural nodes use only operations of torch, so a
+graph may also be run with autograd through all nodes (`Graph.forward`).
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Hashable, Sequence
+from dataclasses import dataclass, field
+from typing import Any, ClassVar
+
+from torch import Tensor
+
+from manyhands.errors import BadInput
+from manyhands.literature.ampnet.message import Message, State
+
+#: Messages by the port they leave through (forward: an out port, backward: an in port).
+Sent = list[tuple[int, Message]]
+
+
+@dataclass
+class Store:
+    """What one node holds: data for gradients that will come back, and messages that wait in a join."""
+
+    learning: bool = True
+    held: dict[Hashable, Any] = field(default_factory=dict)
+    joining: dict[Hashable, dict[int, Message]] = field(default_factory=dict)
+
+    def keep(self, state: Hashable, what: Any) -> None:
+        """Hold ``what`` until the gradient of ``state`` comes back; does nothing if none will."""
+        if not self.learning:
+            return
+        if state in self.held:
+            raise BadInput(
+                f"two messages of {state} are on their way at once: a loop or a branch must change the state."
+            )
+        self.held[state] = what
+
+    def take(self, state: Hashable) -> Any:
+        """What was held for ``state``; it is no longer held."""
+        if state not in self.held:
+            raise BadInput(f"a gradient of {state} came back, but the node holds nothing for it.")
+        return self.held.pop(state)
+
+    def join(self, state: Hashable, port: int, message: Message, ways: int) -> list[Message] | None:
+        """All ``ways`` messages in the order of their ports when the last one has come; None until then."""
+        waiting = self.joining.setdefault(state, {})
+        if port in waiting:
+            raise BadInput(f"two messages of {state} arrived for the same place in a join.")
+        waiting[port] = message
+        if len(waiting) < ways:
+            return None
+        del self.joining[state]
+        return [waiting[i] for i in range(ways)]
+
+    @property
+    def empty(self) -> bool:
+        """Whether nothing of any instance is left."""
+        return not self.held and not self.joining
+
+    def left(self) -> str:
+        """The first thing that is left, for messages."""
+        if self.joining:
+            state, messages = next(iter(self.joining.items()))
+            return f"has {len(messages)} messages of {state} and waits for the others"
+        return f"waits for the gradient of {next(iter(self.held))}"
+
+
+class Node(ABC):
+    """The description of a node. Ports are numbered from 0."""
+
+    #: Whether messages leave with another state than they came with, so that a loop may lead through the node.
+    changes_state: ClassVar[bool] = False
+
+    @property
+    def ways_in(self) -> int:
+        """The number of ports by which messages enter."""
+        return 1
+
+    @property
+    def ways_out(self) -> int:
+        """The number of ports by which messages leave."""
+        return 1
+
+    @abstractmethod
+    def forward(self, port: int, message: Message, store: Store) -> Sent:
+        """What to send, by out port, for a ``message`` that came in by ``port``."""
+
+    @abstractmethod
+    def backward(self, port: int, message: Message, store: Store) -> Sent:
+        """What to send back, by in port, for the gradient ``message`` that came back by out port ``port``."""
+
+    def widths(self, before: Sequence[int | None]) -> list[int | None]:
+        """The last dim of what leaves by each port, given that of what comes in by each; None: not known.
+
+        Raises ValueError where they do not fit.
+        """
+        return [None] * self.ways_out
+
+    def __str__(self) -> str:
+        return type(self).__name__
+
+
+@dataclass(frozen=True, eq=False)
+class Source(Node):
+    """Where instances enter: ``pick(inputs) → (tensors, counters)``, from an instance's rows of the batch's inputs.
+
+    Sends one message for each instance, with the counters in its state; when it is back, that part of the instance is
+    over.
+    """
+
+    pick: Callable[[Any], tuple[tuple[Tensor, ...], dict[str, int]]]
+
+    @property
+    def ways_in(self) -> int:
+        return 0
+
+    def begin(self, key: int, inputs: Any) -> Message:
+        """The message of instance ``key``."""
+        payload, counters = self.pick(inputs)
+        return Message(tuple(payload), State.of(key, **counters))
+
+    def forward(self, port: int, message: Message, store: Store) -> Sent:
+        raise AssertionError("nothing leads to a source")
+
+    def backward(self, port: int, message: Message, store: Store) -> Sent:
+        return []
+
+
+@dataclass(frozen=True, eq=False)
+class Loss(Node):
+    """Where an instance's output arrives, once: the runtime compares it with the target and sends back the gradient.
+
+    The loss function is the task's.
+    """
+
+    @property
+    def ways_out(self) -> int:
+        return 0
+
+    def forward(self, port: int, message: Message, store: Store) -> Sent:
+        raise AssertionError("the runtime takes what comes to the loss")
+
+    def backward(self, port: int, message: Message, store: Store) -> Sent:
+        raise AssertionError("gradients begin at the loss")

@@ -1,0 +1,375 @@
+"""AMPNet's runtime: nodes on ranks, messages between them, a controller that admits instances (Gaunt et al. 2017).
+
+Each rank owns some nodes and processes the messages that have come for them. Gradients come first, because they free
+memory and update parameters, while other messages need more memory. Messages between nodes of one rank go through a
+queue, others are sent. Rank 0 is the controller: it owns the sources, and admits an instance while fewer than
+``max_active_keys`` are under way. An instance is over when all its messages are back. No node waits for another one's
+update.
+
+*Guarantee*: with one active key the instances go through one after the other, as in one process: bit for bit the same
+parameters wherever nodes lie. *Approximation* with more: gradients are stale, see `learning`. A race then decides which
+messages meet which parameters (on `simulated`, virtual time decides).
+
+Payload per instance: activations forward and gradients backward along the edges between ranks; their size depends on
+the data; counted as ``cut``. Memory: activations of at most ``max_active_keys`` instances, and until a batch is over
+those messages that the transport did not take at once (gloo and mpi; on shared memory those that found no room).
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+from collections import Counter, deque
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import AbstractContextManager
+from dataclasses import dataclass, field
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from manyhands.communication.communicator import DONE, Communicator, Work
+from manyhands.errors import BadInput, CommunicationError, Deadlock
+from manyhands.interfaces import rows_of
+from manyhands.literature.ampnet import wire
+from manyhands.literature.ampnet.graph import Graph, Port, check_samples, modules_of, output_of
+from manyhands.literature.ampnet.message import Message, State
+from manyhands.literature.ampnet.nodes.node import Store
+from manyhands.literature.ampnet.update_rule import Learning, Update
+from manyhands.literature.ampnet.wire import Kind, Parcel
+from manyhands.replica.backward import backward
+
+#: The number of updates that the log keeps; counts include all.
+LOGGED = 10_000
+
+
+@dataclass
+class _Direction:
+    """Forward or backward: the rank, node and port to which each edge leads, and the messages that wait here."""
+
+    kind: Kind
+    targets: list[tuple[int, str, int]]
+    queue: deque[tuple[int, Message]] = field(default_factory=deque)
+
+
+@dataclass
+class _Batch:
+    """The instances that are being processed."""
+
+    inputs: Any
+    target: Any
+    bounds: list[tuple[int, int]]
+    learning: bool
+    admitted: int = 0
+    active: dict[int, int] = field(default_factory=dict)  # key → messages of it that are not back yet; on rank 0
+    room: bool = True  # whether another instance may fit in: one has ended since
+    arrived: set[int] = field(default_factory=set)  # keys whose outputs have come; where the loss is
+    answers: dict[int, Tensor] = field(default_factory=dict)  # outputs by key; where the loss is
+    loss: float = 0.0
+    finite: bool = True
+
+
+class Runtime:
+    """Runs this rank's nodes. All ranks of ``comm`` create one, with the same graph and placement, and call it alike.
+
+    - ``place``: the rank of each node; sources lie on rank 0.
+    - ``loss``: the task's loss, needed where the loss node is.
+    - ``update(node, gathered)``: apply the mean of so many gathered gradients and set them to zero.
+    - ``samples``: the number of samples in an instance; the last one of a batch may have fewer. An instance's loss is a
+      mean over them and counts as one gradient.
+    - ``autocast``: entered around every forward of a module.
+    """
+
+    def __init__(
+        self,
+        graph: Graph,
+        place: Mapping[str, int],
+        comm: Communicator,
+        *,
+        loss: Callable[[Any, Any], Any] | None = None,
+        update: Callable[[str, int], None],
+        max_active_keys: int = 4,
+        min_update_frequency: int = 1,
+        samples: int = 1,
+        autocast: Callable[[], AbstractContextManager[Any]] = contextlib.nullcontext,
+    ) -> None:
+        _check(graph, place, comm, samples)
+        self.graph, self.place, self.loss = graph, dict(place), loss
+        self.max_active_keys, self.samples = max_active_keys, samples
+        self.learning = {
+            name: Learning(name, max_active_keys, min_update_frequency)
+            for name in graph.learners
+            if place[name] == comm.rank
+        }
+        #: The newest updates of this rank's nodes, and the number of all updates by staleness.
+        self.updates: deque[Update] = deque(maxlen=LOGGED)
+        self.staleness: Counter[int] = Counter()
+        #: The most instances that were under way at once; on rank 0.
+        self.peak_active = 0
+        self._comm, self._update, self._autocast = comm, update, autocast
+        self._loss_node, self._loss_at = graph.loss, place[graph.loss]
+        self._sources = graph.sources
+        self._modules = modules_of(graph)
+        self._forward = _Direction(Kind.FORWARD, [(place[e.end.node], *e.end) for e in graph.edges])
+        self._backward = _Direction(Kind.BACKWARD, [(place[e.start.node], *e.start) for e in graph.edges])
+        # By node and port: the edge.
+        self._out = {name: [graph.leaving[Port(name, i)] for i in range(n.ways_out)] for name, n in graph.nodes.items()}
+        self._in = {name: [graph.coming[Port(name, i)] for i in range(n.ways_in)] for name, n in graph.nodes.items()}
+        self._stores: dict[str, Store] = {}
+        self._sent: list[Work] = []
+        self._ended = False
+        self._batch = _Batch(None, None, [], learning=False)
+
+    def train(self, inputs: Any, target: Any, count: int) -> tuple[float, bool]:
+        """Forward, backward and updates over ``count`` samples, as instances. Collective; the same on all ranks.
+
+        Every rank passes the batch: rank 0 reads the inputs, and the rank of the loss reads the target. When this
+        returns, no node holds anything of any instance. An instance whose loss is not finite sends no gradient back.
+        Returns the instances' mean loss, weighted by their samples, and whether all were finite.
+        """
+        self._run(_Batch(inputs, target, self._bounds(count, self.samples), learning=True))
+        of_all = torch.tensor([self._batch.loss / (count or 1), float(self._batch.finite)], dtype=torch.float64)
+        with self._comm.counting("control"):
+            self._comm.broadcast(of_all, self._loss_at).wait()
+        return float(of_all[0]), bool(of_all[1])
+
+    def answer(self, inputs: Any, count: int) -> Tensor:
+        """The outputs of ``count`` samples along the first dim, on every rank, by forward passes alone. Collective."""
+        self._run(_Batch(inputs, None, self._bounds(count, count if self.graph.batched else 1), learning=False))
+        comm, answers = self._comm, self._batch.answers
+        if comm.rank != self._loss_at:
+            with self._errors_explained():
+                (output,) = wire.receive(comm, self._loss_at).message.payload
+            assert output is not None
+            return output
+        output = torch.cat([answers[key] for key in range(len(answers))])
+        parcel = Parcel(Kind.OUTPUT, -1, Message((output,), State(0)))
+        works = [work for p in range(comm.size) if p != comm.rank for work in wire.send(comm, p, parcel)]
+        for work in works:
+            work.wait()
+        return output
+
+    @staticmethod
+    def _bounds(count: int, samples: int) -> list[tuple[int, int]]:
+        return [(lo, min(lo + samples, count)) for lo in range(0, count, samples or 1)]
+
+    # -- the loop ------------------------------------------------------------------------------------------------------
+
+    def _run(self, batch: _Batch) -> None:
+        self._batch, self._ended = batch, False
+        self._stores = {
+            name: Store(learning=batch.learning) for name, at in self.place.items() if at == self._comm.rank
+        }
+        with self._errors_explained(), torch.no_grad():  # modules and the loss turn autograd on
+            while True:
+                if batch.room and self._comm.rank == 0:
+                    self._admit()
+                if self._ended:
+                    break
+                self._process_next()
+            for work in self._sent:
+                work.wait()
+            self._comm.barrier()  # else the next batch's first message might overtake the end of this one
+        self._sent.clear()
+        left = [f"{name} {store.left()}" for name, store in self._stores.items() if not store.empty]
+        for edge, message in self._forward.queue:
+            left.append(f"{message.state} is still on its way to {self._forward.targets[edge][1]}")
+        if left:
+            self._forward.queue.clear()
+            raise BadInput(
+                f"All instances have ended, but {'; '.join(left)}. All messages of an instance must be joined into "
+                "the one that reaches the loss."
+            )
+
+    def _process_next(self) -> None:
+        """Receive what has come, and process one message; wait for one if there is none."""
+        received = False
+        while self._comm.size > 1 and wire.arrived(self._comm):
+            self._receive()
+            received = True
+        direction = self._backward if self._backward.queue else self._forward
+        if not direction.queue:
+            if self._comm.size == 1:
+                raise Deadlock("no message is on its way")
+            if not received:  # one that came may have said that an instance, or all, are over
+                self._receive()
+            return
+        edge, message = direction.queue.popleft()
+        _, name, port = direction.targets[edge]
+        process = self._process_message if direction is self._forward else self._process_gradient
+        try:
+            process(name, port, message)
+        except Exception as e:
+            _blame(e, name, message.state)
+            raise
+
+    def _admit(self) -> None:
+        """Admit instances, up to the limit; when all are over, tell the other ranks. On rank 0."""
+        batch = self._batch
+        batch.room = False
+        while batch.admitted < len(batch.bounds) and len(batch.active) < self.max_active_keys:
+            key = batch.admitted
+            batch.admitted += 1
+            batch.active[key] = len(self._sources) if batch.learning else 1
+            self.peak_active = max(self.peak_active, len(batch.active))
+            inputs = rows_of(batch.inputs, *batch.bounds[key])
+            for name, source in self._sources.items():
+                try:
+                    message = source.begin(key, inputs)
+                except Exception as e:
+                    _blame(e, name, State(key))
+                    raise
+                self._send(self._forward, self._out[name][0], message)
+        if not batch.active:
+            self._ended = True
+            for p in range(1, self._comm.size):
+                self._post(p, Parcel(Kind.END, -1, Message((), State(0))))
+
+    def _count_returned(self, key: int) -> None:
+        """Count a message that is back at its source; in evaluation, an instance's output that is known."""
+        active = self._batch.active
+        active[key] -= 1
+        if active[key] == 0:
+            del active[key]
+            self._batch.room = True
+
+    # -- messages ------------------------------------------------------------------------------------------------------
+
+    def _process_message(self, name: str, port: int, message: Message) -> None:
+        """Let one of this rank's nodes process a message."""
+        if name == self._loss_node:
+            self._process_output(self._in[name][port], message)
+            return
+        node, store = self.graph.nodes[name], self._stores[name]
+        if name in self._modules:
+            with self._autocast():
+                sent = node.forward(port, message, store)
+            if store.learning and name in self.learning:
+                self.learning[name].count_forward(message.state)
+        else:
+            sent = node.forward(port, message, store)
+        for way, outgoing in sent:
+            self._send(self._forward, self._out[name][way], outgoing)
+
+    def _process_gradient(self, name: str, port: int, message: Message) -> None:
+        """Let one of this rank's nodes process a gradient."""
+        if name in self._sources:
+            self._count_returned(message.state.key)
+            return
+        back = self.graph.nodes[name].backward(port, message, self._stores[name])
+        if name in self.learning:
+            self._learn(name, message)
+        for way, gradient in back:
+            self._send(self._backward, self._in[name][way], gradient)
+
+    def _learn(self, name: str, message: Message) -> None:
+        has_gradient = any(g is not None for g in message.payload)
+        update = self.learning[name].count_backward(message.state, gradient=has_gradient)
+        if update is not None:
+            self._update(name, update.gathered)
+            self.updates.append(update)
+            self.staleness[update.staleness] += 1
+
+    def _process_output(self, edge: int, message: Message) -> None:
+        """Compare an output with its target, or keep it as an answer."""
+        batch, key = self._batch, message.state.key
+        output = output_of(message)
+        if key in batch.arrived:
+            raise BadInput(
+                f"instance {key} reaches the loss again: it must reach it once, with one output, which may have "
+                "several rows."
+            )
+        batch.arrived.add(key)
+        if not batch.learning:
+            batch.answers[key] = output
+            if self._comm.rank == 0:
+                self._count_returned(key)
+            else:
+                self._post(0, Parcel(Kind.ANSWERED, -1, Message((), State(key))))
+            return
+        lo, hi = batch.bounds[key]
+        leaf = output.detach().requires_grad_(output.requires_grad)
+        assert self.loss is not None, "checked when the runtime was made"
+        with torch.enable_grad(), self._autocast():
+            objective = _mean(self.loss(leaf, rows_of(batch.target, lo, hi)))
+        value = objective.item()
+        batch.loss += value * (hi - lo)
+        if not math.isfinite(value):
+            batch.finite = False
+        elif objective.requires_grad:
+            backward(objective)
+        self._send(self._backward, edge, Message((leaf.grad,), message.state))
+
+    def _send(self, direction: _Direction, edge: int, message: Message) -> None:
+        """Send a message along its edge, or a gradient back along it."""
+        rank = direction.targets[edge][0]
+        if rank == self._comm.rank:
+            direction.queue.append((edge, message))
+        else:
+            self._post(rank, Parcel(direction.kind, edge, message))
+
+    def _post(self, rank: int, parcel: Parcel) -> None:
+        self._sent += [work for work in wire.send(self._comm, rank, parcel) if work is not DONE]
+
+    def _receive(self) -> None:
+        """Receive a message, waiting for it if none is here."""
+        kind, edge, message = wire.receive(self._comm)
+        if kind is Kind.FORWARD:
+            self._forward.queue.append((edge, message))
+        elif kind is Kind.BACKWARD:
+            self._backward.queue.append((edge, message))
+        elif kind is Kind.ANSWERED:
+            self._count_returned(message.state.key)
+        else:
+            assert kind is Kind.END, "outputs are received by name"
+            self._ended = True
+
+    # -- errors --------------------------------------------------------------------------------------------------------
+
+    def _pending(self) -> str:
+        for name, store in self._stores.items():
+            if not store.empty:
+                return f"node {name} {store.left()}"
+        if self._batch.active:
+            return f"instance {next(iter(self._batch.active))} has not ended"
+        return "no node holds anything"
+
+    @contextlib.contextmanager
+    def _errors_explained(self) -> Iterator[None]:
+        """Add to errors between ranks what this one was waiting for."""
+        try:
+            yield
+        except CommunicationError as e:
+            e.args = (f"{e} (ampnet, rank {self._comm.rank}: {self._pending()})",)
+            raise
+
+
+def _blame(error: Exception, name: str, state: State) -> None:
+    """Name the node and the instance in an error."""
+    if isinstance(error, BadInput):
+        error.args = (f"node {name}: {error}",)
+    elif not isinstance(error, CommunicationError):
+        error.add_note(f"in node {name} of an ampnet graph, {state}")
+
+
+def _mean(result: Any) -> Tensor:
+    """An instance's objective: the loss's mean, or the sum if the loss returns one."""
+    if isinstance(result, Tensor):
+        return result
+    total, count = result
+    objective: Tensor = total if count is None else total / (float(count) or 1.0)
+    return objective
+
+
+def _check(graph: Graph, place: Mapping[str, int], comm: Communicator, samples: int) -> None:
+    if set(place) != set(graph.nodes) or not set(place.values()) <= set(range(comm.size)):
+        raise BadInput(
+            f"Nodes {', '.join(sorted(place))} are placed on ranks {sorted(set(place.values()))}: each of the nodes "
+            f"{', '.join(graph.nodes)} needs one rank, from 0 to {comm.size - 1}."
+        )
+    away = [name for name in graph.sources if place[name] != 0]
+    if away:
+        raise BadInput(
+            f"Sources {', '.join(away)} are not on rank 0: rank 0 admits instances, so all sources must be there."
+        )
+    check_samples(graph, samples)

@@ -1,0 +1,76 @@
+"""When a parameterised node updates, by itself and without a barrier, and how stale its gradients are.
+
+    gathered ≥ min_update_frequency  ⇒  θ ← u(θ, mean of the gathered gradients)
+
+In a loop an instance visits a node many times. Its gradient there is the sum over its visits, and is gathered when all
+of them are back. The same update includes visits of other instances that are back by then; each is applied once. The
+*staleness* of a visit is the number of updates between its forward and its backward. Old parameters are not kept, so
+the backward uses the present ones.
+
+*Guarantee*: no staleness exceeds ``max_active_keys``. In a graph that is the same for all instances, this follows from
+the number of instances under way. Where some instances take many times as long as others, it does not. So an update
+waits if it would make a visit that is still under way staler than that, and gathers further gradients until the visit
+is back.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from manyhands.literature.ampnet.message import State
+
+
+class Update(NamedTuple):
+    """The log of an update: its node, its number there, the number of gradients in it, the greatest staleness."""
+
+    node: str
+    number: int
+    gathered: int
+    staleness: int
+
+
+@dataclass
+class Learning:
+    """Counts the visits, gradients and updates of one parameterised node."""
+
+    name: str
+    max_active_keys: int
+    min_update_frequency: int
+    updates: int = 0
+    gathered: int = 0  # gradients since the last update
+    stalest: int = 0  # the greatest staleness of their visits
+    visits: dict[State, int] = field(default_factory=dict)  # under way: how many updates there were before each
+    of_instance: Counter[int] = field(default_factory=Counter)  # visits under way, by instance
+    wanted: set[int] = field(default_factory=set)  # instances for which a visit has brought a gradient
+
+    def count_forward(self, state: State) -> None:
+        """Count a visit that has gone forward."""
+        self.visits[state] = self.updates
+        self.of_instance[state.key] += 1
+
+    def count_backward(self, state: State, *, gradient: bool) -> Update | None:
+        """Count a visit that is back, with a gradient or without; returns the update that is now due, if any."""
+        staleness = self.updates - self.visits.pop(state)
+        if gradient:
+            self.stalest = max(self.stalest, staleness)
+            self.wanted.add(state.key)
+        self.of_instance[state.key] -= 1
+        if self.of_instance[state.key] == 0:
+            del self.of_instance[state.key]
+            if state.key in self.wanted:
+                self.wanted.remove(state.key)
+                self.gathered += 1
+        return self._due()
+
+    def _due(self) -> Update | None:
+        if self.gathered < self.min_update_frequency:
+            return None
+        oldest = min(self.visits.values(), default=self.updates)
+        if self.updates + 1 - oldest > self.max_active_keys:
+            return None
+        self.updates += 1
+        update = Update(self.name, self.updates, self.gathered, self.stalest)
+        self.gathered = self.stalest = 0
+        return update

@@ -1,0 +1,227 @@
+"""Cannon's algorithm for all three matrix products of a layer (survey §V-B).
+
+    Z = W A,    ∂A = Wᵀ δ,    ∂W = δ Aᵀ        δ = ∂Z; a column of A is a sample
+
+P = q² ranks form a grid. Rank (i, j) has block (i, j) of each matrix: of W some outputs × some inputs, of A some inputs
+of some samples. To compute C = L R, the *skew* first shifts row i of L by i to the left and column j of R by j up. Then
+these steps are repeated q times:
+
+    C ← C + L R;   L one to the left, R one up
+
+so that every rank always has two blocks whose product belongs to its block of C.
+
+A transposed operand needs no extra message: the skew sends its block (i, j) from where it is stored directly to where
+it is needed first.
+
+L. E. Cannon (1969), "A cellular computer to implement the Kalman filter algorithm", thesis, Montana State University;
+L. Ericson & R. Mbuvha (2017), "On the performance of network parallel training in artificial neural networks",
+arXiv:1701.05130.
+
+Sizes that q does not divide are padded with zeros for the product only, so that all its messages have the same size.
+Payload per rank:
+
+- each product: (q−1)(|L| + |R|) for the shifts, and |L| or |R| for the skew of each block that has to move, with |L|,
+  |R| the sizes of the padded blocks: `cannon_B`
+- biases: 2(P−1)/P · outputs, as they are whole on all ranks and their gradients are summed over the grid
+- last layer: (P−1)/P · n to join its outputs
+
+Guarantee: equal to the whole network, up to the order of summation. Weights and activations take 1/P of the memory.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+import torch
+import torch.nn.functional as F
+from torch import Tensor, nn
+
+from manyhands._internal.registry import Reference
+from manyhands.communication.autograd_collectives import (
+    copy_to_ranks,
+    join_parts,
+    part_lengths,
+    send_and_receive,
+    take_part,
+)
+from manyhands.communication.communicator import Communicator
+from manyhands.communication.topology import Mesh, shares
+from manyhands.errors import BadInput
+from manyhands.interfaces import Block
+from manyhands.parallelism.tensor.layers import CutLayer, as_autocast
+from manyhands.parallelism.tensor.modules import CutModules, replace
+from manyhands.parallelism.tensor.sequence import perceptron
+
+Place = tuple[int, int]
+
+
+class Skew(NamedTuple):
+    """The rank to which the skew sends a rank's stored block, and the rank from which the needed one comes."""
+
+    to: Place
+    frm: Place
+
+
+def skew_left(i: int, j: int, q: int, *, transposed: bool = False) -> Skew:
+    """The skew of L, after which rank (i, j) has L(i, i+j); ``transposed``: L(i, j) is stored on rank (j, i)."""
+    if transposed:
+        return Skew((j, (i - j) % q), ((i + j) % q, i))
+    return Skew((i, (j - i) % q), (i, (i + j) % q))
+
+
+def skew_right(i: int, j: int, q: int, *, transposed: bool = False) -> Skew:
+    """The skew of R, after which rank (i, j) has R(i+j, j); ``transposed``: R(i, j) is stored on rank (j, i)."""
+    if transposed:
+        return Skew(((j - i) % q, i), (j, (i + j) % q))
+    return Skew(((i - j) % q, j), ((i + j) % q, j))
+
+
+def cannon_B(
+    sizes: tuple[int, int, int], place: Place, q: int, itemsize: int, *, left: bool = False, right: bool = False
+) -> int:
+    """Bytes that a rank sends for a product of m × k and k × n; ``left``, ``right``: whether this one is transposed."""
+    m, k, n = (-(-size // q) for size in sizes)
+    shifts = (q - 1) * (m * k + k * n)
+    skews = (skew_left(*place, q, transposed=left).to != place) * m * k
+    skews += (skew_right(*place, q, transposed=right).to != place) * k * n
+    return (shifts + skews) * itemsize
+
+
+class Grid:
+    """The ranks of a group in a grid of q × q, for one cut model."""
+
+    def __init__(self, group: Communicator, q: int) -> None:
+        self.group, self.q = group, q
+        self.place: Place = divmod(group.rank, q)
+        arranged = group.arranged(Mesh(row=q, column=q))
+        self.along_rows, self.along_columns = (arranged.over(frozenset({axis})) for axis in ("row", "column"))
+        #: The shape of the first layer's current input, without its last dim.
+        self.leading: Sequence[int] = ()
+
+    @property
+    def samples(self) -> int:
+        """The number of samples on all ranks."""
+        return math.prod(self.leading)
+
+    def pad(self, block: Tensor, rows: int, columns: int) -> Tensor:
+        """``block`` of a matrix of ``rows`` × ``columns``, padded with zeros to the size of its largest block."""
+        high, wide = -(-rows // self.q), -(-columns // self.q)
+        return F.pad(block, (0, wide - block.shape[1], 0, high - block.shape[0])).contiguous()
+
+    def multiply(self, left: Tensor, right: Tensor, *, transposed: tuple[bool, bool] = (False, False)) -> Tensor:
+        """This rank's block of L R, from its stored blocks of L and R, which are padded. Collective.
+
+        ``transposed``: whether L and R are the transposes of the stored matrices.
+        """
+        i, j = self.place
+        q = self.q
+        left = self._move(left, skew_left(i, j, q, transposed=transposed[0]))
+        right = self._move(right, skew_right(i, j, q, transposed=transposed[1]))
+        product = left @ right
+        for _ in range(q - 1):
+            left = self._move(left, Skew((i, (j - 1) % q), (i, (j + 1) % q)))
+            right = self._move(right, Skew(((i - 1) % q, j), ((i + 1) % q, j)))
+            product.addmm_(left, right)
+        return product
+
+    def _move(self, block: Tensor, way: Skew) -> Tensor:
+        if way.to == self.place:
+            return block
+        to, frm = (row * self.q + column for row, column in way)
+        return send_and_receive(block, to, torch.empty_like(block), frm, self.group)
+
+
+class _Cannon(torch.autograd.Function):
+    """A layer's products. Blocks are as torch has them, with a sample per row: those of Aᵀ, Zᵀ and W."""
+
+    @staticmethod
+    def forward(ctx: Any, x: Tensor, weight: Tensor, grid: Grid, sizes: tuple[int, int]) -> Tensor:
+        m, k, n = *sizes, grid.samples
+        ctx.save_for_backward(x, weight)
+        ctx.grid, ctx.sizes = grid, (m, k, n)
+        product = grid.multiply(grid.pad(weight, m, k), grid.pad(x.t(), k, n))
+        return product[: len(weight), : len(x)].t().contiguous()
+
+    @staticmethod
+    def backward(ctx: Any, grad: Tensor) -> Any:
+        x, weight = ctx.saved_tensors
+        grid, (m, k, n) = ctx.grid, ctx.sizes
+        grad_x = grad_weight = None
+        delta = grid.pad(grad.t(), m, n)
+        if ctx.needs_input_grad[0]:
+            product = grid.multiply(grid.pad(weight.t(), k, m), delta, transposed=(True, False))
+            grad_x = product[: x.shape[1], : len(x)].t().contiguous()
+        if ctx.needs_input_grad[1]:
+            product = grid.multiply(delta, grid.pad(x, n, k), transposed=(False, True))
+            grad_weight = product[: weight.shape[0], : weight.shape[1]].contiguous()
+        return grad_x, grad_weight, None, None
+
+
+class CannonLinear(CutLayer):
+    """A linear layer of whose weight this rank has a block; samples and neurons are divided over the grid, too."""
+
+    def __init__(
+        self, weight: Tensor, bias: Tensor | None, grid: Grid, sizes: tuple[int, int], *, first: bool, last: bool
+    ) -> None:
+        super().__init__(weight, bias, grid.group)
+        self._grid, self._sizes, self._first, self._last = grid, sizes, first, last
+        self._outputs = shares(sizes[0], grid.q)
+
+    def forward(self, x: Tensor) -> Tensor:
+        """``(own samples, own inputs) → (own samples, own outputs)``; the first takes all and the last returns all."""
+        grid = self._grid
+        if self._first:
+            grid.leading = x.shape[:-1]
+            x = take_part(x.reshape(-1, x.shape[-1]), grid.along_rows, -1)
+            x = take_part(x, grid.along_columns, 0)
+        x, weight = as_autocast(x, self.weight)  # type: ignore[assignment]
+        y: Tensor = _Cannon.apply(x, weight, grid, self._sizes)  # type: ignore[no-untyped-call]
+        if self.bias is not None:
+            lo, hi = self._outputs[grid.place[0]]
+            y = y + copy_to_ranks(self.bias, grid.group)[lo:hi].to(y.dtype)
+        if not self._last:
+            return y
+        y = join_parts(y, grid.along_columns, 0, part_lengths(grid.samples, grid.q))
+        y = join_parts(y, grid.along_rows, -1, [hi - lo for lo, hi in self._outputs])
+        return y.view(*grid.leading, -1)
+
+
+def cannon(model: nn.Module, group: Communicator, inputs: Any) -> CutModules:
+    """Cannon's algorithm on a square grid of ranks, each with a block of every matrix, for perceptrons."""
+    q = math.isqrt(group.size)
+    if q * q != group.size:
+        raise BadInput(
+            f"tensor=cannon on {group.size} ranks: the ranks must form a square grid. Use --mesh tensor={q * q} or "
+            f"tensor={(q + 1) ** 2}, or rotate or redundant(copies=dual), which take any number."
+        )
+    result = CutModules()
+    layers = perceptron(model, "cannon", q)
+    if q == 1:
+        return result
+    if layers[0][1].in_features < q:
+        raise BadInput(
+            f"tensor=cannon: {layers[0][0]} has {layers[0][1].in_features} inputs, too few for {q} parts. Use fewer "
+            "ranks."
+        )
+    grid = Grid(group, q)
+    i, j = grid.place
+    for path, linear in layers:
+        m, k = linear.out_features, linear.in_features
+        block = Block((m, k), ((0, (shares(m, q)[i],)), (1, (shares(k, q)[j],))))
+        weight = block.take(linear.weight.detach())
+        bias = linear.bias.detach().clone() if "bias" in dict(linear.named_parameters()) else None
+        new = CannonLinear(weight, bias, grid, (m, k), first=path == layers[0][0], last=path == layers[-1][0])
+        change = f"block {'×'.join(map(str, weight.shape))} of {m}×{k} on a grid of {q}×{q}"
+        replace(model, path, new, {"weight": block}, change, result)
+    return result
+
+
+vars(cannon)["paper"] = Reference(
+    "L. Ericson & R. Mbuvha",
+    "On the performance of network parallel training in artificial neural networks",
+    2017,
+    "arXiv:1701.05130",
+    survey="V-B",
+)

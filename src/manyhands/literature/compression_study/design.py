@@ -1,0 +1,52 @@
+"""The runs of the compression study: each compressor at its recommended setting, once, beside dense exchange.
+
+    image    the convolutional network on MNIST, one epoch
+    text     (full form) the character transformer on Tiny Shakespeare
+
+All runs of a task start with the same parameters and see the same batches. They use shared memory, where nothing is
+sent; the time on a link is computed afterwards (`report`).
+"""
+
+from __future__ import annotations
+
+from manyhands.literature.compression_study.settings import SETTINGS, Settings
+from manyhands.studies.grid import Grid, Study, Value
+
+#: The name of each task's grids, by its key in `SETTINGS`.
+TASKS = {"cnn": "image", "gpt": "text"}
+#: How often a run is evaluated, in steps.
+LOOK = {"cnn": 100, "gpt": 50}
+QUICK_LOOK = 20
+WORKERS = 2
+
+
+def compression(most: int | None = None, *, quick: bool = False) -> Study:
+    """Accuracy against bytes, and against time on a slow link, for every compressor with 2 workers.
+
+    ``most`` is the number of workers. ``quick``: only 10,000 of the images.
+    """
+    looks = {"cnn": QUICK_LOOK} if quick else LOOK
+    grids = [grid for name, look in looks.items() for grid in _grids(name, SETTINGS[name], most or WORKERS, look)]
+    return Study(
+        "compression",
+        task={**SETTINGS["cnn"].task, **({"data": "mnist(limit=10000)"} if quick else {}), "seed": 1},
+        plan={"threads": 1, "strategy": "synchronous"},
+        grids=tuple(grids),
+        repeats=1,
+        evaluate="epoch",
+        analysis="compression",
+        keep="rows",
+    )
+
+
+def _grids(name: str, settings: Settings, workers: int, every: int) -> list[Grid]:
+    """A grid for each optimizer."""
+    task_factors: dict[str, tuple[Value, ...]] = {}
+    if name != "cnn":
+        task_factors = {f"task.{key}": (value,) for key, value in settings.task.items()}
+    grids = []
+    for optimizer in dict.fromkeys(setting.optimizer for setting in settings.settings):
+        texts = tuple(s.compress for s in settings.settings if s.optimizer == optimizer)
+        factors = {**task_factors, "task.optimizer": (optimizer,), "plan.compress": texts, "plan.workers": (workers,)}
+        grids.append(Grid(factors, TASKS[name], evaluate=every))
+    return grids

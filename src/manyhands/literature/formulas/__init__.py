@@ -1,0 +1,32 @@
+"""Published models of what training costs, one file per paper: pure functions in SI units, for comparisons.
+
+All use bytes, seconds, bytes per second and operations per second. None of them knows this project's strategies; their
+results are compared with what is predicted, simulated and measured. Each file says what is the paper's and what is
+derived here from the paper's definitions. Nothing here imports torch.
+
+The rest of the package uses only this table. `roofline` and `winograd` lie outside, since predictions need them.
+"""
+
+from manyhands._internal.registry import Catalogue
+
+formulas = Catalogue(
+    "formula",
+    {
+        "thakur": "manyhands.literature.formulas.thakur:all_reduce_s",
+        "hierarchical": "manyhands.literature.formulas.hierarchical:all_reduce_s",
+        "parameter_server": "manyhands.literature.formulas.parameter_server:exchange_s",
+        "paleo": "manyhands.literature.formulas.paleo:step_s",
+        "roofline": "manyhands.prediction.analytic.roofline:seconds",
+        "winograd": "manyhands.prediction.analytic.winograd:multiplications",
+        "wait_free": "manyhands.literature.formulas.wait_free:backward_s",
+        "oyama": "manyhands.literature.formulas.oyama:effective_batch",
+        "yan": "manyhands.literature.formulas.yan:epoch_s",
+        "bunch_mode": "manyhands.literature.formulas.bunch_mode:crossover",
+        "null_step": "manyhands.literature.formulas.null_step:step_s",
+        "pipeline": "manyhands.literature.formulas.pipeline:step_s",
+        "megatron": "manyhands.literature.formulas.megatron:flops_per_step",
+        "checkpoint_interval": "manyhands.literature.formulas.checkpoint_interval:daly_s",
+    },
+)
+
+__all__ = ["formulas"]

@@ -1,0 +1,153 @@
+"""Times of collective operations by algorithm, from costs per message (α), per byte sent (β) and per byte reduced (γ).
+
+R. Thakur, R. Rabenseifner, W. Gropp 2005, "Optimization of Collective Communication Operations in MPICH", IJHPCA 19(1),
+49-66. The ring all-reduce is P. Patarasuk, X. Yuan 2009, "Bandwidth optimal all-reduce algorithms for clusters of
+workstations", JPDC 69(2), 117-124.
+
+n is the size in bytes of the whole vector: the gathered one of an all-gather, the summed one of a reduce-scatter. Ranks
+send and receive at the same time, and all ranks do the same. If the number of ranks is not a power of two, halving and
+doubling first fold the ranks beyond the last power into others, as in the paper. The cost of that fold is derived here,
+and checked against a rank-by-rank simulation.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from manyhands._internal.registry import Reference
+from manyhands.errors import UnknownName
+
+
+@dataclass(frozen=True)
+class Hop:
+    """The cost of a message between two ranks: seconds, seconds per byte, and seconds per byte that is reduced."""
+
+    latency_s: float
+    s_per_B: float
+    reduce_s_per_B: float = 0.0
+
+    def cost(self, messages: float, sent_B: float, reduced_B: float = 0.0) -> float:
+        """Seconds of ``messages`` in a row that carry ``sent_B`` bytes in total."""
+        return self.latency_s * messages + self.s_per_B * sent_B + self.reduce_s_per_B * reduced_B
+
+
+def ring_all_reduce_s(size_B: float, ranks: int, hop: Hop) -> float:
+    """2(p−1)α + 2(p−1)/p·nβ + (p−1)/p·nγ: the fewest bytes, the most messages."""
+    part = (ranks - 1) / ranks
+    return hop.cost(2 * (ranks - 1), 2 * part * size_B, part * size_B)
+
+
+def ring_reduce_scatter_s(size_B: float, ranks: int, hop: Hop) -> float:
+    """(p−1)α + (p−1)/p·n(β + γ)."""
+    part = (ranks - 1) / ranks
+    return hop.cost(ranks - 1, part * size_B, part * size_B)
+
+
+def ring_all_gather_s(size_B: float, ranks: int, hop: Hop) -> float:
+    """(p−1)α + (p−1)/p·nβ."""
+    return hop.cost(ranks - 1, (ranks - 1) / ranks * size_B)
+
+
+def recursive_doubling_all_reduce_s(size_B: float, ranks: int, hop: Hop) -> float:
+    """log₂p·(α + n(β + γ)): the fewest messages, for small vectors. A fold adds two messages."""
+    doublings, fold = _power(ranks)
+    return hop.cost(doublings + 2 * fold, (doublings + 2 * fold) * size_B, (doublings + fold) * size_B)
+
+
+def recursive_halving_reduce_scatter_s(size_B: float, ranks: int, hop: Hop) -> float:
+    """log₂p·α + (p−1)/p·n(β + γ); a fold adds the whole vector before and one slice after it."""
+    doublings, fold = _power(ranks)
+    part = _halved(ranks) + fold
+    return hop.cost(doublings + 2 * fold, (part + fold / ranks) * size_B, part * size_B)
+
+
+def recursive_doubling_all_gather_s(size_B: float, ranks: int, hop: Hop) -> float:
+    """log₂p·α + (p−1)/p·nβ: the reduce-scatter in reverse, without reducing."""
+    doublings, fold = _power(ranks)
+    return hop.cost(doublings + 2 * fold, (_halved(ranks) + fold + fold / ranks) * size_B)
+
+
+def rabenseifner_all_reduce_s(size_B: float, ranks: int, hop: Hop) -> float:
+    """2·log₂p·α + 2(p−1)/p·nβ + (p−1)/p·nγ, by halving, then doubling. A fold adds two whole vectors."""
+    doublings, fold = _power(ranks)
+    part = (2**doublings - 1) / 2**doublings
+    return hop.cost(2 * doublings + 2 * fold, 2 * (part + fold) * size_B, (part + fold) * size_B)
+
+
+def binomial_broadcast_s(size_B: float, ranks: int, hop: Hop) -> float:
+    """⌈log₂p⌉·(α + nβ)."""
+    depth = _depth(ranks)
+    return hop.cost(depth, depth * size_B)
+
+
+def binomial_reduce_s(size_B: float, ranks: int, hop: Hop) -> float:
+    """⌈log₂p⌉·(α + n(β + γ))."""
+    depth = _depth(ranks)
+    return hop.cost(depth, depth * size_B, depth * size_B)
+
+
+def scatter_gather_broadcast_s(size_B: float, ranks: int, hop: Hop) -> float:
+    """(⌈log₂p⌉ + p−1)α + 2(p−1)/p·nβ: van de Geijn's algorithm, for large vectors."""
+    return hop.cost(_depth(ranks) + ranks - 1, 2 * (ranks - 1) / ranks * size_B)
+
+
+def bruck_all_gather_s(size_B: float, ranks: int, hop: Hop) -> float:
+    """⌈log₂p⌉·α + (p−1)/p·nβ, for any number of ranks."""
+    return hop.cost(_depth(ranks), (ranks - 1) / ranks * size_B)
+
+
+def pairwise_all_to_all_s(size_B: float, ranks: int, hop: Hop) -> float:
+    """(p−1)α + (p−1)/p·nβ; n is what one rank holds, including its own part."""
+    return hop.cost(ranks - 1, (ranks - 1) / ranks * size_B)
+
+
+def bruck_all_to_all_s(size_B: float, ranks: int, hop: Hop) -> float:
+    """⌈log₂p⌉·(α + n/2·β), for small vectors and powers of two."""
+    return hop.cost(_depth(ranks), _depth(ranks) * size_B / 2)
+
+
+ALL_REDUCES: dict[str, Callable[[float, int, Hop], float]] = {
+    "ring": ring_all_reduce_s,
+    "recursive_doubling": recursive_doubling_all_reduce_s,
+    "rabenseifner": rabenseifner_all_reduce_s,
+}
+
+
+def all_reduce_s(size_B: float, ranks: int, hop: Hop, *, algorithm: str | None = None) -> float:
+    """Seconds of an all-reduce by ``algorithm`` (ring, recursive_doubling, rabenseifner); None: the fastest one."""
+    if ranks == 1:
+        return 0.0
+    if algorithm is not None and algorithm not in ALL_REDUCES:
+        raise UnknownName("all-reduce", algorithm, ALL_REDUCES)
+    return min(f(size_B, ranks, hop) for name, f in ALL_REDUCES.items() if algorithm in (None, name))
+
+
+vars(all_reduce_s)["paper"] = Reference(
+    "R. Thakur, R. Rabenseifner, W. Gropp",
+    "Optimization of collective communication operations in MPICH",
+    2005,
+    "IJHPCA 19(1), 49-66",
+    survey="VI-B",
+)
+
+
+def _depth(ranks: int) -> int:
+    return math.ceil(math.log2(ranks))
+
+
+def _power(ranks: int) -> tuple[int, int]:
+    """log₂ of the largest power of two within ``ranks``, and 1 if ranks are left over."""
+    doublings = ranks.bit_length() - 1
+    return doublings, int(ranks != 2**doublings)
+
+
+def _halved(ranks: int) -> float:
+    """The fraction of a vector sent in all halvings.
+
+    Each time it is the heavier of two blocks, with the ranks that were folded into it.
+    """
+    doublings, _ = _power(ranks)
+    extra = ranks - (1 << doublings)
+    return sum((1 << bit) + min(extra, 1 << bit) for bit in range(doublings)) / ranks

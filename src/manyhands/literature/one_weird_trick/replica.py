@@ -1,0 +1,100 @@
+"""A worker's part of a network that is split into convolutions and dense layers."""
+
+from __future__ import annotations
+
+import math
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from manyhands.communication.autograd_collectives import from_every_rank
+from manyhands.interfaces import Batch, Piece, rows_of
+from manyhands.literature.one_weird_trick.network import AXIS, SplitNetwork
+from manyhands.literature.one_weird_trick.passes import passes
+from manyhands.replica.backward import backward
+from manyhands.replica.data_replica import DataReplica, LastPass
+
+
+class SplitNetworkReplica(DataReplica):
+    """A `DataReplica` of a model that `split_network` has cut; a step consists of the passes of its scheme.
+
+    The dense layers' pieces are on this rank alone, with the gradient of all workers' images. The strategy averages the
+    convolutions' gradients, so all workers must take part in every step. Every worker returns the loss of all.
+    """
+
+    def __init__(self, *arguments: Any, network: SplitNetwork, **options: Any) -> None:
+        assert network.rows is not None
+        super().__init__(*arguments, **options)
+        self._network, self._rows, self._group = network, network.rows, network.rows.group
+        self._dense = [piece for piece in self.pieces if AXIS not in piece.replicated_over]
+        weight = next(p for p in network.dense.parameters())
+        bfloat16 = options.get("precision") == "bfloat16"
+        self._no_features = weight.new_empty(0, network.widths[0], dtype=torch.bfloat16 if bfloat16 else weight.dtype)
+        self._learns = any(p.requires_grad for p in network.convolutions.parameters())
+        self._updates_each_pass = network.updates == "each"
+        self._updating = False
+
+    def _passes(self, batch: Batch, last_pass: LastPass) -> tuple[Tensor, float]:
+        features, rank = self._no_features, self._group.rank
+        if batch.count:
+            with self._autocast():
+                features = self._network.convolutions(batch.inputs).to(features.dtype)
+        counts = [int(n) for n in from_every_rank([batch.count], self._group)[:, 0]]
+        loss_sums, grads = torch.zeros(2, dtype=torch.float64), [self._no_features]
+        for rows in passes(self._network.scheme, counts):
+            lo, hi = rows[rank]
+            part = features.detach()[lo:hi].requires_grad_(self._learns)
+            pass_sums = self._pass(part, rows_of(batch.target, lo, hi), [b - a for a, b in rows])
+            loss_sums += pass_sums
+            if part.grad is not None:
+                grads.append(part.grad)
+            if self._updates_each_pass and not self._update_dense(pass_sums):
+                break
+        total, counted = from_every_rank(loss_sums.tolist(), self._group).sum(0).tolist()
+        sums, own = self._sums(), float(loss_sums[1])
+        # The strategy takes the mean over workers; a loss that is a sum has to become the sum over them.
+        count, weight = (1.0, 1.0 / self._group.size) if sums else (own, own or 1.0)
+        loss = torch.tensor(total / (self._group.size if sums else counted or 1.0), dtype=torch.float64)
+        if not math.isfinite(total):
+            return loss, count
+        if not sums:
+            for piece in self._dense:
+                piece.grad.div_(counted or 1.0)
+        last_pass(loss, count)
+        if features.requires_grad:
+            torch.autograd.backward(features, torch.cat(grads).div_(weight))
+        return loss, count
+
+    def _pass(self, part: Tensor, target: Any, lengths: list[int]) -> Tensor:
+        """Forward and backward of the dense layers; returns this rank's total loss and its count."""
+        with self._rows.of_pass(lengths):
+            with self._autocast():
+                outputs = self._network.dense(part)
+                if len(part):
+                    assert self.loss is not None
+                    total, counted = self._total(self.loss(outputs, target), None, target, len(part))
+                else:  # this worker has no image in this pass, but has to take part in backward
+                    total, counted = outputs.sum(), 0.0
+            backward(total)
+        return torch.tensor([float(total.detach()), counted], dtype=torch.float64)
+
+    def _update_dense(self, pass_sums: Tensor) -> bool:
+        """Update the dense layers on the mean over a pass; False, without an update, if its loss is not finite."""
+        total, counted = from_every_rank(pass_sums.tolist(), self._group).sum(0).tolist()
+        if not math.isfinite(total):
+            return False
+        before, self._updating = self.update_s, True
+        for piece in self._dense:
+            if not self._sums():
+                piece.grad.div_(counted or 1.0)
+            self.apply(piece, 0, piece.flat.numel())
+            piece.grad.zero_()
+        self._updating = False
+        self.compute_s -= self.update_s - before
+        return True
+
+    def apply(self, piece: Piece, lo: int, hi: int) -> None:
+        """See `contract.Replica.apply`; with ``updates=each`` dense layers have been updated already."""
+        if self._updating or not self._updates_each_pass or AXIS in piece.replicated_over:
+            super().apply(piece, lo, hi)

@@ -1,0 +1,234 @@
+"""Redundant neurons: each rank has twice the neurons or twice the weights, so that less is sent (survey §V-B).
+
+The survey's description can be read in two ways; both are implemented.
+
+    halo   P is even and every layer has P blocks. Rank p computes the blocks p and p+1 (mod P), so the even ranks
+           together cover each layer, and so do the odd ranks. Activations are gathered, and ∂a_p = Σ δW is summed, only
+           among ranks of the same parity.
+           Payload per rank: forward and backward (P−2)/P · n for n activations of a layer instead of (P−1)/P · n;
+           nothing with two ranks. It takes twice the multiplications and twice the memory for weights.
+    dual   Rank p computes block p. Of each layer but the first it has the rows W[p, :] (*receptive*: z_p = W[p, :] a)
+           and the columns W[:, p] (*projective*: ∂a_p = W[:, p]ᵀ δ), so that backward gathers δ and sums nothing.
+           Payload per rank: forward (P−1)/P · inputs, backward (P−1)/P · outputs. This is a factor P less than
+           gathering partial sums in full width, but no less than their reduce-scatter, (P−1)/P · inputs.
+
+Samples are on every rank, so the first layer sends nothing; the last layer's outputs are joined.
+
+U. A. Müller & A. Gunzinger (1994), "Neural net simulation on parallel computers", IEEE International Conference on
+Neural Networks, 3961–3966, as reported by Ben-Nun & Hoefler 2019 (arXiv:1802.09941) and the survey.
+
+Guarantee: equal to the whole network, up to the order of summation. The copies of a weight need no synchronisation:
+
+    dual   Both copies get the same gradient bit for bit, as both ranks multiply the same blocks, and the same update,
+           as optimizers of cut models work element by element. (With three replicas or more over gloo: up to the order
+           of summation.)
+    halo   Even and odd ranks train the network twice, independently. Their sums have different summands, so with more
+           than two ranks they drift apart like two runs with different orders of summation. Norms, checkpoints and
+           outputs use the even ranks' copy.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+import torch
+import torch.nn.functional as F
+from torch import Tensor, nn
+
+from manyhands._internal.registry import Reference
+from manyhands.communication.autograd_collectives import (
+    copy_to_ranks,
+    gather_parts,
+    join,
+    join_parts,
+)
+from manyhands.communication.communicator import Communicator
+from manyhands.communication.topology import Mesh, shares
+from manyhands.errors import BadInput, UnknownName
+from manyhands.interfaces import Block
+from manyhands.parallelism.tensor.layers import ColumnLinear, CutLayer, CutLinear, as_autocast
+from manyhands.parallelism.tensor.modules import CutModules, replace
+from manyhands.parallelism.tensor.sequence import parts, perceptron
+
+COPIES = ("halo", "dual")
+
+Ranges = tuple[tuple[int, int], ...]
+Ranged = tuple[tuple[int, Ranges], ...]
+#: Every rank's number of inputs, and of outputs.
+Sizes = tuple[Sequence[int], Sequence[int]]
+
+
+def of_halo(count: int, rank: int, size: int) -> Ranges:
+    """The neurons of a rank: its own block of `shares` and the next; the last block is followed by the first."""
+    blocks = shares(count, size)
+    return blocks[rank], blocks[(rank + 1) % size]
+
+
+def halo_B(count: int, rank: int, size: int, rows: int, itemsize: int) -> tuple[int, int]:
+    """Bytes that a rank sends forward and backward for a layer of ``count`` inputs that is not the first.
+
+    With equal blocks each is (P−2)/P · rows · count elements. Forward is the mean over ranks of what a gather sends.
+    """
+    half = size // 2
+    whole, own = rows * count * itemsize, sum(hi - lo for lo, hi in of_halo(count, rank, size))
+    return (half - 1) * whole // half, rows * (count - own) * itemsize
+
+
+def dual_B(inputs: int, outputs: int, size: int, rows: int, itemsize: int) -> tuple[int, int]:
+    """Bytes that a rank sends for a layer that is not the first: activations forward and deltas backward."""
+    sent = [(size - 1) * rows * count * itemsize // size for count in (inputs, outputs)]
+    return sent[0], sent[1]
+
+
+def redundant(model: nn.Module, group: Communicator, inputs: Any, copies: str = "halo") -> CutModules:
+    """Neurons computed on two ranks (halo) or weights stored on two (dual) to save communication, for perceptrons."""
+    if copies not in COPIES:
+        raise UnknownName("kind of redundant(copies=)", copies, COPIES)
+    scheme, size = f"redundant(copies={copies})", group.size
+    if copies == "halo" and size % 2:
+        if size == 1:
+            return CutModules()
+        raise BadInput(
+            f"tensor={scheme} on {size} ranks: the even ranks hold every layer once and the odd ranks again, so the "
+            f"number of ranks must be even. Use tensor={size - 1}, tensor={size + 1} or redundant(copies=dual)."
+        )
+    layers = perceptron(model, scheme, size, draws=copies == "dual")
+    if size == 1:
+        return CutModules()
+    return _halo(model, group, layers) if copies == "halo" else _dual(model, group, layers)
+
+
+# -- halo ----------------------------------------------------------------------------------------------------------
+
+
+class _Halves:
+    """The layout of a layer's neurons on the ranks of one parity."""
+
+    def __init__(self, count: int, rank: int, size: int) -> None:
+        halves = [of_halo(count, r, size) for r in range(rank % 2, size, 2)]
+        self.lengths = [sum(hi - lo for lo, hi in blocks) for blocks in halves]
+        self._first = halves[0][0][0]
+
+    def in_order(self, x: Tensor) -> Tensor:
+        """Reorder neurons that were joined in the order of ranks: on odd ranks block 0 comes last."""
+        return x.roll(self._first, -1) if self._first else x
+
+
+class HaloLinear(CutLinear):
+    """A linear layer with two blocks of inputs and two blocks of outputs, among ranks of one parity.
+
+    ``inputs`` is None if each rank has all inputs, ``outputs`` is None if the outputs are not joined.
+    """
+
+    def __init__(self, *arguments: Any, inputs: _Halves | None, outputs: _Halves | None) -> None:
+        super().__init__(*arguments)
+        self._inputs, self._outputs = inputs, outputs
+
+    def forward(self, x: Tensor) -> Tensor:
+        """``(…, two blocks of inputs) → (…, two blocks of outputs)``, or all inputs or outputs."""
+        if self._inputs is None:
+            x = copy_to_ranks(x, self._group)
+        else:
+            x = self._inputs.in_order(gather_parts(x, self._group, -1, self._inputs.lengths))
+        y = F.linear(x, self.weight, self.bias)
+        if self._outputs is None:
+            return y
+        return self._outputs.in_order(join_parts(y, self._group, -1, self._outputs.lengths))
+
+
+def _halo(model: nn.Module, group: Communicator, layers: Sequence[tuple[str, nn.Linear]]) -> CutModules:
+    rank, size, result = group.rank, group.size, CutModules()
+    same_parity = group.arranged(Mesh(pair=size // 2, parity=2)).over(frozenset({"pair"}))
+    for path, linear in layers:
+        count = linear.out_features
+        own_rows: Ranged = ((0, of_halo(count, rank, size)),)
+        ranges, copies = (own_rows, ()) if rank % 2 == 0 else (((0, ()),), own_rows)
+        shape = tuple(linear.weight.shape)
+        weight, bias, blocks = parts(linear, Block(shape, ranges, copies), Block((count,), ranges, copies))
+        inputs = None if path == layers[0][0] else _Halves(linear.in_features, rank, size)
+        outputs = _Halves(count, rank, size) if path == layers[-1][0] else None
+        new = HaloLinear(weight, bias, same_parity, inputs=inputs, outputs=outputs)
+        replace(model, path, new, blocks, f"rows {count} → {len(weight)}, each on two ranks", result)
+    return result
+
+
+# -- dual ----------------------------------------------------------------------------------------------------------
+
+
+class _Dual(torch.autograd.Function):
+    """``z_p = W[p, :] a``, whose backward pass uses ``W[:, p]``; ``weight`` holds both, end to end."""
+
+    @staticmethod
+    def forward(ctx: Any, x: Tensor, weight: Tensor, bias: Tensor | None, group: Communicator, sizes: Sizes) -> Tensor:
+        ctx.group, ctx.sizes = group, sizes
+        inputs, outputs = sizes
+        whole = join(x, group, 1, inputs)
+        ctx.save_for_backward(whole, weight)
+        receptive = weight[: outputs[group.rank] * sum(inputs)].view(-1, sum(inputs))
+        return F.linear(whole, receptive, bias)
+
+    @staticmethod
+    def backward(ctx: Any, grad: Tensor) -> Any:
+        whole, weight = ctx.saved_tensors
+        group, (inputs, outputs) = ctx.group, ctx.sizes
+        rank, own = group.rank, outputs[group.rank] * sum(inputs)
+        deltas = join(grad, group, 1, outputs)
+        grad_x = deltas @ weight[own:].view(sum(outputs), -1)
+        # Multiply block by block and from contiguous copies, exactly as the rank that has the other copy does.
+        a = [part.contiguous() for part in torch.split(whole, inputs, 1)]
+        d = [part.contiguous() for part in torch.split(deltas, outputs, 1)]
+        grad_weight = torch.empty_like(weight)
+        receptive, projective = grad_weight[:own].view(-1, sum(inputs)), grad_weight[own:].view(sum(outputs), -1)
+        for part, target in zip(a, torch.split(receptive, inputs, 1), strict=True):
+            target.copy_(d[rank].t() @ part)
+        for part, target in zip(d, torch.split(projective, outputs, 0), strict=True):
+            target.copy_(part.t() @ a[rank])
+        return grad_x, grad_weight, grad.sum(0) if ctx.needs_input_grad[2] else None, None, None
+
+
+class DualLinear(CutLayer):
+    """A linear layer with receptive and projective weights, of which each rank has some inputs and outputs.
+
+    ``weight`` is flat: first ``own outputs × in``, then ``out × own inputs``.
+    """
+
+    def __init__(self, *arguments: Any, sizes: Sizes) -> None:
+        super().__init__(*arguments)
+        self._sizes = sizes
+
+    def forward(self, x: Tensor) -> Tensor:
+        """``(…, own inputs) → (…, own outputs)``, or ``(…, out)``."""
+        rows, weight, bias = as_autocast(x.reshape(-1, x.shape[-1]), self.weight, self.bias)
+        y: Tensor = _Dual.apply(rows, weight, bias, self._group, self._sizes)  # type: ignore[no-untyped-call]
+        return self._join_outputs(y.view(*x.shape[:-1], y.shape[-1]))
+
+
+def _dual(model: nn.Module, group: Communicator, layers: Sequence[tuple[str, nn.Linear]]) -> CutModules:
+    result, before = CutModules(), shares(layers[0][1].in_features, group.size)
+    for path, linear in layers:
+        first, last = path == layers[0][0], path == layers[-1][0]
+        bounds = shares(linear.out_features, group.size)
+        rows: Ranged = ((0, (bounds[group.rank],)),)
+        columns: Ranged = () if first else ((1, (before[group.rank],)),)
+        lengths = [hi - lo for lo, hi in bounds]
+        weight, bias, blocks = parts(
+            linear, Block(tuple(linear.weight.shape), rows, columns), Block((linear.out_features,), rows)
+        )
+        part = weight, bias, group, lengths if last else None
+        new = ColumnLinear(*part) if first else DualLinear(*part, sizes=([hi - lo for lo, hi in before], lengths))
+        change = f"rows {linear.out_features} → {lengths[group.rank]}"
+        if not first:
+            change += f" and columns {linear.in_features} → {before[group.rank][1] - before[group.rank][0]}"
+        replace(model, path, new, blocks, change, result)
+        before = bounds
+    return result
+
+
+vars(redundant)["paper"] = Reference(
+    "U. A. Müller & A. Gunzinger",
+    "Neural net simulation on parallel computers",
+    1994,
+    "IEEE International Conference on Neural Networks, 3961-3966",
+    survey="V-B",
+)

@@ -1,0 +1,138 @@
+"""Rotates activations around a ring of ranks that keep their weights (survey §V-B).
+
+    forward   z_p = Σ_q W[p, q] a_q          the blocks a_q rotate; each rank adds the contribution of its rows
+    backward  ∂a_q = Σ_p W[p, q]ᵀ δ_p        the partial sums rotate past the same rows: no transpose is stored
+              ∂W[p, q] = δ_p a_qᵀ            the a_q rotate once more, so that a rank stores only its own
+
+a activations, δ = ∂z. Rank p has block p of the units of every layer with their rows of weights; W[p, q] connects them
+to block q of the previous layer.
+
+X. Zhang, M. McKenna, J. P. Mesirov & D. L. Waltz (1989), "An efficient implementation of the back-propagation algorithm
+on the Connection Machine CM-2", Advances in Neural Information Processing Systems 2. Their other grid axis, on which
+copies of the network see other patterns, is the mesh's ``data``.
+
+Messages go only to the right neighbour, with P−1 block shifts per product: `shifted_B`. The samples are on every rank,
+so the first layer shifts nothing; the last layer's outputs are joined on all ranks, (P−1)/P · n elements.
+Guarantee: equal to the whole network, up to the order of summation. Weights, gradients and activations take 1/P of the
+memory.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from manyhands._internal.registry import Reference
+from manyhands.communication.autograd_collectives import (
+    send_and_receive,
+)
+from manyhands.communication.communicator import Communicator
+from manyhands.communication.topology import shares
+from manyhands.interfaces import Block
+from manyhands.parallelism.tensor.layers import ColumnLinear, CutLinear, as_autocast
+from manyhands.parallelism.tensor.modules import CutModules, replace
+from manyhands.parallelism.tensor.sequence import parts, perceptron
+
+
+def at_hand(rank: int, shift: int, size: int) -> int:
+    """The owner of the activations that ``rank`` has after ``shift`` shifts to the right."""
+    return (rank - shift) % size
+
+
+def shifted_B(widths: Sequence[int], rank: int, rows: int, itemsize: int) -> tuple[int, int, int]:
+    """Bytes that a rank sends for the three products of a layer whose inputs lie in blocks of ``widths``.
+
+    In the order of the formulas above; ``rows`` is the number of samples. With equal blocks each is (P−1)/P · rows ·
+    inputs elements.
+    """
+    size = len(widths)
+    activations = sum(widths[at_hand(rank, shift, size)] for shift in range(size - 1))
+    sums = sum(widths) - widths[rank]  # the rank's own sum ends here and is not sent
+    return tuple(rows * itemsize * n for n in (activations, sums, activations))  # type: ignore[return-value]
+
+
+def _shift(block: Tensor, width: int, group: Communicator) -> Tensor:
+    """Send ``block`` to the right neighbour and return the left neighbour's, which has ``width`` units."""
+    right, left = (group.rank + 1) % group.size, (group.rank - 1) % group.size
+    return send_and_receive(block, right, block.new_empty(len(block), width), left, group)
+
+
+def _round(block: Tensor, bounds: Sequence[tuple[int, int]], group: Communicator) -> Iterator[tuple[slice, Tensor]]:
+    """Rotate the blocks and yield each with its place among the inputs, beginning with this rank's own."""
+    for shift in range(group.size):
+        lo, hi = bounds[at_hand(group.rank, shift, group.size)]
+        if shift:
+            block = _shift(block, hi - lo, group)
+        yield slice(lo, hi), block
+
+
+class _Rotating(torch.autograd.Function):
+    @staticmethod
+    def forward(ctx: Any, x: Tensor, weight: Tensor, bias: Tensor | None, group: Communicator) -> Tensor:
+        x, bounds = x.contiguous(), shares(weight.shape[1], group.size)
+        ctx.save_for_backward(x, weight)
+        ctx.group, ctx.bounds = group, bounds
+        y = x.new_zeros(len(x), len(weight)) if bias is None else bias.repeat(len(x), 1)
+        for inputs, block in _round(x, bounds, group):
+            y.addmm_(block, weight[:, inputs].t())
+        return y
+
+    @staticmethod
+    def backward(ctx: Any, grad: Tensor) -> Any:
+        x, weight = ctx.saved_tensors
+        group, bounds = ctx.group, ctx.bounds
+        wants_x, wants_weight, wants_bias, *_ = ctx.needs_input_grad
+        sums = grad_weight = None
+        if wants_x:
+            for shift in range(group.size):  # this rank's own sum comes last, after passing all other ranks
+                lo, hi = bounds[at_hand(group.rank, shift + 1, group.size)]
+                if sums is None:
+                    sums = grad @ weight[:, lo:hi]
+                else:
+                    sums = _shift(sums, hi - lo, group).addmm_(grad, weight[:, lo:hi])
+        if wants_weight:
+            grad_weight = torch.empty_like(weight)
+            for inputs, block in _round(x, bounds, group):
+                grad_weight[:, inputs] = grad.t() @ block
+        return sums, grad_weight, grad.sum(0) if wants_bias else None, None
+
+
+class RotatingLinear(CutLinear):
+    """A linear layer of which each rank has some inputs and outputs."""
+
+    def forward(self, x: Tensor) -> Tensor:
+        """``(…, own inputs) → (…, own outputs)``, or ``(…, out)``."""
+        rows, weight, bias = as_autocast(x.reshape(-1, x.shape[-1]), self.weight, self.bias)
+        y: Tensor = _Rotating.apply(rows, weight, bias, self._group)  # type: ignore[no-untyped-call]
+        return self._join_outputs(y.view(*x.shape[:-1], y.shape[-1]))
+
+
+def rotate(model: nn.Module, group: Communicator, inputs: Any) -> CutModules:
+    """Activations and partial sums rotate in a ring of ranks with some units of each layer, for perceptrons."""
+    result = CutModules()
+    layers = perceptron(model, "rotate", group.size)
+    for path, linear in layers if group.size > 1 else ():
+        bounds = shares(linear.out_features, group.size)
+        own = bounds[group.rank]
+        rows = ((0, (own,)),)
+        weight, bias, blocks = parts(
+            linear, Block(tuple(linear.weight.shape), rows), Block((linear.out_features,), rows)
+        )
+        lengths = [hi - lo for lo, hi in bounds] if path == layers[-1][0] else None
+        kind = ColumnLinear if path == layers[0][0] else RotatingLinear
+        new = kind(weight, bias, group, lengths)
+        change = f"rows {linear.out_features} → {own[1] - own[0]}, {'in place' if kind is ColumnLinear else 'rotating'}"
+        replace(model, path, new, blocks, change, result)
+    return result
+
+
+vars(rotate)["paper"] = Reference(
+    "X. Zhang, M. McKenna, J. P. Mesirov & D. L. Waltz",
+    "An efficient implementation of the back-propagation algorithm on the Connection Machine CM-2",
+    1989,
+    "Advances in Neural Information Processing Systems 2",
+    survey="V-B",
+)

@@ -1,0 +1,32 @@
+"""Checks the shape of the samples that a model is built for."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from math import prod
+from typing import Any
+
+from torch import Tensor
+
+from manyhands._internal.number_checks import whole
+from manyhands.errors import BadInput
+
+
+def sample_shape(model: str, inputs: Any) -> tuple[int, ...]:
+    """``inputs`` as a tuple of positive sizes, the shape of one sample."""
+    if isinstance(inputs, str) or not isinstance(inputs, Sequence) or not inputs:
+        raise BadInput(f"model {model}: inputs={inputs!r} is not the shape of a sample; e.g. inputs=(1, 28, 28).")
+    return tuple(whole(f"model {model}: a size in inputs", n) for n in inputs)
+
+
+def as_rows(model: str, input: Any, features: int) -> Tensor:
+    """A batch of samples of any shape with ``features`` numbers each, as ``(n, features)``."""
+    is_tensor = isinstance(input, Tensor)
+    if not is_tensor or input.dim() < 2 or prod(input.shape[1:]) != features or not input.is_floating_point():
+        given = f"{tuple(input.shape)} of {input.dtype}" if is_tensor else f"a {type(input).__name__}"
+        raise BadInput(
+            f"model {model} was given {given}; it takes a batch of samples with {features} floating-point numbers "
+            f"each, e.g. of shape (10, {features})."
+        )
+    rows: Tensor = input.flatten(1)
+    return rows

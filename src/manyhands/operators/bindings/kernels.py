@@ -1,0 +1,104 @@
+"""Calls the kernels of the native library with tensors, on torch's threads."""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import functools
+import threading
+from collections.abc import Callable
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from manyhands._internal.torch_compat import (
+    EXTENSION_PATH,
+    dispatch_mode_count,
+    has_storage,
+    is_in_forward_ad,
+    is_in_transform,
+    is_jit_tracing,
+)
+from manyhands.operators.bindings import library
+
+_TYPES: dict[str, Any] = {"p": ctypes.c_void_p, "i": ctypes.c_int, "l": ctypes.c_int64, "f": ctypes.c_float, "": None}
+#: The fields of ``OpenMP`` in ``native/team.h``. The runtimes of LLVM and Intel export GNU's names, too.
+_OPENMP = ("GOMP_parallel", "omp_get_thread_num", "omp_get_num_threads", "GOMP_barrier")
+
+
+class _Deferral(threading.local):
+    #: Whether a recorded step takes over this thread's torch calls, so that tensors may have no values yet.
+    is_active = False
+
+
+deferral = _Deferral()
+
+
+@functools.cache
+def kernel(name: str, arguments: str, result: str = "") -> Callable[..., Any]:
+    """An exported function. Types are letters: ``p`` pointer, ``i`` int, ``l`` int64_t, ``f`` float."""
+    native = _library()
+    assert native is not None
+    function = native[name]
+    function.argtypes, function.restype = [_TYPES[letter] for letter in arguments], _TYPES[result]
+    return function
+
+
+def address(tensor: Tensor | None) -> int | None:
+    """Where a tensor's numbers begin. The caller keeps the tensor alive until the kernel has returned."""
+    return None if tensor is None else tensor.data_ptr()
+
+
+def can_compute(*tensors: Tensor | None) -> bool:
+    """Whether there is a library, and these are dense float32 tensors on the CPU that nothing of torch's watches."""
+    if is_watched() or torch.is_autocast_enabled("cpu") or _library() is None:
+        return False
+    return all(x is None or (is_plain(x) and x.is_cpu) for x in tensors)
+
+
+def is_plain(x: Any) -> bool:
+    """Whether ``x`` is a dense float32 tensor with numbers of its own."""
+    return (
+        type(x) in (Tensor, nn.Parameter)
+        and x.dtype is torch.float32
+        and x.layout is torch.strided
+        and not x.is_nested
+        and not x.is_neg()
+        and x.numel() > 0
+        and has_storage(x)
+    )
+
+
+def is_watched() -> bool:
+    """Whether torch traces, compiles, counts or transforms its operators now; it would not see a kernel of ours."""
+    return (
+        torch.compiler.is_compiling()
+        or deferral.is_active
+        or is_jit_tracing()
+        or dispatch_mode_count() > 0
+        or is_in_transform()
+        or is_in_forward_ad()
+    )
+
+
+def find_openmp() -> list[ctypes.c_void_p]:
+    """Return the functions of the OpenMP runtime that torch calls, or none.
+
+    The order is the dynamic linker's: global symbols, which include those of ``LD_PRELOAD``, then torch's dependencies.
+    """
+    for scope in (None, EXTENSION_PATH):
+        with contextlib.suppress(OSError, AttributeError):
+            runtime = ctypes.CDLL(scope)
+            return [ctypes.cast(runtime[name], ctypes.c_void_p) for name in _OPENMP]
+    return []
+
+
+@functools.cache
+def _library() -> ctypes.CDLL | None:
+    native = library.load()
+    if native is not None:
+        functions = find_openmp()
+        if functions:  # else torch has no OpenMP, and kernels use one thread
+            native.mh_use_openmp((ctypes.c_void_p * len(functions))(*functions))
+    return native

@@ -1,0 +1,103 @@
+"""The native library: compiled when the package is built, found here, called through ctypes.
+
+There is one build for each instruction set; the best one that this processor can run is loaded. Without a build torch
+computes everything, and `missing` says why there is none.
+
+The interface is plain C, so one wheel serves all versions of Python and torch, and its users need no compiler.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import functools
+import platform
+import sys
+import threading
+from dataclasses import dataclass
+from pathlib import Path
+
+FOLDER = Path(__file__).parents[1] / "native"
+#: What ``mh_abi()`` must return. Raise both numbers with any change to an exported function's arguments or meaning.
+ABI = 4
+#: pip caches the wheels that it has built; without the last option it would install the same wheel without a library
+#: again. The source is named because the name alone is another project on PyPI.
+REINSTALL = "pip install again on the same clone or git URL, with --force-reinstall --no-deps --no-cache-dir"
+
+
+@dataclass(frozen=True)
+class Search:
+    """The library and its instruction set, or why there is none and what would help."""
+
+    library: ctypes.CDLL | None = None
+    name: str = ""
+    reason: str = ""
+    cure: str = ""
+
+
+def load() -> ctypes.CDLL | None:
+    """The library, or None. The first call opens it."""
+    return search().library
+
+
+def name() -> str:
+    """The instruction set of the loaded build: avx512, avx2 or neon; empty if there is none."""
+    return search().name
+
+
+def missing() -> str:
+    """Why there is no library, and what to do about it; empty if there is one."""
+    result = search()
+    return f"{result.reason}; {result.cure}" if result.cure else result.reason
+
+
+def search() -> Search:
+    """Find the library; the search is done once in a process."""
+    with _lock:
+        return _search()
+
+
+_lock = threading.Lock()
+
+
+@functools.cache
+def _search() -> Search:
+    runnable = _able()
+    if not runnable:
+        return Search(
+            reason="there is no build for this processor: builds are for Linux on x86-64 with AVX2, and on aarch64"
+        )
+    builds = {name: path for name in runnable if (path := FOLDER / f"manyhands-{name}.so").exists()}
+    if not builds:
+        cure = f"install a C++ compiler and run {REINSTALL}"
+        return Search(reason="it was not compiled when manyhands was installed", cure=cure)
+    reasons = []
+    for name, path in builds.items():
+        try:
+            library = ctypes.CDLL(str(path))
+            abi = library.mh_abi()
+        except (OSError, AttributeError) as error:
+            reasons.append(f"{path} is damaged ({error})")
+            continue
+        if abi == ABI:
+            return Search(library, name)
+        reasons.append(f"{path} belongs to another version of manyhands (its interface is {abi}, not {ABI})")
+    return Search(reason=reasons[0], cure=f"run {REINSTALL}, or make in a clone")
+
+
+def _able() -> list[str]:
+    """The builds that this processor can run, best first."""
+    if sys.platform != "linux":
+        return []
+    if platform.machine() == "aarch64":
+        return ["neon"]
+    try:
+        lines = Path("/proc/cpuinfo").read_text(encoding="utf-8").splitlines()
+    except OSError:
+        return []
+    flags = set(next((line for line in lines if line.startswith("flags")), "").split())
+    builds = []
+    if {"avx512f", "avx512dq", "avx512bw", "avx512vl", "avx2", "fma"} <= flags:
+        builds.append("avx512")
+    if {"avx2", "fma"} <= flags:
+        builds.append("avx2")
+    return builds

@@ -1,0 +1,62 @@
+"""Passes many dense float32 tensors to one native call, and checks cheaply that the next call may do the same."""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Sequence
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from manyhands._internal.torch_compat import function_mode_count, has_storage, is_zero_tensor, make_layout_check
+from manyhands.operators.bindings.kernels import is_watched, kernel
+from manyhands.operators.bindings.updates import SPREAD
+
+
+def is_intercepted() -> bool:
+    """Whether a mode of torch expects to see the operators that a native call would replace."""
+    return function_mode_count() > 0 or is_watched()
+
+
+def is_dense(tensor: Any) -> bool:
+    """Whether ``tensor`` is an ordinary float32 CPU tensor whose elements fill one block of memory, in any order."""
+    if type(tensor) not in (Tensor, nn.Parameter) or tensor.dtype != torch.float32 or not tensor.is_cpu:
+        return False
+    if tensor.layout != torch.strided or tensor.is_nested or not has_storage(tensor):
+        return False
+    if tensor.is_neg() or tensor.is_inference() or is_zero_tensor(tensor):
+        return False
+    if tensor.is_contiguous():
+        return True
+    order = sorted(range(tensor.dim()), key=tensor.stride, reverse=True)
+    return bool(tensor.detach().permute(order).is_contiguous())
+
+
+def count_threads(elements: int) -> int:
+    """Return the number of threads for one pass over so many elements."""
+    return 1 if elements < 2 * SPREAD else min(torch.get_num_threads(), elements // SPREAD)
+
+
+class TensorList:
+    """The sizes and addresses of tensors that satisfy `is_dense`, as C arrays. It keeps no tensor alive."""
+
+    def __init__(self, tensors: Sequence[Tensor]) -> None:
+        sizes = [tensor.numel() for tensor in tensors]
+        self.count = len(sizes)
+        self.elements = sum(sizes)
+        self._pack = struct.Struct(f"{self.count}q").pack
+        self.sizes = self._pack(*sizes)
+        self.addresses = b""
+        self._has_same_layout = make_layout_check(tensors)
+
+    def bind(self, tensors: Sequence[Any]) -> bool:
+        """Take the addresses of ``tensors``. Return False if they differ from the first in layout, or share memory."""
+        if len(tensors) != self.count or not self._has_same_layout(*tensors):
+            return False
+        addresses = self._pack(*map(Tensor.data_ptr, tensors))
+        if addresses != self.addresses:
+            if not kernel("mh_are_disjoint", "ppl", "i")(addresses, self.sizes, self.count):
+                return False
+            self.addresses = addresses
+        return True

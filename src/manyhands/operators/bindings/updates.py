@@ -1,0 +1,143 @@
+"""Native update rules: one pass over parameters, gradient and state instead of one for each operation.
+
+Results equal those of the rules in `optim.update_rules`, bit for bit. That requires that torch's kernels round as the
+library does, which depends on the processor and on torch's build. So each rule is compared with its native form once in
+a process, and torch computes the rule if a single bit differs.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import functools
+from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from manyhands.operators.bindings import library
+from manyhands.optim.update_rules import Apply, adagrad_, adam_, rmsprop_, sgd_
+
+#: Number of elements from which torch spreads an operation over its threads (at::internal::GRAIN_SIZE). The library
+#: uses one thread.
+SPREAD = 32768
+#: Number of threads with which torch is about as fast on such vectors: on one core its operations take 3.4 ms for
+#: AdamW's update of a million elements, the library 0.9 ms (Zen 3, torch 2.13).
+ENOUGH_THREADS = 4
+#: Number of elements that are compared. If products and sums are fused differently, at least one in 400 differs.
+COMPARED = 8191
+
+
+def quickest(apply: Apply, vectors: Sequence[Tensor]) -> Apply:
+    """The fastest function that does what ``apply`` does, for these vectors: θ, g and all vectors of state."""
+    n = vectors[0].numel()
+    if apply not in NATIVE or (n > SPREAD and torch.get_num_threads() >= ENOUGH_THREADS):
+        return apply
+    plain = all(
+        type(x) is Tensor and x.dtype == torch.float32 and x.device.type == "cpu" and x.is_contiguous() for x in vectors
+    )
+    return NATIVE[apply][0] if plain and is_exact(apply) else apply
+
+
+def _sgd(theta: Tensor, g: Tensor, state: Sequence[Tensor], t: int, group: Mapping[str, Any]) -> None:
+    momentum = group["momentum"]
+    _call("mh_sgd")(
+        theta.data_ptr(), g.data_ptr(), state[0].data_ptr() if momentum else None, theta.numel(),
+        t == 1, group["nesterov"], group["lr"], group["weight_decay"], momentum, 1 - group["dampening"],
+    )  # fmt: skip
+
+
+def _adagrad(theta: Tensor, g: Tensor, state: Sequence[Tensor], t: int, group: Mapping[str, Any]) -> None:
+    (squares,) = state
+    if t == 1 and group["initial_accumulator_value"]:
+        squares.fill_(group["initial_accumulator_value"])
+    rate = group["lr"] / (1 + (float(t) - 1) * group["lr_decay"])
+    _call("mh_adagrad")(
+        find_square_root(),
+        theta.data_ptr(),
+        g.data_ptr(),
+        squares.data_ptr(),
+        theta.numel(),
+        rate,
+        group["weight_decay"],
+        group["eps"],
+    )
+
+
+def _adam(theta: Tensor, g: Tensor, state: Sequence[Tensor], t: int, group: Mapping[str, Any]) -> None:
+    (beta1, beta2), lr, decay = group["betas"], group["lr"], group["weight_decay"]
+    shrink = 1.0
+    if group["decoupled_weight_decay"]:
+        shrink, decay = 1 - lr * decay, 0.0
+    _call("mh_adam")(
+        find_square_root(), theta.data_ptr(), g.data_ptr(), state[0].data_ptr(), state[1].data_ptr(),
+        state[2].data_ptr() if len(state) > 2 else None, theta.numel(),
+        shrink, decay, 1 - beta1, beta2, 1 - beta2, (1 - beta2 ** float(t)) ** 0.5, group["eps"],
+        lr / (1 - beta1 ** float(t)),
+    )  # fmt: skip
+
+
+def _rmsprop(theta: Tensor, g: Tensor, state: Sequence[Tensor], t: int, group: Mapping[str, Any]) -> None:
+    momentum, alpha = group["momentum"], group["alpha"]
+    _call("mh_rmsprop")(
+        find_square_root(), theta.data_ptr(), g.data_ptr(), state[0].data_ptr(),
+        state[1].data_ptr() if momentum > 0 else None,
+        state[-1].data_ptr() if group["centered"] else None, theta.numel(),
+        group["lr"], group["weight_decay"], alpha, 1 - alpha, group["eps"], momentum,
+    )  # fmt: skip
+
+
+_P, _I, _N, _F = ctypes.c_void_p, ctypes.c_int, ctypes.c_int64, ctypes.c_float
+_SIGNATURES = {
+    "mh_sgd": [_P, _P, _P, _N, _I, _I, *[_F] * 4],
+    "mh_adagrad": [*[_P] * 4, _N, *[_F] * 3],
+    "mh_adam": [*[_P] * 6, _N, *[_F] * 8],
+    "mh_rmsprop": [*[_P] * 6, _N, *[_F] * 6],
+}
+
+
+@functools.cache
+def find_square_root() -> int | None:
+    """The address of MKL's square root in torch's own library; None if torch uses the processor's."""
+    path = Path(torch.__file__).parent / "lib" / "libtorch_cpu.so"
+    function = getattr(ctypes.CDLL(str(path)), "vmsSqrt", None) if path.exists() else None
+    return None if function is None else ctypes.cast(function, ctypes.c_void_p).value
+
+
+@functools.cache
+def _call(name: str) -> Callable[..., None]:
+    native = library.load()
+    assert native is not None, "asked for by `is_exact` only"
+    function: Any = getattr(native, name)
+    function.argtypes, function.restype = _SIGNATURES[name], None
+    return function  # type: ignore[no-any-return]
+
+
+_OPTIONS = {"lr": 0.01, "weight_decay": 0.1, "momentum": 0.9, "eps": 1e-8}
+#: For each rule: its native form, the number of state vectors, and options that use all of its features, for the
+#: comparison.
+NATIVE: Mapping[Apply, tuple[Apply, int, Mapping[str, Any]]] = {
+    sgd_: (_sgd, 1, {"dampening": 0.1, "nesterov": True}),
+    adagrad_: (_adagrad, 1, {"lr_decay": 0.1, "initial_accumulator_value": 0.1}),
+    adam_: (_adam, 3, {"betas": (0.9, 0.999), "decoupled_weight_decay": False}),
+    rmsprop_: (_rmsprop, 3, {"alpha": 0.99, "centered": True}),
+}
+
+
+@functools.cache
+def is_exact(apply: Apply) -> bool:
+    """Whether there is a library, and its results equal those of ``apply`` in three updates."""
+    native_library = library.load()
+    if native_library is None or not hasattr(native_library, "mh_update"):
+        return False
+    native, slots, options = NATIVE[apply]
+    generator = torch.Generator().manual_seed(0)
+    start, *gradients = torch.randn(4, COMPARED, generator=generator, dtype=torch.float32, device="cpu")
+    results = []
+    for form in (apply, native):
+        vectors = [start.clone(), *(torch.zeros_like(start) for _ in range(slots))]
+        for t, g in enumerate(gradients, start=1):
+            form(vectors[0], g, vectors[1:], t, {**_OPTIONS, **options})
+        results.append(torch.stack(vectors))
+    return torch.equal(*results)

@@ -1,0 +1,137 @@
+"""Records with which inputs a model calls its layers, and repeats such a call without touching the model."""
+
+from __future__ import annotations
+
+import copy
+import functools
+import inspect
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from manyhands._internal.torch_compat import hook_tables, tree_leaves, tree_map_only
+from manyhands.operators.common.class_swap import make_operator, replaceable
+from manyhands.operators.operator import TORCH, Operator
+
+#: Greatest difference from torch that counts as rounding, as a part of a result's norm. A wrong kernel is off by far
+#: more; a near-tie in a ReLU moves a gradient by up to 1e-3.
+ROUNDING = 0.01
+
+
+class LayerCall:
+    """One call of a layer, on a copy: the layer's hooks must not see it, and other workers may write its weights."""
+
+    def __init__(self, module: nn.Module, inputs: Sequence[Any]) -> None:
+        self.key = key_of(module, inputs)
+        self.backward = _has_backward(module, inputs)
+        self.operator = _twin(module)
+        self.inputs = tree_map_only(Tensor, lambda x: x.detach().clone().requires_grad_(x.requires_grad), tuple(inputs))
+        # One operator for each algorithm, since an algorithm may keep what it has prepared, such as rounded weights.
+        self._prepared: dict[str, tuple[Operator, list[Tensor]]] = {}
+
+    def run(self, algorithm: str, *, backward: bool = True) -> list[Tensor]:
+        """The outputs by ``algorithm``, and in training the gradients of half their squared norm."""
+        if algorithm not in self._prepared:
+            (twin := _twin(self.operator, self.operator.parameters())).use(algorithm)
+            self._prepared[algorithm] = (
+                twin,
+                [x for x in (*_tensors(self.inputs), *twin.parameters()) if x.requires_grad],
+            )
+        operator, leaves = self._prepared[algorithm]
+        with torch.set_grad_enabled(self.backward):
+            outputs = [y for y in _tensors(operator.forward(*self.inputs)) if y.is_floating_point()]
+        values = [y.detach() for y in outputs]
+        if not backward or not outputs[0].requires_grad:
+            return values
+        gradients = torch.autograd.grad(outputs[0], leaves, values[0], allow_unused=True, materialize_grads=True)
+        return [*values, *gradients]
+
+    def workspaces(self) -> Mapping[str, int]:
+        """The algorithms of ours that take this call, each with its workspace."""
+        with torch.set_grad_enabled(self.backward):
+            return self.operator.workspaces(*self.inputs)
+
+    def agrees(self, algorithm: str) -> bool:
+        """Whether ``algorithm`` gives torch's outputs and gradients, where those are finite."""
+        results = []
+        for name in (TORCH, algorithm):
+            with torch.random.fork_rng(devices=[]):
+                results.append(self.run(name))
+        norms = [float(x.norm()) for x in results[0]]
+        return not all(x.isfinite().all() for x in results[0]) or all(
+            float((ours - expected).norm()) <= ROUNDING * norm + 1e-6 * max(norms)
+            for expected, ours, norm in zip(*results, norms, strict=True)
+        )
+
+
+def record(model: nn.Module, inputs: Sequence[Any]) -> dict[str, list[LayerCall]]:
+    """Call a copy of ``model`` and return the calls of each replaceable layer. Calls of equal sizes are one object."""
+    calls: dict[str, list[LayerCall]] = {}
+    by_key: dict[str, LayerCall] = {}
+
+    def forward(name: str, module: nn.Module, /, *args: Any, **kwargs: Any) -> Any:
+        outputs = type(module).forward(module, *args, **kwargs)
+        arguments = by_position(module, args, kwargs)
+        if not any(x.is_nested or x.is_complex() for x in _tensors(arguments)):
+            if (key := key_of(module, arguments)) not in by_key:
+                by_key[key] = LayerCall(module, arguments)
+            calls.setdefault(name, []).append(by_key[key])
+        return outputs
+
+    model = working_copy(model)
+    # Not by hooks: with those, torch's transformers call layers that they otherwise pass by.
+    for name, module in replaceable(model).items():
+        vars(module)["forward"] = functools.partial(forward, name, module)
+    with torch.random.fork_rng(devices=[]), torch.set_grad_enabled(model.training and torch.is_grad_enabled()):
+        model(*tree_map_only(Tensor, Tensor.clone, tuple(inputs)))  # some models overwrite their inputs
+    for module in model.modules():  # ends the cycles, so that the copy is freed at once
+        vars(module).pop("forward", None)
+    return calls
+
+
+def working_copy(model: nn.Module, stand_ins: Mapping[int, Any] | None = None) -> nn.Module:
+    """A deep copy of a model that is in use. ``stand_ins`` replace objects, by their `id`."""
+    values = tree_leaves([vars(module) for module in model.modules()])
+    # Torch cannot copy computed tensors, such as a recurrent state or a pruned weight.
+    memo = {id(x): x.detach().clone().requires_grad_() for x in values if isinstance(x, Tensor) and not x.is_leaf}
+    memo |= stand_ins or {}
+    try:
+        return copy.deepcopy(model, dict(memo))
+    except (TypeError, RuntimeError):  # it holds a lock or an open file: copy only modules and tensors
+        return copy.deepcopy(model, {id(x): x for x in values if not isinstance(x, Tensor | nn.Module)} | memo)
+
+
+def by_position(module: nn.Module, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> tuple[Any, ...]:
+    """The arguments of a call of ``module``, all by position."""
+    return inspect.signature(type(module).forward).bind(module, *args, **kwargs).args[1:] if kwargs else args
+
+
+def key_of(module: nn.Module, inputs: Sequence[Any]) -> str:
+    """All that the time of a call depends on, but for machine and versions."""
+    options = {k: v for k, v in vars(module).items() if isinstance(v, int | float | str | tuple) and k[0] != "_"}
+    options.pop("algorithm", None)
+    backward = _has_backward(module, inputs)
+    tensors = [
+        (tuple(x.shape), x.layout is torch.strided and x.stride(), x.dtype, x.device.type, backward and x.requires_grad)
+        for x in (*_tensors(inputs), *module.parameters())
+    ]
+    return repr((type(module).__name__, sorted(options.items()), tensors, torch.get_num_threads()))
+
+
+def _has_backward(module: nn.Module, inputs: Sequence[Any]) -> bool:
+    return torch.is_grad_enabled() and any(x.requires_grad for x in (*_tensors(inputs), *module.parameters()))
+
+
+def _tensors(tree: Any) -> list[Tensor]:
+    return [x for x in tree_leaves(tree) if isinstance(x, Tensor)]
+
+
+def _twin(module: nn.Module, shared: Iterable[Tensor] = ()) -> Operator:
+    """A copy of a layer as an operator without hooks."""
+    attributes = vars(module)
+    dropped = {id(x): type(x)() for x in hook_tables(module)}
+    twin = working_copy(module, {id(attributes.get("forward")): None, **dropped, **{id(x): x for x in shared}})
+    vars(twin).pop("forward", None)
+    return make_operator(twin)

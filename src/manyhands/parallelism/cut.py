@@ -1,0 +1,260 @@
+"""One contract for every way to divide a model among workers.
+
+A plan's options (`Asked`) lead to one `Cut`, which tells all other code what cannot work, how the cut fits a model,
+which part a rank gets, and what each rank will hold and send. Code outside this package never checks a cut's class.
+
+A new cut is one class in one file, found by its name in a table or as ``my_pkg.module:Name``:
+
+    `parallelism.tensor.schemes`    for a plan's ``tensor``
+    `contract.Strategy.cut`       for a strategy whose updates are part of the cut, such as PipeDream
+
+Only `Cut.divide` has to be written; the other answers follow from it.
+"""
+
+from __future__ import annotations
+
+import copy
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple
+
+import torch
+from torch import Tensor, nn
+
+from manyhands._internal.torch_compat import tree_map_only
+from manyhands.communication.communicator import Communicator
+from manyhands.communication.topology import Mesh, shares
+from manyhands.data.dataset import Dataset
+from manyhands.errors import Problem
+from manyhands.interfaces import Block, Setting, Strategy
+from manyhands.parallelism.common.inspection import batch_norms, tensors_in
+from manyhands.parallelism.common.single_rank import LoneRank
+from manyhands.replica.data_replica import DataReplica
+
+if TYPE_CHECKING:
+    from manyhands.parallelism.pipeline.scheduling.schedule import Schedule
+
+#: Called as ``(model, optimizer, loss, comm, **options)``; returns the replica of this rank's part of the model.
+MakesReplica = Callable[..., DataReplica]
+
+
+@dataclass(frozen=True)
+class Asked:
+    """The options of a plan that matter to a cut."""
+
+    strategy: Strategy
+    mesh: Mesh
+    tensor: str | None = None
+    pipeline: str | None = None
+    shard: int = 0
+    micro_batches: int | None = None
+    recompute: bool = False
+    engine: str = "eager"
+
+
+@dataclass(frozen=True)
+class Workload:
+    """The training that the model is divided for. Loss and optimizer are as a task names them."""
+
+    train: Dataset
+    batch_size: int
+    steps: int | None
+    loss: Any
+    optimizer: Any
+
+    @property
+    def sample(self) -> tuple[Any, Any]:
+        """Inputs and target of one sample."""
+        return self.train.rows(torch.tensor([0]))
+
+    def inputs(self, rows: int) -> Any:
+        """Inputs of the first ``rows`` samples; a smaller data set is repeated."""
+        return self.train.rows(torch.arange(rows) % len(self.train))[0]
+
+    def batch_sizes(self) -> set[int]:
+        """The batch sizes of a run; the last batch of an epoch may be smaller.
+
+        >>> sorted(Workload(range(103), 25, None, None, "sgd").batch_sizes())
+        [3, 25]
+        """
+        full_batches, remainder = divmod(len(self.train), self.batch_size)
+        sizes = {self.batch_size} if full_batches else set()
+        return sizes | {remainder} if remainder and (self.steps is None or self.steps > full_batches) else sizes
+
+
+@dataclass(frozen=True)
+class Division:
+    """One rank's part of a model that was divided in place."""
+
+    replica: MakesReplica
+    #: The user's tensors that are cut, by name, and which part is here.
+    blocks: Mapping[str, Block] = field(default_factory=dict)
+    stages: tuple[int, ...] = (0,)
+    nodes: tuple[str, ...] = ()  # of an AMPNet graph
+
+
+class Held(NamedTuple):
+    """A rank's part of a copy of the model, and what it would send."""
+
+    rank: int
+    model: nn.Module  # with the parameters that are here
+    division: Division
+    sent_B: int  # payload of the cut in a step
+    keeps_parameters: bool = False  # parameters are whole; only gradients and optimizer state are divided
+
+
+@dataclass(frozen=True)
+class Cut(ABC):
+    """A way to divide a model; see the top of this file."""
+
+    asked: Asked
+
+    #: The axis of the mesh along which ranks get different parts, if a plan's ``tensor`` names this class.
+    axis: ClassVar[str] = "tensor"
+    #: Why it cannot work in a user's own loop (`manyhands.join`); empty if that loop may call the divided model.
+    needs_the_loop: ClassVar[str] = "this cut runs forward and backward passes itself."
+
+    def __str__(self) -> str:
+        """The plan's option that divides the model, as text."""
+        return str(self.asked.mesh)
+
+    @property
+    def divides(self) -> bool:
+        """Whether some worker holds less than the whole model with its gradients."""
+        return True
+
+    @property
+    def in_step(self) -> bool:
+        """Whether all workers run whole models in step, so that a forward pass may exchange rows with the others."""
+        return False
+
+    @property
+    def supports_engine(self) -> bool:
+        """Whether the engine that the plan names, if it is not eager, can compute a worker's part of the model."""
+        return not self.divides
+
+    @property
+    def micro_batches(self) -> int:
+        """The number of passes that a worker's share is divided into."""
+        return 1 if self.asked.micro_batches is None else self.asked.micro_batches
+
+    @property
+    def schedule(self) -> Schedule | None:
+        """The order in which stages compute micro-batches; None without a pipeline."""
+        return None
+
+    def rows(self, batch: int) -> int:
+        """The most samples of a ``batch`` that pass through one worker's part."""
+        if self.asked.strategy.whole_batch:
+            return batch
+        return max(shares(batch, self.asked.mesh["data"])[0][1], 1)
+
+    def stashed(self, stage: int) -> int:
+        """The number of older versions of a stage's parameters that are kept."""
+        return 0
+
+    def units_B(self, model: nn.Module, workload: Workload) -> tuple[int, int]:
+        """Bytes of parameters that are gathered in a step: the most at once, and those kept whole throughout."""
+        return 0, 0
+
+    # -- before anything starts ----------------------------------------------------------------------------------------
+
+    def problems(self, setting: Setting) -> list[Problem]:
+        """What cannot work, as far as that can be told without the model."""
+        strategy, mesh, problems = self.asked.strategy, self.asked.mesh, []
+        axes = [axis for axis in mesh if axis != "data" and mesh[axis] > 1]
+        by_stage = strategy.bears_stages and axes == ["pipeline"] and setting.servers_in_memory
+        if axes and not (strategy.bears_cuts or by_stage):
+            problems.append(
+                Problem(
+                    f"{strategy} on {mesh}",
+                    f"{strategy.name} needs the whole model on every worker.",
+                    "Use synchronous, local, diloco, elastic or gossip; or a mesh with a data axis only.",
+                )
+            )
+        if axes and not setting.elementwise:
+            problems.append(of_whole_tensors(str(mesh)))
+        return problems
+
+    def fit(self, model: nn.Module, workload: Workload, notes: list[str]) -> dict[str, str]:
+        """Try the cut on ``model``, which is not changed, and decide the options that were left open.
+
+        Returns the plan's new values of ``tensor`` and ``pipeline``; raises `BadInput` if the cut does not fit.
+        Appends to ``notes`` what the user should know.
+        """
+        return {}
+
+    # -- in a run ------------------------------------------------------------------------------------------------------
+
+    @abstractmethod
+    def divide(self, model: nn.Module, workload: Workload, comm: Communicator) -> Division:
+        """Reduce ``model`` to this rank's part, in place. Collective; all ranks start with the same parameters."""
+
+    # -- memory and traffic --------------------------------------------------------------------------------------------
+
+    def stages(self, model: nn.Module, workload: Workload, comm: Communicator) -> Sequence[nn.Module]:
+        """The modules a batch passes through in turn, as a rank of ``comm`` has them; ``model`` is not changed."""
+        part = copy.deepcopy(model)
+        self.divide(part, workload, comm)
+        return [part]
+
+    def outline(self, model: nn.Module, workload: Workload, ranks: Sequence[int]) -> Iterator[Held]:
+        """What each of ``ranks`` will hold and send; ``model`` is not changed."""
+        sent_B: dict[int, list[int]] = {}  # for each position along the cut axis, the payload of each stage
+        for rank in ranks:
+            comm = LoneRank.on(self.asked.mesh, rank)
+            position = comm.over(frozenset({self.axis})).rank
+            if position not in sent_B:
+                sent_B[position] = self.sent_by_stage(model, workload, comm)
+            part = copy.deepcopy(model)
+            division = self.divide(part, workload, comm)
+            yield Held(rank, part, division, sum(sent_B[position][stage] for stage in division.stages))
+
+    def sent_by_stage(self, model: nn.Module, workload: Workload, comm: LoneRank) -> list[int]:
+        """Payload of the cut in a step, extrapolated from two passes with few samples.
+
+        It grows linearly with the samples. Both passes have a multiple of the number of ranks, so that no share is
+        rounded.
+        """
+        few, rows = self.asked.mesh[self.axis], self.share(workload)
+        stages = self.stages(model, workload, comm)
+        few_B, twice_B = (_passed_B(stages, workload.inputs(n), comm) for n in (few, 2 * few))
+        return [
+            fewer_B + (rows - few) * (more_B - fewer_B) // few for fewer_B, more_B in zip(few_B, twice_B, strict=True)
+        ]
+
+    def share(self, workload: Workload) -> int:
+        """The number of samples of a batch that the first replica gets."""
+        return max(min(len(workload.train), shares(workload.batch_size, self.asked.mesh["data"])[0][1]), 1)
+
+
+def of_whole_tensors(what: str) -> Problem:
+    """The problem of an optimizer that needs whole tensors where workers hold parts of them."""
+    return Problem(
+        f"{what} with an optimizer that looks at whole tensors",
+        "when the model is split among workers, each updates parts of tensors.",
+        "Use an optimizer such as sgd, adam, adamw, adagrad or rmsprop.",
+    )
+
+
+def _passed_B(stages: Sequence[nn.Module], inputs: Any, comm: LoneRank) -> list[int]:
+    """Bytes that each stage sends: in its own collectives, forward to the next stage, backward to the previous one."""
+    stages_B, value = [], inputs
+    with torch.random.fork_rng(devices=[]):
+        for k, stage in enumerate(stages):
+            batch_norms(stage).eval()  # a share may have one sample
+            before = comm.counters.sent_B("cut")
+            received = tree_map_only(Tensor, _leaf, value) if k else value
+            value = stage(received)
+            outputs = tensors_in(value)
+            roots = [x for x in outputs if x.requires_grad]
+            torch.autograd.backward(roots, [torch.ones_like(x) for x in roots])
+            forward_B = sum(x.nbytes for x in outputs) if k + 1 < len(stages) else 0
+            backward_B = sum(x.nbytes for x in tensors_in(received) if x.requires_grad) if k else 0
+            stages_B.append(comm.counters.sent_B("cut") - before + forward_B + backward_B)
+    return stages_B
+
+
+def _leaf(x: Tensor) -> Tensor:
+    return x.detach().requires_grad_(x.is_floating_point())

@@ -1,0 +1,1 @@
+"""PipeDream: a pipeline whose stages update after every micro-batch."""

@@ -1,0 +1,223 @@
+"""PipeDream's replica: its stage updates after every backward, and keeps (stashes) old weights while they are needed.
+
+See `pipedream_strategy` for the rule and the paper. The newest weights lie in the pieces, where the optimizer,
+checkpoints and evaluation find them. If a backward comes after later updates, its forward and backward run on a copy of
+the weights, made once for each version; meanwhile the model's parameters point to the copy. Gradients always go to the
+pieces.
+
+*Guarantee*: a micro-batch's backward uses the version of its forward; `StashingReplica.log` says which.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import time
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor
+
+from manyhands.errors import NonFiniteLoss
+from manyhands.interfaces import Batch, Piece, Ready, is_finite
+from manyhands.parallelism.pipeline.asynchronous.strategy import PipeDream
+from manyhands.parallelism.pipeline.replica import PipelineReplica
+from manyhands.parallelism.pipeline.scheduling.pipedream import Versions, versions_of_stage
+from manyhands.parallelism.pipeline.scheduling.schedule import Action, Schedule
+from manyhands.replica.updates.slice_update import Span, shaped
+from manyhands.replica.views import Homes
+
+
+class Visit(NamedTuple):
+    """The log of one micro-batch at a stage. A version is the number of updates since the run began."""
+
+    stage: int
+    micro_batch: int
+    forward: int  # the version that its forward used
+    backward: int  # the version that its backward used
+    newest: int  # the stage's newest version then, to which its update was added
+
+    @property
+    def staleness(self) -> int:
+        """How many updates its gradient lacks."""
+        return self.newest - self.backward
+
+
+class _Copy(NamedTuple):
+    """A copy of a stage's weights: a flat vector for each piece, and the parameters' views into them."""
+
+    flats: list[Tensor]
+    views: list[Tensor]
+
+
+class Stash:
+    """Versions of a stage's weights by number; the newest lies in the pieces."""
+
+    def __init__(self, pieces: Sequence[Piece], spans: Sequence[Sequence[Span]]) -> None:
+        self.newest = self.at = 0  # ``at``: the version that the model uses now
+        self.copies: dict[int, _Copy] = {}
+        self._spare: list[_Copy] = []
+        self._pieces, self.spans = pieces, [(i, s) for i, of_piece in enumerate(spans) for s in of_piece]
+        self._own = self._current = [s.parameter.data for _, s in self.spans]
+
+    def keep(self) -> None:
+        """Copy the newest version, unless there is a copy already."""
+        if self.newest not in self.copies:
+            copy = self.copies[self.newest] = self._spare.pop() if self._spare else self._allocate()
+            for flat, piece in zip(copy.flats, self._pieces, strict=True):
+                flat.copy_(piece.flat)
+
+    def use(self, version: int) -> None:
+        """Point the model's parameters to ``version``: to its copy if there is one, else to the pieces."""
+        assert version in self.copies or version == self.newest, f"version {version} is gone"
+        values = self.copies[version].views if version in self.copies else self._own
+        if values is not self._current:
+            for (_, span), value in zip(self.spans, values, strict=True):
+                span.parameter.data = value
+        self.at, self._current = version, values
+
+    def drop(self, version: int) -> None:
+        """Release the copy of ``version``, which is no longer needed."""
+        self._spare.append(self.copies.pop(version))
+
+    def _allocate(self) -> _Copy:
+        flats = [torch.empty_like(piece.flat) for piece in self._pieces]
+        return _Copy(flats, [shaped(flats[i][s.start : s.stop], s.parameter) for i, s in self.spans])
+
+
+class StashingReplica(PipelineReplica):
+    """A `PipelineReplica` whose stage updates within `gradients`, once for every micro-batch."""
+
+    def __init__(self, *arguments: Any, strategy: PipeDream, **options: Any) -> None:
+        super().__init__(*arguments, **options)
+        self._stage = next(iter(self.pipeline.stages))
+        self._vertical_sync = strategy.vertical_sync
+        self.pipeline.apart = self
+        self._stash = Stash(self.pieces, self.spans)
+        #: One visit for each micro-batch of the last step.
+        self.log: list[Visit] = []
+        self.staleness: Counter[int] = Counter()
+        self._stage_replicas = self._comm.over(frozenset({"data"}))  # the same stage of other replicas
+        self._order: Schedule | None = None  # of the batch under way, and what it uses
+        self._versions = Versions({}, {})
+        self._version_at_start = 0  # the newest version when the step began
+        self._used_forward: dict[int, int] = {}  # of micro-batches under way: the version their forward has used
+        self._weights: dict[int, float] = {}  # by micro-batch: this replica's part of it
+        self._finite = True
+
+    def update_state(self) -> dict[str, Any]:
+        """The number of updates; between steps nothing is in flight and nothing is stashed."""
+        return {"updates": self._stash.newest}
+
+    def load_update_state(self, state: Mapping[str, Any]) -> None:
+        self._stash.newest = state["updates"]
+
+    def gradients(self, batch: Batch, ready: Ready | None = None) -> tuple[Tensor, float]:
+        """Pass all micro-batches forward and backward; the stages have updated when this returns. Collective.
+
+        Unlike `contract.Replica.gradients` it leaves nothing in the pieces. Raises `NonFiniteLoss` on all ranks if a
+        loss or a gradient was not finite; such gradients have not been applied.
+        """
+        t0 = time.perf_counter()
+        for piece in self.pieces:
+            piece.grad.zero_()
+        for parameter in self._left_out:
+            parameter.grad = None
+        self.log, self._finite, self._version_at_start = [], True, self._stash.newest
+        n = self._stage_replicas.size
+        others = () if n == 1 or batch.total is None else (batch.total // n, -(-batch.total // n))
+        self._whole.begin(batch)
+        with self._whole, self._watch() if self.watching else contextlib.nullcontext():
+            loss, self.count, _ = self._through(batch, others)
+        assert not self._stash.copies, "at the end of a step nothing is under way"
+        self._stash.use(self._stash.newest)
+        self.compute_s += time.perf_counter() - t0
+        if not self._all_finite():
+            raise NonFiniteLoss(self._comm.step)
+        return torch.tensor(loss, dtype=torch.float64), self.count
+
+    def _all_finite(self) -> bool:
+        """Whether losses and gradients were finite at all stages of all replicas. Collective."""
+        bad = torch.tensor([float(not self._finite)])
+        with self._comm.counting("control"):
+            self._comm.all_reduce(bad).wait()
+        return not bad.item()
+
+    # -- hooks that the pipeline calls (`runtime.Apart`) ---------------------------------------------------------------
+
+    def begin(self, order: Schedule) -> None:
+        if order is not self._order:
+            self._order, self._versions = (
+                order,
+                versions_of_stage(order, self._stage, vertical_sync=self._vertical_sync),
+            )
+        self._weights.clear()
+
+    @contextlib.contextmanager
+    def around(self, action: Action) -> Iterator[None]:
+        """Selects the micro-batch's weights, and updates after its backward."""
+        i, stash = action.micro_batch, self._stash
+        version = self._versions.by[i]
+        if action.kind == "F":
+            if version in self._versions.outlived and self._version_at_start + version == stash.newest:
+                stash.keep()
+            stash.use(self._version_at_start + version)
+            self._used_forward[i] = stash.at
+            homes = Homes(span.parameter for _, span in stash.spans)
+            yield
+            homes.bring_back()
+            if self._stage_replicas.size > 1 and self._stage == self.pipeline.schedule.stages - 1:
+                self._part(i, 1.0 if self._sums() else 0.0)  # in case no sample of it was here
+            return
+        stash.use(self._version_at_start + version)
+        homes = Homes(span.parameter for _, span in stash.spans)  # backward may repeat the forward pass
+        yield
+        homes.bring_back()
+        visit = Visit(self._stage, i, self._used_forward.pop(i), stash.at, stash.newest)
+        self.log.append(visit)
+        self.staleness[visit.staleness] += 1
+        if stash.newest - self._version_at_start in self._versions.outlived:
+            stash.keep()
+        self._update_stage()
+        if self._versions.outlived.get(version) == i:
+            stash.drop(self._version_at_start + version)
+
+    def objective(self, micro_batch: int, mean: Tensor, weight: float) -> Tensor:
+        """Scaled so that all replicas' gradients add up to that of the joined mean."""
+        if not math.isfinite(mean.item()):
+            self._finite = False
+            return mean * math.nan  # so that no stage applies its gradient
+        return mean if self._stage_replicas.size == 1 else mean * self._part(micro_batch, weight)
+
+    def _part(self, micro_batch: int, weight: float) -> float:
+        """This replica's part of a micro-batch that all replicas divide. Collective among the last stages."""
+        if micro_batch not in self._weights:
+            t0 = time.perf_counter()
+            of_all = torch.tensor([weight], dtype=torch.float64)
+            with self._comm.counting("control"):
+                self._stage_replicas.all_reduce(of_all).wait()
+            self._weights[micro_batch] = weight / (of_all.item() or 1.0)
+            self.pipeline.times.compute_s -= time.perf_counter() - t0  # a forward, which is being timed, calls this
+        return self._weights[micro_batch]
+
+    def _update_stage(self) -> None:
+        """Apply the optimizer to this micro-batch's gradient, summed over replicas; then set gradients to zero."""
+        if self._stage_replicas.size > 1:
+            for piece in self.pieces:
+                self._stage_replicas.all_reduce(piece.grad).wait()
+        if self.watching:
+            reached = self.reached()
+            with self._comm.counting("control"):
+                for seen in reached.values():
+                    self._stage_replicas.all_reduce(seen).wait()
+            self.settle(reached)
+        if all(is_finite(piece.grad) for piece in self.pieces):
+            for piece in self.pieces:
+                self.apply(piece, 0, piece.flat.numel())
+        else:
+            self._finite = False
+        self._stash.newest += 1
+        for piece in self.pieces:
+            piece.grad.zero_()

@@ -1,0 +1,184 @@
+"""Cuts the model into stages on the ranks of the pipeline axis, through which micro-batches pass (survey §V-C)."""
+
+from __future__ import annotations
+
+import copy
+import functools
+import threading
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Any, ClassVar
+
+import torch
+from torch import Tensor, nn
+
+from manyhands._internal.registry import Reference
+from manyhands._internal.torch_compat import tree_map_only
+from manyhands.communication.communicator import Communicator
+from manyhands.engines.chain.pipeline_stage import NativeStage
+from manyhands.errors import BadInput, Problem
+from manyhands.interfaces import Setting
+from manyhands.parallelism.common.inspection import batch_norms
+from manyhands.parallelism.cut import Division, MakesReplica, Workload
+from manyhands.parallelism.pipeline import options as pipelining
+from manyhands.parallelism.pipeline.dry_run import rehearse
+from manyhands.parallelism.pipeline.options import MICRO_BATCHES, Pipelining
+from manyhands.parallelism.pipeline.replica import PipelineReplica, keep_stages
+from manyhands.parallelism.pipeline.scheduling.schedule import Schedule
+from manyhands.parallelism.pipeline.splitting.stages import cut_into_stages, cut_points
+from manyhands.parallelism.pipeline.state_guard import undo_changes
+from manyhands.parallelism.tensor.cut import LayerCut
+
+_TRACING = threading.Lock()  # tracing changes how the whole process calls modules, and workers may be threads
+
+
+@dataclass(frozen=True)
+class PipelineCut(LayerCut):
+    """Stages that follow a schedule; their layers may also be cut along the tensor axis."""
+
+    needs_the_loop: ClassVar[str] = "a pipeline interleaves the forward and backward passes of several micro-batches."
+    paper: ClassVar[Reference | None] = None  # each schedule has its own
+
+    @property
+    def pipelining(self) -> Pipelining:
+        """The schedule's name and options, and where stages begin."""
+        return pipelining.parse(self.asked.pipeline)
+
+    @property
+    def in_step(self) -> bool:
+        return False
+
+    @property
+    def supports_engine(self) -> bool:
+        """Whether the engine is native and no layer is partitioned along the tensor axis."""
+        return self._is_native and self.asked.mesh["tensor"] == 1
+
+    @property
+    def _is_native(self) -> bool:
+        return self.asked.engine == "native"
+
+    @property
+    def micro_batches(self) -> int:
+        """The number that the plan gives, else enough to fill the pipeline."""
+        ranks = self.asked.mesh["pipeline"]
+        if self.asked.micro_batches is not None or ranks == 1:
+            return super().micro_batches
+        return self.pipelining.micro_batches or MICRO_BATCHES * ranks
+
+    @functools.cached_property
+    def schedule(self) -> Schedule:
+        return self.pipelining.schedule_for(self.asked.mesh["pipeline"], self.micro_batches)
+
+    def problems(self, setting: Setting) -> list[Problem]:
+        """Raises `BadInput` for a schedule that cannot be run."""
+        self.schedule.validate()
+        return super().problems(setting)
+
+    def fit(self, model: nn.Module, workload: Workload, notes: list[str]) -> dict[str, str]:
+        """Measures where to cut if the plan does not say it, and tries the stages."""
+        ranks, micro_batches = self.asked.mesh["pipeline"], self.micro_batches
+        if workload.loss is None:
+            raise BadInput(
+                f"{self.asked.strategy} on {self.asked.mesh} with loss=None: the last stage passes its outputs to a "
+                "loss. Give the loss to the task and let the model return outputs."
+            )
+        decided = super().fit(model, workload, notes)
+        if ranks == 1:
+            return decided
+        notes += self._of_micro_batches(model, workload)
+        pipelining, schedule, train = self.pipelining, self.schedule, workload.train
+        if micro_batches < ranks:
+            notes.append(
+                f"micro_batches={micro_batches} on {ranks} workers never keeps all of them busy; the default is "
+                f"{MICRO_BATCHES * ranks} (--micro-batches)"
+            )
+        if pipelining.cut is None:
+            rows = min(len(train), -(-workload.batch_size // (self.asked.mesh["data"] * micro_batches)))
+            names = cut_points(model, schedule.stages, workload.inputs(rows), fused=self._is_native)
+            pipelining = pipelining.at(names)
+        stages = cut_into_stages(model, pipelining.cut or ())
+        if len(stages.stages) != schedule.stages:
+            raise BadInput(
+                f"pipeline={pipelining}: {schedule.stages} stages on {ranks} ranks need {schedule.stages - 1} modules "
+                f"to cut before, and cut= names {len(stages.stages) - 1}."
+            )
+        rehearse(model, stages, schedule, _sample_inputs(workload))
+        notes.append(f"cut into {len(stages.stages)} stages: {'; '.join(str(stages).splitlines())}")
+        return {**decided, "pipeline": str(pipelining)}
+
+    def _of_micro_batches(self, model: nn.Module, workload: Workload) -> list[str]:
+        """Notes on small micro-batches; raises `BadInput` where BatchNorm could not work with them."""
+        replicas, micro_batches = self.asked.mesh["data"], self.micro_batches
+        share = min(workload.batch_size, len(workload.train)) // replicas
+        fewest = share // micro_batches
+        if batch_norms(model):
+            if fewest < 2:
+                raise BadInput(
+                    f"a batch of {workload.batch_size} as {micro_batches} micro-batches on each of {replicas} "
+                    f"replicas: BatchNorm normalises within a micro-batch, and {fewest} samples have no variance. Use "
+                    f"a larger batch, or at most micro_batches={max(share // 2, 1)} (--micro-batches)."
+                )
+            return [f"BatchNorm normalises within a micro-batch, of {fewest} samples here"]
+        if fewest < 1:
+            return [f"{share} samples for each replica in {micro_batches} micro-batches: some of them are empty"]
+        return []
+
+    @property
+    def makes_replica(self) -> MakesReplica:
+        """The class whose instance runs a rank's stages."""
+        return PipelineReplica
+
+    def divide(self, model: nn.Module, workload: Workload, comm: Communicator) -> Division:
+        blocks = self.cut_layers(model, workload, comm)
+        stages = self._own_stages(model, workload, comm)
+        replica = functools.partial(
+            self.makes_replica,
+            stages=stages,
+            schedule=self.schedule,
+            recompute=self.asked.recompute,
+            blocks=blocks,
+        )
+        return Division(replica, blocks, tuple(stages))
+
+    def _own_stages(self, model: nn.Module, workload: Workload, comm: Communicator) -> dict[int, nn.Module]:
+        """This rank's stages; ``model`` loses all others."""
+        group = comm.over(frozenset({"pipeline"}))
+        if group.size == 1:
+            return {0: model}
+        names = self.pipelining.cut
+        assert names is not None, "decided when the model was at hand"
+        with comm.counting("control"):
+            comm.barrier()
+        with _TRACING:
+            all_stages = cut_into_stages(model, names).stages
+            if self._is_native:
+                all_stages = self._make_native(model, all_stages, workload)
+        with comm.counting("control"):
+            comm.barrier()
+        own_stages = {s: all_stages[s] for s in self.schedule.stages_of(group.rank)}
+        keep_stages(model, own_stages, all_stages)
+        return own_stages
+
+    def _make_native(self, model: nn.Module, stages: Sequence[nn.Module], workload: Workload) -> tuple[nn.Module, ...]:
+        """Wrap all ``stages`` of ``model`` for the native engine, each with an example of its inputs."""
+        with undo_changes(model), torch.no_grad():
+            examples = [_sample_inputs(workload)]
+            for stage in stages[:-1]:
+                examples.append(stage(tree_map_only(Tensor, Tensor.clone, examples[-1])))
+        return tuple(
+            NativeStage(stage, example, splits_backward=self.schedule.splits_backward)
+            for stage, example in zip(stages, examples, strict=True)
+        )
+
+    def stages(self, model: nn.Module, workload: Workload, comm: Communicator) -> Sequence[nn.Module]:
+        """The stages of all ranks."""
+        copied = copy.deepcopy(model)
+        self.cut_layers(copied, workload, comm)
+        if self.asked.mesh["pipeline"] == 1:
+            return [copied]
+        return cut_into_stages(copied, self.pipelining.cut or ()).stages
+
+
+def _sample_inputs(workload: Workload) -> Any:
+    """Return the inputs of the few samples on which stages are tried."""
+    return workload.inputs(min(len(workload.train), workload.batch_size, 4))

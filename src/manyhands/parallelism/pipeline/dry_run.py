@@ -1,0 +1,168 @@
+"""Tries a cut before any worker starts: compares the stages with the whole model on a few samples.
+
+A traced stage has a forward's operations and nothing else (see `tracing`). It loses ``torch.no_grad()``, for instance,
+and would then silently train another model. So here model and stages both process two micro-batches in training mode,
+from the same random numbers. Stages run as in the runtime: on copies of their inputs, and backward from the gradients
+that come back. It takes two micro-batches, because the first may not show a difference: a running mean that is 0 can be
+multiplied by anything.
+
+*Guarantee*: a cut that passes has, on these samples, the model's outputs, gradients (of the same parameters), buffers
+and use of random numbers. The model itself is left as it was.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import random
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from manyhands._internal.torch_compat import tree_map_only
+from manyhands.errors import BadInput
+from manyhands.parallelism.common.inspection import tensors_in
+from manyhands.parallelism.pipeline.replica import refuse_untrainable
+from manyhands.parallelism.pipeline.scheduling.schedule import Schedule
+from manyhands.parallelism.pipeline.splitting.stages import Stages
+from manyhands.parallelism.pipeline.stage_p2p import tensors_of
+from manyhands.parallelism.pipeline.state_guard import undo_changes
+
+_PASSES = 2
+_NUMBERS = 4096  # compared in each gradient
+
+
+def rehearse(model: nn.Module, into: Stages, schedule: Schedule, sample: Any) -> None:
+    """Raise `BadInput` unless every rank has something to train and the stages compute what ``model`` does.
+
+    ``sample``: inputs of a micro-batch. Takes four forwards and backwards on it.
+    """
+    for rank in range(schedule.ranks):
+        own_stages = schedule.stages_of(rank)
+        if not any(p.requires_grad for s in own_stages for p in into.stages[s].parameters()):
+            refuse_untrainable(own_stages)
+    whole, cut = _observe(model, [model], sample), _observe(model, into.stages, sample, into.at)
+    _refuse_shared(model, into, whole)
+    differing = _difference(whole, cut)
+    if differing and not _difference(whole, _observe(model, [model], sample)):  # else the model differs from itself
+        raise BadInput(
+            f"{type(model).__name__} cut before {', '.join(into.at[1:])} would not train like the whole model. On a "
+            f"sample, {differing[0]}{f' (and {len(differing) - 1} more)' if len(differing) > 1 else ''}. "
+            "To cut inside a forward, torch.fx records its tensor operations and loses everything else: "
+            "torch.no_grad(), autocast, a buffer or attribute that counts, an in-place change seen through another "
+            "name, Python's random numbers. Move such code into a module that is not cut, or cut elsewhere."
+        )
+
+
+@dataclass(frozen=True)
+class _Observed:
+    """The results of some passes through a model."""
+
+    outputs: list[Tensor]
+    gradients: dict[str, Tensor | None]  # some of them, see `_excerpt`
+    buffers: dict[str, Tensor]
+    changed: list[str]  # names of the buffers that the passes changed
+    random_states: tuple[Tensor, Any]
+
+
+def _observe(model: nn.Module, modules: Sequence[nn.Module], sample: Any, names: Sequence[str] = ("",)) -> _Observed:
+    with undo_changes(model):
+        for module in (model, *modules):
+            module.train()
+        before = {name: b.clone() for name, b in model.named_buffers()}
+        for p in model.parameters():
+            p.grad = None
+        outputs = [x for _ in range(_PASSES) for x in _pass(model, modules, sample, names)]
+        buffers = {name: b.detach().clone() for name, b in model.named_buffers()}
+        changed = [name for name, b in buffers.items() if not _nearly_equal(b, before.get(name))]
+        gradients = {name: None if p.grad is None else _excerpt(p.grad) for name, p in model.named_parameters()}
+        return _Observed(outputs, gradients, buffers, changed, (torch.get_rng_state(), random.getstate()))
+
+
+def _pass(model: nn.Module, modules: Sequence[nn.Module], sample: Any, names: Sequence[str]) -> list[Tensor]:
+    """Forward and backward through all ``modules``; returns the last outputs. Gradients add up in the parameters."""
+    records: list[tuple[str, list[Tensor], list[Tensor]]] = []
+    given, leaves = tree_map_only(Tensor, Tensor.clone, sample), list[Tensor]()
+    for at, (module, name) in enumerate(zip(modules, names, strict=True)):
+        label = type(model).__name__ + (f", stage {at} from {name}," if len(modules) > 1 else "")
+        with _named_in_errors(label):
+            outputs = module(given)
+        if at < len(modules) - 1:
+            tensors_of(outputs, at, module)
+        records.append((label, leaves, tensors_in(outputs)))
+        copied = tree_map_only(Tensor, lambda x: x.detach().requires_grad_(x.requires_grad), outputs)
+        given, leaves = tree_map_only(Tensor, Tensor.clone, copied), tensors_in(copied)
+    results = records[-1][2]
+    generator = torch.Generator().manual_seed(0)  # not ones: the sum of normalised outputs has no gradient
+    gradients = [torch.randn(x.shape, generator=generator).to(x) for x in results if x.requires_grad]
+    for label, leaves, outputs in reversed(records):
+        ends = [x for x in outputs if x.requires_grad]
+        with _named_in_errors(label):
+            if ends:
+                torch.autograd.backward(ends, gradients)
+        gradients = [torch.zeros_like(x) if x.grad is None else x.grad for x in leaves if x.requires_grad]
+    return [x.detach() for x in results]
+
+
+@contextlib.contextmanager
+def _named_in_errors(label: str) -> Iterator[None]:
+    try:
+        yield
+    except Exception as e:
+        raise BadInput(f"{label} on a sample failed: {type(e).__name__}: {e}") from e
+
+
+def _excerpt(gradient: Tensor) -> Tensor:
+    """The gradient's norm and some thousand of its numbers; all numbers would take the memory of two models."""
+    flat = gradient.flatten()
+    return torch.cat([flat.norm()[None].to(flat), flat[:: -(-max(flat.numel(), 1) // _NUMBERS)]])
+
+
+def _difference(whole: _Observed, cut: _Observed) -> list[str]:
+    """What differs, in words."""
+    differences = []
+    if len(whole.outputs) != len(cut.outputs) or not all(map(_nearly_equal, whole.outputs, cut.outputs)):
+        differences.append("its outputs differ")
+    for name, gradient in whole.gradients.items():
+        # A missing gradient equals zero here, because the runtime sends zeros in its place.
+        a, b = (g if g is not None and g.count_nonzero() else None for g in (gradient, cut.gradients[name]))
+        if (a is None) != (b is None):
+            differences.append(f"{name} would {'not ' if b is None else ''}be trained")
+        elif not _nearly_equal(a, b):
+            differences.append(f"the gradient of {name} differs")
+    differences += [
+        f"buffer {name} differs afterwards"
+        for name, b in whole.buffers.items()
+        if not _nearly_equal(b, cut.buffers.get(name))
+    ]
+    if not torch.equal(whole.random_states[0], cut.random_states[0]) or whole.random_states[1] != cut.random_states[1]:
+        differences.append("it draws other random numbers")
+    return differences
+
+
+def _refuse_shared(model: nn.Module, into: Stages, seen: _Observed) -> None:
+    """Raise `BadInput` if several stages use a buffer that the forward changes: each would have its own copy."""
+    for name in seen.changed:
+        buffer = model.get_buffer(name)
+        users = [k for k, stage in enumerate(into.stages) if any(b is buffer for b in stage.buffers())]
+        if len(users) > 1:
+            raise BadInput(
+                f"{type(model).__name__} cannot be cut before {', '.join(into.at[1:])}: the forward changes buffer "
+                f"{name}, which stages {' and '.join(map(str, users))} use on different workers. Keep all modules "
+                "that use it in one stage."
+            )
+
+
+def _nearly_equal(a: Tensor | None, b: Tensor | None) -> bool:
+    """Whether both are equal up to rounding; `traceable_transformers` use other kernels with masks."""
+    if a is None or b is None:
+        return a is b
+    if a.shape != b.shape or a.dtype != b.dtype:
+        return False
+    if not (a.is_floating_point() or a.is_complex()):
+        return torch.equal(a, b)
+    largest = float(a.detach().abs().nan_to_num(0, 0, 0).max()) if a.numel() else 0.0
+    tolerance = min(1e3 * torch.finfo(a.dtype).eps, 0.1)
+    return torch.allclose(a, b, rtol=tolerance, atol=tolerance * largest, equal_nan=True)

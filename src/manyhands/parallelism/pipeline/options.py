@@ -1,0 +1,117 @@
+"""The text of a plan's pipeline: which schedule, and where the model is cut.
+
+Examples:
+
+    one_f_one_b                     cut where the stages' measured costs are most alike
+    gpipe(cut="block2, head")       a new stage begins with each module named
+    interleaved(chunks=2)           with an option of the schedule
+    written(file="schedule.txt")    a schedule written by hand; also written(rows="F0 F1 B0 B1 / F0 B0 F1 B1")
+    my_pkg.module:order             your own: a function (ranks, micro_batches) that returns a `schedule.Schedule`
+    pipedream(cut="block2")         only with strategy=pipedream, which brings its own order
+"""
+
+from __future__ import annotations
+
+import inspect
+from dataclasses import dataclass, replace
+from typing import Any
+
+from manyhands._internal.factories import call
+from manyhands._internal.grammar import format_call, parse_call
+from manyhands.errors import BadInput, UnknownName
+from manyhands.parallelism.pipeline import schedules
+from manyhands.parallelism.pipeline.asynchronous.strategy import PipeDream
+from manyhands.parallelism.pipeline.scheduling.custom_schedule import text_of
+from manyhands.parallelism.pipeline.scheduling.schedule import Schedule
+from manyhands.parallelism.pipeline.scheduling.schedule import parse as parse_schedule
+
+DEFAULT = "one_f_one_b"
+#: Micro-batches for each stage, unless the plan gives their number; the bubble is then at most a fifth.
+MICRO_BATCHES = 4
+
+
+@dataclass(frozen=True)
+class Pipelining:
+    """A schedule's name and options, and the modules with which stages after the first begin (None: undecided)."""
+
+    schedule: str = DEFAULT
+    options: tuple[tuple[str, Any], ...] = ()
+    cut: tuple[str, ...] | None = None
+
+    def __str__(self) -> str:
+        options = {} if self.schedule == PipeDream.name else dict(self.options)  # pipedream's belong to the strategy
+        return format_call(self.schedule, **options, **({} if self.cut is None else {"cut": ", ".join(self.cut)}))
+
+    @property
+    def micro_batches(self) -> int | None:
+        """The number in a schedule written by hand; None for others, which work with any number."""
+        if self.schedule != "written":
+            return None
+        return parse_schedule(str(dict(self.options)["rows"]).replace("/", "\n")).micro_batches
+
+    def schedule_for(self, ranks: int, micro_batches: int) -> Schedule:
+        """The validated schedule."""
+        builder = schedules.load(self.schedule)
+        known = [*list(inspect.signature(builder).parameters)[2:], "cut"]
+        for name, _ in self.options:
+            if name not in known:
+                raise UnknownName(f"option of pipeline schedule {self.schedule}", name, known)
+        schedule = call("pipeline schedule", self.schedule, builder, (ranks, micro_batches), dict(self.options))
+        if not isinstance(schedule, Schedule):
+            raise BadInput(
+                f"pipeline={self.schedule} returned a {type(schedule).__name__}: it must be a function of ranks and "
+                "micro_batches that returns a manyhands.parallelism.pipeline.scheduling.schedule.Schedule."
+            )
+        if schedule.ranks != ranks or schedule.micro_batches != micro_batches:
+            raise BadInput(
+                f"pipeline={self.schedule} was called for {ranks} ranks and {micro_batches} micro-batches, but "
+                f"returned a schedule for {schedule.ranks} and {schedule.micro_batches}."
+            )
+        return schedule.validate()
+
+    def at(self, names: list[str]) -> Pipelining:
+        """The same schedule, with stages that begin at these modules."""
+        return replace(self, cut=tuple(names))
+
+
+def parse(text: str | None, own: PipeDream | None = None) -> Pipelining:
+    """Read a plan's ``pipeline``; None is the default. Raises `BadInput`.
+
+    ``own``: the plan's strategy, if it brings its own order.
+    """
+    if text is None:
+        text = DEFAULT if own is None else own.name
+    named = parse_call(text, kind="pipeline")
+    schedules.load(named.name)
+    if own is None and named.name == PipeDream.name:
+        others = ", ".join(name for name in schedules if name != PipeDream.name)
+        raise BadInput(
+            f"pipeline={text!r}: PipeDream updates after every micro-batch, so it is a strategy with its own "
+            f"schedule. Use strategy=pipedream (--strategy pipedream), or one of these schedules: {others}."
+        )
+    if own is not None and named.name != own.name:
+        raise BadInput(
+            f"pipeline={text!r} with strategy={own}: this strategy has its own schedule. Leave pipeline out, or name "
+            "the modules to cut before, e.g. pipeline=\"pipedream(cut='block2')\" (--pipeline)."
+        )
+    if named.args:
+        raise BadInput(f"pipeline={text!r}: options are given by name, e.g. {named.name}(cut='block2').")
+    options = dict(named.kwargs)
+    cut = options.pop("cut", None)
+    if cut is not None and not isinstance(cut, str):
+        raise BadInput(
+            f"pipeline={text!r}: cut is one text with the names of modules, e.g. {named.name}(cut='block2, head')."
+        )
+    if own is not None:
+        if options:
+            raise BadInput(
+                f"pipeline={text!r}: give {', '.join(options)} to the strategy, e.g. "
+                "strategy='pipedream(in_flight=2)' (--strategy); pipeline only takes cut=, the modules to cut before."
+            )
+        options = {} if own.in_flight is None else {"in_flight": own.in_flight}
+    if named.name == "written":  # kept as text: the file may change, and is not on every host
+        text = text_of(options.pop("rows", None), options.pop("file", None))
+        rows = [" ".join(row.split()) for row in text.replace("/", "\n").splitlines() if row.strip()]
+        options = {"rows": " / ".join(rows), **options}
+    names = None if cut is None else tuple(n for n in (name.strip() for name in cut.split(",")) if n)
+    return Pipelining(named.name, tuple(options.items()), names)

@@ -1,0 +1,111 @@
+"""The replica of a worker in a pipeline: what a strategy sees of the worker's stages (survey §V-C).
+
+A batch passes through the stages of all ranks along the pipeline axis, in micro-batches; the last stage sends loss and
+count to all. Every parameter belongs to one stage, so each rank of the axis has its own pieces, which it shares with
+the same stage of other replicas.
+
+Payload per rank and step: activations forward and gradients backward at each cut, counted as ``cut``.
+
+*Guarantee*: loss and gradients are those of one worker with the same micro-batches, up to summation order.
+"""
+
+from __future__ import annotations
+
+import functools
+import time
+from collections.abc import Collection, Iterable, Sequence
+from typing import Any, NoReturn
+
+import torch
+from torch import Tensor, nn
+
+from manyhands._internal.torch_compat import own_buffers, own_parameters
+from manyhands.engines.chain.pipeline_stage import NativeStage
+from manyhands.errors import BadInput
+from manyhands.interfaces import Batch, Ready
+from manyhands.parallelism.pipeline.evaluation import Answering, pass_through
+from manyhands.parallelism.pipeline.runtime import Pipeline
+from manyhands.parallelism.pipeline.scheduling.schedule import Schedule
+from manyhands.replica.data_replica import DataReplica, LastPass
+
+
+def keep_stages(model: nn.Module, stages: dict[int, nn.Module], every: Sequence[nn.Module] = ()) -> None:
+    """Remove from ``model`` the parameters and buffers that none of ``stages`` uses.
+
+    The stages hold the model's own modules. ``every``: all stages of the model. What none of them uses stays with the
+    first, so that checkpoints contain it. Raises `BadInput` if nothing is left to train.
+    """
+    used = _tensors_of(stages.values())
+    if 0 in stages and every:
+        used |= _tensors_of([model]) - _tensors_of(every)
+    for module in model.modules():
+        for place in (own_parameters(module), own_buffers(module)):
+            for name, tensor in place.items():
+                if tensor is not None and id(tensor) not in used:
+                    place[name] = None
+    if not any(p.requires_grad for p in model.parameters()):
+        refuse_untrainable(stages)
+
+
+def refuse_untrainable(stages: Iterable[int]) -> NoReturn:
+    """Raise `BadInput`: these stages of a worker have nothing to train."""
+    raise BadInput(
+        f"pipeline: stage {', '.join(map(str, stages))} has no trainable parameters, so its worker would have "
+        "nothing to learn. Cut elsewhere, e.g. pipeline=\"one_f_one_b(cut='module')\", or into fewer stages."
+    )
+
+
+def _tensors_of(modules: Iterable[nn.Module]) -> set[int]:
+    return {id(x) for module in modules for x in (*module.parameters(), *module.buffers())}
+
+
+class PipelineReplica(DataReplica):
+    """`DataReplica` of the parameters of this rank's ``stages``; its batches pass through all ranks of the axis."""
+
+    pipeline: Pipeline
+
+    def __init__(
+        self, *arguments: Any, stages: dict[int, nn.Module], schedule: Schedule, recompute: bool = False, **options: Any
+    ) -> None:
+        super().__init__(*arguments, divided=frozenset({"pipeline"}), **options)
+        self._group = self._comm.over(frozenset({"pipeline"}))
+        last = schedule.stages - 1
+        self.pipeline = Pipeline(
+            stages,
+            schedule,
+            self._group,
+            self.loss if last in stages else None,
+            recompute=recompute,
+            shares=self._shares,
+            autocast=self._autocast,
+        )
+        self._source = schedule.stage_rank(last)
+        answer = functools.partial(pass_through, stages, schedule, self._group)
+        self.answering = Answering(self.model, stages.values(), answer)
+        self._unprepared = [stage for stage in stages.values() if isinstance(stage, NativeStage)]
+
+    def gradients(self, batch: Batch, ready: Ready | None = None) -> tuple[Tensor, float]:
+        while self._unprepared:  # before the first pass puts hooks on the parameters
+            self._unprepared.pop().prepare()
+        return super().gradients(batch, ready)
+
+    def _passes(self, batch: Batch, last_pass: LastPass) -> tuple[Tensor, float]:
+        loss, count, divisor = self._through(batch)
+        if divisor != 1:
+            for piece in self.pieces:
+                piece.grad.div_(divisor)
+        return torch.tensor(loss), count
+
+    def _through(self, batch: Batch, others: Collection[int] = ()) -> tuple[float, float, float]:
+        """Pass a batch through all stages; returns loss, count and divisor on every rank. Collective."""
+        t0 = time.perf_counter()
+        with self._group.counting("cut"):
+            outcome = self.pipeline.run(batch.inputs, batch.target, batch.count, others)
+        numbers = [0.0] * 3 if outcome is None else [float(outcome.loss), outcome.count, outcome.divisor]
+        outcome_of_all = torch.tensor(numbers, dtype=torch.float64)
+        with self._group.counting("control"):
+            self._group.broadcast(outcome_of_all, self._source).wait()
+        # Only forwards and backwards of its own stages count as this rank's compute time.
+        self.compute_s -= time.perf_counter() - t0 - self.pipeline.times.compute_s
+        loss, count, divisor = outcome_of_all.tolist()
+        return loss, count, divisor

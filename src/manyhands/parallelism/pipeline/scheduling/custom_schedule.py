@@ -1,0 +1,51 @@
+"""A schedule written by hand: one line for each rank, as every schedule prints itself."""
+
+from __future__ import annotations
+
+from manyhands._internal import files
+from manyhands.errors import BadInput
+from manyhands.parallelism.pipeline.scheduling.schedule import Schedule, parse
+
+
+def written(ranks: int, micro_batches: int, *, rows: str | None = None, file: str | None = None) -> Schedule:
+    """The schedule in ``rows`` or in the text file ``file``, such as ``rows="F0 F1 B0 B1 / F0 B0 F1 B1"``.
+
+    There is a row for each rank; ``/`` or a new line separates them. The form is that of `manyhands plan`, see
+    `schedule.parse`. The schedule determines the number of micro-batches.
+    """
+    text = text_of(rows, file)
+    order = parse(text.replace("/", "\n"))
+    if order.ranks != ranks:
+        mesh = (
+            f"Use mesh=pipeline={order.ranks} (--mesh pipeline={order.ranks}), or write" if order.ranks > 1 else "Write"
+        )
+        raise BadInput(
+            f"pipeline=written: the schedule has {order.ranks} row{'s' * (order.ranks != 1)}, and the mesh has "
+            f"{ranks} ranks of stages, which need a row each. {mesh} {ranks} rows."
+        )
+    order.validate()
+    if order.micro_batches != micro_batches:
+        raise BadInput(
+            f"pipeline=written: the schedule has {order.micro_batches} micro-batches, and the plan has "
+            f"micro_batches={micro_batches}. Leave micro_batches out (--micro-batches); the schedule sets their "
+            "number."
+        )
+    return order
+
+
+def text_of(rows: str | None, file: str | None) -> str:
+    """The text of the schedule, from ``rows`` or ``file``; refuses both, neither, and a file that cannot be read."""
+    if (rows is None) == (file is None) or not isinstance(rows if file is None else file, str):
+        raise BadInput(
+            "pipeline=written needs either rows= or file=, with a row for each rank, e.g. written(rows='F0 F1 B0 B1 / "
+            "F0 B0 F1 B1') or written(file='schedule.txt')."
+        )
+    if file is None:
+        assert rows is not None
+        return rows
+    try:
+        return files.read(file)
+    except (OSError, ValueError) as e:
+        raise BadInput(
+            f"pipeline=written(file={file!r}) cannot be read: {getattr(e, 'strerror', None) or e}."
+        ) from None

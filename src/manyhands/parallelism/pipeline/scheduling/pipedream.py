@@ -1,0 +1,88 @@
+"""PipeDream's order: 1F1B in which every stage updates after each mini-batch's backward.
+
+D. Narayanan, A. Harlap, A. Phanishayee and others (2019), PipeDream: generalized pipeline parallelism for DNN training,
+SOSP, arXiv 1806.03377, section 3.
+
+    in flight   d mini-batches, by default p: as many as there are stages
+    bubble      only while the pipeline fills and drains
+    staleness   min(p − 1 − k, d − 1) updates at stage k: updates by earlier mini-batches that a forward lacks
+    versions    min(p − k, d) of the weights at stage k: a backward uses the version of its forward (stashing)
+
+With *vertical sync* a mini-batch uses at every stage the version that it used at the first one: staleness d − 1
+everywhere, and d versions. `pipedream_strategy` trains in this order.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from manyhands._internal.number_checks import whole
+from manyhands._internal.registry import Reference
+from manyhands.errors import BadInput
+from manyhands.parallelism.pipeline.scheduling.one_f_one_b import alternating
+from manyhands.parallelism.pipeline.scheduling.schedule import Schedule, schedule, sizes
+
+
+def pipedream(ranks: int, micro_batches: int, *, in_flight: int | None = None) -> Schedule:
+    """PipeDream's order on ``ranks`` stages over ``micro_batches`` mini-batches, each with its own update.
+
+    ``in_flight``: how many are under way at once, from 1 (one after the other) to the number of stages.
+    """
+    sizes("pipedream", ranks, micro_batches)
+    if in_flight is None:
+        in_flight = ranks
+    whole("pipeline schedule pipedream: in_flight", in_flight)
+    if in_flight > ranks:
+        raise BadInput(
+            f"pipedream with in_flight={in_flight} on {ranks} stages: {ranks} micro-batches in flight keep all stages "
+            f"busy, and more would only add staleness. Use in_flight={ranks} at most, or leave it out."
+        )
+    rows = [alternating(k, min(ranks - 1 - k, in_flight - 1, micro_batches), micro_batches) for k in range(ranks)]
+    return schedule(rows)
+
+
+def versions(schedule: Schedule, *, vertical_sync: bool = False) -> dict[tuple[int, int], int]:
+    """(stage, mini-batch) → the version of the stage's weights that it uses, as the number of their updates."""
+    result = {}
+    for row in schedule.rows:
+        updates = 0
+        for a in row:
+            if a.kind == "F":
+                result[a.stage, a.micro_batch] = updates
+            else:
+                updates += a.kind == "B"
+    if vertical_sync:
+        return {(stage, i): result[0, i] for stage, i in result}
+    return result
+
+
+class Versions(NamedTuple):
+    """The versions of its weights that one stage uses in a batch."""
+
+    #: Mini-batch → the version it uses.
+    by: dict[int, int]
+    #: Version that is still needed after the next update → the mini-batch that uses it last.
+    outlived: dict[int, int]
+
+
+def versions_of_stage(schedule: Schedule, stage: int, *, vertical_sync: bool = False) -> Versions:
+    """The versions that ``stage`` uses and has to keep. Backwards come in the order of forwards."""
+    all_versions = versions(schedule, vertical_sync=vertical_sync)
+    order = [a.micro_batch for a in schedule.rows[schedule.stage_rank(stage)] if a.kind == "B" and a.stage == stage]
+    version_of = {i: all_versions[stage, i] for i in order}
+    return Versions(version_of, {version_of[i]: i for updates, i in enumerate(order) if version_of[i] < updates})
+
+
+def staleness(ranks: int, stage: int, *, in_flight: int | None = None, vertical_sync: bool = False) -> int:
+    """The closed form of how many updates a forward at ``stage`` lacks once the pipeline is full."""
+    ahead = (ranks if in_flight is None else in_flight) - 1
+    return min(ranks - 1 if vertical_sync else ranks - 1 - stage, ahead)
+
+
+PAPER = vars(pipedream)["paper"] = Reference(
+    "D. Narayanan, A. Harlap, A. Phanishayee, V. Seshadri, N. R. Devanur, G. R. Ganger, P. B. Gibbons, M. Zaharia",
+    "PipeDream: generalized pipeline parallelism for DNN training",
+    2019,
+    "SOSP, arXiv 1806.03377",
+    survey="V-C",
+)

@@ -1,0 +1,139 @@
+"""Divides a model into a sequence of parts, between which a pipeline may cut it.
+
+A stage is a run of consecutive parts, and each parameter belongs to one stage. If two parts use the same parameter
+(tied weights), its gradient would be in two places, so no cut may lie between them.
+"""
+
+from __future__ import annotations
+
+import functools
+import itertools
+from abc import ABC, abstractmethod
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+
+from torch import nn
+
+from manyhands._internal.torch_compat import backward_hooks, forward_hooks, forward_pre_hooks, own_children
+from manyhands.errors import BadInput
+from manyhands.parallelism.common.inspection import parameter_names, parents_and_self
+
+
+@dataclass(frozen=True)
+class Tied:
+    """A parameter that several parts use, from the first of them to the last."""
+
+    names: tuple[str, ...]
+    first: int
+    last: int
+
+
+class Parts(ABC):
+    """A model as a sequence of parts, between any two of which it can be cut."""
+
+    model: nn.Module
+    names: list[str]  # of the module that each part begins with
+    starts: dict[str, int]  # the part with which a module begins, by the module's name
+    closed: Mapping[str, str] = {}  # modules that stay whole, and why torch.fx cannot trace them
+
+    def __len__(self) -> int:
+        return len(self.names)
+
+    @abstractmethod
+    def module(self, lo: int, hi: int) -> nn.Module:
+        """Parts ``[lo, hi)`` as one module, whose input and output are a tensor or a tuple."""
+
+    @functools.cached_property
+    def parameters(self) -> list[list[nn.Parameter]]:
+        """The parameters of each part."""
+        return [list(self.module(k, k + 1).parameters()) for k in range(len(self))]
+
+    def why_one_part(self, name: str) -> str:
+        """For messages: why there can be no cut inside this module, and what would work."""
+        kind = type(self.model.get_submodule(name)).__name__
+        if name not in self.closed:
+            return f"{name} ({kind}) cannot be divided. Cut before it, or before what comes after it."
+        return (
+            f"{name} ({kind}) cannot be divided, because torch.fx cannot trace its forward ({self.closed[name]}). To "
+            "cut inside it, move the code that cannot be traced into a module of its own."
+        )
+
+    def refuse_inside(self, name: str) -> None:
+        """Raise `BadInput` if ``name`` is a module that lies within a part."""
+        outer = [p for p in parents_and_self(name)[:-1] if p in self.names]
+        if outer and any(name == existing for existing, _ in self.model.named_modules()):
+            raise BadInput(f"Cannot cut before {name}, which is inside {outer[-1]}. {self.why_one_part(outer[-1])}")
+
+    def trains(self) -> list[bool]:
+        """Whether each part has trainable parameters."""
+        return [any(p.requires_grad for p in parameters) for parameters in self.parameters]
+
+    def forbidden(self) -> set[int]:
+        """Parts with which no stage may begin, because two stages would share parameters."""
+        return {b for t in self.tied() for b in range(t.first + 1, t.last + 1)}
+
+    def most_stages(self) -> int:
+        """The largest number of stages that all have something to train."""
+        forbidden, trains = self.forbidden(), self.trains()
+        bounds = [*(b for b in range(len(self)) if b not in forbidden), len(self)]
+        return sum(any(trains[lo:hi]) for lo, hi in itertools.pairwise(bounds))
+
+    def tied(self) -> list[Tied]:
+        """Parameters that more than one part uses."""
+        users: dict[int, list[int]] = {}
+        for k in range(len(self)):
+            for p in self.parameters[k]:
+                users.setdefault(id(p), []).append(k)
+        names = parameter_names(self.model)
+        return [Tied(tuple(names[p]), min(parts), max(parts)) for p, parts in users.items() if len(parts) > 1]
+
+
+def refuse_tied(model: nn.Module, tied: Sequence[Tied]) -> None:
+    """Raise `BadInput` that names the parameters that two stages would share."""
+    shared = "; ".join(" = ".join(t.names) for t in tied)
+    raise BadInput(
+        f"{type(model).__name__} cannot be cut there: two stages would share parameters ({shared}). Each parameter "
+        "must belong to one stage. Keep all modules that use it in one stage, or untie the weights."
+    )
+
+
+def in_mode(stage: nn.Module, model: nn.Module) -> nn.Module:
+    """Put a stage's new modules into the model's mode (training or evaluation); the model's own modules keep theirs."""
+    model_modules = {id(m) for m in model.modules()}
+    for m in stage.modules():
+        if id(m) not in model_modules:
+            m.training = model.training
+    return stage
+
+
+def is_chain(module: nn.Module) -> bool:
+    """Whether ``module`` does nothing but call its children in order."""
+    hooked = forward_hooks(module) or forward_pre_hooks(module) or backward_hooks(module)
+    return isinstance(module, nn.Sequential) and type(module).forward is nn.Sequential.forward and not hooked
+
+
+class Chain(Parts):
+    """The children of an `nn.Sequential`, with nested ones in place of their parents, or the layers of an encoder."""
+
+    def __init__(self, model: nn.Module) -> None:
+        self.model = model
+        self.names, self.starts = [], {}
+        self.modules: list[nn.Module] = []
+        self._walk(model, "")
+        if not self.names:
+            raise BadInput(f"{type(model).__name__} is empty; there is nothing to cut.")
+
+    def _walk(self, module: nn.Module, prefix: str) -> None:
+        for name, child in own_children(module).items():
+            if child is None:
+                continue
+            self.starts[prefix + name] = len(self.names)
+            layers = isinstance(child, nn.ModuleList) and type(module) is nn.TransformerEncoder
+            if (is_chain(child) or layers or type(child) is nn.TransformerEncoder) and len(own_children(child)):
+                self._walk(child, f"{prefix}{name}.")
+            else:
+                self.names.append(prefix + name)
+                self.modules.append(child)
+
+    def module(self, lo: int, hi: int) -> nn.Module:
+        return in_mode(nn.Sequential(*self.modules[lo:hi]), self.model)

@@ -1,0 +1,248 @@
+"""Traces a forward with `torch.fx` and divides its operations, the same in training and evaluation, into parts.
+
+Only operations are traced, and the rest of a forward is lost: ``torch.no_grad()``, a buffer that counts, Python's own
+state. Modules that cannot be traced, or do something else in training, are left whole. Torch's own transformers are
+opened (see `traceable_transformers`).
+
+A part begins with a module's first operation. A stage hands over everything that later stages still need, so residual
+and longer skip connections may cross stages: what is needed further on passes through. Parameters, buffers and numbers
+that depend on shapes alone are not handed over; each stage gets them anew.
+"""
+
+from __future__ import annotations
+
+import builtins
+import contextlib
+import functools
+import inspect
+import itertools
+import operator
+from collections.abc import Collection, Iterator, Sequence
+from typing import Any
+
+from torch import fx, nn
+
+from manyhands.errors import BadInput
+from manyhands.operators.operator import Operator
+from manyhands.parallelism.common.inspection import PARTITIONED_LAYERS, parents_and_self
+from manyhands.parallelism.pipeline.splitting.model_parts import Parts, in_mode
+from manyhands.parallelism.pipeline.splitting.traceable_transformers import OPENED
+from manyhands.parallelism.pipeline.state_guard import undo_changes
+
+CURE = (
+    "A model that can be cut is an nn.Sequential, or has a forward of one argument without branches that depend on its "
+    "values."
+)
+
+
+def trace(model: nn.Module, into: Sequence[str] | None) -> tuple[fx.Graph, dict[str, str]]:
+    """The operations of a forward; and by name, the modules that are left whole, with the reason.
+
+    What the forward does to buffers and attributes while it is traced is undone.
+    """
+    name = type(model).__name__
+    defaults = {}
+    parameters = list(inspect.signature(model.forward).parameters.values())
+    for p in parameters[1:]:
+        if p.default is p.empty and p.kind not in (p.VAR_POSITIONAL, p.VAR_KEYWORD):
+            raise BadInput(f"{name} cannot be cut: its forward takes {p.name} beside the inputs. {CURE}")
+        if p.default is not p.empty:
+            defaults[p.name] = p.default
+    whole: dict[str, str] = {}  # modules left whole, and why
+    while True:
+        graphs = []
+        try:
+            for mode in (False, True):
+                tracer = _Tracer(whole, into)
+                with undo_changes(model), _len_recorded():
+                    model.train(mode)
+                    graphs.append(_without_checks(tracer.trace(model, concrete_args=defaults or None)))
+        except Exception as e:
+            reason = str(e).partition("\n")[0]
+            if tracer.failed:
+                whole[tracer.failed] = reason
+                continue
+            raise BadInput(f"{name} cannot be cut: torch.fx cannot trace its forward ({reason}). {CURE}") from e
+        differing = _difference(*graphs)
+        if differing is None:
+            return graphs[1], whole
+        if not differing[1]:
+            raise BadInput(
+                f"{name} cannot be cut: its forward does something else in training than in evaluation, outside of its "
+                f"modules ({differing[0]}). Use a module for it, such as nn.Dropout for functional.dropout."
+            )
+        whole[differing[1]] = f"it does something else in training than in evaluation: {differing[0]}"
+
+
+class _Tracer(fx.Tracer):
+    """Leaves some modules whole, and notes the module in which tracing failed."""
+
+    def __init__(self, whole: Collection[str], into: Sequence[str] | None) -> None:
+        super().__init__()
+        self._whole, self._into = whole, into
+        self.failed = ""
+
+    def is_leaf_module(self, m: nn.Module, module_qualified_name: str) -> bool:
+        """Whether it stays whole: torch's own modules, cut layers, those asked for, and those without a cut inside."""
+        if self._into is not None and not any(name.startswith(f"{module_qualified_name}.") for name in self._into):
+            return True
+        if module_qualified_name in self._whole or type(m) in OPENED:
+            return module_qualified_name in self._whole
+        ours = isinstance(m, Operator) or type(m).__module__.startswith(PARTITIONED_LAYERS)
+        return ours or super().is_leaf_module(m, module_qualified_name)
+
+    def call_module(self, m: nn.Module, forward: Any, args: Any, kwargs: Any) -> Any:
+        """Trace a module as torch does, but open torch's containers; notes the innermost module that fails."""
+        if type(m) in OPENED:
+            forward = functools.partial(OPENED[type(m)], m)
+        try:
+            return super().call_module(m, forward, args, kwargs)
+        except Exception:
+            self.failed = self.failed or self.path_of_module(m)
+            raise
+
+
+@contextlib.contextmanager
+def _len_recorded() -> Iterator[None]:
+    """Record ``len`` of a traced value as an operation.
+
+    Python accepts only a whole number from ``len``, which torch.fx does not have.
+    """
+    plain = builtins.len
+
+    def recorded_len(x: Any) -> Any:
+        return x.tracer.create_proxy("call_function", plain, (x,), {}) if isinstance(x, fx.Proxy) else plain(x)
+
+    builtins.len = recorded_len
+    try:
+        yield
+    finally:
+        builtins.len = plain
+
+
+def _difference(evaluating: fx.Graph, training: fx.Graph) -> tuple[str, str] | None:
+    """The first difference between two graphs of one model: the operation, and the module that contains it.
+
+    The module is "" for the model's own forward.
+    """
+    pairs = itertools.zip_longest(evaluating.nodes, training.nodes)
+    for a, b in pairs:
+        if a is None or b is None or _description(a) != _description(b):
+            node = b if b is not None else a
+            inside = list(node.meta.get("nn_module_stack", {}))
+            return _name(node.target), inside[-1] if inside else ""
+    return None
+
+
+def _description(node: fx.Node) -> tuple[str, str, str, str]:
+    return node.op, _name(node.target), str(node.args), str(node.kwargs)
+
+
+def _name(target: Any) -> str:
+    return str(getattr(target, "__name__", target))
+
+
+def _without_checks(graph: fx.Graph) -> fx.Graph:
+    """Remove arguments that have fixed values, and the checks that these are their defaults."""
+
+    def erase(node: fx.Node) -> None:
+        for user in list(node.users):
+            erase(user)
+        graph.erase_node(node)
+
+    for argument in [n for n in graph.nodes if n.op == "placeholder"][1:]:
+        erase(argument)
+    return graph
+
+
+class Traced(Parts):
+    """The operations of a traced forward, in parts that each begin with a module's first operation."""
+
+    def __init__(self, model: nn.Module, into: Sequence[str] | None = None) -> None:
+        """``into``: modules to cut before; the user's modules without one inside stay whole. None: all are opened."""
+        self.model = model
+        graph, self.closed = trace(model, into)
+        self._nodes = [n for n in graph.nodes if n.op not in ("placeholder", "output")]
+        self._input = next(n for n in graph.nodes if n.op == "placeholder")
+        self._output = next(n for n in graph.nodes if n.op == "output")
+        self.names, self.starts = [], {}
+        self._first: list[int] = []  # the node with which each part begins
+        for at, node in enumerate(self._nodes):
+            self._begin(at, node)
+        if not self.names:
+            raise BadInput(f"{type(model).__name__} cannot be cut: its forward uses no module or parameter.")
+        self._first[0] = 0  # what comes before the first module belongs to it
+        self._place = {n: at for at, n in enumerate(self._nodes)} | {self._input: -1, self._output: len(self._nodes)}
+
+    def _begin(self, at: int, node: fx.Node) -> None:
+        """Begin a part if ``node`` is the first operation of a module."""
+        if node.op not in ("call_module", "get_attr"):
+            return
+        paths = parents_and_self(str(node.target))
+        new = [p for p in (paths[:-1] if node.op == "get_attr" else paths) if p not in self.starts]
+        if new:
+            self.starts |= dict.fromkeys(new, len(self.names))
+            lists = (nn.ModuleList, nn.ModuleDict)
+            self.names.append(next(n for n in new if not isinstance(self.model.get_submodule(n), lists)))
+            self._first.append(at)
+
+    def module(self, lo: int, hi: int) -> nn.Module:
+        """A new graph of these parts, with the model's own modules."""
+        start = self._first[lo]
+        stop = self._first[hi] if hi < len(self) else len(self._nodes)
+        graph, copies = fx.Graph(), dict[fx.Node, fx.Node]()
+        received = self._live(start)
+        value = graph.placeholder("value")
+        for k, node in enumerate(received):
+            copies[node] = value if len(received) == 1 else graph.call_function(operator.getitem, (value, k))
+
+        def take(node: fx.Node) -> fx.Node:
+            if node not in copies:  # fetched or computed again rather than handed over
+                assert _is_derived(node) or self._place[node] >= start
+                copies[node] = graph.node_copy(node, take)
+            return copies[node]
+
+        for node in self._nodes[start:stop]:
+            if not _is_derived(node):  # derived nodes are added when another needs them
+                take(node)
+        if stop == len(self._nodes):
+            graph.output(fx.map_arg(self._output.args[0], take))
+        else:
+            outputs = [take(node) for node in self._live(stop)]
+            graph.output(outputs[0] if len(outputs) == 1 else tuple(outputs))
+        return in_mode(fx.GraphModule(self.model, graph, type(self.model).__name__), self.model)
+
+    def _live(self, at: int) -> list[fx.Node]:
+        """What is computed before node ``at`` and needed from there on, in order."""
+        if at == 0:
+            return [self._input]
+        needed: set[fx.Node] = set()
+        seen: set[fx.Node] = set()
+        stack = [n for user in (*self._nodes[at:], self._output) for n in user.all_input_nodes]
+        while stack:
+            node = stack.pop()
+            if node not in seen:
+                seen.add(node)
+                if _is_derived(node):
+                    stack += node.all_input_nodes
+                elif self._place[node] < at:
+                    needed.add(node)
+        return sorted(needed, key=self._place.__getitem__)
+
+
+def _is_derived(node: fx.Node) -> bool:
+    """Whether each stage computes it itself: a parameter or buffer, or a number that depends on shapes alone."""
+    if node.op == "get_attr" or (node.op == "call_method" and node.target in ("size", "dim")):
+        return True
+    if node.op != "call_function":
+        return False
+    if node.target is getattr:
+        return node.args[1] in ("shape", "device", "dtype")
+    if node.target is len:
+        return True
+    arithmetic = getattr(node.target, "__module__", "") == "_operator"
+    return (
+        arithmetic
+        and bool(node.all_input_nodes)
+        and all(_is_derived(n) and n.op != "get_attr" for n in node.all_input_nodes)
+    )

@@ -1,0 +1,361 @@
+"""How outputs reach the next stage and gradients come back, micro-batch by micro-batch.
+
+**As messages.** Shapes and dtypes are sent once for each number of samples, afterwards only the tensors. A rank goes on
+computing during a send; it asks for a tensor when it needs it.
+
+**In shared memory.** Where ranks share memory, only the first batch uses messages. Then every boundary gets *slots* in
+common memory, as many as the stage before it has micro-batches in flight. A micro-batch takes a slot when its outputs
+are written there. The next stage computes on them in place, and then writes their gradient into the same slot, because
+it no longer needs its input. The slot is free when the stage before has used that gradient. So a hand-over is one copy,
+there is always a free slot, and the gradient is the only acknowledgement. Every rank posts on a board how many actions
+it has done; the schedule tells which action fills which slot.
+
+1 MiB between two processes takes 0.17 ms in this way, instead of 1.2 to 1.6 ms as a message. It is also complete there
+while its sender computes, whereas a message larger than the mailbox goes on only when its sender next waits.
+
+Payload per micro-batch and boundary: the outputs' bytes forward, and those of the outputs that need a gradient
+backward.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from manyhands.communication.communicator import Board, Communicator, Work
+from manyhands.errors import BadInput
+from manyhands.parallelism.pipeline.scheduling.schedule import Action, Schedule, in_flight_of_stage
+
+#: The dtypes that outputs may have; messages contain the index.
+DTYPES = (
+    *(torch.float32, torch.float64, torch.float16, torch.bfloat16, torch.complex64, torch.complex128),
+    *(torch.bool, torch.uint8, torch.int8, torch.int16, torch.int32, torch.int64),
+)
+_LINE_B = 64  # tensors in a slot begin on cache lines of their own
+
+
+def device_of_stages(stages: Mapping[int, nn.Module]) -> torch.device | None:
+    """The device on which a rank's stages need what they receive; None if they have no parameters."""
+    return next((p.device for stage in stages.values() for p in stage.parameters()), None)
+
+
+def tensors_of(outputs: Any, stage: int, module: nn.Module) -> list[Tensor]:
+    """The tensors that a stage's ``module`` has returned; raises `BadInput` unless they can be handed over."""
+    tensors = [outputs] if isinstance(outputs, Tensor) else outputs
+    if not isinstance(tensors, tuple | list) or not all(isinstance(x, Tensor) for x in tensors):
+        raise BadInput(
+            f"Stage {stage} ({type(module).__name__}) returned a {type(outputs).__name__}: a stage must return a "
+            "tensor or a tuple of tensors. Cut where the model has one."
+        )
+    for x in tensors:
+        if x.dtype not in DTYPES or x.layout is not torch.strided:
+            raise BadInput(
+                f"Stage {stage} returned {x.dtype} in {x.layout} layout: stages can only pass on dense tensors of "
+                "common dtypes."
+            )
+    return list(tensors)
+
+
+@dataclass(frozen=True)
+class Described:
+    """One tensor of a hand-over."""
+
+    dtype: torch.dtype
+    shape: tuple[int, ...]
+    needs_gradient: bool
+
+    @property
+    def size_B(self) -> int:
+        """Its bytes, rounded up to a cache line."""
+        return -(-math.prod(self.shape) * self.dtype.itemsize // _LINE_B) * _LINE_B
+
+
+@dataclass(frozen=True)
+class Form:
+    """The form of what a stage hands over for a micro-batch: one tensor (``alone``), or a tuple of them."""
+
+    alone: bool
+    tensors: tuple[Described, ...]
+
+    @classmethod
+    def of(cls, tensors: Sequence[Tensor], needs: Sequence[bool], *, alone: bool) -> Form:
+        """The form of a stage's outputs."""
+        return cls(alone, tuple(Described(t.dtype, tuple(t.shape), n) for t, n in zip(tensors, needs, strict=True)))
+
+    @property
+    def size_B(self) -> int:
+        """Bytes of a slot that holds tensors of this form."""
+        return sum(t.size_B for t in self.tensors)
+
+    @property
+    def returns(self) -> bool:
+        """Whether a gradient comes back."""
+        return any(t.needs_gradient for t in self.tensors)
+
+    def numbers(self) -> list[int]:
+        """The form as whole numbers, for a message."""
+        numbers = [int(self.alone)]
+        for t in self.tensors:
+            numbers += [DTYPES.index(t.dtype), int(t.needs_gradient), len(t.shape), *t.shape]
+        return numbers
+
+    @classmethod
+    def read(cls, numbers: Sequence[int]) -> Form:
+        """The form from its `numbers`."""
+        tensors, at = [], 1
+        while at < len(numbers):
+            dtype, needs, dims = numbers[at : at + 3]
+            tensors.append(Described(DTYPES[dtype], tuple(numbers[at + 3 : at + 3 + dims]), bool(needs)))
+            at += 3 + dims
+        return cls(bool(numbers[0]), tuple(tensors))
+
+    def __str__(self) -> str:
+        texts = [
+            f"{str(t.dtype).removeprefix('torch.')}{list(t.shape)}{'' if t.needs_gradient else ' without a gradient'}"
+            for t in self.tensors
+        ]
+        return texts[0] if self.alone else f"({', '.join(texts)})"
+
+
+class _Slots:
+    """The common memory of one boundary, divided into slots."""
+
+    def __init__(self, memory: Tensor, count: int) -> None:
+        self.size_B = memory.numel() // count
+        self._memory = memory
+        self._views: dict[tuple[int, int], list[Tensor]] = {}
+
+    def views(self, slot: int, samples: int, form: Form) -> list[Tensor]:
+        """The tensors of ``form`` in a slot.
+
+        They are made from ``.data``, because ranks that are threads must not share version counters.
+        """
+        views = self._views.get((slot, samples))
+        if views is None:
+            offset_B, views = slot * self.size_B, []
+            for t in form.tensors:
+                numel_B = t.dtype.itemsize * math.prod(t.shape)
+                views.append(self._memory.data[offset_B : offset_B + numel_B].view(t.dtype).view(t.shape))
+                offset_B += t.size_B
+            self._views[slot, samples] = views
+        return views
+
+
+class _Order:
+    """What follows from the order of all ranks' actions in a batch: positions and slots."""
+
+    def __init__(self, schedule: Schedule) -> None:
+        self.schedule = schedule  # kept alive, because orders are looked up by its id
+        self.lengths = [len(row) for row in schedule.rows]
+        #: For each action, how many its rank has done when it is over.
+        self.position = {a: at + 1 for row in schedule.rows for at, a in enumerate(row)}
+        #: The slot of (boundary, micro-batch): taken by a forward, free after its backward.
+        self.slots: dict[tuple[int, int], int] = {}
+        free = [
+            list(reversed(range(schedule.micro_batches))) for _ in range(schedule.stages)
+        ]  # last freed, first taken
+        for kind, stage, i in self.position:
+            if kind == "F":
+                self.slots[stage, i] = free[stage].pop()
+            elif kind != "W":
+                free[stage].append(self.slots[stage, i])
+
+    def backward(self, stage: int, i: int) -> int:
+        """The position of the action that computes the gradient of the inputs of ``stage``."""
+        action = self.position.get(Action("B", stage, i))
+        return self.position[Action("I", stage, i)] if action is None else action
+
+
+class Handover:
+    """One rank's end of every boundary; boundary s lies between stages s and s + 1.
+
+    ``keeps``: inputs are still needed when their slot is free again (split backward), so they are copied.
+    """
+
+    def __init__(
+        self, comm: Communicator, schedule: Schedule, *, keeps: bool, device: torch.device | None = None
+    ) -> None:
+        self._device = device  # of this rank's stages
+        self._comm, self._schedule, self._keeps = comm, schedule, keeps
+        self._forms: dict[tuple[int, int], Form] = {}  # by boundary and number of samples
+        self._slots: dict[int, _Slots] = {}
+        self._board: Board | None = None  # how many actions each rank has done since there are slots
+        self._done = [0] * comm.size  # the same, before this batch
+        self._orders: dict[int, _Order] = {}  # by the schedule's identity
+        self._order = _Order(schedule)
+        self._local: dict[tuple[int, int], list[Tensor]] = {}  # tensors between two stages of this rank
+        self._works: list[tuple[Work, Tensor]] = []
+        self._prepared = False
+
+    # -- a batch -------------------------------------------------------------------------------------------------------
+
+    def begin(self, schedule: Schedule) -> None:
+        """Begin a batch in this order: the schedule, without micro-batches that have no samples."""
+        if id(schedule) not in self._orders:
+            self._orders[id(schedule)] = _Order(schedule)
+        self._order = self._orders[id(schedule)]
+
+    def did(self, actions: int) -> None:
+        """Tell other ranks how many actions of this batch are done here, with their outputs handed over."""
+        if self._board is not None:
+            self._board.post(self._done[self._comm.rank] + actions)
+
+    def finish(self, samples: int) -> None:
+        """End the batch here: what was sent may now change. Collective after the first batch with samples."""
+        for work, _ in self._works:
+            work.wait()
+        self._works.clear()
+        if self._board is not None:
+            self._done = [n + more for n, more in zip(self._done, self._order.lengths, strict=True)]
+        elif samples and not self._prepared:
+            self._prepared = True
+            if self._comm.shares_memory and self._comm.size > 1:
+                with self._comm.counting("control"):
+                    self._make_slots()
+
+    # -- forward -------------------------------------------------------------------------------------------------------
+
+    def send(self, stage: int, i: int, samples: int, tensors: Sequence[Tensor], form: Form) -> None:
+        """Send the outputs of ``stage`` for micro-batch ``i`` to the next stage."""
+        peer, tag = self._schedule.stage_rank(stage + 1), self._tag(stage, i)
+        is_new = (stage, samples) not in self._forms
+        expected = self._forms.setdefault((stage, samples), form)
+        if expected != form:
+            raise BadInput(
+                f"Stage {stage} returned {form} for {samples} samples, but {expected} before: a stage's outputs must "
+                "have the same shapes and dtypes in every batch of equal size, and the same ones must need gradients. "
+                "Pad the inputs to one length, and freeze parameters before the run, not during it."
+            )
+        if peer == self._comm.rank:
+            self._local[tag, 0] = [t.detach() for t in tensors]
+            return
+        if is_new:
+            numbers = torch.tensor(form.numbers())
+            with self._comm.counting("control"):
+                self._post(torch.tensor([numbers.numel()]), peer, self._tag_of_form(stage, samples))
+                self._post(numbers, peer, self._tag_of_form(stage, samples))
+        slots = self._slots_for(stage, form)
+        if slots is None:
+            for t in tensors:
+                self._post(t.detach().contiguous(), peer, tag)
+        else:
+            self._put(slots.views(self._order.slots[stage, i], samples, form), tensors)
+
+    def receive(self, stage: int, i: int, samples: int) -> tuple[list[Tensor], Form]:
+        """The inputs of ``stage`` for micro-batch ``i``: leaves, some of which require a gradient."""
+        boundary = stage - 1
+        peer, tag = self._schedule.stage_rank(boundary), self._tag(boundary, i)
+        if (boundary, samples) not in self._forms:
+            form_tag = self._tag_of_form(boundary, samples)
+            length = self._take(torch.empty(1, dtype=torch.int64), peer, form_tag)
+            numbers = self._take(torch.empty(int(length), dtype=torch.int64), peer, form_tag)
+            self._forms[boundary, samples] = Form.read(numbers.tolist())
+        form = self._forms[boundary, samples]
+        if peer == self._comm.rank:
+            return _leaves(self._local.pop((tag, 0)), form), form
+        slots = self._slots_for(boundary, form)
+        if slots is None:
+            buffers = [torch.empty(t.shape, dtype=t.dtype, device=self._device) for t in form.tensors]
+            return _leaves([self._take(x, peer, tag) for x in buffers], form), form
+        self._wait(peer, self._order.position[Action("F", boundary, i)], f"receiving the outputs of stage {boundary}")
+        views = slots.views(self._order.slots[boundary, i], samples, form)
+        return _leaves([v.clone() if self._keeps else v.data for v in views], form), form
+
+    # -- backward ------------------------------------------------------------------------------------------------------
+
+    def send_gradients(self, stage: int, i: int, samples: int, gradients: Sequence[Tensor | None], form: Form) -> None:
+        """Send back the gradients of the inputs of ``stage``, where they are needed; None is zero."""
+        if not form.returns:
+            return
+        boundary = stage - 1
+        peer, tag = self._schedule.stage_rank(boundary), self._tag(boundary, i)
+        needed = [
+            torch.zeros(t.shape, dtype=t.dtype, device=self._device) if g is None else g
+            for g, t in zip(gradients, form.tensors, strict=True)
+            if t.needs_gradient
+        ]
+        if peer == self._comm.rank:
+            self._local[tag, 1] = needed
+            return
+        slots = self._slots_for(boundary, form)
+        if slots is None:
+            for g in needed:
+                self._post(g.contiguous(), peer, tag + 1)
+        else:
+            self._put(_needed(slots.views(self._order.slots[boundary, i], samples, form), form), needed)
+
+    def receive_gradients(self, stage: int, i: int, samples: int) -> list[Tensor]:
+        """Gradients of the outputs of ``stage``, where needed; valid until the present action ends."""
+        form = self._forms[stage, samples]
+        peer, tag = self._schedule.stage_rank(stage + 1), self._tag(stage, i)
+        if not form.returns:
+            return []
+        if peer == self._comm.rank:
+            return self._local.pop((tag, 1))
+        slots = self._slots_for(stage, form)
+        if slots is None:
+            needed = [t for t in form.tensors if t.needs_gradient]
+            return [self._take(torch.empty(t.shape, dtype=t.dtype, device=self._device), peer, tag + 1) for t in needed]
+        self._wait(peer, self._order.backward(stage + 1, i), f"receiving gradients from stage {stage + 1}")
+        views = _needed(slots.views(self._order.slots[stage, i], samples, form), form)
+        return [v.clone() for v in views] if self._keeps else views
+
+    # -- memory and messages -------------------------------------------------------------------------------------------
+
+    def _make_slots(self) -> None:
+        """Allocate slots for every boundary, large enough for all hand-overs so far. Collective."""
+        sizes = torch.zeros(self._schedule.stages - 1, dtype=torch.int64)
+        for (boundary, _), form in self._forms.items():
+            if self._schedule.stage_rank(boundary) == self._comm.rank and form.returns:
+                sizes[boundary] = max(int(sizes[boundary]), form.size_B)
+        self._comm.all_reduce(sizes).wait()
+        counts = [in_flight_of_stage(self._schedule, s) for s in range(len(sizes))]
+        totals_B = [size_B * count for size_B, count in zip(sizes.tolist(), counts, strict=True)]
+        memory = self._comm.allocate(sum(totals_B), torch.uint8, common=True).split_with_sizes(totals_B)
+        self._slots = {s: _Slots(part, counts[s]) for s, part in enumerate(memory) if len(part)}
+        self._board = self._comm.board()
+
+    def _slots_for(self, boundary: int, form: Form) -> _Slots | None:
+        """The slots of a boundary if ``form`` fits, else None. Both ends decide alike, from the same facts."""
+        slots = self._slots.get(boundary)
+        return slots if slots is not None and form.returns and form.size_B <= slots.size_B else None
+
+    def _put(self, places: Sequence[Tensor], tensors: Sequence[Tensor]) -> None:
+        with torch.no_grad():
+            for place, t in zip(places, tensors, strict=True):
+                self._comm.access("push", t)
+                place.copy_(t)
+
+    def _wait(self, peer: int, position: int, doing: str) -> None:
+        assert self._board is not None
+        self._board.wait(self._done[peer] + position, doing, rank=peer)
+
+    def _post(self, x: Tensor, peer: int, tag: int) -> None:
+        self._works.append((self._comm.send(x, peer, tag), x))
+
+    def _take(self, like: Tensor, peer: int, tag: int) -> Tensor:
+        return self._comm.recv(like, peer, tag).tensor
+
+    def _tag(self, boundary: int, i: int) -> int:
+        """The tag of activations over a boundary; the next number is the tag of their gradients."""
+        return 2 * (boundary * self._schedule.micro_batches + i)
+
+    def _tag_of_form(self, boundary: int, samples: int) -> int:
+        """The tag of a form.
+
+        It differs from the tags of micro-batches, which the next stage may receive in another order than they are sent.
+        """
+        return 2 * self._schedule.stages * self._schedule.micro_batches + samples * self._schedule.stages + boundary
+
+
+def _needed(tensors: Sequence[Tensor], form: Form) -> list[Tensor]:
+    return [x for x, t in zip(tensors, form.tensors, strict=True) if t.needs_gradient]
+
+
+def _leaves(tensors: list[Tensor], form: Form) -> list[Tensor]:
+    return [x.requires_grad_(t.needs_gradient) for x, t in zip(tensors, form.tensors, strict=True)]

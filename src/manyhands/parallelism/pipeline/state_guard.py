@@ -1,0 +1,62 @@
+"""Lets forwards and backwards run without leaving a trace in the model."""
+
+from __future__ import annotations
+
+import contextlib
+import random
+from collections.abc import Iterator
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from manyhands._internal.torch_compat import FX_CONSTANT_PREFIX, own_buffers
+from manyhands.parallelism.common.inspection import tensors_in
+
+
+@contextlib.contextmanager
+def undo_changes(model: nn.Module) -> Iterator[None]:
+    """Undo, at the end, what forwards and backwards have changed.
+
+    That is buffers, gradients, modes and other attributes of modules, and the random numbers of torch and Python.
+    """
+    buffers = [(b, b.clone()) for b in model.buffers()]
+    gradients = [(p, p.grad) for p in model.parameters()]
+    attributes = [(m, dict(vars(m)), dict(own_buffers(m))) for m in model.modules()]
+    random_state = random.getstate()
+    try:
+        with torch.random.fork_rng(devices=cuda_devices([*model.parameters()])):
+            yield
+    finally:
+        random.setstate(random_state)
+        for module, saved, saved_buffers in attributes:
+            # torch.fx keeps the constants of a trace there, and stages need them.
+            saved |= {name: x for name, x in vars(module).items() if name.startswith(FX_CONSTANT_PREFIX)}
+            vars(module).clear()
+            vars(module).update(saved)
+            own_buffers(module).update(saved_buffers)
+        for p, gradient in gradients:
+            p.grad = gradient
+        with torch.no_grad():
+            for buffer, value in buffers:
+                buffer.copy_(value)
+
+
+def cuda_devices(tree: Any) -> list[int]:
+    """The CUDA devices on which tensors of ``tree`` lie."""
+    return sorted({x.get_device() for x in tensors_in(tree) if x.device.type == "cuda"})
+
+
+def generator_state(near: Any) -> Tensor:
+    """The state of the generator that a forward on the device of ``near`` uses."""
+    devices = cuda_devices(near)
+    return torch.cuda.get_rng_state(devices[0]) if devices else torch.get_rng_state()
+
+
+def set_generator_state(state: Tensor, near: Any) -> None:
+    """Restore a `generator_state`."""
+    devices = cuda_devices(near)
+    if devices:
+        torch.cuda.set_rng_state(state, devices[0])
+    else:
+        torch.set_rng_state(state)

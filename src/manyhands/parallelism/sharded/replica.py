@@ -1,0 +1,349 @@
+"""A worker's model whose gradients, or also parameters, are divided unit by unit; see the package's docstring.
+
+Units are gathered and scattered in the same order on all ranks: in forward, the order of a watched forward pass of one
+sample; in backward, the reverse. A rank that skips units still exchanges them, so a branch that a batch does not take,
+or a share without samples, never leaves other ranks waiting.
+
+In backward a unit is needed when the first gradient reaches one of its parameters, or when autograd unpacks a parameter
+that it has saved in forward; a `_View` is saved in its place. Autograd runs through a graph in the reverse order of its
+creation, so all later units are finished by then.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass
+from typing import Any, NoReturn
+
+import torch
+from torch import Tensor, nn
+
+from manyhands.communication.autograd_collectives import from_every_rank
+from manyhands.communication.communicator import Communicator
+from manyhands.errors import BadInput
+from manyhands.interfaces import BUCKET_B, Batch, Piece, rows_of
+from manyhands.parallelism.common.inspection import parameter_names
+from manyhands.parallelism.sharded.units import exchanged_B, units_of
+from manyhands.parallelism.sharded.vector import Vector
+from manyhands.replica.backward import backward
+from manyhands.replica.data_replica import DataReplica, LastPass, arguments
+from manyhands.replica.updates.slice_update import Span
+
+
+@dataclass(frozen=True)
+class _View:
+    """What autograd saves in place of a tensor: its position in a unit's parameters."""
+
+    vector: Vector
+    shape: torch.Size
+    strides: tuple[int, ...]
+    offset: int
+
+
+class ShardedReplica(DataReplica):
+    """A `DataReplica` that holds this rank's slice of each parameter; all workers must take part in every step.
+
+    - ``model`` has the same parameters on all ranks; each rank keeps its elements and frees the others' memory
+    - ``stage``: 2 or 3
+    - ``sample``: inputs and target of one sample, with which the order of the units is found
+
+    In shared memory there is one copy of the parameters, in which each rank updates its slice, so gathering moves no
+    data. Every worker returns the loss of all. Parameters that are not trained stay whole.
+    """
+
+    parameters_stay = False
+
+    def __init__(
+        self,
+        model: nn.Module,
+        optimizer: torch.optim.Optimizer,
+        loss: Callable[..., Any] | None,
+        comm: Communicator,
+        *,
+        stage: int,
+        sample: tuple[Any, Any],
+        unit_B: int = BUCKET_B,
+        **options: Any,
+    ) -> None:
+        self._stage, self._group = stage, comm.over(frozenset({"data"}))
+        self.units = units_of(model, arguments(*sample, loss), evaluated=loss is not None, unit_B=unit_B)
+        self._packs = stage == 3 and not self._group.shares_memory
+        self._vectors: list[list[Vector]] = [[] for _ in range(len(self.units.units) + 1)]  # by unit; last: always kept
+        self._phase = ""  # "forward", "backward", "answer" (an evaluation) or none of them
+        self._current = 0  # the unit that is gathered now
+        self._live: dict[int, Vector] = {}  # the vectors gathered for a while, by address of their memory
+        super().__init__(model, optimizer, loss, comm, **options)
+        self._memory = [self._memory_for(self._vectors[:-1]) for _ in range(2)]  # for gradients, used in turn
+        self._kept_memory = self._memory_for(self._vectors[-1:])
+        self._turn = 0
+        model.register_forward_pre_hook(lambda *_: self._begin_evaluation() if not self._phase else None)
+        model.register_forward_hook(lambda *_: self._end() if self._phase == "answer" else None)
+        modules = dict(model.named_modules())
+        for k, unit in enumerate(self.units.units):
+            for path in unit.modules:
+                modules[path].register_forward_pre_hook(lambda *_, k=k: self._enter(k))
+            for vector in self._vectors[k]:
+                for m in vector.members:
+                    m.parameter.register_hook(functools.partial(self._on_gradient, k))  # type: ignore[no-untyped-call]
+
+    def _lay_out(self, common: bool, sparse: Mapping[int, nn.Module]) -> None:
+        names = parameter_names(self.model)
+        unit_of = {name: k for k, unit in enumerate(self.units.units) for name in unit.parameters}
+        last = len(self.units.units)
+        axes = frozenset(self._comm.mesh) - {"data"}
+        chunks: dict[tuple[int, int, torch.dtype, torch.device], list[nn.Parameter]] = {}
+        for g, group in enumerate(self.optimizer.param_groups):
+            for p in group["params"]:
+                if p.requires_grad:
+                    unit = unit_of.get(names.get(id(p), [""])[0], last)
+                    chunks.setdefault((unit, g, p.dtype, p.device), []).append(p)
+        for (unit, g, dtype, device), parameters in sorted(chunks.items(), key=lambda item: item[0][:2]):
+            numel = sum(p.numel() for p in parameters)
+            home = None
+            if self._stage == 2 or self._group.shares_memory:
+                home = self._allocate(self._group, numel, dtype, device, common=True)
+            whole_state = [self._initial_state(p) for p in parameters]
+            vector = Vector(unit, parameters, self._group, home=home, held=self._stage == 2 or unit == last)
+            self._vectors[unit].append(vector)
+            spans: list[Span] = []
+            for m, state in zip(vector.members, whole_state, strict=True):
+                for key, value in state.items():
+                    self.optimizer.state[m.parameter][key] = m.block.take(value)
+                own = m.part.numel()
+                start = spans[-1].stop if spans else 0
+                own_names = names.get(id(m.parameter), [f"group{g}.{len(spans)}"])
+                spans.append(Span(own_names[0], m.parameter, start, start + own))
+                self.blocks |= dict.fromkeys(own_names, m.block)
+            self._index[id(vector.part)] = len(self.pieces)
+            piece_name, bounds = f"unit{unit}.group{g}.{str(dtype)[6:]}", [(s.start, s.stop) for s in spans]
+            self.pieces.append(Piece(vector.part, vector.grad, axes, name=piece_name, group=g, spans=bounds))
+            self.spans.append(spans)
+
+    def _initial_state(self, p: nn.Parameter) -> dict[str, Tensor]:
+        """State that the optimizer has for a parameter's elements before the first step (Adagrad does)."""
+        state = self.optimizer.state.get(p, {})
+        return {k: v for k, v in state.items() if isinstance(v, Tensor) and v.shape == p.shape and v.dim()}
+
+    def _memory_for(self, units: list[list[Vector]]) -> dict[tuple[torch.dtype, torch.device], Tensor]:
+        """Memory that collectives can work on, large enough for the gradients of any one of these units."""
+        largest: dict[tuple[torch.dtype, torch.device], int] = {}
+        for vectors in units:
+            needed: dict[tuple[torch.dtype, torch.device], int] = {}
+            for v in vectors:
+                needed[v.dtype, v.device] = needed.get((v.dtype, v.device), 0) + v.numel
+            for kind, numel in needed.items():
+                largest[kind] = max(largest.get(kind, 0), numel)
+        return {
+            (dtype, device): self._allocate(self._group, numel, dtype, device, common=False)
+            for (dtype, device), numel in largest.items()
+        }
+
+    def sent_B(self) -> int:
+        """Payload of the cut in a step: `units.exchanged_B`."""
+        *units, kept = ([v.nbytes for v in vectors] for vectors in self._vectors)
+        flat = [n for unit in units for n in unit]
+        return exchanged_B(self._stage, flat, kept, self._group.size, self._micro_batches)
+
+    # -- a step ----------------------------------------------------------------------------------------------------
+
+    def _passes(self, batch: Batch, last_pass: LastPass) -> tuple[Tensor, float]:
+        sums, m = torch.zeros(2, dtype=torch.float64), self._micro_batches
+        self._begin()
+        try:
+            with self._receiving_kept():
+                for k in range(m):  # as many on every rank
+                    sums += self._pass(batch, k * batch.count // m, (k + 1) * batch.count // m)
+        finally:
+            self._end()
+        total, counted = from_every_rank(sums.tolist(), self._group).sum(0).tolist()
+        if self._sums():  # the strategy takes the mean over workers, which has to become the sum
+            return torch.tensor(total / self._group.size, dtype=torch.float64), 1.0
+        for piece in self.pieces:
+            piece.grad.div_(counted or 1.0)
+        return torch.tensor(total / (counted or 1.0), dtype=torch.float64), float(sums[1])
+
+    def _pass(self, batch: Batch, lo: int, hi: int) -> Tensor:
+        """Forward and backward of samples ``[lo, hi)``, possibly none; returns their total loss and its count."""
+        self._phase, self._current = "forward", -1
+        sums, objective = torch.zeros(2, dtype=torch.float64), None
+        if lo < hi:
+            with torch.autograd.graph.saved_tensors_hooks(self._pack, self._unpack):
+                inputs, target = rows_of(batch.inputs, lo, hi), rows_of(batch.target, lo, hi)
+                objective, counted = self._total(self._forward(inputs, target), inputs, target, hi - lo)
+            sums = torch.tensor([float(objective.detach()), counted], dtype=torch.float64)
+        self._through_forward()
+        self._phase = "backward"
+        if objective is not None:
+            backward(objective)
+            del objective  # frees what autograd has saved
+        self._return_to(-1)
+        return sums
+
+    # -- passes that a user's own loop runs; all are collective -------------------------------------------------------
+
+    def forward_pass(self, forward: Callable[[], Any]) -> Any:
+        """Call the model by ``forward``; parameters stay out of reach until `backward_pass` or `end_passes`."""
+        self._begin()
+        with torch.autograd.graph.saved_tensors_hooks(self._pack, self._unpack):
+            outputs = forward()
+        self._through_forward()
+        self._phase = "backward"
+        return outputs
+
+    def backward_pass(self, run: Callable[[], None]) -> None:
+        """``run`` backward, and add the sum of all workers' gradients to this worker's parts."""
+        if self._phase != "backward":
+            raise BadInput(
+                f"shard={self._stage} with a backward pass that follows no call of the model: parameters are gathered "
+                "for one call, model(…), and its one backward pass. Use shard=1 for such a loop."
+            )
+        try:
+            with self._receiving_kept():
+                run()
+                self._return_to(-1)
+        finally:
+            self._end()
+
+    def end_passes(self) -> None:
+        """Give up a `forward_pass` that no backward pass has followed."""
+        if self._phase:
+            self._end()
+
+    @contextlib.contextmanager
+    def _receiving_kept(self) -> Iterator[None]:
+        """Inside, gradients add up for the parameters that are kept throughout; then they are divided."""
+        placed = self._placed(self._vectors[-1], self._kept_memory)
+        for v, memory in placed:
+            v.receive(memory)
+        yield
+        for v, memory in placed:
+            v.scatter(memory)
+
+    def reached(self) -> dict[int, Tensor]:
+        """See `contract.Replica.reached`; summed over workers, as several update each parameter. Collective."""
+        counts = super().reached()
+        with self._group.counting("control"):
+            for workers in counts.values():
+                self._group.all_reduce(workers).wait()
+        return counts
+
+    # -- gathering and freeing units -------------------------------------------------------------------------------
+
+    def _begin(self) -> None:
+        """Discard what was gathered before, and gather what is needed throughout. Collective."""
+        for vectors in self._vectors:
+            for v in vectors:
+                v.begin()
+        for v in self._vectors[-1]:
+            v.gather()
+        self._phase, self._current = "forward", -1
+
+    def _begin_evaluation(self) -> None:
+        """Start an evaluation: the model is called outside of a step. Collective."""
+        self._begin()
+        self._phase = "answer"
+
+    def _end(self) -> None:
+        if self._phase == "answer":
+            self._through_forward()
+        self._phase = ""
+        self._live.clear()
+        for vectors in self._vectors:
+            for v in vectors:
+                v.end()
+
+    def _enter(self, k: int) -> None:
+        """The forward pass has reached unit k; during backward, because it is recomputed."""
+        if self._phase == "backward":
+            self._return_to(k)
+        elif self._phase:
+            if k < self._current:
+                raise BadInput(
+                    f"shard={self._stage}: {self.units.units[k].modules[0]} is called again after "
+                    f"{self.units.units[self._current].modules[0]}, unlike for the first sample of the training set. "
+                    "Parameters are gathered in a fixed order. Use shard=1 for a model whose order depends on the "
+                    "data."
+                )
+            self._advance_to(k)
+
+    def _advance_to(self, k: int) -> None:
+        while self._current < k:
+            if self._current >= 0:
+                self._release(self._current)
+            self._current += 1
+            if self._current < len(self.units.units):
+                self._gather(self._current)
+
+    def _through_forward(self) -> None:
+        """Pass through the remaining units, too, after which none is gathered."""
+        self._advance_to(len(self.units.units))
+
+    def _return_to(self, k: int) -> None:
+        """Finish the units after k, and gather k with memory for its gradients; -1: finish all."""
+        while self._current > k:
+            if self._current < len(self.units.units):
+                for v, memory in self._placed(self._vectors[self._current], self._memory[self._turn]):
+                    v.scatter(memory)
+                self._release(self._current)
+                self._turn ^= 1  # other ranks may read this memory until they have reached the next unit
+            self._current -= 1
+            if self._current >= 0:
+                self._gather(self._current)
+                for v, memory in self._placed(self._vectors[self._current], self._memory[self._turn]):
+                    v.receive(memory)
+
+    def _on_gradient(self, k: int, _: Tensor) -> None:
+        """A gradient is about to be added to one of unit k's parameters."""
+        if self._phase == "backward":
+            if k > self._current:
+                self._refuse_late(k)
+            self._return_to(k)
+
+    def _refuse_late(self, k: int) -> NoReturn:
+        raise BadInput(
+            f"shard={self._stage}: backward returns to {self.units.units[k].modules[0]} after modules before it "
+            "already have their gradients. Gradients are summed in a fixed order. Use shard=1 for such a model."
+        )
+
+    def _gather(self, k: int) -> None:
+        for v in self._vectors[k]:
+            v.gather()
+            if self._packs and v.whole is not None:
+                self._live[v.whole.untyped_storage().data_ptr()] = v
+
+    def _release(self, k: int) -> None:
+        for v in self._vectors[k]:
+            v.let_go()
+        self._live.clear()
+
+    @staticmethod
+    def _placed(
+        vectors: list[Vector], memory: Mapping[tuple[torch.dtype, torch.device], Tensor]
+    ) -> list[tuple[Vector, Tensor]]:
+        """Each vector with its part of the memory for gradients."""
+        result, used = [], dict.fromkeys(memory, 0)
+        for v in vectors:
+            start = used[v.dtype, v.device]
+            used[v.dtype, v.device] += v.numel
+            result.append((v, memory[v.dtype, v.device][start : start + v.numel]))
+        return result
+
+    def _pack(self, x: Tensor) -> Tensor | _View:
+        if not self._live or x.layout is not torch.strided:
+            return x
+        vector = self._live.get(x.untyped_storage().data_ptr())
+        if vector is None or x.dtype != vector.dtype:
+            return x
+        return _View(vector, x.shape, x.stride(), int(x.storage_offset()))
+
+    def _unpack(self, saved: Tensor | _View) -> Tensor:
+        if not isinstance(saved, _View):
+            return saved
+        v = saved.vector
+        if self._phase == "backward":
+            self._return_to(v.unit)
+        if v.whole is None:
+            self._refuse_late(v.unit)
+        return v.whole.as_strided(saved.shape, saved.strides, saved.offset)

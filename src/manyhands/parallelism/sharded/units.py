@@ -1,0 +1,203 @@
+"""Finds which parameters are gathered together, and when, by watching a forward pass of one sample.
+
+A *unit* is some consecutive modules of the forward pass with the parameters that are used only inside them. Only one
+unit at a time has to be gathered. Some parameters are kept through the whole step instead:
+
+- parameters that several units use (tied embeddings)
+- parameters of modules that are called more than once
+- parameters of a module that contains units
+
+Watching the use of parameters, instead of reading the tree of modules, also finds a weight that another module reads
+directly, such as an embedding used as the output layer, or the projection in torch's attention.
+"""
+
+from __future__ import annotations
+
+import copy
+import functools
+import threading
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.overrides import TorchFunctionMode
+
+from manyhands._internal.torch_compat import tree_leaves, tree_map
+from manyhands.communication.counting import reference_B
+from manyhands.interfaces import BUCKET_B
+from manyhands.parallelism.common.inspection import batch_norms
+
+#: A unit is at most 1/PARTS of the model, so that what is gathered beside the slices stays small; but it may always
+#: have the size of a bucket, because smaller exchanges take as long.
+PARTS = 16
+
+_WATCHING = threading.Lock()  # workers may be threads, and watching restores the random state that they share
+
+
+@dataclass(frozen=True)
+class Unit:
+    """Modules, by path, and the parameters, by name, that are needed as soon as one of them is entered."""
+
+    modules: tuple[str, ...]
+    parameters: tuple[str, ...]
+
+
+@dataclass(frozen=True)
+class Units:
+    """All units in the order of the forward pass, and the parameters that are kept throughout."""
+
+    units: tuple[Unit, ...]
+    kept: tuple[str, ...]
+
+    def __str__(self) -> str:
+        count = len(self.units)
+        throughout = f", {len(self.kept)} parameters kept throughout a step" if self.kept else ""
+        return f"{count} unit{'' if count == 1 else 's'} gathered in turn{throughout}"
+
+
+def exchanged_B(stage: int, units_B: Sequence[int], kept_B: Sequence[int], size: int, passes: int = 1) -> int:
+    """Bytes that a rank sends in a step of ``passes`` micro-batches, given the sizes of what is gathered at once.
+
+    >>> exchanged_B(3, [300, 600], [], 3) == 3 * 2 * 900 // 3
+    True
+    """
+    gathers = 1 if stage == 2 else 2 * passes
+    gathered = [reference_B("all_gather", n, size) for n in units_B]
+    scattered = [reference_B("reduce_scatter", n, size) for n in units_B]
+    kept = sum(reference_B("all_gather", n, size) + reference_B("reduce_scatter", n, size) for n in kept_B)
+    return gathers * sum(gathered) + passes * sum(scattered) + kept
+
+
+def units_of(model: nn.Module, given: Sequence[Any], *, evaluated: bool = True, unit_B: int = BUCKET_B) -> Units:
+    """The units of ``model``, which is called with ``given``, a batch of one sample, and is not changed.
+
+    - ``evaluated``: evaluation makes the same call, in which modules may run in another order
+    - ``unit_B``: a size that a unit may always have
+    """
+    size = {name: p.nbytes for name, p in model.named_parameters() if p.requires_grad}
+    with _WATCHING:
+        seen = [_observed(model, given, training) for training in (True, *([False] if evaluated else []))]
+    once = {path for path in dict(model.named_modules()) if all(len(s.entered.get(path, ())) == 1 for s in seen)}
+    within = {
+        name: functools.reduce(frozenset.__and__, (s.within[name] for s in seen if name in s.within)) & once
+        for name in size
+        if any(name in s.within for s in seen)
+    }
+    limit = max(unit_B, sum(size.values()) // PARTS)
+    largest = sorted(_largest(model, "", list(within), within, once, size, limit), key=lambda u: seen[0].begins(u[0]))
+    joined: list[tuple[list[str], list[str]]] = []
+    ends = [0] * len(seen)
+    for path, names in largest:
+        if any(s.begins(path) < end for s, end in zip(seen, ends, strict=True)):
+            continue  # it lies inside another unit, or comes in another order in evaluation
+        ends = [s.ends(path) for s in seen]
+        if joined and sum(size[n] for n in [*joined[-1][1], *names]) <= limit:
+            joined[-1][0].append(path)
+            joined[-1][1].extend(names)
+        else:
+            joined.append(([path], list(names)))
+    placed = {name for _, names in joined for name in names}
+    units = tuple(Unit(tuple(paths), tuple(names)) for paths, names in joined)
+    return Units(units, tuple(name for name in size if name not in placed))
+
+
+def _largest(
+    model: nn.Module,
+    path: str,
+    names: list[str],
+    within: dict[str, frozenset[str]],
+    once: set[str],
+    size: dict[str, int],
+    limit: int,
+) -> Iterator[tuple[str, list[str]]]:
+    """The largest modules at or below ``path`` that are within the limit, with the ``names`` used only inside them.
+
+    A module that cannot be divided further is returned whatever its size.
+    """
+    inner = {below: [n for n in names if below in within[n]] for below in _entered_below(model, path, once)}
+    inner = {below: inner_names for below, inner_names in inner.items() if inner_names}
+    if path in once and (not inner or sum(size[n] for n in names) <= limit):
+        yield path, names
+        return
+    for below, inner_names in inner.items():
+        yield from _largest(model, below, inner_names, within, once, size, limit)
+
+
+def _entered_below(model: nn.Module, path: str, once: set[str]) -> Iterator[str]:
+    """The nearest modules below ``path`` that are called; a list of modules is not, but its items are."""
+    for name, _ in model.get_submodule(path).named_children():
+        below = f"{path}.{name}".lstrip(".")
+        if below in once:
+            yield below
+        else:
+            yield from _entered_below(model, below, once)
+
+
+# -- watching ----------------------------------------------------------------------------------------------------------
+
+
+@dataclass
+class _Observed:
+    """When each module was entered and left, and for each parameter the modules that contain all of its uses."""
+
+    entered: dict[str, list[int]] = field(default_factory=dict)
+    left: dict[str, int] = field(default_factory=dict)
+    within: dict[str, frozenset[str]] = field(default_factory=dict)
+
+    def begins(self, path: str) -> int:
+        return self.entered[path][0]
+
+    def ends(self, path: str) -> int:
+        return self.left[path]
+
+
+class _Uses(TorchFunctionMode):
+    """Calls ``used`` with each argument of functions that return a tensor; others, such as ``size``, need no values."""
+
+    def __init__(self, used: Callable[[Any], None]) -> None:
+        super().__init__()
+        self._used = used
+
+    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        result = func(*args, **(kwargs or {}))
+        if any(isinstance(x, Tensor) for x in tree_leaves(result)):
+            for x in tree_leaves([args, kwargs]):
+                self._used(x)
+        return result
+
+
+def _observed(model: nn.Module, given: Sequence[Any], training: bool) -> _Observed:
+    parameters = {id(p): p for p in model.parameters()}
+    names = {id(p): name for name, p in model.named_parameters()}
+    copied = copy.deepcopy(model, dict(parameters))  # copies buffers, shares parameters
+    seen, inside, time = _Observed(), list[str](), 0
+
+    def enter(path: str) -> None:
+        nonlocal time
+        time += 1
+        seen.entered.setdefault(path, []).append(time)
+        inside.append(path)
+
+    def leave(path: str) -> None:
+        nonlocal time
+        time += 1
+        seen.left[path] = time
+        inside.pop()
+
+    def used(x: Any) -> None:
+        name = names.get(id(x))
+        if name is not None:
+            seen.within[name] = seen.within.get(name, frozenset(inside)) & frozenset(inside)
+
+    copied.train(training)
+    batch_norms(copied).eval()
+    for path, module in copied.named_modules():
+        module.register_forward_pre_hook(lambda *_, path=path: enter(path))
+        module.register_forward_hook(lambda *_, path=path: leave(path))
+    with torch.no_grad(), torch.random.fork_rng(devices=[]), _Uses(used):
+        torch.default_generator.manual_seed(0)
+        device = next((p.device for p in parameters.values()), None)
+        copied(*tree_map(lambda x: x.to(device) if isinstance(x, Tensor) else x, tuple(given)))
+    return seen

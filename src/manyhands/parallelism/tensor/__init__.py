@@ -1,0 +1,47 @@
+"""Divides neurons among the ranks of the tensor axis (survey §V-B, network parallelism).
+
+cut         the cut that a plan selects
+rules       which modules are cut, and how: named by the user, or found
+modules     cuts the modules of a model in place, and notes which part of the user's tensors is here
+layers      linear layers, convolutions and embeddings, cut by columns or rows
+attention   torch's multi-head attention, cut by heads
+rehearsal   tries the cut model in one process before any worker starts
+sequence    a model that is a sequence of modules, as the schemes need it
+
+A plan's ``tensor`` is rules, auto, or one of `schemes` with its options. A scheme cuts a whole network in one way,
+instead of module by module. To add one, write a function ``(model, group, inputs, **options)`` in a file of its own and
+add a line here. It cuts the model in place and returns a `modules.CutModules`, or raises `BadInput`; ``inputs`` are a
+batch of one sample. A scheme that does more than cut layers is a class, see `parallelism.cut`.
+"""
+
+import re
+
+from manyhands._internal.grammar import Call, parse_call
+from manyhands._internal.registry import Catalogue
+from manyhands.errors import UnknownName
+
+schemes = Catalogue(
+    "tensor scheme",
+    {
+        "rotate": "manyhands.literature.rotate:rotate",
+        "redundant": "manyhands.literature.redundant:redundant",
+        "cannon": "manyhands.literature.cannon:cannon",
+        "spatial": "manyhands.literature.spatial:spatial",
+        "one_weird_trick": "manyhands.literature.one_weird_trick.cut:OneWeirdTrick",
+    },
+)
+
+
+def scheme_of(tensor: str | None) -> Call | None:
+    """The scheme that a plan's ``tensor`` names, with its options; None where it is rules or auto."""
+    text = (tensor or "auto").strip()
+    if text in ("", "auto") or set("=,") & set(re.sub(r"\(.*?\)", "", text)):
+        return None
+    return parse_call(text, kind="tensor scheme")
+
+
+def check_known(scheme: Call | None) -> None:
+    """Raise `UnknownName` for a scheme that is neither listed nor one of the user's."""
+    if scheme is not None and scheme.name not in schemes and ":" not in scheme.name:
+        rules = "Rules are pattern=rule, e.g. mlp.up=column, mlp.down=row; auto finds rules by itself."
+        raise UnknownName(schemes.kind, scheme.name, schemes, also=rules)

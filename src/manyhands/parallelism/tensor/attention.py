@@ -1,0 +1,106 @@
+"""torch's multi-head attention with some of the heads on each rank.
+
+    y = Σ_p concat_{h on p}(head_h) W_out[:, h]ᵀ + b_out
+
+Heads are independent up to the output projection, which is cut by its inputs: one sum of n·T·width elements forward and
+one backward (Shoeybi et al. 2019, arXiv:1909.08053, §3). Attention maps are not joined: None is returned in their
+place.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+import torch
+import torch.nn.functional as F
+from torch import Tensor, nn
+
+from manyhands._internal.torch_compat import has_packed_projections
+from manyhands.communication.autograd_collectives import (
+    copy_to_ranks,
+)
+from manyhands.communication.communicator import Communicator
+from manyhands.communication.topology import shares
+from manyhands.errors import BadInput
+from manyhands.parallelism.tensor.layers import RowLinear, cut_weights
+
+
+class CutAttention(nn.Module):
+    """Replaces an `nn.MultiheadAttention`; this rank has some of its heads. Raises `ValueError` if it cannot."""
+
+    #: Keeps torch's encoder layer from its fused path, which reads the whole weights.
+    batch_first = False
+
+    def __init__(self, whole: nn.MultiheadAttention, group: Communicator) -> None:
+        super().__init__()
+        heads, width = whole.num_heads, whole.head_dim
+        if heads < group.size:
+            raise ValueError(f"it has {heads} heads, fewer than the {group.size} ranks")
+        if not has_packed_projections(whole):
+            raise ValueError("its keys or values have another width than its queries (kdim, vdim)")
+        if whole.bias_k is not None or whole.add_zero_attn:
+            raise ValueError("it adds a key and a value of its own (add_bias_kv, add_zero_attn)")
+        lo, hi = shares(heads, group.size)[group.rank]
+        ranges = [(k * heads * width + lo * width, k * heads * width + hi * width) for k in range(3)]
+        self._group, self._first_is_batch, self._p = group, whole.batch_first, whole.dropout
+        self.num_heads, self.head_dim = hi - lo, width
+        weight, bias, blocks = cut_weights(whole.in_proj_weight, whole.in_proj_bias, 0, ranges)
+        self.in_proj_weight = nn.Parameter(weight)
+        self.in_proj_bias = None if bias is None else nn.Parameter(bias)
+        self.blocks = {f"in_proj_{name}": block for name, block in blocks.items()}
+        weight, bias, blocks = cut_weights(whole.out_proj.weight, whole.out_proj.bias, 1, [(lo * width, hi * width)])
+        self.out_proj = RowLinear(weight, bias, group)
+        self.blocks["out_proj.weight"] = blocks["weight"]
+
+    def forward(
+        self,
+        query: Tensor,
+        key: Tensor,
+        value: Tensor,
+        key_padding_mask: Tensor | None = None,
+        need_weights: bool = True,
+        attn_mask: Tensor | None = None,
+        average_attn_weights: bool = True,
+        is_causal: bool = False,
+    ) -> tuple[Tensor, None]:
+        """As `nn.MultiheadAttention.forward`, but without attention maps and only for batches of sequences."""
+        if query.dim() != 3:
+            raise BadInput("A cut nn.MultiheadAttention takes batches of sequences (three dims), not one sequence.")
+        same, same_value = key is query, value is key
+        query = copy_to_ranks(query, self._group)
+        key = query if same else copy_to_ranks(key, self._group)
+        value = key if same_value else copy_to_ranks(value, self._group)
+        weights = self.in_proj_weight.chunk(3)
+        biases: Any = (None, None, None) if self.in_proj_bias is None else self.in_proj_bias.chunk(3)
+        q, k, v = (self._heads(F.linear(x, w, b)) for x, w, b in zip((query, key, value), weights, biases, strict=True))
+        mask = self._mask(attn_mask, key_padding_mask, q)
+        y = F.scaled_dot_product_attention(
+            q, k, v, mask, self._p if self.training else 0.0, is_causal=is_causal and mask is None
+        )
+        y = y.transpose(1, 2) if self._first_is_batch else y.permute(2, 0, 1, 3)
+        return self.out_proj(y.flatten(-2)), None
+
+    def _heads(self, x: Tensor) -> Tensor:
+        """``(batch, own heads, length, head_dim)``."""
+        x = x.reshape(*x.shape[:-1], self.num_heads, self.head_dim)
+        return x.transpose(1, 2) if self._first_is_batch else x.permute(1, 2, 0, 3)
+
+    def _mask(self, attn_mask: Tensor | None, padding: Tensor | None, q: Tensor) -> Tensor | None:
+        """Both masks as one that is added to the scores; of a mask per head, (batch · heads, …), this rank's part."""
+        mask: Tensor | None = None
+        if attn_mask is not None:
+            mask = _additive_mask(attn_mask, q.dtype)
+            if mask.dim() == 3:
+                lo = shares(len(mask) // len(q), self._group.size)[self._group.rank][0]
+                mask = mask.reshape(len(q), -1, *mask.shape[1:])[:, lo : lo + self.num_heads]
+        if padding is not None:
+            own = _additive_mask(padding, q.dtype)[:, None, None, :]
+            mask = own if mask is None else mask + own
+        return mask
+
+
+def _additive_mask(mask: Tensor, dtype: torch.dtype) -> Tensor:
+    """A boolean mask (True: hidden) as one that is added to the scores."""
+    if mask.dtype != torch.bool:
+        return mask.to(dtype)
+    return torch.zeros(mask.shape, dtype=dtype, device=mask.device).masked_fill(mask, float("-inf"))

@@ -1,0 +1,63 @@
+"""Cuts single layers among the ranks of the tensor axis; other layers are on all ranks (survey §V-B)."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import ClassVar
+
+from torch import nn
+
+from manyhands._internal.registry import Reference
+from manyhands.communication.communicator import Communicator
+from manyhands.errors import Problem, UnknownName
+from manyhands.interfaces import Block, Setting
+from manyhands.parallelism.cut import Workload
+from manyhands.parallelism.data_parallel import Undivided
+from manyhands.parallelism.tensor import check_known, scheme_of
+from manyhands.parallelism.tensor.dry_run import rehearsed
+
+
+@dataclass(frozen=True)
+class LayerCut(Undivided):
+    """Layers cut by rules, which a plan's ``tensor`` gives or ``auto`` finds, or by a scheme for the whole network."""
+
+    paper: ClassVar[Reference | None] = Reference(
+        "M. Shoeybi, M. Patwary, R. Puri, P. LeGresley, J. Casper, B. Catanzaro",
+        "Megatron-LM: training multi-billion parameter language models using model parallelism",
+        2019,
+        "arXiv 1909.08053",
+        survey="V-B",
+    )
+
+    def problems(self, setting: Setting) -> list[Problem]:
+        problems, tensor, mesh = super().problems(setting), self.asked.tensor, self.asked.mesh
+        scheme = scheme_of(tensor)
+        try:
+            check_known(scheme)
+        except UnknownName as e:
+            problems.append(Problem(f"tensor={tensor!r}", str(e), "E.g. tensor=auto."))
+        if scheme is not None and mesh["pipeline"] > 1:
+            problems.append(
+                Problem(
+                    f"tensor={tensor!r} on {mesh}",
+                    "a scheme cuts a whole network, and a pipeline stage is only part of one.",
+                    "Leave the pipeline axis out, or cut stages by rules, e.g. tensor=auto.",
+                )
+            )
+        return problems
+
+    def fit(self, model: nn.Module, workload: Workload, notes: list[str]) -> dict[str, str]:
+        """Try the cut model, and name the modules that ``auto`` has to leave whole."""
+        size = self.asked.mesh["tensor"]
+        if size == 1:
+            return {}
+        rehearsal = rehearsed(model, self.asked.tensor, size, workload.sample[0], checked=True)
+        notes.append(f"cut among {size} workers: {rehearsal}")
+        return {"tensor": rehearsal.text} if rehearsal.left else {}
+
+    def cut_layers(self, model: nn.Module, workload: Workload, comm: Communicator) -> Mapping[str, Block]:
+        group = comm.over(frozenset({"tensor"}))
+        if group.size == 1:
+            return {}
+        return rehearsed(model, self.asked.tensor, group.size, workload.sample[0]).cut(model, group).blocks

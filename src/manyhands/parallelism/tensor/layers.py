@@ -1,0 +1,179 @@
+"""Layers of which each rank holds a part of the neurons (survey §V-B, network parallelism).
+
+    column   some outputs:  y_p = x W_pᵀ + b_p       x is the same on all ranks; ∂x = Σ_p ∂y_p W_p
+    row      some inputs:   y = Σ_p x_p W_pᵀ + b     x_p is the output of a column layer; y is the same on all ranks
+
+A column layer followed by a row layer exchanges one sum forward and one backward. A column layer alone is ``gathered``:
+its outputs are joined for the next layer. Convolutions are cut by channels, embeddings by width (column) or by
+vocabulary (row).
+
+M. Shoeybi, M. Patwary, R. Puri, P. LeGresley, J. Casper & B. Catanzaro (2019), "Megatron-LM", arXiv:1909.08053, §3.
+The sum of ∂x overlaps with computing the weights' gradient, if the transport can do so.
+
+Payload per rank and pass: 2(P−1)/P · n for a sum of n elements, (P−1)/P · n for a join.
+Guarantee: equal to the whole layer, up to the order of summation.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import torch
+import torch.nn.functional as F
+from torch import Tensor, nn
+
+from manyhands.communication.autograd_collectives import (
+    copy_to_ranks,
+    join_parts,
+    start_sum_,
+    sum_over_ranks,
+)
+from manyhands.communication.communicator import Communicator
+from manyhands.interfaces import Block
+from manyhands.operators.common.class_swap import torch_class
+
+#: The tensors of a layer that are cut, by name.
+Blocks = dict[str, Block]
+
+CONVOLUTIONS = {nn.Conv1d: F.conv1d, nn.Conv2d: F.conv2d, nn.Conv3d: F.conv3d}
+NORMS = (nn.BatchNorm1d, nn.BatchNorm2d, nn.BatchNorm3d)
+
+
+def cut_weights(
+    weight: Tensor, bias: Tensor | None, dim: int, ranges: Sequence[tuple[int, int]]
+) -> tuple[Tensor, Tensor | None, Blocks]:
+    """These ``ranges`` of a layer's outputs (``dim`` 0), or of its inputs (1) with the whole bias; and their blocks."""
+    blocks = {"weight": Block.of(weight, dim, ranges)}
+    part = blocks["weight"].take(weight.detach())
+    if bias is None or dim == 1:
+        return part, None if bias is None else bias.detach().clone(), blocks
+    blocks["bias"] = Block.of(bias, 0, ranges)
+    return part, blocks["bias"].take(bias.detach()), blocks
+
+
+class _ColumnLinear(torch.autograd.Function):
+    """``x Wᵀ + b``; ∂x is summed over the group while ∂W is computed."""
+
+    @staticmethod
+    def forward(ctx: Any, x: Tensor, weight: Tensor, bias: Tensor | None, group: Communicator) -> Tensor:
+        ctx.save_for_backward(x, weight)
+        ctx.group, ctx.biased = group, bias is not None
+        return F.linear(x, weight, bias)
+
+    @staticmethod
+    def backward(ctx: Any, grad: Tensor) -> Any:
+        x, weight = ctx.saved_tensors
+        wants_x, wants_weight, wants_bias, _ = ctx.needs_input_grad
+        rows = grad.reshape(-1, grad.shape[-1])
+        grad_x = grad_weight = grad_bias = work = None
+        if wants_x:
+            grad_x = (rows @ weight).view(x.shape)
+            work = start_sum_(grad_x, ctx.group)
+        if wants_weight:
+            grad_weight = rows.t() @ x.reshape(-1, x.shape[-1])
+        if wants_bias:
+            grad_bias = rows.sum(0)
+        if work is not None:
+            with ctx.group.counting("cut"):
+                work.wait()
+        return grad_x, grad_weight, grad_bias, None
+
+
+def as_autocast(*tensors: Tensor | None) -> list[Tensor | None]:
+    """The tensors in the dtype that autocast uses for products; it does not cast inside custom autograd functions."""
+    kind = next(t.device.type for t in tensors if t is not None)
+    if not torch.is_autocast_enabled(kind):
+        return list(tensors)
+    dtype = torch.get_autocast_dtype(kind)
+    return [t if t is None or not t.is_floating_point() else t.to(dtype) for t in tensors]
+
+
+class CutLayer(nn.Module):
+    """A layer with this rank's part of a weight and a bias.
+
+    ``lengths``: every rank's number of outputs, if the layer returns those of all ranks; None: it returns its own.
+    """
+
+    def __init__(
+        self, weight: Tensor, bias: Tensor | None, group: Communicator, lengths: Sequence[int] | None = None
+    ) -> None:
+        super().__init__()
+        self.weight = nn.Parameter(weight)
+        self.bias = None if bias is None else nn.Parameter(bias)
+        self._group, self._lengths = group, lengths
+
+    def _join_outputs(self, y: Tensor, dim: int = -1) -> Tensor:
+        return y if self._lengths is None else join_parts(y, self._group, dim, self._lengths)
+
+
+class CutLinear(CutLayer):
+    """A `CutLayer` with the attributes of `nn.Linear`, from which a model's own code may read the sizes here."""
+
+    def __init__(
+        self, weight: Tensor, bias: Tensor | None, group: Communicator, lengths: Sequence[int] | None = None
+    ) -> None:
+        super().__init__(weight, bias, group, lengths)
+        self.out_features, self.in_features = weight.shape
+
+    def extra_repr(self) -> str:
+        return f"in_features={self.in_features}, out_features={self.out_features}, gathered={bool(self._lengths)}"
+
+
+class ColumnLinear(CutLinear):
+    """A linear layer of which this rank computes some outputs."""
+
+    def forward(self, x: Tensor) -> Tensor:
+        """``(…, in) → (…, own outputs)``, or ``(…, out)``."""
+        cast = as_autocast(x, self.weight, self.bias)
+        return self._join_outputs(_ColumnLinear.apply(*cast, self._group))  # type: ignore[no-untyped-call]
+
+
+class RowLinear(CutLinear):
+    """A linear layer of which this rank has some inputs."""
+
+    def forward(self, x: Tensor) -> Tensor:
+        """``(…, own inputs) → (…, out)``, the same on all ranks."""
+        y = sum_over_ranks(F.linear(x, self.weight), self._group)
+        return y if self.bias is None else y + self.bias.to(y.dtype)
+
+
+class CutConvolution(CutLayer):
+    """A convolution like ``conv`` of which this rank has some output channels (``column``), or some input channels."""
+
+    def __init__(self, *arguments: Any, conv: nn.Module, column: bool) -> None:
+        super().__init__(*arguments)
+        self._apply_to: Callable[..., Tensor] = CONVOLUTIONS[torch_class(conv)]  # type: ignore[index]
+        self._options = {"stride": conv.stride, "padding": conv.padding, "dilation": conv.dilation}
+        self._column = column
+        self.out_channels, self.in_channels = self.weight.shape[:2]
+
+    def forward(self, x: Tensor) -> Tensor:
+        """``(n, in, …) → (n, out, …)``, with only this rank's part of the channels that are cut."""
+        if not self._column:
+            y = sum_over_ranks(self._apply_to(x, self.weight, None, **self._options), self._group)
+            return y if self.bias is None else y + self.bias.to(y.dtype).view(-1, *[1] * (y.dim() - 2))
+        y = self._apply_to(copy_to_ranks(x, self._group), self.weight, self.bias, **self._options)
+        return self._join_outputs(y, 1)
+
+
+class CutEmbedding(CutLayer):
+    """An embedding of which this rank has some columns (joined after the look-up) or some rows (summed)."""
+
+    def __init__(
+        self, weight: Tensor, padding: int | None, group: Communicator, *, first: int, lengths: Sequence[int] | None
+    ) -> None:
+        super().__init__(weight, None, group, lengths)
+        self._first, self._padding = first, padding
+
+    def forward(self, indices: Tensor) -> Tensor:
+        """``(…) → (…, width)``, the same on all ranks."""
+        if self._lengths is not None:
+            return self._join_outputs(F.embedding(indices, self.weight, self._padding))
+        own = indices - self._first
+        elsewhere = (own < 0) | (own >= len(self.weight))
+        padding = None if self._padding is None else self._padding - self._first
+        if padding is not None and not 0 <= padding < len(self.weight):
+            padding = None
+        part = F.embedding(own.masked_fill(elsewhere, 0), self.weight, padding)
+        return sum_over_ranks(part.masked_fill(elsewhere.unsqueeze(-1), 0.0), self._group)

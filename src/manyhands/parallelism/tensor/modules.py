@@ -1,0 +1,214 @@
+"""Cuts some layers of the user's model among the ranks of the tensor axis.
+
+Modules are replaced in place and keep their names and their parameters' names, so the model's ``state_dict`` has the
+user's keys. A `Block` says which part of each tensor is here.
+
+Dropout inside a cut part uses this rank's own random stream. Elsewhere all ranks of the axis compute the same, so they
+draw the same numbers.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from manyhands._internal.torch_compat import own_buffers, own_parameters
+from manyhands.communication.communicator import Communicator
+from manyhands.communication.topology import shares
+from manyhands.errors import BadInput
+from manyhands.interfaces import OWN_STREAM, Block
+from manyhands.operators.common.class_swap import computes_as, torch_class
+from manyhands.parallelism.common.inspection import parameter_names
+from manyhands.parallelism.tensor import attention, layers
+from manyhands.parallelism.tensor.layers import CONVOLUTIONS, NORMS
+from manyhands.parallelism.tensor.rules import HEADS, Rule
+
+
+@dataclass
+class CutModules:
+    """The result of cutting: the part of each tensor that is here, and a description of each module's change."""
+
+    blocks: dict[str, Block] = field(default_factory=dict)
+    done: dict[str, str] = field(default_factory=dict)
+
+
+def cut_modules(model: nn.Module, rules: Mapping[str, Rule], group: Communicator) -> CutModules:
+    """Cut ``model`` in place by the ``rules`` of its modules; raises `BadInput` if one does not fit.
+
+    Modules that share a parameter are refused, because their parts would no longer be one tensor.
+    """
+    result = CutModules()
+    if group.size == 1:
+        return result
+    tied = tied_parameters(model)
+    for path, rule in rules.items():
+        module = model.get_submodule(path)
+        refusal = f"tensor {path}={rule}: the module cannot be cut in this way"
+        shared = min((name for name in tied if name.rpartition(".")[0] == path), default=None)
+        if shared is not None:
+            raise BadInput(
+                f"{refusal}: its {shared.rpartition('.')[2]} is shared with {tied[shared]}. Leave both whole."
+            )
+        try:
+            if rule.kind == "heads" and not _has_heads(module, path, rules):
+                raise ValueError("it is not an nn.MultiheadAttention, and none of the layers in it is cut by columns")
+            new, blocks, change = _cut_module(module, rule, group)
+        except ValueError as e:
+            raise BadInput(f"{refusal}: {e}. Choose another rule for it, e.g. {path}=whole.") from e
+        replace(model, path, new, blocks, change, result)
+    return result
+
+
+def _has_heads(module: nn.Module, path: str, rules: Mapping[str, Rule]) -> bool:
+    inside = (rule for p, rule in rules.items() if p.startswith(f"{path}." if path else "") and p != path)
+    return isinstance(module, nn.MultiheadAttention) or any(rule.kind == "column" for rule in inside)
+
+
+def tied_parameters(model: nn.Module) -> dict[str, str]:
+    """The names of parameters that have several, each with another name of the same parameter."""
+    names = parameter_names(model)
+    return {n: next(m for m in same if m != n) for same in names.values() if len(same) > 1 for n in same}
+
+
+def replace(
+    model: nn.Module, path: str, new: nn.Module, blocks: Mapping[str, Block], change: str, result: CutModules
+) -> None:
+    """Replace the module at ``path`` with ``new``, and add ``change`` and ``blocks`` to ``result``.
+
+    ``blocks`` has the names of the module's own tensors. Frozen parameters stay frozen, and evaluation mode is kept.
+    """
+    module = model.get_submodule(path)
+    result.blocks |= {f"{path}.{name}".lstrip("."): block for name, block in blocks.items()}
+    result.done[path] = change
+    if new is module:
+        return
+    new.train(module.training)
+    frozen = {name for name, p in module.named_parameters() if not p.requires_grad}
+    for name, p in new.named_parameters():
+        p.requires_grad_(name not in frozen)
+    parent, _, name = path.rpartition(".")
+    setattr(model.get_submodule(parent), name, new)
+
+
+CutModule = tuple[nn.Module, layers.Blocks, str]
+
+
+def _cut_module(module: nn.Module, rule: Rule, group: Communicator) -> CutModule:
+    if rule.kind == "heads":
+        return _heads(module, group)
+    if rule.kind == "channels":
+        return _channels(module, group)
+    if computes_as(module, nn.Linear) or torch_class(module) in CONVOLUTIONS:
+        return _linear_or_convolution(module, rule, group)
+    if type(module) is nn.Embedding:
+        return _embedding(module, rule, group)
+    raise ValueError(f"{rule.kind} is for Linear, Conv and Embedding, and this is a {type(module).__name__}")
+
+
+def _ranges(count: int, rule: Rule, group: Communicator) -> tuple[list[tuple[int, int]], list[int]]:
+    """This rank's ranges of ``count`` outputs or inputs, one range per group, and how many each rank has in all."""
+    units, rest = divmod(count, rule.groups * rule.unit)
+    features = f"its {count} {'outputs' if rule.kind == 'column' else 'inputs'}"
+    if rest:
+        raise ValueError(f"{features} are not a multiple of {rule.groups * rule.unit} (groups × unit)")
+    if units < group.size:
+        raise ValueError(f"{features} give {units} units in each group, fewer than the {group.size} ranks")
+    parts = shares(units, group.size)
+    lo, hi = parts[group.rank]
+    own = [((k * units + lo) * rule.unit, (k * units + hi) * rule.unit) for k in range(rule.groups)]
+    return own, [(b - a) * rule.unit * rule.groups for a, b in parts]
+
+
+def _linear_or_convolution(module: Any, rule: Rule, group: Communicator) -> CutModule:
+    linear, column = computes_as(module, nn.Linear), rule.kind == "column"
+    if not linear and (module.groups != 1 or module.padding_mode != "zeros"):
+        raise ValueError("only convolutions with one group and zero padding can be cut")
+    if rule.groups > 1 and (not column or rule.gathered):
+        raise ValueError("groups= is for column layers that are not gathered")
+    dim = 0 if column else 1
+    own, lengths = _ranges(module.weight.shape[dim], rule, group)
+    weight, bias, blocks = layers.cut_weights(module.weight, module.bias, dim, own)
+    part = weight, bias, group, lengths if rule.gathered else None
+    if linear:
+        new: nn.Module = layers.ColumnLinear(*part) if column else layers.RowLinear(*part)
+    else:
+        new = layers.CutConvolution(*part, conv=module, column=column)
+    return new, blocks, _change(rule, module.weight, weight)
+
+
+def _embedding(module: nn.Embedding, rule: Rule, group: Communicator) -> CutModule:
+    if module.max_norm is not None or module.scale_grad_by_freq or module.sparse:
+        raise ValueError("it has max_norm, scale_grad_by_freq or sparse gradients")
+    dim = 1 if rule.kind == "column" else 0  # the inputs of an embedding are its words
+    own, lengths = _ranges(module.weight.shape[dim], Rule(rule.kind, unit=rule.unit), group)
+    weight, _, blocks = layers.cut_weights(module.weight, None, dim, own)
+    new = layers.CutEmbedding(
+        weight, module.padding_idx, group, first=own[0][0], lengths=lengths if rule.kind == "column" else None
+    )
+    return new, blocks, _change(rule, module.weight, weight)
+
+
+def _channels(module: nn.Module, group: Communicator) -> CutModule:
+    """Cut the tensors of a norm in place to this rank's channels."""
+    if not isinstance(module, NORMS):
+        raise ValueError(f"channels is for BatchNorm, and this is a {type(module).__name__}")
+    count = module.num_features
+    lo, hi = shares(count, group.size)[group.rank]
+    blocks = {}
+    for name, tensor in [*own_parameters(module).items(), *own_buffers(module).items()]:
+        if tensor is not None and tensor.dim() == 1:
+            block = blocks[name] = Block.of(tensor, 0, [(lo, hi)])
+            part = block.take(tensor.detach())
+            if name in own_parameters(module):
+                own_parameters(module)[name] = nn.Parameter(part, requires_grad=tensor.requires_grad)
+            else:
+                own_buffers(module)[name] = part
+    module.num_features = hi - lo
+    return module, blocks, f"channels, {hi - lo} of {count}"
+
+
+def _heads(module: nn.Module, group: Communicator) -> CutModule:
+    if isinstance(module, nn.MultiheadAttention):
+        new = attention.CutAttention(module, group)
+        if module.dropout > 0:
+            own_randomness(new, group.rank)
+        return new, new.blocks, f"heads, {new.num_heads} of {module.num_heads}"
+    counts = {name: n for name in HEADS if isinstance(n := getattr(module, name, None), int)}
+    for name, n in counts.items():
+        if n < group.size:
+            raise ValueError(f"its {name} is {n}, fewer than the {group.size} ranks")
+        lo, hi = shares(n, group.size)[group.rank]
+        setattr(module, name, hi - lo)
+    return module, {}, ", ".join(f"{name} {n} → {getattr(module, name)}" for name, n in counts.items()) or "heads"
+
+
+def _change(rule: Rule, whole: Tensor, part: Tensor) -> str:
+    return f"{rule}, {'×'.join(map(str, whole.shape))} → {'×'.join(map(str, part.shape))}"
+
+
+# -- random numbers ------------------------------------------------------------------------------------------------
+
+
+def own_randomness(module: nn.Module, rank: int) -> None:
+    """Let ``module`` draw from this rank's own random stream, without changing the stream that all ranks share."""
+    seed = torch.initial_seed()
+    generator = torch.Generator().manual_seed((seed * 2_654_435_761 + rank + 1) % 2**63)
+    module.register_buffer(OWN_STREAM, generator.get_state(), persistent=False)
+    shared_states: list[Tensor] = []
+
+    def swap_in(*_: Any) -> None:
+        if module.training:
+            shared_states.append(torch.get_rng_state())
+            torch.set_rng_state(getattr(module, OWN_STREAM))
+
+    def swap_out(*_: Any) -> None:
+        if shared_states:
+            getattr(module, OWN_STREAM).copy_(torch.get_rng_state())
+            torch.set_rng_state(shared_states.pop())
+
+    module.register_forward_pre_hook(swap_in)
+    module.register_forward_hook(swap_out, always_call=True)

@@ -1,0 +1,84 @@
+"""Reads models that are a sequence of modules, as the schemes of network parallelism need them."""
+
+from __future__ import annotations
+
+from torch import Tensor, nn
+
+from manyhands._internal.torch_compat import own_children
+from manyhands.errors import BadInput
+from manyhands.interfaces import Block
+from manyhands.operators.common.class_swap import computes_as
+from manyhands.parallelism.tensor.modules import tied_parameters
+from manyhands.parallelism.tensor.rules import ELEMENTWISE
+
+#: Dropouts of whole channels, which do not work element by element.
+BY_CHANNEL = (nn.Dropout1d, nn.Dropout2d, nn.Dropout3d)
+
+
+def elementwise(module: nn.Module) -> bool:
+    """Whether ``module`` computes each element from that element alone."""
+    return isinstance(module, ELEMENTWISE) and not isinstance(module, BY_CHANNEL)
+
+
+def sequence(model: nn.Module, scheme: str) -> list[tuple[str, nn.Module]]:
+    """Paths and modules in the order of the forward pass, including those of inner sequences."""
+    if type(model) is not nn.Sequential:
+        raise BadInput(
+            f"tensor={scheme}: {type(model).__name__} is not an nn.Sequential, so the order of its modules is "
+            "unknown. Use rules, e.g. tensor='first=column, second=row', or auto."
+        )
+    modules: list[tuple[str, nn.Module]] = []
+    for name, module in zip(own_children(model), model, strict=True):  # named_children() leaves out repeated modules
+        if type(module) is nn.Sequential:
+            modules += [(f"{name}.{path}", inner) for path, inner in sequence(module, scheme)]
+        else:
+            modules.append((name, module))
+    return modules
+
+
+def perceptron(model: nn.Module, scheme: str, most: int, *, draws: bool = True) -> list[tuple[str, nn.Linear]]:
+    """The Linear layers of a perceptron: a sequence of Flatten, Linear and functions of single elements.
+
+    Raises `BadInput`, naming the module, for any other model, for a layer with fewer than ``most`` outputs (one of
+    ``most`` parts would be empty) and, unless ``draws``, for a dropout between two layers.
+    """
+
+    def refuse(why: str) -> None:
+        raise BadInput(f"tensor={scheme}: {why}")
+
+    layers: list[tuple[str, nn.Linear]] = []
+    between: list[str] = []
+    tied = tied_parameters(model)
+    for path, module in sequence(model, scheme):
+        if computes_as(module, nn.Linear):
+            if module.out_features < most:
+                refuse(f"{path} has {module.out_features} outputs, too few for {most} parts. Use fewer ranks.")
+            shared = next((name for name in tied if name.rpartition(".")[0] == path), None)
+            if shared is not None:
+                refuse(f"{path} shares a parameter with {tied[shared]}. Cut other layers by rules, or none.")
+            if between and not draws:
+                refuse(
+                    f"{between[0]} draws random numbers, which would differ between the two ranks that compute each "
+                    "neuron. Remove it."
+                )
+            layers.append((path, module))
+        elif elementwise(module):
+            if layers and isinstance(module, nn.Dropout | nn.AlphaDropout) and module.p > 0:
+                between.append(path)
+        elif not (isinstance(module, nn.Flatten) and not layers):
+            refuse(
+                f"{path} is a {type(module).__name__}. The scheme cuts an nn.Sequential of Flatten, Linear and "
+                "elementwise functions, such as perceptron(hidden=(512, 512)). Cut other models by rules or auto, "
+                "convolutions also by spatial."
+            )
+    if not layers:
+        refuse("the model has no Linear layer. There is nothing to cut.")
+    return layers
+
+
+def parts(linear: nn.Linear, weight: Block, bias: Block) -> tuple[Tensor, Tensor | None, dict[str, Block]]:
+    """This rank's part of a layer's weight and bias, and the blocks that describe it."""
+    own = weight.take(linear.weight.detach())
+    if "bias" not in dict(linear.named_parameters()):
+        return own, None, {"weight": weight}
+    return own, bias.take(linear.bias.detach()), {"weight": weight, "bias": bias}

@@ -1,0 +1,234 @@
+"""Decide every ``auto`` of a plan and find every problem, before a process starts."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+
+from manyhands._internal import limits
+from manyhands._internal.grammar import parse_call
+from manyhands._internal.number_checks import format_integer, is_positive, is_whole
+from manyhands.communication import transport_named, transports
+from manyhands.communication.topology import Mesh
+from manyhands.errors import BadInput, InvalidPlan, Problem, UnknownName
+from manyhands.interfaces import Setting, Strategy
+from manyhands.parallelism.pipeline.options import MICRO_BATCHES
+from manyhands.plan.context import ALLOCATORS, BUFFER_POLICIES, DEVICES, PRECISIONS, Facts, Problems
+from manyhands.plan.description import Decided, Plan, strategy_from
+from manyhands.plan.engines import AUTO, check_name, engine_for
+from manyhands.plan.partitioning import check_cuts, cut_of, sharded
+from manyhands.plan.placement import device_for, mesh_for, transport_for, workers_for
+from manyhands.plan.shares import check_shares, proportions
+from manyhands.strategies import strategies
+from manyhands.strategies.common.compressed import Compressing
+from manyhands.strategies.common.gpu_step import can_guard
+
+
+@dataclass(frozen=True)
+class Resolved:
+    """A plan with every ``auto`` decided, and notes on what the user should know about it."""
+
+    plan: Decided
+    setting: Setting
+    notes: tuple[str, ...] = field(default=())
+
+
+def resolve(plan: Plan, facts: Facts) -> Resolved:
+    """Decide every ``auto``; raise `InvalidPlan` with *all* problems, or `UnknownName` if a wrong name is the only one.
+
+    ``engine=auto`` stays if there is a choice, because the choice depends on the model.
+    """
+    _check_limits(plan, facts)
+    problems = Problems()
+    notes: list[str] = []
+    workers = workers_for(plan, facts, problems)
+    unknown = _check_names(plan, problems)
+    device = device_for(plan, facts, workers, problems, notes)
+    transport = transport_for(plan, facts, workers, device, problems, notes)
+    kind = transport_named(transport)
+    mesh = mesh_for(plan, workers, problems)
+    _check_options(plan, problems)
+    if facts.optimizer_problem is not None:
+        problems.append(facts.optimizer_problem)
+    replicas = mesh["data"]
+    setting = Setting(
+        workers=replicas,
+        transport=transport,
+        shares_memory=kind.shares_memory and facts.nodes in (None, 1),
+        elementwise=facts.elementwise,
+        stateless=facts.stateless,
+        clip=facts.clip,
+        served=facts.served,
+        one_sided=kind.one_sided or facts.nodes is not None,
+    )
+    strategy = _with_compressor(plan, sharded(plan, problems), device, problems)
+    problems.extend(strategy.problems(setting))
+    check_cuts(plan, mesh, setting, strategy, problems)
+    check_shares(plan, mesh, strategy, device, facts, problems)
+    if plan.precision == "flexpoint":
+        _check_flexpoint(plan, mesh, strategy, problems)
+    if plan.precision in ("float16", "tf32") and device != "cuda":
+        cure = "Use device=cuda, or one of float32, bfloat16."
+        problems.add(f"precision={plan.precision!r} on {device}", "this precision is for GPUs.", cure)
+    elif plan.precision == "float16":
+        _check_float16(plan, mesh, strategy.resolve(setting), problems)
+    engine = engine_for(plan, mesh, device, facts, problems)
+    if len(problems) == len(unknown) == 1:
+        raise unknown[0]
+    if problems:
+        raise InvalidPlan(problems)
+    threads = plan.threads or facts.cores_per_worker(workers)
+    equally = not strategy.whole_batch and not proportions(plan.shares)
+    notes += _plan_notes(facts, workers, threads, replicas, equally=equally)
+    choices = {
+        "strategy": strategy.resolve(setting),
+        "mesh": mesh,
+        "workers": workers,
+        "threads": threads,
+        "transport": transport,
+        "device": device,
+        "micro_batches": cut_of(plan, mesh).micro_batches,
+        "engine": engine,
+    }
+    return Resolved(Decided(**vars(plan) | choices), setting, tuple(notes))
+
+
+def _check_limits(plan: Plan, facts: Facts) -> None:
+    """Reject numbers beyond the limits at once: the other checks take time and memory that grow with them."""
+    mesh = plan.mesh if isinstance(plan.mesh, Mesh) else Mesh()
+    workers = plan.workers if isinstance(plan.workers, int) else mesh.size
+    problems = Problems()
+    for name, value, limit in (
+        ("workers", plan.workers, limits.MAX_WORKERS),
+        ("mesh size", mesh.size, limits.MAX_WORKERS),
+        ("mesh axes", len(mesh.axes), limits.MAX_DEPTH),
+        ("servers", strategy_from(plan.strategy).server_ranks(in_memory=False), max(limits.MAX_SERVERS, workers)),
+        ("threads", plan.threads, limits.MAX_THREADS),
+        ("fetchers", plan.fetchers, limits.MAX_THREADS),
+        ("micro_batches", plan.micro_batches, limits.MAX_MICRO_BATCHES),
+        ("pipeline stages × micro_batches", _count_passes(plan, mesh["pipeline"]), limits.MAX_PIPELINE_PASSES),
+        ("batch_size", facts.batch_size, limits.MAX_BATCH_SIZE),
+    ):
+        if isinstance(value, int) and value > limit:
+            problems.add(f"{name}={format_integer(value)}", f"the limit is {limit:,}.", "Use a smaller number.")
+    if problems:
+        raise InvalidPlan(problems)
+
+
+def _count_passes(plan: Plan, ranks: int) -> int:
+    """Return the forward passes of a pipeline's schedule without building it; 0 if there is no pipeline."""
+    if ranks == 1:
+        return 0
+    chunks = parse_call(plan.pipeline, kind="pipeline").kwargs.get("chunks") if plan.pipeline else None
+    stages = ranks * chunks if isinstance(chunks, int) else ranks
+    return stages * (plan.micro_batches if isinstance(plan.micro_batches, int) else MICRO_BATCHES * ranks)
+
+
+def _plan_notes(facts: Facts, workers: int, threads: int, replicas: int, *, equally: bool) -> Iterator[str]:
+    """Yield notes about what works, but worse than the user may expect; ``equally``: how batches are divided."""
+    if not facts.elementwise and workers > 1:
+        yield "the optimizer needs whole tensors, so every worker updates all parameters and holds all optimizer state"
+    holders = "workers" if replicas == workers else "replicas of the model"
+    if facts.batch_size < replicas and equally:
+        yield (
+            f"a batch of {facts.batch_size} over {replicas} {holders} leaves {replicas - facts.batch_size} of them "
+            "idle in every step"
+        )
+    elif facts.batch_size % replicas and equally:
+        yield (
+            f"a batch of {facts.batch_size} cannot be divided equally among {replicas} {holders}: their shares differ "
+            "by one sample, and are weighted by their size"
+        )
+    if workers * threads > facts.cores and facts.launched is None and facts.nodes is None:
+        yield f"{workers} workers × {threads} threads on {facts.cores} cores: right, but not faster"
+
+
+def _with_compressor(plan: Plan, strategy: Strategy, device: str, problems: Problems) -> Strategy:
+    """Return the strategy with the compressor that the plan's ``compress`` names."""
+    options = {f.name for f in dataclasses.fields(strategy)}
+    compress = plan.compress or strategy.compressed_by
+    asked = f"compress={compress}"
+    if compress == "none":
+        return strategy
+    if "compress" not in options and compress != AUTO:
+        compressing_names = [name for name in strategies if issubclass(strategies.load(name), Compressing)]
+        cure = f"Use {', '.join(compressing_names)}, or leave compress out."
+        problems.add(f"{asked} with {strategy}", strategy.uncompressed, cure)
+        return strategy
+    if device == "cuda" and compress != AUTO:
+        problems.add(
+            f"{asked} on cuda", "vectors are compressed in host memory.", "Use device=cpu, or leave compress out."
+        )
+    if strategy.compressed_by not in ("none", compress):
+        problems.add(f"{asked} with {strategy}", "they contradict each other.", "Give only one of them.")
+        return strategy
+    if compress == AUTO:
+        return strategy
+    return dataclasses.replace(strategy, **{"compress": compress})
+
+
+def _is_cut(plan: Plan, mesh: Mesh) -> bool:
+    named = plan.tensor is not None or plan.pipeline is not None or is_whole(plan.shard, 2)
+    return named or any(mesh[axis] > 1 for axis in mesh if axis != "data")
+
+
+def _check_float16(plan: Plan, mesh: Mesh, strategy: Strategy, problems: Problems) -> None:
+    if _is_cut(plan, mesh) or not can_guard(strategy, mesh["data"]):
+        problems.add(
+            f"precision='float16' with strategy={strategy} on {mesh}",
+            "all workers have to scale the loss alike, so each needs the whole mean gradient in every step.",
+            "Use strategy=synchronous with shard=0 and a mesh with only a data axis, or precision=bfloat16.",
+        )
+
+
+def _check_flexpoint(plan: Plan, mesh: Mesh, strategy: Strategy, problems: Problems) -> None:
+    if _is_cut(plan, mesh) or not strategy.identical:
+        problems.add(
+            f"precision='flexpoint' with strategy={strategy.name} on {mesh}",
+            "between two steps, every worker rounds whole weight tensors, and all workers have to round alike.",
+            "Use strategy=synchronous and a mesh with only a data axis, or precision=float32.",
+        )
+
+
+def _check_names(plan: Plan, problems: Problems) -> list[UnknownName]:
+    unknown = []
+    for kind, name, choices in (
+        ("device", plan.device, DEVICES),
+        ("transport", plan.transport, (*transports, "auto")),
+    ):
+        if name in choices:
+            continue
+        if kind == "transport" and ":" in str(name):  # a user's own class
+            try:
+                transport_named(name)
+            except BadInput as e:
+                problems.add(f"transport={name}", str(e), "E.g. transport=auto.")
+            continue
+        unknown.append(UnknownName(kind, str(name), choices))
+        problems.add(f"{kind}={name!r}", str(unknown[-1]), f"E.g. {kind}=auto.")
+    engine_problem = check_name(plan.engine)
+    if isinstance(engine_problem, UnknownName):
+        unknown.append(engine_problem)
+        engine_problem = Problem(f"engine={plan.engine!r}", str(engine_problem), "E.g. engine=auto.")
+    if engine_problem is not None:
+        problems.append(engine_problem)
+    return unknown
+
+
+def _check_options(plan: Plan, problems: Problems) -> None:
+    """Check options that are a number or one of a few words."""
+
+    def check(name: str, valid: bool, rule: str, example: object) -> None:
+        if not valid:
+            problems.add(f"{name}={getattr(plan, name)!r}", rule, f"E.g. {name}={example!r}.")
+
+    for name, at_least in (("micro_batches", 1), ("threads", 0)):
+        value = getattr(plan, name)
+        check(
+            name, value is None or is_whole(value, at_least), f"{name} is a whole number from {at_least}.", at_least + 1
+        )
+    check("fetchers", plan.fetchers == "auto" or is_whole(plan.fetchers, 0), "it is auto or a whole number from 0.", 2)
+    check("timeout_s", is_positive(plan.timeout_s), "a deadline is a positive number of seconds.", 60)
+    for name, choices in (("buffers", BUFFER_POLICIES), ("precision", PRECISIONS), ("allocator", ALLOCATORS)):
+        check(name, getattr(plan, name) in choices, f"{name} is one of {', '.join(choices)}.", choices[0])

@@ -1,0 +1,1 @@
+"""Costs calculated without running anything: operation counts, data sheets and the roofline."""

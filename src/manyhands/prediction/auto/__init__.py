@@ -1,0 +1,1 @@
+"""The choices behind ``engine=auto`` and ``compress=auto``."""

@@ -1,0 +1,306 @@
+"""Chooses a compressor for ``compress=auto``: times one exchange with each candidate, and compares it with a dense one.
+
+    T(C) = coding(C) + Σ link(operation, bytes)      over the operations of C's exchange
+
+The exchange is that of the plan's strategy:
+
+- If workers average, it is the collectives of C's mean, compared with an all-reduce of 4n bytes.
+- If each payload goes to a server or neighbour, it is what the strategy's own code sends in a few steps without values
+  (`simulation.sized.run`): payloads to every neighbour, or a push and a dense pull.
+
+coding is measured here (`simulation.costs.compression`), on exchanges or payloads of the model's own shapes that send nothing, for
+a quarter of a second over all candidates. link comes from a cluster's prices or, on this machine, from workers that
+measure the transport (`exchanges`): the strategy's own messages, or the collectives of a mean.
+
+Candidates are schemes that need neither a threshold nor their own learning rate, with default options. An approximation
+must be worth it: a scheme that saves less than `WORTH` of the exchange is not taken. With an optimizer that scales
+steps by past gradients, schemes with feedback that postpone most of a gradient are left out (`spiky`).
+
+Approximations: everything is exchanged after backward, although gloo's buckets overlap with it, which makes a dense
+exchange look a little slower than it is; and nobody waits for others at a server.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import functools
+import itertools
+import math
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+
+from torch import nn
+
+from manyhands.cluster import Cluster, load
+from manyhands.cluster.measured import Curve
+from manyhands.communication.communicator import Communicator
+from manyhands.communication.compression.common.layout import Layout, Shape
+from manyhands.communication.compression.compressor import Compressor, compressor_from
+from manyhands.communication.counting import ASIDE
+from manyhands.communication.transports.common.events import Operation
+from manyhands.errors import BadInput
+from manyhands.interfaces import Strategy
+from manyhands.launch.worker_group import team
+from manyhands.optim import optimizers
+from manyhands.plan import Resolved
+from manyhands.prediction.profiles import exchange_timing
+from manyhands.simulation.costs.compression import Coding, exchange_s, payload_s
+from manyhands.simulation.costs.compute import StepCost
+from manyhands.simulation.costs.exchange import Prices
+from manyhands.simulation.replica import Sizes
+from manyhands.simulation.result import Outcome
+from manyhands.simulation.sized import run
+from manyhands.task import Task
+
+CANDIDATES = ("bfloat16", "int8", "one_bit", "qsgd", "top_k", "powersgd")
+#: Fraction of a dense exchange's time that a compressed one must save.
+WORTH = 0.25
+#: Seconds of measuring, over all candidates.
+BUDGET_S = 0.25
+#: Collectives are measured at sizes from the first to the second, each `STEP` times the one before, up to the model's
+#: own; larger ones are extrapolated by a straight line.
+SMALLEST_B, LARGEST_B, STEP = 1 << 10, 1 << 22, 8
+#: Steps and most workers to simulate if payloads go to neighbours or servers: with more workers, each still has as many
+#: of these.
+STEPS, WORKERS = 12, 64
+#: A scheme with a smaller contraction postpones more than it sends.
+MOST_LEFT = 0.5
+#: The collectives that any compressed mean consists of.
+COLLECTIVES = ("all_reduce", "all_gather", "all_to_all")
+
+#: The seconds that an operation takes.
+Price = Callable[[Operation], float]
+
+
+@dataclass(frozen=True)
+class Option:
+    """The cost of one exchange with one scheme; ``route``: how its payloads travel."""
+
+    compress: str
+    coding_s: float
+    link_s: float
+    sent_B: int
+    route: str
+
+    @property
+    def seconds(self) -> float:
+        """Seconds of the whole exchange."""
+        return self.coding_s + self.link_s
+
+
+@dataclass(frozen=True)
+class Choice:
+    """The chosen scheme and a note on why; ``options`` are sorted, the fastest first."""
+
+    compress: str
+    note: str
+    dense: Option
+    options: tuple[Option, ...]
+
+
+def choose(
+    shapes: Sequence[Shape],
+    size: int,
+    price: Price,
+    where: str,
+    among: Sequence[str] = CANDIDATES,
+    *,
+    strategy: Strategy | None = None,
+    adaptive: str = "",
+) -> Choice:
+    """Chooses a scheme for a model with tensors of ``shapes`` on ``size`` workers.
+
+    ``where`` names the link in the note. ``strategy``: whose exchange it is; None means a plain mean. ``adaptive``: the
+    name of the optimizer that gets the compressed gradients, if it scales steps by past gradients.
+    """
+    layout = Layout(shapes)
+    option: Callable[[Compressor, float], Option]
+    if strategy is not None and strategy.recipient and size > 1:
+        option = functools.partial(_payload_option, strategy, layout, size, price)
+    else:
+        option = functools.partial(_mean_option, layout, size, price)
+    dense = option(compressor_from("none"), 0.0)
+    if size == 1:
+        return Choice("none", "compress=auto takes none: a single worker sends nothing", dense, ())
+    compressors = [compressor_from(text) for text in among]
+    left_out = [scheme for scheme in compressors if adaptive and spiky(scheme, layout.numel)]
+    compressors = [scheme for scheme in compressors if scheme not in left_out]
+    beside = _why_left_out(left_out, adaptive) if left_out else ""
+    if not compressors:
+        return Choice("none", f"compress=auto takes none: no compressor works with this plan{beside}", dense, ())
+    options = sorted(
+        (option(scheme, BUDGET_S / len(compressors)) for scheme in compressors), key=lambda option: option.seconds
+    )
+    best = options[0]
+    if best.seconds > (1 - WORTH) * dense.seconds:
+        return Choice("none", _why_none(best, dense, where) + beside, dense, tuple(options))
+    return Choice(best.compress, _why_compressed(best, dense, options[1:2], where) + beside, dense, tuple(options))
+
+
+def spiky(compressor: Compressor, numel: int) -> bool:
+    """Whether most of a gradient may arrive steps later and all at once: feedback with a weak contraction.
+
+    The mean square of such values differs from that of gradients, so Adam's steps get the wrong size: 3 to 16 % more
+    loss in docs/compression.md. There int8, whose feedback holds only rounding errors, costs nothing.
+    """
+    return compressor.feedback and compressor.contraction(numel) < MOST_LEFT
+
+
+def _mean_option(layout: Layout, size: int, price: Price, compressor: Compressor, budget_s: float) -> Option:
+    """The cost of a mean over all workers, by collectives."""
+    all_ranks = tuple(range(size))
+    rounds = compressor.rounds(layout, size, compressor.payload_B(layout))
+    link_s = sum(price(Operation(name, size_B, size, all_ranks)) for name, size_B in rounds)
+    cost = compressor.cost(layout, size)
+    coding_s = exchange_s(compressor, layout, size, budget_s) if budget_s else 0.0
+    return Option(str(compressor), coding_s, link_s, cost.sent_B, cost.route)
+
+
+def _payload_option(
+    strategy: Strategy, layout: Layout, size: int, price: Price, compressor: Compressor, budget_s: float
+) -> Option:
+    """The average cost of a step for a strategy whose workers send payloads to each other or to a server."""
+    coding = _SummedCoding(*(payload_s(compressor, layout, budget_s) if budget_s else (0.0, 0.0)))
+    workers = min(size, WORKERS)
+    outcome = _simulate(strategy, layout, workers, price, compressor, coding)
+    clocks, steps = outcome.clocks, outcome.steps
+    coding_s = sum(coding.passed_s) / (workers * steps)
+    recipient = strategy.recipient.removeprefix("a ")
+    return Option(str(compressor), coding_s, clocks.communicate_s / steps, clocks.sent_B // steps, recipient)
+
+
+def _simulate(
+    strategy: Strategy, layout: Layout, workers: int, price: Price, compressor: Compressor, coding: Coding
+) -> Outcome:
+    spans = tuple(itertools.pairwise(itertools.accumulate(map(math.prod, layout.shapes), initial=0)))
+    piece = Sizes("all", 0, layout.numel, layout.dtype, spans, layout.shapes)
+    compressed = dataclasses.replace(strategy, **{"compress": str(compressor)})
+    cost = StepCost(0.0, 0.0, 1.0, max(layout.numel, 1), coding=coding)
+    sized_run = run.few_steps(compressed, workers, piece, STEPS, cost)
+    return run.run(sized_run, lambda: _PricesWithoutWaiting(price))
+
+
+def operations(strategy: Strategy | None, shapes: Sequence[Shape], size: int, among: Sequence[str]) -> list[Operation]:
+    """The operations to measure on a transport, for a dense exchange and each scheme.
+
+    For a strategy that sends payloads to neighbours or servers these are its messages; for a mean the collectives, at a
+    few sizes.
+    """
+    if strategy is None or not strategy.recipient:
+        sizes_B, whole_B, all_ranks = [SMALLEST_B], 4 * Layout(shapes).numel, tuple(range(size))
+        while sizes_B[-1] < min(whole_B, LARGEST_B):
+            sizes_B.append(STEP * sizes_B[-1])
+        return [Operation(name, size_B, size, all_ranks) for name in COLLECTIVES for size_B in sizes_B]
+    asked: dict[Operation, None] = {}
+
+    def note(operation: Operation) -> float:
+        asked[operation] = None
+        return 0.0
+
+    for text in ("none", *among):
+        _simulate(strategy, Layout(shapes), min(size, WORKERS), note, compressor_from(text), Coding(0.0, 0.0))
+    return list(asked)
+
+
+class _PricesWithoutWaiting(Prices):
+    """Prices of a worker's own exchange, without waiting for others."""
+
+    def __init__(self, price: Price) -> None:
+        super().__init__(None, 1)
+        self._price_of = price
+
+    def __call__(self, operation: Operation) -> float:
+        return self._price_of(operation) if self._begun and operation.purpose not in ASIDE else 0.0
+
+
+@dataclass(frozen=True)
+class _SummedCoding(Coding):
+    """Adds up the coding time without advancing the virtual clock."""
+
+    passed_s: list[float] = field(default_factory=list)
+
+    def seconds(self, compressor: Compressor, numel: int, encoded: float, decoded: float) -> float:
+        self.passed_s.append(super().seconds(compressor, numel, encoded, decoded))
+        return 0.0
+
+
+def _why_left_out(left_out: Sequence[Compressor], adaptive: str) -> str:
+    names = ", ".join(map(str, left_out))
+    return (
+        f". Not tried with {adaptive}: {names}. Their error feedback sends parts of gradients late and all at once, "
+        f"which {adaptive} mistakes for large gradients. That costs accuracy (docs/compression.md). To use one anyway, "
+        f"name it: compress={left_out[0]}"
+    )
+
+
+def _why_none(best: Option, dense: Option, where: str) -> str:
+    ratio = best.seconds / dense.seconds if dense.seconds else math.inf
+    verdict = f"takes {ratio:.2g} times as long" if ratio > 1 else f"saves less than {WORTH:.0%}"
+    return (
+        f"compress=auto takes none: {where} an exchange takes {_text(dense.seconds)} uncompressed. The fastest "
+        f"compressor, {best.compress}, {verdict}: {_text(best.seconds)} ({_text(best.coding_s)} of it compressing "
+        "and decompressing)"
+    )
+
+
+def _why_compressed(best: Option, dense: Option, others: Sequence[Option], where: str) -> str:
+    second = "".join(f"; with {o.compress} it takes {_text(o.seconds)}" for o in others)
+    return (
+        f"compress=auto takes {best.compress}: {where} an exchange takes {_text(best.seconds)} "
+        f"({_text(best.coding_s)} of it compressing and decompressing) instead of {_text(dense.seconds)}{second}. A "
+        f"worker sends {best.sent_B:,} bytes instead of {dense.sent_B:,} (payloads: {best.route})"
+    )
+
+
+def _text(seconds: float) -> str:
+    return f"{seconds:.3g} s" if seconds >= 1 else f"{1e3 * seconds:.3g} ms"
+
+
+# -- what links take ---------------------------------------------------------------------------------------------------
+
+
+def priced(cluster: Cluster, workers: int, curves: Sequence[Curve] = ()) -> Prices:
+    """Prices from ``curves`` where there are some, else from a cluster's links."""
+    prices = Prices(cluster, workers, here=curves)
+    prices.begin()
+    return prices
+
+
+def probed(transport: str, size: int, threads: int, timeout_s: float, asked: Sequence[Operation]) -> Price:
+    """Measures the ``asked`` operations with ``size`` workers of a transport, started on this machine."""
+    with team(transport, size, threads=threads, timeout_s=timeout_s) as crew:
+        return priced(load("laptop"), size, exchange_timing.curves_here(crew, transport, asked, 0.0))
+
+
+def tried(comm: Communicator, asked: Sequence[Operation]) -> Price:
+    """As `probed`, by ranks that already run. Collective."""
+    return priced(load("laptop"), comm.size, exchange_timing.curves_by(comm, asked, 0.0))
+
+
+# -- plans -------------------------------------------------------------------------------------------------------------
+
+
+def shapes_of(model: nn.Module) -> list[Shape]:
+    """The shapes of the model's trainable parameters."""
+    return [tuple(p.shape) for p in model.parameters() if p.requires_grad]
+
+
+def adaptive(task: Task, strategy: Strategy | None) -> str:
+    """The name of the optimizer that gets compressed gradients, if it scales steps by past ones; else an empty text."""
+    if strategy is not None and strategy.moves:
+        return ""
+    text = (strategy.servers_optimizer if strategy else "") or task.optimizer
+    trial = optimizers.trial(text)
+    return type(trial).__name__ if optimizers.is_adaptive(trial) else ""
+
+
+def allowed(resolve: Callable[[str], Resolved]) -> list[str]:
+    """The candidates that work with a plan; ``resolve`` decides the plan with one of them."""
+    candidates = []
+    for compress in CANDIDATES:
+        try:
+            resolve(compress)
+        except BadInput:
+            continue
+        candidates.append(compress)
+    return candidates

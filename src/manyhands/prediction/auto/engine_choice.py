@@ -1,0 +1,124 @@
+"""Chooses the engine for ``engine=auto``, and checks an engine that was requested.
+
+The choice follows a rule: native for every float32 model that the user has not compiled, otherwise eager. Nothing is
+timed and the model is not called, so the same command always learns the same bits. ``compiled`` and ``graph`` are never
+chosen.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import copy
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+from torch import nn
+
+from manyhands.data import Splits
+from manyhands.data.loaders import random_state
+from manyhands.engines import engines
+from manyhands.engines.chain.lowering import has_hooks
+from manyhands.engines.chain.speedup import estimate_chain_gain
+from manyhands.engines.chain.torch_functions import Unfit
+from manyhands.engines.native import Native, has_compiled_module, lower_step
+from manyhands.errors import BadInput, ManyhandsError
+from manyhands.models import losses
+from manyhands.models.loss_terms import UsersLoss
+from manyhands.operators.bindings import library
+from manyhands.operators.common.user_code import find_user_method
+from manyhands.plan import Decided, Plan
+from manyhands.plan.engines import EAGER
+from manyhands.task import Task, described
+
+#: The start of the note that says why ``auto`` cannot use the native engine on this machine.
+NO_LIBRARY = "engine=auto uses eager, since there is no native library"
+
+
+@dataclass(frozen=True)
+class Choice:
+    """The chosen engine, and a note for the user if the machine lacks something."""
+
+    engine: str = EAGER
+    note: str = ""
+
+
+def refusal(engine: str, task: Task, model: nn.Module, splits: Splits, device: str = "cpu") -> str:
+    """Why ``engine`` cannot compute the task's model with its loss; empty if it can. May call the model to find out."""
+    with _probe_context():
+        inputs, target = _fetch_samples(splits)
+        try:
+            loss = losses.build(task.loss)
+            reason: str = engines.load(engine)().refusal_on(device, _copy_of(model) or model, loss, inputs, target)
+        except ManyhandsError:
+            raise
+        except Exception as e:
+            return f"it fails on two samples of the data ({type(e).__name__}: {e})"
+    return reason.rstrip(".")
+
+
+def _copy_of(model: nn.Module) -> nn.Module | None:
+    """A copy with the same parameters, so that it costs no memory; None if the model cannot be copied."""
+    try:
+        return copy.deepcopy(model, {id(p): p for p in model.parameters()})
+    except Exception:
+        return None
+
+
+def check(task: Task, plan: Plan, model: nn.Module, splits: Splits) -> None:
+    """Raise `BadInput` if the engine that the plan asks for refuses the model."""
+    why = refusal(plan.engine, task, model, splits, plan.device)
+    if why:
+        raise BadInput(
+            f"engine={plan.engine} with model {described(task.model)}: {why}. Use engine=auto or eager "
+            "(--engine eager), which computes every model."
+        )
+
+
+def choose(model: nn.Module) -> Choice:
+    """Choose the engine for a plan that allows the native one."""
+    if library.load() is None:
+        return Choice(note=f"{NO_LIBRARY}: {library.missing()}")
+    return Choice(EAGER if Native().refusal(model, None) or has_compiled_module(model) else Native.name)
+
+
+def find_chain_gain(task: Task, plan: Decided, model: nn.Module, splits: Splits) -> float:
+    """Estimate how much faster the native engine is than its recorded step; 1 unless the model is a faster chain."""
+    with _probe_context():
+        try:
+            lowered, _ = lower_step(model, losses.build(task.loss), _fetch_samples(splits)[0])
+        except Unfit:
+            return 1.0
+    return max(estimate_chain_gain(lowered.layers, count_pass_samples(task, plan, splits), plan.threads or 1), 1.0)
+
+
+def count_pass_samples(task: Task, plan: Decided, splits: Splits) -> int:
+    """Return the most samples that a worker computes in one forward pass."""
+    batch_size = min(task.batch_size, len(splits.train))
+    replicas = 1 if plan.strategy.whole_batch else plan.mesh["data"]
+    return -(-batch_size // (replicas * plan.micro_batches))
+
+
+def skips_user_code(engine: str, task: Task, model: nn.Module) -> bool:
+    """Return whether ``engine`` would skip Python of the user's, which is allowed only if a plan names the engine."""
+    if engine != "graph":
+        return False
+    is_users = any(find_user_method(module) or has_hooks(module) for module in model.modules())
+    return is_users or isinstance(losses.build(task.loss), UsersLoss)
+
+
+def _fetch_samples(splits: Splits) -> tuple[Any, Any]:
+    """Return inputs and target of the first two training samples."""
+    return splits.train.rows(torch.arange(min(2, len(splits.train))))
+
+
+@contextlib.contextmanager
+def _probe_context() -> Iterator[None]:
+    """Enable gradients, as in a worker, and restore the random generators afterwards."""
+    generators = random_state.capture("cpu", own_process=True)
+    try:
+        with torch.enable_grad():
+            yield
+    finally:
+        random_state.restore(generators, "cpu", own_process=True)

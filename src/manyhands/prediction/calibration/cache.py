@@ -1,0 +1,119 @@
+"""Stores calibrations, and checks whether they are still valid.
+
+The user's cache has one file for each machine and set of versions. A machine is identified by its processor, cores,
+memory and kernel, not by its name: containers change their names, and similar nodes of a cluster that share a home can
+share a calibration.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import platform
+import re
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from manyhands._internal.files import check_regular
+from manyhands._internal.host import futex
+from manyhands._internal.host.processor import processor
+from manyhands.cluster import Cluster, read, write
+from manyhands.cluster.file import dumps, parse
+from manyhands.data.files.paths import cache
+from manyhands.errors import BadInput, ManyhandsError
+from manyhands.launch import environment
+from manyhands.training.summary import versions
+
+#: Entries of the host table that identify a machine.
+_MACHINE = ("processor", "cores", "memory_GB", "kernel")
+
+
+def machine() -> dict[str, Any]:
+    """What identifies this machine: processor, cores for this process, memory, kernel."""
+    memory_B = environment.memory_B()
+    return {
+        "processor": processor(),
+        "cores": futex.cores(),
+        "memory_GB": round((memory_B or 0) / 1e9),
+        "kernel": platform.release(),
+    }
+
+
+def key() -> str:
+    """The file name for this machine and these versions."""
+    text = repr(sorted({**machine(), **versions()}.items()))
+    name = re.sub(r"[^a-z0-9]+", "-", processor().lower()).strip("-")[:40] or "host"
+    return f"{name}-{hashlib.sha256(text.encode()).hexdigest()[:12]}"
+
+
+def place() -> Path:
+    """The cache file for this machine and these versions, whether or not it exists."""
+    return cache("calibration") / f"{key()}.toml"
+
+
+def stale(cluster: Cluster) -> str | None:
+    """Why a calibration is not valid here (another machine, other versions), or None if it is."""
+    if cluster.measured is None:
+        return f"cluster {cluster.name} has no [measured] tables: it is a specification, not a calibration"
+    host, here = cluster.measured.host, machine()
+    for name in _MACHINE:
+        if host.get(name) != here[name]:
+            return f"it was measured on another machine: {name} {host.get(name)!r} there, {here[name]!r} here"
+    for name, version in versions().items():
+        if cluster.versions.get(name) != version:
+            return f"it was measured with {name} {cluster.versions.get(name, 'unknown')}, but {version} is used here"
+    return None
+
+
+@dataclass(frozen=True)
+class Cached:
+    """A valid calibration for this machine from the cache, or the reason why there is none."""
+
+    cluster: Cluster | None
+    reason: str = ""
+
+
+def look() -> Cached:
+    """Look up this machine's calibration. An unreadable or outdated file is reported as the reason."""
+    path = place()
+    if path.is_file():
+        try:
+            cluster = read(path)
+        except ManyhandsError as e:
+            return Cached(None, f"{e} Run `manyhands calibrate` to measure again.")
+        why = stale(cluster)
+        return Cached(cluster) if why is None else Cached(None, f"{path}: {why}. Run `manyhands calibrate`.")
+    others = sorted(path.parent.glob("*.toml"), key=lambda p: p.stat().st_mtime) if path.parent.is_dir() else []
+    if not others:
+        return Cached(None, "this machine has not been measured yet. Run `manyhands calibrate`.")
+    try:
+        why = stale(read(others[-1]))
+    except ManyhandsError as e:
+        why = str(e)
+    return Cached(None, f"the newest calibration, {others[-1]}, is not valid here: {why}. Run `manyhands calibrate`.")
+
+
+def cached() -> Cluster | None:
+    """This machine's calibration, or None if there is no valid one; `look` gives the reason."""
+    return look().cluster
+
+
+def check_writable(path: Path) -> None:
+    """Raise `BadInput` before two minutes of measuring, if the result could not be written."""
+    trial_file = path.with_name(f".{path.name}.{os.getpid()}.try")
+    try:
+        path.parent.mkdir(parents=True, exist_ok=True)
+        trial_file.touch()
+        trial_file.unlink()
+        check_regular(path)
+    except OSError as e:
+        raise BadInput(
+            f"the calibration cannot be written to {path}: {e.strerror}. Choose another file, e.g. --out machine.toml."
+        ) from None
+
+
+def store(cluster: Cluster, path: Path) -> None:
+    """Write the calibration, completely or not at all. Implausible figures are refused now, not when they are used."""
+    parse(dumps(cluster), name=os.fspath(path))
+    write(cluster, path)

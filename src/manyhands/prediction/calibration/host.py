@@ -1,0 +1,235 @@
+"""Measures the machine itself: memory, arithmetic, the dispatch of an operator, and jitter.
+
+    bandwidth    a ← b + s c on vectors too large for a cache (the triad of STREAM, McCalpin 1995), 1 … cores processes
+    products     a large matrix product on one core, and on all of them at once
+    dispatch     an operator on one number, averaged over runs of a hundred
+    jitter       the same small piece of work, repeated on all cores: quantiles over the median
+
+Each is a job of a team with one single-threaded process per core. `Host` converts the results to the figures of a
+cluster file. The latency α and the inverse bandwidth β of its link are fitted to a measured curve of messages,
+
+    t = α + βn      by least squares of the relative error, weights 1 / t²
+
+This is an approximation, which is why curves are used where possible: transports change their algorithms with the size.
+"""
+
+from __future__ import annotations
+
+import statistics
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+import torch
+
+from manyhands._internal.host.processor import processor
+from manyhands.cluster import Cluster, Device, Figure, Link, Node
+from manyhands.cluster.measured import Curve, Measured
+from manyhands.communication.transports import measurable
+from manyhands.errors import CommunicationError
+from manyhands.launch import environment
+from manyhands.launch.worker_group import Team
+from manyhands.launch.worker_process import Member
+from manyhands.prediction.calibration.retries import WIDEST, digits
+from manyhands.prediction.calibration.timestamps import median_and_spread
+from manyhands.prediction.profiles.measure import measure
+from manyhands.simulation.timing import repeated
+
+#: Floats in a vector of the triad: three vectors are 192 MB, more than the last-level cache of most machines.
+TRIAD = 16 * 2**20
+#: Rows of the matrices, by dtype; a product takes some 20 ms on one core.
+PRODUCTS = {"float32": 768, "float64": 640, "bfloat16": 512}
+#: Rows of the matrices for jitter; a product takes some 0.1 ms.
+PIECE = 160
+QUANTILES = (0.01, 0.1, 0.25, 0.5, 0.75, 0.9, 0.99, 1.0)
+#: Seconds of one measurement.
+EACH_S, QUICK_EACH_S = 0.4, 0.15
+_JITTER_S = 4  # jitter is measured this many times as long
+
+Rate = tuple[float, float]  # a rate and its spread
+Work = Callable[[object], object]
+
+# -- in the workers ----------------------------------------------------------------------------------------------------
+
+
+def _triad(floats: int) -> Work:
+    a, b, c = (torch.ones(floats) for _ in range(3))
+    return lambda _: torch.add(b, c, alpha=3.0, out=a)
+
+
+def _product(rows: int, dtype: str) -> Work:
+    x = torch.full((rows, rows), 0.5, dtype=getattr(torch, dtype))
+    out = torch.empty_like(x)
+    return lambda _: torch.mm(x, x, out=out)
+
+
+def _operators(count: int) -> Work:
+    x = torch.ones(1)
+
+    def work(_: object) -> None:
+        for _ in range(count):
+            x.add_(1.0)
+
+    return work
+
+
+_WORK: dict[str, Callable[..., Work]] = {"triad": _triad, "product": _product, "operators": _operators}
+
+
+def job(member: Member, active: int, seconds: float, name: str, *arguments: Any) -> list[float]:
+    """Seconds of each piece of the work ``name``, with the first ``active`` ranks working for about ``seconds``."""
+    work = _WORK[name](*arguments) if member.comm.rank < active else None
+    member.comm.barrier()
+    times_s = [] if work is None else repeated(work, seconds)
+    member.comm.barrier()
+    return times_s
+
+
+# -- in the launcher ---------------------------------------------------------------------------------------------------
+
+
+def jitter_of(by_rank: Sequence[Sequence[float]]) -> dict[str, Any]:
+    """Statistics of the ratio of a piece's time to the median, over all ranks.
+
+    - ``ratios``: its ``quantiles``
+    - ``deviation``: its standard deviation, without the slowest 1 %
+    - ``slowest``: the slowest rank's ratio at each place in the order, on average: what lock-step costs
+    """
+    ratios = [np.array(times_s) / statistics.median(times_s) for times_s in by_rank]
+    all_ratios = np.concatenate(ratios)
+    without_slowest = all_ratios[all_ratios <= np.quantile(all_ratios, 0.99)]
+    pieces = min(map(len, ratios))
+    return {
+        "quantiles": list(QUANTILES),
+        "ratios": [float(ratio) for ratio in np.quantile(all_ratios, QUANTILES)],
+        "deviation": float(without_slowest.std()),
+        "slowest": float(np.max([rank_ratios[:pieces] for rank_ratios in ratios], axis=0).mean()),
+    }
+
+
+@dataclass(frozen=True)
+class Host:
+    """Measured figures of one machine."""
+
+    cores: int
+    bandwidth_Bps: Mapping[int, Rate]  # of all processes together, by their number
+    products: Mapping[str, Mapping[int, Rate]]  # operations per second of all processes together, by dtype and number
+    dispatch_s: Rate
+    jitter: Mapping[str, Any]
+
+    def table(self) -> dict[str, Any]:
+        """Figures for the host table that have no field in a cluster."""
+        processes = list(self.bandwidth_Bps)
+        return {
+            "bandwidth": {
+                "processes": processes,
+                "GBps": [digits(rate / 1e9) for rate, _ in self.bandwidth_Bps.values()],
+            },
+            "products_GFLOPs": {
+                dtype: {str(count): digits(rate / 1e9) for count, (rate, _) in by_processes.items()}
+                for dtype, by_processes in self.products.items()
+            },
+            "jitter": {
+                name: [digits(x) for x in value] if isinstance(value, list) else digits(value)
+                for name, value in self.jitter.items()
+            },
+        }
+
+    def cluster(self, measured: Measured, versions: Mapping[str, str]) -> Cluster:
+        """This machine as a cluster whose devices are cores.
+
+        A core's peak is measured with all cores busy, its bandwidth alone.
+        """
+        source = f"measured {measured.when[:10]}"
+        name, cores, memory_B = processor(), self.cores, environment.memory_B() or 8 * 10**9
+
+        def rate(value: Rate, unit: str, factor: float) -> Figure:
+            return Figure(digits(value[0] / factor), unit, source, min(round(value[1], 4), WIDEST))
+
+        peak = {
+            dtype: rate((by_processes[cores][0] / cores, by_processes[cores][1]), "GFLOP/s", 1e9)
+            for dtype, by_processes in self.products.items()
+        }
+        memory_source = f"{source}: total memory divided by cores"
+        return Cluster(
+            name="this machine",
+            about=f"{name}, cores: {cores}, measured by manyhands calibrate at {measured.when}",
+            nodes=Figure(1, "count", "the machine that was measured"),
+            device=Device(
+                name=f"a core of {name}",
+                kind="cpu",
+                memory=Figure(digits(memory_B / cores / 1e9), "GB", memory_source),
+                memory_bandwidth=rate(self.bandwidth_Bps[1], "GB/s", 1e9),
+                peak=peak,
+                dispatch=rate(self.dispatch_s, "us", 1e-6),
+                jitter=Figure(digits(min(self.jitter["deviation"], 10.0)), "ratio", f"{source}, middle 99 %"),
+            ),
+            node=Node(
+                devices=Figure(cores, "count", "cores this process may use"),
+                cores=Figure(cores, "count", "cores this process may use"),
+                memory=Figure(digits(memory_B / 1e9), "GB", "reported by the operating system"),
+                memory_bandwidth=rate(self.bandwidth_Bps[cores], "GB/s", 1e9),
+            ),
+            links={"within": _link(measured, source)},
+            versions=dict(versions),
+            measured=measured,
+        )
+
+
+def _link(measured: Measured, source: str) -> Link:
+    """The link between two workers of this machine, by the best transport that was measured."""
+    curves = (measured.curve(transport, "send", 2) for transport in measurable())
+    curve = next((curve for curve in curves if curve is not None), None)
+    if curve is None:
+        why = "; ".join(measured.notes)
+        raise CommunicationError(f"no transport could be measured here, so there is nothing to write. {why}")
+    alpha, beta, error = alpha_beta(curve)
+    source, spread = f"{source}, fitted to {curve.operation}", min(round(error, 3), WIDEST)
+    return Link(
+        kind=f"memory, by transport {curve.transport}",
+        latency=Figure(digits(max(alpha, 1e-8) * 1e6), "us", source, spread),
+        bandwidth=Figure(digits(1e-9 / max(beta, 1e-13)), "GB/s", source, spread),
+    )
+
+
+def alpha_beta(curve: Curve) -> tuple[float, float, float]:
+    """Fits α + βn to a curve: seconds, seconds per byte, and the mean relative error. None is negative."""
+    sizes, seconds = np.array(curve.sizes_B, float), np.array(curve.seconds)
+    floor = float(seconds.min())
+    if len(sizes) < 2:
+        return floor, 0.0, 0.0
+    matrix = np.stack([1 / seconds, sizes / seconds], axis=1)
+    scale = np.abs(matrix).max(axis=0)
+    alpha, beta = np.linalg.lstsq(matrix / scale, np.ones(len(sizes)), rcond=None)[0] / scale
+    if alpha <= 0:
+        alpha = floor
+    if beta <= 0:
+        beta = max(seconds[-1] - seconds[0], 0.0) / (sizes[-1] - sizes[0])
+    error = float(np.mean(np.abs(alpha + beta * sizes - seconds) / seconds))
+    return float(alpha), float(beta), error
+
+
+def host_in(crew: Team, *, quick: bool, say: Callable[[str], None]) -> Host:
+    """Measures the host with a team of one process per core."""
+    each_s, cores = QUICK_EACH_S if quick else EACH_S, crew.size
+    processes = sorted({1, *(2**i for i in range(1, 8) if 2**i < cores), cores})
+
+    def rate(active: int, amount: float, *work: Any) -> Rate:
+        """The rate of ``active`` ranks together, if one piece of ``work`` does ``amount`` bytes or operations."""
+        by_rank = measure(crew, job, active, each_s, *work)[:active]
+        medians = [median_and_spread(np.array(times_s)) for times_s in by_rank]
+        return sum(amount / median_s for median_s, _ in medians), max(spread for _, spread in medians)
+
+    triad_B = 3 * 4 * TRIAD  # counted as in STREAM: two vectors read, one written
+    memory = {count: rate(count, triad_B, "triad", TRIAD) for count in processes}
+    say(f"memory: {memory[1][0] / 1e9:.3g} GB/s for one process, {memory[cores][0] / 1e9:.3g} for {cores}")
+    rates = {
+        dtype: {count: rate(count, 2 * rows**3, "product", rows, dtype) for count in sorted({1, cores})}
+        for dtype, rows in PRODUCTS.items()
+    }
+    say(", ".join(f"{d} {by[cores][0] / cores / 1e9:.3g} GFLOP/s" for d, by in rates.items()) + " a core")
+    operator_s = median_and_spread(np.array(measure(crew, job, 1, each_s / 2, "operators", 100)[0]) / 100)
+    jitter_figures = jitter_of(measure(crew, job, cores, _JITTER_S * each_s, "product", PIECE, "float32"))
+    say(f"dispatch {operator_s[0] * 1e6:.2f} us; jitter {100 * jitter_figures['deviation']:.2g} %")
+    return Host(cores, memory, rates, operator_s, jitter_figures)

@@ -1,0 +1,242 @@
+"""Runs one round of an operation as a training step does: compute a little, write new input, then start.
+
+A tight loop would measure something else: inputs not written since the last round, caches that hold only the
+transport's data, and ranks that arrive together and awake. So before each round all ranks meet, multiply two matrices
+(once, or as long as a step computes) and fill their tensors as a backward pass does. The operations of strategies with
+shared memory are measured in the strategies' order: scatter the gradients, update a slice, gather (a barrier there),
+read everything.
+
+A pattern lists its series, each timed by two stamps per rank, and how stamps are converted to a time.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from time import perf_counter as clock
+
+import torch
+from torch import Tensor
+
+from manyhands.cluster.measured import COMMON_GATHER, REREAD, WOKEN
+from manyhands.communication.communicator import Communicator
+from manyhands.prediction.calibration import timestamps
+from manyhands.prediction.calibration.timestamps import Stamps
+
+#: Runs a round on this many floats and returns a pair of stamps for each series: arrival and leaving.
+Round = Callable[[int], list[float]]
+_NO_STAMPS = [float("nan"), float("nan")]
+#: The time to read what the rank itself wrote; `REREAD` is how much longer it takes to read what others wrote.
+OWN_READ = "own_read"
+#: Rows of the matrices for computing: 48 KB, more than the first-level cache, and some 20 µs of a core.
+_WORK = 80
+#: How long a lock is held: the average wait during an update of some ten thousand parameters.
+HELD_S = 3e-5
+#: Before each round, ranks compute as long as in a step, but at most this long: by then a waiting rank sleeps.
+LONGEST_S = 0.003
+#: The computing of a rank before each round.
+Computing = Callable[[], object]
+
+
+@dataclass(frozen=True)
+class Pattern:
+    """An operation to measure.
+
+    ``make(comm, floats, compute)`` returns its round for up to ``floats`` floats; collective.
+    """
+
+    series: tuple[str, ...]
+    make: Callable[[Communicator, int, Computing], Round]
+    times: Callable[[Stamps, Stamps], Stamps] = timestamps.since_last_arrival
+    #: Series of operations that a rank does alone.
+    alone: tuple[str, ...] = ()
+    sized: bool = True
+
+
+def computing(seconds: float = 0.0) -> Computing:
+    """A function that multiplies matrices, once or for ``seconds``, at most `LONGEST_S`."""
+    factor, product = torch.full((_WORK, _WORK), 0.5), torch.empty(_WORK, _WORK)
+
+    def compute() -> None:
+        deadline = clock() + min(seconds, LONGEST_S)
+        torch.mm(factor, factor, out=product)
+        while clock() < deadline:
+            torch.mm(factor, factor, out=product)
+
+    return compute
+
+
+def _round_of(
+    begin: Callable[[Communicator, int], Callable[[Tensor], object]], *, own: bool = False
+) -> Callable[[Communicator, int, Computing], Round]:
+    """A round of one operation on a tensor, in the transport's kind of memory or (``own``) in the process's own."""
+
+    def make(comm: Communicator, most: int, compute: Computing) -> Round:
+        memory = torch.empty(most) if own else comm.allocate(most)
+        operate = begin(comm, most)
+
+        def run_round(n: int) -> list[float]:
+            x = memory[:n]
+            comm.barrier()
+            compute()
+            x.fill_(1.0)
+            arrived = clock()
+            operate(x)
+            if x.is_cuda:  # operations are asynchronous there
+                torch.cuda.synchronize(x.device)
+            return [arrived, clock()]
+
+        return run_round
+
+    return make
+
+
+def _send(comm: Communicator, most: int) -> Callable[[Tensor], object]:
+    """Rank 2k sends to 2k + 1, all pairs at once."""
+    peer = comm.rank ^ 1
+    if peer >= comm.size:
+        return lambda x: None
+    return (lambda x: comm.recv(x, peer)) if comm.rank % 2 else lambda x: comm.send(x, peer).wait()
+
+
+def _swap(comm: Communicator, most: int) -> Callable[[Tensor], object]:
+    """Ranks 2k and 2k + 1 send to each other, and receive."""
+    received, peer = torch.empty(most), comm.rank ^ 1
+
+    def operate(x: Tensor) -> None:
+        if peer < comm.size:
+            sent = comm.send(x, peer)
+            comm.recv(received[: len(x)], peer)
+            sent.wait()
+
+    return operate
+
+
+def _barrier(comm: Communicator, most: int, compute: Computing) -> Round:
+    def run_round(n: int) -> list[float]:
+        compute()
+        arrived = clock()
+        comm.barrier()
+        return [arrived, clock()]
+
+    return run_round
+
+
+def _sharded(*, common: bool) -> Callable[[Communicator, int, Computing], Round]:
+    """A step of ``synchronous(update='sharded')`` without its model; parameters are ``common`` or each rank's own."""
+
+    def make(comm: Communicator, most: int, compute: Computing) -> Round:
+        grads, params = comm.allocate(most), comm.allocate(most, common=common)
+        own_memory = torch.empty(most if common else 0)
+
+        def run_round(n: int) -> list[float]:
+            grad, flat, private = grads[:n], params[:n], own_memory[:n]
+            comm.barrier()
+            compute()
+            grad.fill_(1.0)
+            a = clock()
+            lo, hi = comm.reduce_scatter(grad, weight=1.0)
+            b = clock()
+            flat[lo:hi].add_(grad[lo:hi], alpha=-1e-3)
+            c = clock()
+            comm.all_gather(flat).wait()
+            d = clock()
+            if not common:
+                return [a, b, c, d]
+            flat.sum()
+            e = clock()
+            private.fill_(1.0)
+            f = clock()
+            private.sum()
+            return [a, b, c, d, d, e, f, clock()]
+
+        return run_round
+
+    return make
+
+
+def _server_access(comm: Communicator, most: int, compute: Computing) -> Round:
+    """A server in shared memory: ranks take turns to add a gradient to it and to read it, under its lock.
+
+    Each reads what another rank wrote last. Nobody waits for the lock: the simulation computes the queues.
+    """
+    window = comm.window(most * 4) if not comm.shares_memory else None
+    shard = comm.allocate(most, common=True) if window is None else torch.empty(most)
+    lock, own_copy = comm.locks(1)[0], torch.ones(most)
+    turn = 0
+
+    def push(n: int) -> None:
+        with lock:
+            if window is not None:
+                window.get(0, (0, shard[:n]))
+            shard[:n].add_(own_copy[:n], alpha=-1e-3)
+            if window is not None:
+                window.put(0, (0, shard[:n]))
+
+    def pull(n: int) -> None:
+        with lock:
+            if window is None:
+                own_copy[:n].copy_(shard[:n])
+            else:
+                window.get(0, (0, own_copy[:n]))
+
+    def run_round(n: int) -> list[float]:
+        nonlocal turn
+        turn += 1
+        moments: list[float] = []
+        for place, access in enumerate((pull, push)):
+            comm.barrier()
+            if (turn + place) % comm.size != comm.rank:
+                moments += _NO_STAMPS
+                continue
+            arrived = clock()
+            access(n)
+            moments += [arrived, clock()]
+        return moments
+
+    return run_round
+
+
+def _lock_handover(comm: Communicator, most: int, compute: Computing) -> Round:
+    """All ranks want the same lock, and each holds it for a while, so that waiting ranks fall asleep."""
+    lock = comm.locks(1)[0]
+
+    def run_round(n: int) -> list[float]:
+        comm.barrier()
+        compute()
+        waited_before_s = comm.counters.wait_s
+        with lock:
+            acquired = clock()
+            while clock() < acquired + HELD_S:
+                pass
+            released = clock()
+        return [released, acquired if comm.counters.wait_s > waited_before_s else _NO_STAMPS[0]]
+
+    return run_round
+
+
+PATTERNS: dict[str, Pattern] = {
+    "sharded": Pattern(
+        ("reduce_scatter", COMMON_GATHER, REREAD, OWN_READ), _sharded(common=True), alone=(REREAD, OWN_READ)
+    ),
+    "scattered": Pattern(("reduce_scatter", "all_gather"), _sharded(common=False)),
+    "all_reduce": Pattern(("all_reduce",), _round_of(lambda comm, _: lambda x: comm.all_reduce(x, weight=1.0).wait())),
+    "all_gather": Pattern(("all_gather",), _round_of(lambda comm, _: lambda x: comm.all_gather(x).wait())),
+    "broadcast": Pattern(("broadcast",), _round_of(lambda comm, _: lambda x: comm.broadcast(x).wait())),
+    "all_to_all": Pattern(("all_to_all",), _round_of(lambda comm, _: lambda x: comm.all_to_all(x))),
+    "barrier": Pattern(("barrier",), _barrier, sized=False),
+    "send": Pattern(("send",), _round_of(_send, own=True), timestamps.of_pairs),
+    "swap": Pattern(("send",), _round_of(_swap, own=True)),
+    "served": Pattern(("pull", "push"), _server_access, alone=("pull", "push")),
+    "handed": Pattern((WOKEN,), _lock_handover, timestamps.handed_over, sized=False),
+}
+
+
+def patterns_of(*, shares_memory: bool, one_sided: bool, ranks: int) -> Sequence[str]:
+    """The patterns to measure for a transport.
+
+    A server in shared memory is measured with two ranks only, since one rank at a time uses it.
+    """
+    steps = ("sharded", "all_gather") if shares_memory else ("scattered",)
+    served = ("served",) if (shares_memory or one_sided) and ranks == 2 else ()
+    return (*steps, "all_reduce", "broadcast", "all_to_all", "barrier", "send", *served)

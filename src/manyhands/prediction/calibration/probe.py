@@ -1,0 +1,115 @@
+"""Measures the host's state: how long a cache line takes from one core to another.
+
+Two processes pass a number back and forth in shared memory for a millisecond. Under a hypervisor, two cores of a
+machine may be on one physical core or on two, and this changes within tens of seconds: 0.24 or 0.89 µs were measured,
+nothing in between. Training steps differ by up to 50 % between these states, which a matrix product does not show.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+
+import torch
+
+from manyhands.communication.transports.shared import Shared
+from manyhands.errors import CommunicationError, WorkerFailed
+from manyhands.launch.worker_group import Team, team
+from manyhands.launch.worker_process import Member
+from manyhands.prediction.profiles.measure import measure
+
+SECONDS, TURNS = 0.001, 20
+#: Even between two sockets a cache line takes less; a slower try means that a process lost its core.
+SLOWEST_S = 3e-6
+#: A try that takes longer than this was interrupted.
+PATIENCE_S = 0.02
+#: Number of tries, of which the best counts: a process may lose its core in the middle of one.
+TRIES = 3
+#: The ratio from which the state counts as changed: the square root of 3.7, the ratio of the two states, rounded.
+FLIP = 1.9
+#: Words per cache line, and the position of each shared word, one per line.
+_LINE = 8
+_ASKED, _ANSWERED, _ENDED = 0, _LINE, 2 * _LINE
+
+
+class Probe:
+    """Two processes that stay ready to measure; a context manager."""
+
+    def __init__(self) -> None:
+        self._team: Team | None = None
+        #: All results, in order.
+        self.seen_s: list[float] = []
+
+    def __enter__(self) -> Probe:
+        if Shared.missing() is None:
+            self._team = team(Shared.name, 2, threads=1, allocator="plain")
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        if self._team is not None:
+            self._team.close()
+
+    def seconds(self) -> float | None:
+        """Seconds that a cache line takes one way, now; None without shared memory, or if the machine is too busy."""
+        if self._team is None:
+            return None
+        try:
+            way_s = measure(self._team, ping_pong)[0]
+        except (CommunicationError, WorkerFailed):  # the calibration continues without a probe
+            self._team.close()
+            self._team = None
+            return None
+        if way_s:
+            self.seen_s.append(way_s)
+        return way_s or None
+
+
+def flipped(before_s: float | None, after_s: float | None) -> bool:
+    """Whether the host's state changed between two probes."""
+    return bool(before_s and after_s) and abs(math.log(before_s / after_s)) > math.log(FLIP)  # type: ignore[operator]
+
+
+def ping_pong(member: Member) -> float:
+    """Runs on both ranks; returns the seconds of one way in the best try, 0 if no try is usable.
+
+    Rank 0 counts and ends the tries; rank 1 answers. On a machine so busy that the two rarely run at the same time, a
+    turn takes milliseconds and is useless, so a try ends after `PATIENCE_S`.
+    """
+    comm = member.comm
+    words = memoryview(comm.allocate(3 * _LINE, torch.int64, common=True).numpy())  # type: ignore[arg-type]
+    best, turn = math.inf, 0
+    for attempt in range(1, TRIES + 1):
+        comm.barrier()
+        if comm.rank == 1:
+            turn = _answer(words, turn, attempt)
+            continue
+        began, turn_before, now = time.perf_counter(), turn, 0.0
+        while now - began < SECONDS and _ask(words, turn, began + PATIENCE_S):
+            turn += TURNS
+            now = time.perf_counter()
+        if SECONDS <= now - began < PATIENCE_S:
+            best = min(best, (now - began) / (turn - turn_before) / 2)
+        turn = words[_ASKED]
+        words[_ENDED] = attempt
+    return best if best < SLOWEST_S else 0.0
+
+
+def _ask(words: memoryview, turn: int, until: float) -> bool:
+    """Asks `TURNS` times; returns whether all were answered in time."""
+    for number in range(turn + 1, turn + 1 + TURNS):
+        words[_ASKED] = number
+        looks = 0
+        while words[_ANSWERED] != number:
+            looks += 1
+            if looks > 10_000:
+                looks = 0
+                if time.perf_counter() > until:
+                    return False
+    return True
+
+
+def _answer(words: memoryview, last: int, attempt: int) -> int:
+    while words[_ENDED] < attempt:
+        if (asked := words[_ASKED]) > last:
+            words[_ANSWERED] = last = asked
+    return last

@@ -1,0 +1,334 @@
+"""Runs a whole calibration: the host, the curves of each transport, and the operators, in blocks.
+
+Each block gets a share of the remaining time. A probe runs between blocks, and disturbed blocks are repeated while
+there is time.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import datetime
+import os
+import statistics
+import time
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from rich.console import Console
+from rich.progress import BarColumn, Progress, TextColumn, TimeElapsedColumn
+
+from manyhands._internal.host import futex
+from manyhands.cluster import Cluster
+from manyhands.cluster.measured import Curve, Measured, OperatorTime
+from manyhands.communication import transport_named, transports
+from manyhands.communication.transports import between_processes, measurable
+from manyhands.errors import BadInput, CommunicationError, UnknownName, WorkerFailed
+from manyhands.launch import environment
+from manyhands.launch.worker_group import Team, team
+from manyhands.prediction.calibration import cache, collectives, patterns, retries
+from manyhands.prediction.calibration.host import Host, host_in
+from manyhands.prediction.calibration.knots import LEAST_B, MOST_B
+from manyhands.prediction.calibration.probe import Probe, flipped
+from manyhands.prediction.calibration.retries import Try
+from manyhands.prediction.profiles.measure import measure
+from manyhands.training.summary import versions
+
+#: Seconds in total, those of them for operators, and in total with ``quick``, which has no table of operators.
+TOTAL_S, OPERATORS_S, QUICK_S = 112.0, 40.0, 17.0
+#: Fraction of the time for curves that is reserved for repeating blocks.
+AGAIN = 0.15
+#: Shortest time of a block, even when time has run out, since two knots are not a curve.
+LEAST_S = 0.15
+RANKS, QUICK_RANKS = (2, 4, 8), (2,)
+MOST_QUICK_B = 16 * 2**20
+#: The longest wait for a message.
+TIMEOUT_S = 30.0
+#: The load by other programs, in cores, above which the machine counts as busy.
+BUSY = 0.5
+
+
+@dataclass(frozen=True)
+class Calibration:
+    """The result of a calibration: the measured cluster, its file, and the time it took."""
+
+    cluster: Cluster
+    path: Path
+    took_s: float
+
+    def as_dict(self) -> dict[str, Any]:
+        """Plain values, ready for JSON; the tables are in the file."""
+        measured = self.cluster.measured
+        assert measured is not None
+        return {
+            "path": str(self.path),
+            "took_s": self.took_s,
+            "when": measured.when,
+            "host": dict(measured.host),
+            "curves": [
+                {"transport": c.transport, "operation": c.operation, "ranks": c.ranks, "knots": len(c.sizes_B)}
+                for c in measured.curves
+            ],
+            "operators": len(measured.operators),
+            "notes": list(measured.notes),
+            "versions": dict(self.cluster.versions),
+        }
+
+
+def calibrate(
+    *,
+    out: str | os.PathLike[str] | None = None,
+    quick: bool = False,
+    wanted: Sequence[str] | None = None,
+    total_s: float | None = None,
+    console: Console | None = None,
+) -> Calibration:
+    """Measures this machine and writes the file; see `api.calibrate`.
+
+    ``total_s`` may be exceeded if it is shorter than the shortest times of all blocks.
+    """
+    if (launch := environment.launched()) is not None and launch.size > 1:
+        raise BadInput(
+            f"calibrate under {launch.launcher} with {launch.size} ranks: it measures one machine and starts its own "
+            "workers. Run it without a launcher, on each kind of machine."
+        )
+    names, missing = _transports(wanted)
+    path = cache.place() if out is None else Path(out)
+    cache.check_writable(path)
+    began = time.monotonic()
+    limit_s = total_s if total_s is not None else QUICK_S if quick else TOTAL_S
+    with _progress(console, began, limit_s) as say:
+        run = _Run(began, limit_s, quick, missing, say)
+        with run.probe:
+            host = run.host()
+            curves = run.curves(names)
+            operators = () if quick else run.operators()
+            measured = run.measured(host, curves, operators)
+    cluster = host.cluster(measured, versions() | {"kernel": str(measured.host["kernel"])})
+    cache.store(cluster, path)
+    return Calibration(cluster, path, time.monotonic() - began)
+
+
+def _transports(wanted: Sequence[str] | None) -> tuple[list[str], list[str]]:
+    """The transports to measure, and a note for each that is missing here. Raises if a missing one was requested."""
+    known = measurable()
+    missing = {name: why for name in known if (why := transport_named(name).missing()) is not None}
+    for name in wanted or ():
+        if name not in known:
+            also = f"Transports that can be measured: {', '.join(known)}."
+            if name in transports:
+                raise BadInput(f"calibrate transport {name}: it cannot be measured on processor cores. {also}")
+            raise UnknownName("transport", name, known)
+        if name in missing:
+            raise BadInput(f"calibrate transport {name}: {missing[name]}.")
+    names = [name for name in known if (wanted is None or name in wanted) and name not in missing]
+    return names, [f"{name}: {why}" for name, why in missing.items() if wanted is None]
+
+
+@contextlib.contextmanager
+def _progress(console: Console | None, began: float, limit_s: float) -> Iterator[Callable[[str], None]]:
+    """A function that reports a finished block: by a bar on a terminal, a line elsewhere, nothing without a console."""
+
+    def write_line(text: str) -> None:
+        if console is not None:
+            with contextlib.suppress(OSError, ValueError):  # the terminal is gone
+                console.file.write(f"{time.monotonic() - began:5.1f} s  {text}\n")
+                console.file.flush()
+
+    if console is None or not console.is_terminal or console.is_dumb_terminal:
+        yield write_line
+        return
+    columns = (
+        BarColumn(bar_width=20),
+        TimeElapsedColumn(),
+        TextColumn(f"of {limit_s:.0f} s at most"),
+        TextColumn("{task.description}", markup=False),
+    )
+    with Progress(*columns, console=console, transient=True, redirect_stdout=False, redirect_stderr=False) as bar:
+        task = bar.add_task("", total=limit_s)
+        yield lambda text: bar.update(task, completed=min(time.monotonic() - began, limit_s), description=text)
+
+
+class _Run:
+    """A calibration in progress."""
+
+    def __init__(
+        self, began: float, whole_s: float, quick: bool, notes: Sequence[str], say: Callable[[str], None]
+    ) -> None:
+        self._began, self._total_s, self._quick = began, whole_s, quick
+        self.probe, self._say = Probe(), say
+        self._cores = futex.cores()
+        self._load = _load()
+        self._operators_s = 0.0 if quick else OPERATORS_S * whole_s / TOTAL_S
+        self._repeating_s = AGAIN * (whole_s - self._operators_s)
+        self._notes = list(notes)
+        self._repeats = 0
+        self._disturbed: list[str] = []
+        self._last_s: float | None = None
+        if self._load > BUSY:
+            self._notes.append(
+                f"other programs were using the machine when the calibration began (load {self._load:.1f}, cores "
+                f"{self._cores}), so its figures are slower and less certain than on a quiet machine"
+            )
+
+    @property
+    def _elapsed_s(self) -> float:
+        return time.monotonic() - self._began
+
+    # -- the host ------------------------------------------------------------------------------------------------------
+
+    def host(self) -> Host:
+        """The host's own figures, measured by a team with one process per core."""
+        with team(between_processes(), self._cores, threads=1, timeout_s=TIMEOUT_S) as crew:
+            before = self.probe.seconds()
+            figures = host_in(crew, quick=self._quick, say=self._say)
+            after = self.probe.seconds()
+            if flipped(before, after) and self._repeating_s > 0:
+                began = self._elapsed_s
+                figures = host_in(crew, quick=self._quick, say=self._say)
+                self._repeating_s -= self._elapsed_s - began
+                self._repeats += 1
+        self._last_s = self.probe.seconds()
+        return figures
+
+    # -- transports ----------------------------------------------------------------------------------------------------
+
+    def curves(self, names: Sequence[str]) -> list[Curve]:
+        """The curves of all transports; if one fails, a note is added."""
+        blocks = {name: self._blocks(name) for name in names}
+        curves: list[Curve] = []
+        for i, name in enumerate(names):
+            try:
+                ranks = max(ranks for ranks, _, _ in blocks[name])
+                with team(name, ranks, threads=1, timeout_s=TIMEOUT_S) as crew:
+                    while blocks[name]:
+                        left_s = self._left_s(names[i + 1 :])
+                        weights = sum(w for rest in blocks.values() for _, _, w in rest)
+                        size, pattern, weight = blocks[name].pop(0)
+                        curves += self._block(crew, name, size, pattern, max(left_s * weight / weights, LEAST_S))
+            except (WorkerFailed, CommunicationError) as e:
+                self._notes.append(f"measuring {name} ended early: {str(e).splitlines()[0]}")
+                blocks[name].clear()
+        return curves
+
+    def _left_s(self, names_to_start: Sequence[str]) -> float:
+        starting = sum(transport_named(name).start_s for name in names_to_start)
+        return self._total_s - self._elapsed_s - self._operators_s - max(self._repeating_s, 0.0) - starting
+
+    def _blocks(self, name: str) -> list[tuple[int, str, float]]:
+        """The blocks of a transport: (ranks, pattern, weight)."""
+        kind = transport_named(name)
+        blocks = []
+        more_ranks = [ranks for ranks in (16, 32, 64) if ranks <= self._cores]
+        for ranks in QUICK_RANKS if self._quick else (*RANKS, *more_ranks):
+            for pattern in patterns.patterns_of(
+                shares_memory=kind.shares_memory, one_sided=kind.one_sided, ranks=ranks
+            ):
+                weight = 2.0 if ranks <= self._cores else 1.0  # runs that fit the machine are the most common
+                blocks.append((ranks, pattern, weight * {"barrier": 0.2, "sharded": 1.5}.get(pattern, 1.0)))
+        return blocks
+
+    def _most_B(self, ranks: int) -> int:
+        """The largest size to measure: each rank has four tensors, which together use a quarter of the memory."""
+        limit_B = MOST_QUICK_B if self._quick else MOST_B
+        memory_B = environment.memory_B() or 2**33
+        return max(min(limit_B, memory_B // 16 // ranks // LEAST_B * LEAST_B), 2**16)
+
+    def _block(self, crew: Team, name: str, ranks: int, pattern: str, budget_s: float) -> list[Curve]:
+        tries: list[Try] = []
+        most_B = self._most_B(ranks)
+        while True:
+            before, began = self._last_s, self._elapsed_s
+            by_rank = measure(crew, collectives.job, ranks, pattern, budget_s, most_B, self._quick, extra_s=budget_s)
+            self._last_s = self.probe.seconds()
+            tries.append(Try(by_rank[0], before, self._last_s, ranks > self._cores))
+            if len(tries) > 1:
+                self._repeating_s -= self._elapsed_s - began
+                self._repeats += 1
+            if tries[-1].calm or len(tries) >= retries.TRIES or self._repeating_s < budget_s:
+                break
+        if not retries.best(tries).calm:
+            self._disturbed.append(f"{name} {pattern} on {ranks}")
+        curves = retries.best_curves(tries, name, ranks)
+        self._say(f"{name}, {ranks} ranks: {pattern}  {_summary(curves[0])}")
+        return curves
+
+    # -- operators -----------------------------------------------------------------------------------------------------
+
+    def operators(self) -> tuple[OperatorTime, ...]:
+        """Tables of operators: with one thread on each core, one thread alone, and one process with all threads."""
+        from manyhands.prediction.operator_tables import collection
+
+        cores = self._cores
+        setups = [(1, cores, 0.5), (1, 1, 0.25), (cores, 1, 0.25)] if cores > 1 else [(1, 1, 1.0)]
+        whole_s = max(self._total_s - self._elapsed_s, self._operators_s / 4)
+        operators: list[OperatorTime] = []
+        for threads, co_runners, fraction in setups:
+            try:
+                operators += collection.measure(whole_s * fraction, threads, co_runners)
+            except (WorkerFailed, CommunicationError) as e:
+                self._notes.append(f"measuring operators ended early: {str(e).splitlines()[0]}")
+                break
+            self._say(f"operators, {co_runners} processes of {threads} threads: {len(operators)} measured")
+        # Rounded to four digits, as curves are. The spread of an outlier is capped: beyond that it only means
+        # "unknown".
+        return tuple(
+            dataclasses.replace(
+                o, seconds=retries.digits(o.seconds), spread=retries.digits(min(o.spread, retries.WIDEST), 2)
+            )
+            for o in operators
+        )
+
+    # -- the result ----------------------------------------------------------------------------------------------------
+
+    def measured(self, host: Host, curves: Sequence[Curve], operators: tuple[OperatorTime, ...]) -> Measured:
+        """The whole measurement, with notes for its reader."""
+        probes_s = self.probe.seen_s
+        table: dict[str, Any] = {**cache.machine(), **host.table(), "allocator": "tuned"}
+        table |= {
+            "load_before": round(self._load, 2),
+            "load_after": round(_load(), 2),
+            "repeated_blocks": self._repeats,
+        }
+        if probes_s:
+            usual_s = statistics.median(probes_s)
+            table["probe_us"] = {
+                name: round(value * 1e6, 3)
+                for name, value in (("least", min(probes_s)), ("median", usual_s), ("most", max(probes_s)))
+            }
+            elsewhere = [c for c in curves if any(flipped(usual_s, p) for p in c.probe_s)]
+            if elsewhere:
+                self._notes.append(
+                    f"the state of the host changed: during {len(elsewhere)} of {len(curves)} curves, a cache line did "
+                    f"not take the usual {usual_s * 1e6:.2f} us to another core (see `probe` of each curve)"
+                )
+        else:
+            self._notes.append(
+                "whether the state of the host changed is unknown: two processes cannot share memory here, or never "
+                "ran at the same time"
+            )
+        if self._disturbed:
+            self._notes.append(
+                f"{len(self._disturbed)} measurements stayed noisy when repeated, so their spread is wider: "
+                f"{', '.join(self._disturbed[:6])}{' …' if len(self._disturbed) > 6 else ''}"
+            )
+        if self._quick:
+            self._notes.append("quick calibration: few sizes, two ranks, no table of operators")
+        when = datetime.datetime.now(datetime.UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
+        return Measured(when=when, curves=tuple(curves), operators=operators, host=table, notes=tuple(self._notes))
+
+
+def _load() -> float:
+    with contextlib.suppress(OSError, AttributeError):
+        return os.getloadavg()[0]
+    return 0.0
+
+
+def _summary(curve: Curve) -> str:
+    low, high = curve.seconds[0], curve.seconds[-1]
+    spread = sorted(curve.spread)[len(curve.spread) // 2]
+    if len(curve.seconds) == 1:
+        return f"{low * 1e6:.1f} us ±{100 * spread:.2g} %"
+    return f"{low * 1e6:.1f} us … {high * 1e3:.2f} ms at {len(curve.sizes_B)} sizes ±{100 * spread:.2g} %"

@@ -1,0 +1,60 @@
+"""Everything except the plan that a plan's cost depends on."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+import torch
+
+from manyhands.cluster import Cluster
+from manyhands.data import Splits
+from manyhands.data.loaders.data_loader import Loaded
+from manyhands.plan import Decided
+from manyhands.task import Task
+from manyhands.training.sampling.sampler import steps_per_epoch
+
+
+@dataclass(frozen=True, eq=False)
+class Given:
+    """A task on a cluster, with the model and data built from it.
+
+    ``model`` stays as its factory built it.
+    """
+
+    task: Task
+    cluster: Cluster
+    model: torch.nn.Module
+    splits: Splits
+    #: Whether the cluster is this machine, so that measurements made here are valid for it.
+    here: bool
+    #: The data folder for workers that are started to measure.
+    data_dir: str | None = None
+
+    @property
+    def on_cores(self) -> bool:
+        """Whether workers compute on processor cores, so that their steps can be measured here."""
+        return self.here or self.cluster.device.kind == "cpu"
+
+    @property
+    def steps_per_epoch(self) -> int:
+        """Steps that see each sample once."""
+        data = self.splits.train
+        of_loader = data.epoch_steps if isinstance(data, Loaded) else None
+        return of_loader or steps_per_epoch(len(data), self.task.batch_size)
+
+    @property
+    def epoch_samples(self) -> int:
+        """The samples of those steps; a loader may leave some out."""
+        data = self.splits.train
+        return data.epoch_samples if isinstance(data, Loaded) else len(data)
+
+    @property
+    def steps(self) -> int:
+        """Steps of the whole run."""
+        length = self.task.length
+        return length["steps"] or (length["epochs"] or 1) * self.steps_per_epoch
+
+    def share(self, plan: Decided) -> float:
+        """The samples of a worker's step, if the work is divided evenly among all workers."""
+        batch_size = min(self.task.batch_size, len(self.splits.train))
+        return batch_size if plan.strategy.whole_batch else batch_size / plan.workers

@@ -1,0 +1,137 @@
+"""Checks whether a plan fits into a cluster's memory, says what is missing, and suggests changes that would fit."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Iterator
+
+from torch import nn
+
+from manyhands.cluster import Cluster
+from manyhands.data import Splits
+from manyhands.errors import BadInput, Problem
+from manyhands.plan import Decided
+from manyhands.prediction.memory.footprint import footprint
+from manyhands.prediction.memory.parts import Footprint, Memory
+from manyhands.prediction.memory.process import Loaded, Process
+from manyhands.task import Task
+
+
+def fits(memory: Memory, cluster: Cluster, workers: int, margin: float = 0.1) -> Problem | None:
+    """None if all workers fit into their devices and nodes, else what is missing.
+
+    A GPU must hold its worker's tensors. Cores share their node's memory, which must hold whole processes; what several
+    workers map is counted once. ``margin``: the part of a device's or node's memory that stays free.
+    """
+    device, room_B = cluster.device, available_B(cluster)
+    if device.kind != "cpu":
+        return fits_device(memory, device.name, room_B, margin)
+    workers_on_node = min(workers, cluster.devices_per_node)
+    needed_B = sum(_added_B(memory, rank) for rank in range(workers_on_node))
+    return _missing(needed_B, room_B, margin, f"{workers_on_node} workers on a node of {cluster.name}", memory.largest)
+
+
+def fits_device(memory: Memory, name: str, room_B: float, margin: float = 0.1) -> Problem | None:
+    """`fits` for a device with memory of its own."""
+    largest = max(memory.workers, key=lambda w: w.tensors_B)
+    return _missing(largest.tensors_B, room_B, margin, f"a worker on {name}", largest)
+
+
+def available_B(cluster: Cluster) -> float:
+    """The memory of a GPU, or of a node whose cores share it."""
+    device, node = cluster.device, cluster.node
+    if device.kind != "cpu":
+        return device.memory.si
+    return device.memory.si * cluster.devices_per_node if node.memory is None else node.memory.si
+
+
+def would_fit(
+    task: Task,
+    plan: Decided,
+    model: nn.Module,
+    splits: Splits,
+    cluster: Cluster,
+    margin: float = 0.1,
+    *,
+    measured: Process | None = None,
+    data: Loaded | None = None,
+    data_dir: str | None = None,
+) -> Problem | None:
+    """Apply `fits` to a decided plan's `footprint`, and suggest the first changes that would fit, at most three."""
+
+    def find_problem(task: Task, variant: Decided) -> Problem | None:
+        memory = footprint(task, variant, model, splits, data_dir=data_dir, measured=measured, data=data)
+        return fits(memory, cluster, plan.workers, margin)
+
+    lacking = find_problem(task, plan)
+    if lacking is None:
+        return None
+    cures = []
+    for change, other_task, other_plan in _smaller_alternatives(task, plan):
+        try:
+            if find_problem(other_task, other_plan) is None:
+                cures.append(change)
+        except BadInput:
+            continue
+        if len(cures) == 3:
+            break
+    cure = (
+        f"What would fit: {'; or '.join(cures)}."
+        if cures
+        else "No change that was tried is enough: use a smaller model, or more workers."
+    )
+    return dataclasses.replace(lacking, cure=cure)
+
+
+def _smaller_alternatives(task: Task, plan: Decided) -> Iterator[tuple[str, Task, Decided]]:
+    """Changes that need less memory, the mildest first."""
+    if plan.mesh["pipeline"] > 1 and not plan.recompute:
+        yield "recompute=True (--recompute)", task, dataclasses.replace(plan, recompute=True)
+    for parts in (2, 4, 8, 16):
+        size = task.batch_size // parts
+        if size >= plan.workers:
+            yield f"batch_size={size} (--batch-size {size})", dataclasses.replace(task, batch_size=size), plan
+    strategy = plan.strategy.with_state_shared(True)
+    if strategy is not None and plan.workers > 1:
+        for stage in range((plan.shard or 0) + 1, 4):
+            yield f"shard={stage} (--shard {stage})", task, dataclasses.replace(plan, shard=stage, strategy=strategy)
+    if not isinstance(task.optimizer, str) or not task.optimizer.startswith("sgd"):
+        yield (
+            "optimizer=sgd (--optimizer sgd), which keeps no state",
+            dataclasses.replace(task, optimizer="sgd(lr=0.1)"),
+            plan,
+        )
+
+
+def _missing(needed_B: float, room_B: float, margin: float, needed_for: str, largest: Footprint) -> Problem | None:
+    usable_B = room_B * (1 - margin)
+    if needed_B <= usable_B:
+        return None
+    return Problem(
+        f"{_in_bytes(needed_B)} for {needed_for}",
+        f"there is {_in_bytes(room_B)}, of which {margin:.0%} stays free: {_in_bytes(needed_B - usable_B)} too much.",
+        f"{_largest_part(largest)} Use a smaller batch, recompute=True in a pipeline, a higher "
+        "shard (up to 3), or sgd instead of adam.",
+    )
+
+
+def _added_B(memory: Memory, rank: int) -> int:
+    """The memory that a worker adds to its node: as much as the most similar worker, without what is mapped already."""
+    similar = max((w for w in memory.workers if w.rank <= rank), key=lambda w: w.rank, default=memory.workers[0])
+    return similar.resident_B - (similar.mapped_B if rank else 0)
+
+
+def _largest_part(worker: Footprint) -> str:
+    parts = {
+        name: getattr(worker, f"{name}_B")
+        for name in ("parameters", "gradients", "optimizer", "activations", "buffers", "data", "process")
+    }
+    name = max(parts, key=lambda part: parts[part])
+    return f"Most of it: {name}, {_in_bytes(parts[name])}."
+
+
+def _in_bytes(size_B: float) -> str:
+    for unit, scale in (("GB", 1e9), ("MB", 1e6)):
+        if size_B >= scale:
+            return f"{size_B / scale:.1f} {unit}"
+    return f"{size_B / 1e3:.0f} kB"

@@ -1,0 +1,139 @@
+"""Measures how many copies of the parameters strategies and optimizers keep, by trying them on a small model.
+
+Their own code runs on real values, with as many workers as there will be (threads in virtual time, at most `WORKERS`),
+and the tensors it allocates are recorded. Since these grow with the parameters, a small model is enough. Approximation:
+memory allocated by NumPy, in which compressors compute, and by the transport is not recorded.
+"""
+
+from __future__ import annotations
+
+import functools
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from manyhands.communication.topology import Mesh
+from manyhands.communication.transports.common.events import Group
+from manyhands.communication.transports.simulated import SimulatedCommunicator, SimulatedWorld
+from manyhands.communication.transports.single import SingleCommunicator
+from manyhands.interfaces import Batch, Ready, Strategy
+from manyhands.optim import optimizers
+from manyhands.prediction.memory.liveness import Watch, left_B, peak_B, unwatched
+from manyhands.replica.data_replica import DataReplica
+
+#: Width of the square matrix that is tried: large compared with counters and the weights of means, small compared with
+#: everything else.
+_STRATEGY_WIDTH = 128
+#: Width of the matrix for optimizers: large enough to show whether an update of many elements is done in parts.
+_OPTIMIZER_WIDTH = 512
+#: Most workers to try; for more of them, copies that depend on their number are extrapolated.
+WORKERS = 8
+
+
+@dataclass(frozen=True)
+class Copies:
+    """Copies of the parameters, in bytes per byte of parameters."""
+
+    kept: float = 0.0  # from the start
+    taken: float = 0.0  # the most within a step
+    agreed: float = 0.0  # when the workers agree on parameters, to evaluate or at the end
+
+
+@dataclass(frozen=True)
+class Update:
+    """What an optimizer keeps and allocates, in bytes per byte that it updates."""
+
+    kept: float
+    taken: float
+    #: Whether it allocates for one part after the other (a parameter, or less) instead of all at once.
+    one_by_one: bool
+
+
+class _IdleReplica(DataReplica):
+    """A replica that computes nothing."""
+
+    def gradients(self, batch: Batch, ready: Ready | None = None) -> tuple[Tensor, float]:
+        loss, self.count, self.watching = torch.zeros(()), float(batch.count), False
+        for i, piece in enumerate(self.pieces):
+            if ready is not None:
+                ready(i, 0, piece.grad.numel(), loss, self.count)
+        return loss, self.count
+
+
+class _UnwatchedCommunicator(SimulatedCommunicator):
+    """The memory of its collectives is not recorded: it belongs to the transport, which is simulated here."""
+
+    _all_reduce = unwatched(SimulatedCommunicator._all_reduce)
+    _reduce_scatter = unwatched(SimulatedCommunicator._reduce_scatter)
+    _all_gather = unwatched(SimulatedCommunicator._all_gather)
+    _all_to_all = unwatched(SimulatedCommunicator._all_to_all)
+    _broadcast = unwatched(SimulatedCommunicator._broadcast)
+
+
+class _UnwatchedWorld(SimulatedWorld):
+    def join(self, group: Group, index: int) -> SimulatedCommunicator:
+        whole = len(group.members) == self.size
+        return _UnwatchedCommunicator(self, group, index) if whole else super().join(group, index)
+
+
+@functools.lru_cache(maxsize=64)
+def copies(strategy: Strategy, workers: int) -> Copies:
+    """The copies of the worker that keeps most; none if the strategy cannot be tried on a single layer."""
+    size = min(workers, WORKERS)
+    steps_per_exchange = min(strategy.exchange.every or 1, 16)
+
+    def rank(comm: Any) -> list[float]:
+        comm.mesh = Mesh(data=size)
+        replica = _replica(nn.Linear(_STRATEGY_WIDTH, _STRATEGY_WIDTH, bias=False), "sgd(lr=0.1)", comm, strategy)
+        own_B = replica.pieces[0].flat.nbytes
+        with Watch([*(p.flat for p in replica.pieces), *(p.grad for p in replica.pieces)]) as watch:
+            worker = strategy.start(replica, comm)
+            at_start_B = left_B(watch.events)
+            for _ in range(2 * steps_per_exchange):
+                worker.step(Batch(torch.zeros(1), None, 1, size))
+            taken_B, at_end_B = peak_B(watch.events), left_B(watch.events)
+            watch.cut()
+            agreed = worker.consensus()
+            others = sum(x.nbytes for x, p in zip(agreed, replica.pieces, strict=True) if x is not p.flat)
+            agreed_B = peak_B(watch.events) + others  # the current parameters are kept meanwhile
+        kept_B = max(at_start_B, at_end_B)
+        return [round(size_B / own_B, 2) for size_B in (kept_B, taken_B - kept_B, agreed_B)]
+
+    try:
+        by_rank = _UnwatchedWorld(size).run(rank)
+    except Exception:
+        return Copies()
+    kept, taken, agreed = map(max, zip(*by_rank, strict=True))
+    return Copies(kept * (workers / size) if kept > 3 else kept, taken, agreed)
+
+
+def _replica(model: nn.Module, optimizer: str, comm: Any, strategy: Strategy | None) -> DataReplica:
+    common = strategy is not None and strategy.parameters == "common"
+    return _IdleReplica(model, optimizers.build(optimizer, model.parameters()), nn.MSELoss(), comm, common=common)
+
+
+def update(optimizer: Any) -> Update:
+    """What an optimizer keeps and allocates, measured on updates of one matrix and of two."""
+    return _cached_update(optimizer) if isinstance(optimizer, str) else _measure_update(optimizer)
+
+
+def _measure_update(optimizer: Any) -> Update:
+    sizes = []
+    for n in (1, 2):
+        model = nn.Sequential(*(nn.Linear(_OPTIMIZER_WIDTH, _OPTIMIZER_WIDTH, bias=False) for _ in range(n)))
+        replica = _replica(model, optimizer, SingleCommunicator(), None)
+        piece = replica.pieces[0]
+        with Watch([piece.flat, piece.grad]) as watch:
+            replica.apply(piece, 0, piece.flat.numel())
+            kept_B = left_B(watch.events)
+            watch.cut()
+            replica.apply(piece, 0, piece.flat.numel())
+            taken_B = peak_B(watch.events)
+        sizes.append((kept_B / piece.flat.nbytes, taken_B / piece.flat.nbytes))
+    (_, one_matrix), (kept, two_matrices) = sizes
+    return Update(round(kept, 2), round(one_matrix, 2), one_by_one=two_matrices < 0.75 * one_matrix)
+
+
+_cached_update = functools.lru_cache(maxsize=64)(_measure_update)

@@ -1,0 +1,202 @@
+"""Records which blocks of memory exist at each moment of a training step, without running it.
+
+Forward, loss, backward and evaluation are traced on fake tensors, as in `prediction.analytic.operations`. Each storage that an
+operator allocates is a block. It is freed when the last tensor and the last reference by autograd are gone; views and
+tensors changed in place are not blocks. Gradients are added to existing tensors, as in training, so an operator's
+gradient of a parameter is a block only for a moment.
+
+    (block, bytes)   positive: allocated, negative: freed; 0: the gradient of the parameter with this name is final
+
+A model whose control flow depends on values cannot be traced. It is run once on its batch and recorded in the same way.
+Approximation: a trace does not show what an operator allocates internally; for the largest cases, `hidden` estimates
+it.
+"""
+
+from __future__ import annotations
+
+import itertools
+import weakref
+from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
+from contextvars import ContextVar
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from manyhands._internal.torch_compat import FakeTensorMode, TorchDispatchMode, operator_name, tree_map_only
+from manyhands.prediction.analytic.operations import copy_state, total_loss
+from manyhands.prediction.analytic.operator_work import tensors_in
+from manyhands.prediction.memory.temporaries import hidden_B
+from manyhands.replica.data_replica import arguments
+
+Event = tuple[Hashable, int]
+Blocks = tuple[Event, ...]
+
+
+def peak_B(events: Iterable[Event]) -> int:
+    """The most bytes allocated at once."""
+    return max(itertools.accumulate(size for _, size in events), default=0)
+
+
+def left_B(events: Iterable[Event]) -> int:
+    """The bytes still allocated at the end."""
+    return sum(size for _, size in events)
+
+
+@dataclass(frozen=True)
+class Pass:
+    """One batch or micro-batch through a model or stage; ``backward`` may free blocks of ``forward``."""
+
+    forward: Blocks
+    backward: Blocks = ()
+    inputs_B: int = 0
+    outputs_B: int = 0
+    returned_B: int = 0  # gradients of the outputs, which the next stage sends
+    #: Torch's names of the operators: they tell which kernels run.
+    operators: frozenset[str] = frozenset()
+
+    @property
+    def kept_B(self) -> int:
+        """The bytes held between forward and backward: the activations."""
+        return left_B(self.forward)
+
+
+_RECORDING = ContextVar("recording", default=True)
+
+
+def unwatched(function: Callable[..., Any]) -> Callable[..., Any]:
+    """``function``, but the calling thread's `Watch` does not record what it allocates."""
+
+    def call(*args: Any) -> Any:
+        token = _RECORDING.set(False)
+        try:
+            return function(*args)
+        finally:
+            _RECORDING.reset(token)
+
+    return call
+
+
+class Watch(TorchDispatchMode):
+    """Records storages as they are allocated and freed, except those of ``known``; and ``gradients`` by name."""
+
+    def __init__(self, known: Iterable[Tensor] = (), gradients: Mapping[str, Tensor] | None = None) -> None:
+        super().__init__()  # type: ignore[no-untyped-call]
+        self.events: list[Event] = []
+        self.operators: set[str] = set()
+        self._number = itertools.count()
+        self._seen: weakref.WeakKeyDictionary[Any, str] = weakref.WeakKeyDictionary()
+        for tensor in known:
+            self._seen[tensor.untyped_storage()] = ""
+        for name, tensor in (gradients or {}).items():
+            self._seen[tensor.untyped_storage()] = name
+
+    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        out = func(*args, **(kwargs or {}))
+        self.operators.add(operator_name(func))
+        for x in tensors_in(out):
+            if x.layout is torch.strided:
+                self._record(x)
+        if taken_B := hidden_B(func, args, out):
+            self.events += [(number := next(self._number), taken_B), (number, -taken_B)]
+        if func is torch.ops.aten.add_.Tensor and (name := self._seen.get(args[0].untyped_storage(), "")):
+            self.events.append((name, 0))
+        return out
+
+    def _record(self, x: Tensor) -> None:
+        storage = x.untyped_storage()
+        if storage in self._seen:
+            return
+        self._seen[storage] = ""
+        if _RECORDING.get() and (size := storage.nbytes()):
+            self.events.append((number := next(self._number), size))
+            weakref.finalize(storage, self.events.append, (number, -size)).atexit = False
+
+    def cut(self) -> Blocks:
+        """The events since the last call."""
+        events = tuple(self.events)
+        self.events.clear()
+        return events
+
+
+def passes(
+    stages: Sequence[nn.Module],
+    inputs: Any,
+    target: Any,
+    loss: Callable[..., Any] | None,
+    *,
+    learning: bool = True,
+    precision: str = "float32",
+) -> list[Pass]:
+    """Traces a batch through consecutive stages (a whole model is one), with the loss after the last one.
+
+    ``loss``: None if the model returns its own. ``learning``: forward and backward, otherwise only forward, as in an
+    evaluation. The modules are not changed.
+    """
+    modes = [(m, m.training) for stage in stages for m in stage.modules()]
+    for module, _ in modes:
+        module.training = learning
+    batch = inputs, target, loss, learning, precision
+    try:
+        with torch.random.fork_rng(devices=[]):
+            try:
+                with FakeTensorMode(allow_non_fake_inputs=True) as fake:
+                    return _passes(stages, *batch, fake.from_tensor)
+            except Exception:  # its control flow may depend on values: run it
+                return _passes(stages, *batch, _copied)
+    finally:
+        for module, training in modes:
+            module.training = training
+
+
+def _copied(x: Tensor) -> Tensor:
+    return x.detach().clone().requires_grad_(x.requires_grad)
+
+
+def _passes(
+    stages: Sequence[nn.Module],
+    inputs: Any,
+    target: Any,
+    loss: Callable[..., Any] | None,
+    learning: bool,
+    precision: str,
+    take: Callable[[Tensor], Tensor],
+) -> list[Pass]:
+    value, labels = (tree_map_only(Tensor, take, x) for x in (inputs, target))
+    mixed = precision in ("bfloat16", "float16") and learning  # both take two bytes
+    by_stage = []
+    for k, stage in enumerate(stages):
+        last = k + 1 == len(stages)
+        state = copy_state(stage, take)
+        for x in state.values():
+            if x.requires_grad and x.grad is None:
+                x.grad = torch.zeros_like(x)
+        gradients = {name: x.grad for name, x in state.items() if x.grad is not None}
+        watch = Watch(tensors_in((state, value, labels)), gradients)
+        with watch, torch.set_grad_enabled(learning), torch.autocast("cpu", torch.bfloat16, enabled=mixed):
+            out: Any = torch.func.functional_call(stage, state, arguments(value, labels, loss))
+            if last:
+                out = total_loss(out, labels, loss)
+        forward = watch.cut()
+        differentiable = [x for x in tensors_in(out) if x.requires_grad]
+        next_inputs = tree_map_only(Tensor, _next_input, out)
+        output_gradients = [torch.ones_like(x) for x in differentiable]
+        sizes = [tree_B(tree) for tree in (value, out, [] if last else output_gradients)]
+        with watch:
+            if differentiable:
+                torch.autograd.backward(differentiable, output_gradients)
+        del out, differentiable
+        by_stage.append(Pass(forward, watch.cut(), sizes[0], sizes[1], sizes[2], frozenset(watch.operators)))
+        value = next_inputs
+    return by_stage
+
+
+def _next_input(x: Tensor) -> Tensor:
+    """The input of the next stage: separate memory, and the start of its own autograd graph."""
+    return torch.empty_like(x).requires_grad_(x.requires_grad)
+
+
+def tree_B(tree: Any) -> int:
+    """The bytes of all tensors in ``tree``."""
+    return sum(x.nbytes for x in tensors_in(tree))

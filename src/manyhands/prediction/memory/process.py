@@ -1,0 +1,212 @@
+"""Measures the memory of a worker's process without a task's tensors, once for each kind of process.
+
+A new team trains a small perceptron on the embedded digits for a few steps, and its first worker is measured. Then the
+worker calls, one after the other, the kernels that a perceptron does not use: their code is loaded at the first call.
+The result does not depend on other load on the machine. Loading a data set is measured in the same way, since only the
+set's own code determines what it decodes.
+
+Results are kept in the user's cache, by versions.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import gc
+import json
+import platform
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import nn
+from torch.nn import functional as F
+
+from manyhands import data as data_sets
+from manyhands._internal import files
+from manyhands._internal.host import process_memory
+from manyhands._internal.host.processor import processor
+from manyhands._internal.torch_compat import CPU_FLASH_ATTENTION, MATH_ATTENTION
+from manyhands.communication import transport_named
+from manyhands.communication.topology import Mesh
+from manyhands.communication.transports import between_processes
+from manyhands.data.files.paths import cache
+from manyhands.launch.worker_group import team
+from manyhands.launch.worker_process import Member
+from manyhands.plan import Decided
+from manyhands.prediction.profiles.measure import measure
+from manyhands.strategies.synchronous import Synchronous
+from manyhands.task import Task
+from manyhands.training.loop import work
+from manyhands.training.run import Options
+from manyhands.training.summary import versions
+
+#: Kernels with code of their own, by the operators that call them.
+KERNELS = {
+    "convolution": ("convolution", "convolution_backward"),
+    "normalisation": ("native_layer_norm", "native_batch_norm", "native_group_norm"),
+    "attention": (CPU_FLASH_ATTENTION, MATH_ATTENTION),
+    "recurrence": ("mkldnn_rnn_layer", "lstm_cell", "gru_cell"),
+    "embedding": ("embedding",),
+}
+#: A step by the optimizer itself, for which we have no update rule: it loads torch's compiler.
+_OWN_STEP = "optimizer's own step"
+_PRODUCTS = "large products"
+#: Bytes of activations from which the library keeps buffers for matrix products.
+LARGE_B = 8 * 2**20
+#: Extra time allowed for loading data and code.
+LOADING_S = 60.0
+
+
+@dataclass(frozen=True)
+class Process:
+    """The resident bytes of an idle worker, and the bytes that each kind of kernel adds."""
+
+    idle_B: int
+    kernels_B: Mapping[str, int]
+    started_B: int = 0  # before it builds a model, when most code is not yet loaded; 0 if unknown
+
+    def running_B(self, operators: Iterable[str], *, own_step: bool = False, large: bool = False) -> int:
+        """The resident bytes with the code of ``operators`` and of an optimizer's ``own_step``.
+
+        ``large``: include the buffers for large matrix products.
+        """
+        called = set(operators)
+        kinds = [kind for kind, names in KERNELS.items() if called.intersection(names)]
+        kinds += [_OWN_STEP] * own_step + [_PRODUCTS] * large
+        return self.idle_B + sum(self.kernels_B.get(kind, 0) for kind in kinds)
+
+
+@dataclass(frozen=True)
+class Loaded:
+    """The bytes of a data set in memory, and the peak while it was loaded."""
+
+    kept_B: int
+    peak_B: int
+
+
+def resident_B() -> int:
+    """The resident bytes of this process now; 0 if the system does not report them."""
+    with contextlib.suppress(OSError, ValueError, IndexError):
+        for line in Path("/proc/self/status").read_text(encoding="ascii").splitlines():
+            if line.startswith("VmRSS:"):
+                return int(line.split()[1]) * 1024
+    return 0
+
+
+def process(transport: str, workers: int) -> Process:
+    """The memory of a worker's process on this machine; measuring takes two seconds the first time."""
+    kind = transport_named(transport)
+    if kind.in_caller():  # workers run in this process
+        measured = process(between_processes(), 1)
+        return Process(resident_B(), measured.kernels_B, resident_B())
+    size = 1 if kind.shares_memory else min(workers, 2)
+    return Process(**_figures(f"process {transport} {size}", transport, size, idle))
+
+
+def loaded(data: str, folder: str | None, fingerprint: str) -> Loaded:
+    """The memory of a data set that is described by text, loaded by a worker; ``fingerprint`` tells what it loads."""
+    where = "" if folder is None else str(Path(folder))
+    return Loaded(**_figures(f"data {data} {fingerprint}", between_processes(), 1, load, data, where))
+
+
+_RESULTS: dict[tuple[Path, str], dict[str, Any]] = {}
+
+
+def _figures(name: str, transport: str, size: int, job: Callable[..., Any], *arguments: Any) -> dict[str, Any]:
+    """The figures ``name`` from the cache; if they are not there, a new team measures them with ``job``."""
+    path = cache("memory") / "figures.json"
+    key = f"{name} | 5, {', '.join(versions().values())}, {platform.release()}, {processor()}"
+    if (path, key) not in _RESULTS:
+        file_content: Any = None
+        with contextlib.suppress(OSError, ValueError):
+            file_content = files.parse_json(files.read(path))
+        figures: dict[str, Any] = file_content if isinstance(file_content, dict) else {}
+        if not isinstance(figures.get(key), dict):
+            with team(transport, size, threads=1) as crew:
+                figures[key] = measure(crew, job, *arguments, extra_s=LOADING_S)[0]
+            with contextlib.suppress(OSError):  # a cache that cannot be written is no reason to fail
+                path.parent.mkdir(parents=True, exist_ok=True)
+                path.write_text(json.dumps(figures, indent=1), encoding="utf-8")
+        _RESULTS[path, key] = figures[key]
+    return _RESULTS[path, key]
+
+
+# -- in a worker -------------------------------------------------------------------------------------------------------
+
+
+def idle(member: Member) -> dict[str, Any]:
+    """The job that measures a process. Collective."""
+    size = member.comm.size
+    data_sets.load("digits")
+    started_B = _settled_B()
+    task = Task(model="perceptron", data="digits", steps=3, batch_size=8 * size)
+    plan = Decided(
+        strategy=Synchronous(update="replicated"),
+        workers=size,
+        mesh=Mesh(data=size),
+        micro_batches=1,
+        shard=0,
+        transport=member.comm.transport,
+        device=transport_named(member.comm.transport).devices[0],
+        threads=1,
+    )
+    work(dataclasses.replace(member, live=(task, plan)), dataclasses.asdict(Options(progress=False)), None)
+    previous_B = idle_B = _settled_B()
+    kernels_B = {}
+    for kind, step in _STEPS.items():
+        for _ in range(2):
+            step()
+        current_B = _settled_B()
+        kernels_B[kind], previous_B = max(current_B - previous_B, 0), current_B
+    return {"idle_B": idle_B, "kernels_B": kernels_B, "started_B": started_B}
+
+
+def load(member: Member, data: str, folder: str) -> dict[str, Any]:
+    """The job that measures loading a data set."""
+    data_sets.load("digits")  # loads the code that all sets share, which counts as the process's own
+    before_B = _settled_B()
+    process_memory.forget_peak()
+    splits = data_sets.load(data, folder=Path(folder) if folder else None)
+    peak_B = process_memory.peak_B() - before_B
+    kept_B = _settled_B() - before_B
+    del splits
+    return {"kept_B": max(kept_B, 0), "peak_B": max(peak_B, kept_B, 0)}
+
+
+def _settled_B() -> int:
+    gc.collect()
+    process_memory.give_back()
+    return resident_B()
+
+
+def _run_backward(model: nn.Module, x: torch.Tensor) -> None:
+    out = model(x)
+    torch.autograd.backward((out[0] if isinstance(out, tuple) else out).sum())
+
+
+def _run_attention() -> None:
+    q = torch.randn(2, 2, 8, 8, requires_grad=True)
+    torch.autograd.backward(F.gelu(F.scaled_dot_product_attention(q, q, q, is_causal=True), approximate="tanh").sum())
+
+
+def _run_optimizer() -> None:
+    p = nn.Parameter(torch.zeros(64))
+    p.grad = torch.ones(64)
+    torch.optim.Adam([p]).step()
+
+
+_STEPS: dict[str, Callable[[], None]] = {
+    "convolution": lambda: _run_backward(
+        nn.Sequential(nn.Conv2d(4, 16, 5, padding=2), nn.ReLU(), nn.MaxPool2d(2), nn.Conv2d(16, 16, 3)),
+        torch.randn(8, 4, 16, 16),
+    ),
+    "normalisation": lambda: _run_backward(nn.LayerNorm(16), torch.randn(8, 16)),
+    "attention": _run_attention,
+    "recurrence": lambda: _run_backward(nn.LSTM(8, 8, batch_first=True), torch.randn(4, 4, 8)),
+    "embedding": lambda: _run_backward(nn.Embedding(10, 8), torch.zeros(4, 4, dtype=torch.int64)),
+    _OWN_STEP: _run_optimizer,
+    _PRODUCTS: lambda: _run_backward(nn.Linear(1024, 1024), torch.randn(512, 1024)),
+}

@@ -1,0 +1,19 @@
+"""Predicts steps that cannot run here, from tables of how long torch's operators take inside real training steps.
+
+`measure` fills a table from real steps of various networks (`networks`); `price` looks up the time of any traced step.
+For each operator, it uses the first of these that is available:
+
+    hit             the same operator was measured on the same shapes
+    interpolation   the operator was measured on other shapes: its roofline, corrected by its nearest neighbours
+    fallback        the operator was not measured: a roofline of all that were, or else the device's figures
+
+The host's overhead of running operators is added (`overhead`), and the sum is multiplied by how much slower this
+machine is now than when the table was filled (`gauge`). Tables are not converted between numbers of threads or
+co-runners: an operator takes a different time beside three busy cores.
+"""
+
+from manyhands.prediction.operator_tables.collection import measure
+from manyhands.prediction.operator_tables.host_slowdown import slower
+from manyhands.prediction.operator_tables.step_estimate import OperatorEstimate, price
+
+__all__ = ["OperatorEstimate", "measure", "price", "slower"]

@@ -1,0 +1,240 @@
+"""Fills a table of operators: runs real training steps of various networks, and times the operators inside them.
+
+Everything is as in training: the replica, gradients in one vector, changing weights, the tuned allocator, and separate
+processes (as many side by side as there are co-runners, each with its own networks). Steps with stamps alternate with
+steps without, which give the host's overhead (`overhead`) and the time of updates.
+
+The machine's speed changes during the measurement, so all networks are run in several rounds. In each slot, a few steps
+of the first gauge show the current speed (`gauge`), and all times are converted to the machine's median speed.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import itertools
+import statistics
+import time
+from collections import defaultdict
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+
+from manyhands.cluster.measured import OperatorTime
+from manyhands.communication.transports import between_processes
+from manyhands.errors import BadInput
+from manyhands.launch.worker_group import team
+from manyhands.launch.worker_process import Member
+from manyhands.prediction.analytic.operations import Operation
+from manyhands.prediction.operator_tables import host_slowdown, optimizer_step, overhead
+from manyhands.prediction.operator_tables.nearest import Key, anonymous, key, options_text
+from manyhands.prediction.operator_tables.networks import NETWORKS, Cell, Network, cells
+from manyhands.prediction.operator_tables.operator_timing import Stamps, excess_s, learn
+from manyhands.prediction.profiles import measure as measuring
+
+#: Rounds over all networks. A machine's state lasts for seconds and changes all operators alike, by up to a half, so
+#: measurements made in one go would all be off together.
+ROUNDS = 4
+#: Slots over which the machine's speed is smoothed, 20 to 100 ms each.
+NEIGHBOURS = 5
+#: Steps before the first that counts: the allocator and the convolutions' prepared kernels settle.
+WARM_UP = 3
+#: Fewest steps of each kind in a slot, however short it is.
+LEAST_STEPS = 1
+
+#: Slot and seconds.
+Timed = tuple[int, float]
+
+
+@dataclass(frozen=True)
+class Observed:
+    """One worker's measurements of one network at one batch size."""
+
+    cell: Cell
+    rows: tuple[OperatorTime, ...]
+    #: Figures of steps without stamps, see `overhead`.
+    step: overhead.Step
+    #: Median seconds in each round: gradients, update.
+    rounds: tuple[tuple[float, float], ...]
+    #: For a gauge, the median step of its burst in each round.
+    bursts: tuple[float, ...] = ()
+
+
+def measure(
+    budget_s: float = 40.0, threads: int = 1, co_runners: int = 1, networks: Sequence[Network] = NETWORKS
+) -> tuple[OperatorTime, ...]:
+    """Measures a table for ``co_runners`` processes of ``threads`` threads each, in about ``budget_s`` seconds.
+
+    Times are medians over all uses in all steps of all processes; ``spread`` is half the interquartile range, relative
+    to the median. A short budget leaves out the last batch sizes of the networks. This process's own state is not
+    changed.
+    """
+    return table_of(observe(budget_s, threads, co_runners, networks))
+
+
+def observe(
+    budget_s: float, threads: int, co_runners: int, networks: Sequence[Network] = NETWORKS, *, rounds: int = ROUNDS
+) -> list[Observed]:
+    """As `measure`, but returns the measurements of each worker, network and batch size separately."""
+    if budget_s <= 0 or threads < 1 or co_runners < 1:
+        raise BadInput(
+            f"a table of operators with budget_s={budget_s}, threads={threads}, co_runners={co_runners}: the first "
+            "is a number above 0, the others are whole numbers from 1. E.g. measure(40, threads=1, co_runners=2)."
+        )
+    network_fields = [dataclasses.asdict(x) for x in networks]
+    with team(between_processes(), co_runners, threads=threads) as crew:
+        by_worker = measuring.measure(crew, work, budget_s, rounds, network_fields, extra_s=budget_s)
+    return observed(by_worker, networks, threads, co_runners)
+
+
+def observed(
+    by_worker: Sequence[Sequence[Mapping[str, Any]]], networks: Sequence[Network], threads: int, co_runners: int
+) -> list[Observed]:
+    """Converts what workers have sent (`work`)."""
+    all_cells = cells(networks)
+    return [
+        Observed(
+            all_cells[i],
+            tuple(OperatorTime(**row, threads=threads, co_runners=co_runners) for row in fields["rows"]),
+            tuple(fields["step"]),
+            tuple(fields["rounds"]),
+            tuple(fields["bursts"]),
+        )
+        for worker in by_worker
+        for i, fields in enumerate(worker)
+    ]
+
+
+def table_of(observed: Sequence[Observed]) -> tuple[OperatorTime, ...]:
+    """Combines measurements into a table: medians for each operator over networks and workers, overhead, gauges."""
+    if not observed:
+        return ()
+    by_key: dict[Key, list[OperatorTime]] = defaultdict(list)
+    for row in (row for observation in observed for row in observation.rows):
+        by_key[key(row)].append(row)
+    median = statistics.median
+    rows = [
+        dataclasses.replace(group[0], seconds=median(x.seconds for x in group), spread=median(x.spread for x in group))
+        for group in by_key.values()
+    ]
+    counted = {"threads": rows[0].threads, "co_runners": rows[0].co_runners}
+    bursts: dict[Cell, list[float]] = defaultdict(list)
+    for observation in observed:
+        bursts[observation.cell] += observation.bursts
+    gauges = [
+        host_slowdown.row(cell, median(times), _half_range(times), **counted) for cell, times in bursts.items() if times
+    ]
+    return (*rows, *overhead.fit([x.step for x in observed], **counted), *gauges)
+
+
+def _half_range(values: Sequence[float]) -> float:
+    """Half the range of ``values``, relative to their median."""
+    return (max(values) - min(values)) / 2 / statistics.median(values)
+
+
+def work(member: Member, budget_s: float, rounds: int, networks: list[dict[str, Any]]) -> list[dict[str, Any]]:
+    """Runs in each worker: all workers run the same cells in the same slots."""
+    began, excess = time.perf_counter(), excess_s()
+    torch.manual_seed(0)
+    all_cells = cells([Network(**x) for x in networks])
+    trainings: list[_Running] = []
+    pulse, pulses = host_slowdown.Training(host_slowdown.GAUGES[0]), list[float]()
+    for slot in range(rounds * len(all_cells)):
+        cell_index = slot % len(all_cells)
+        if cell_index == len(trainings):
+            trainings.append(_Running(all_cells[cell_index], excess))
+        pulses.append(host_slowdown.burst(pulse, 0.0))
+        left_s = began + budget_s * (slot + 1) / (rounds * len(all_cells)) - time.perf_counter()
+        out_of_time = slot > 0 and time.perf_counter() - began > budget_s
+        slot_s = torch.tensor([-1.0 if out_of_time else max(left_s, 0.0)], dtype=torch.float64)
+        member.comm.broadcast(slot_s).wait()  # rank 0 decides, so that all run side by side and end together
+        if slot_s.item() < 0:
+            break
+        trainings[cell_index].run_for(slot_s.item(), slot)
+    slower = slowdown_by_slot(pulses)
+    return [x.record(slower) for x in trainings if x.stamped]
+
+
+def slowdown_by_slot(pulses: Sequence[float]) -> list[float]:
+    """For each slot, how much slower the machine was than in the median slot, smoothed over neighbouring slots."""
+    median_s, reach = statistics.median(pulses), NEIGHBOURS // 2
+    return [statistics.median(pulses[max(i - reach, 0) : i + reach + 1]) / median_s for i in range(len(pulses))]
+
+
+class _Running(host_slowdown.Training):
+    """Trains a network, with stamps in every other step."""
+
+    def __init__(self, cell: Cell, excess: float) -> None:
+        super().__init__(cell)
+        self._excess, self._gauges = excess, cell in host_slowdown.GAUGES
+        self._course = learn(self.compute, self.model, self.gradients, self.loss)
+        self._operators = [anonymous(x) for x in self._course.operations]
+        self._update_operator = optimizer_step.of(self.optimizer, [p.numel() for p in self.model.parameters()])
+        for _ in range(WARM_UP):
+            self.compute()
+            self.update()
+        # Times, each with its slot.
+        self._bursts: list[Timed] = []
+        self._operator_times: list[list[Timed]] = [[] for _ in self._operators]
+        self._update_times: list[Timed] = []
+        self._gradient_times: list[Timed] = []  # gradients, in steps without stamps
+
+    def run_for(self, seconds: float, slot: int) -> None:
+        """Run steps without and with stamps in turn."""
+        end, steps = time.perf_counter() + seconds, 0
+        while steps < LEAST_STEPS or time.perf_counter() < end:
+            steps += 1
+            self._gradient_times.append((slot, self.compute()))
+            self._update_times.append((slot, self.update()))
+            stamps = Stamps()
+            with stamps:
+                self.compute()
+            self.update()
+            if (operator_times_s := self._course.seconds(stamps, self._excess)) is not None:
+                for times, operator_s in zip(self._operator_times, operator_times_s, strict=True):
+                    times.append((slot, operator_s))
+        if self._gauges:
+            self._bursts.append((slot, host_slowdown.burst(self, host_slowdown.BURST_S)))
+
+    @property
+    def stamped(self) -> int:
+        """The number of steps whose stamps match the recorded operators: all, unless control flow depends on values."""
+        return len(self._operator_times[0])
+
+    def record(self, slower: Sequence[float]) -> dict[str, Any]:
+        """The fields of `Observed`, ready to send. ``slower``: by slot, how much slower the machine was."""
+        course, median = self._course, statistics.median
+        counts = (len(course.operations), course.views, course.calls)
+        samples: dict[Operation, list[float]] = defaultdict(list)
+        for operation, timed in zip(self._operators, self._operator_times, strict=True):
+            samples[operation] += _scaled(timed, slower)
+        stamped_s = sum(len(seconds) / self.stamped * median(seconds) for seconds in samples.values())
+        gradients_s = _scaled(self._gradient_times, slower)
+        samples[self._update_operator] = _scaled(self._update_times, slower)
+        rounds = zip(_by_slot(self._gradient_times, slower), _by_slot(self._update_times, slower), strict=True)
+        return {
+            "rows": [_row(x, seconds) for x, seconds in samples.items()],
+            "step": (median(gradients_s), stamped_s, *counts),
+            "rounds": list(rounds),
+            "bursts": _scaled(self._bursts, slower),
+        }
+
+
+def _by_slot(timed: Sequence[Timed], slower: Sequence[float]) -> list[float]:
+    """The median seconds in each slot."""
+    return [statistics.median(_scaled(times, slower)) for _, times in itertools.groupby(timed, key=lambda t: t[0])]
+
+
+def _scaled(timed: Iterable[Timed], slower: Sequence[float]) -> list[float]:
+    return [seconds / slower[slot] for slot, seconds in timed]
+
+
+def _row(x: Operation, seconds: Sequence[float]) -> dict[str, Any]:
+    """The fields of `OperatorTime`, except threads and co-runners."""
+    low, median_s, high = statistics.quantiles(seconds, n=4) if len(seconds) > 1 else (seconds[0],) * 3
+    return {
+        "name": x.name, "phase": x.phase, "operands": x.operands, "results": x.results, "options": options_text(x),
+        "dtype": x.dtype, "layout": x.layout, "flops": x.flops, "moved_B": x.moved_B,
+        "seconds": median_s, "spread": (high - low) / 2 / median_s,
+    }  # fmt: skip

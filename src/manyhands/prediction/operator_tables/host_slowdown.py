@@ -1,0 +1,152 @@
+"""Measures how much slower this machine is now than when its table of operators was filled.
+
+A host's speed varies by up to a half: clocks, other guests, which cores are neighbours. All operators of a table are
+from one time. So the first networks of the table are trained again for a moment, in as many processes and threads, and
+times from the table are multiplied by the geometric mean of *now / then*. ``then`` is stored in the table, in rows of
+the phase ``gauge``: the same bursts of the same networks, measured in the same rounds as all operators.
+"""
+
+from __future__ import annotations
+
+import functools
+import math
+import statistics
+import time
+from collections.abc import Sequence
+
+import torch
+from torch import Tensor
+
+from manyhands.cluster.measured import OperatorTime
+from manyhands.communication.transports import between_processes
+from manyhands.communication.transports.single import SingleCommunicator
+from manyhands.errors import CommunicationError, WorkerFailed
+from manyhands.interfaces import Batch
+from manyhands.launch.worker_group import team
+from manyhands.launch.worker_process import Member
+from manyhands.models import losses
+from manyhands.optim import optimizers
+from manyhands.prediction.operator_tables.nearest import GAUGE
+from manyhands.prediction.operator_tables.networks import NETWORKS, Cell, cells
+from manyhands.prediction.operator_tables.operator_timing import WatchedLoss
+from manyhands.prediction.profiles.measure import measure
+from manyhands.replica.data_replica import DataReplica
+
+#: A perceptron, a convolutional net and a transformer.
+GAUGES = cells(NETWORKS[:3])[:3]
+#: Seconds for all gauges together when a prediction needs them, and for each in every round that fills a table.
+SECONDS, BURST_S = 0.3, 0.03
+#: Fewest steps of a burst. The first is not counted: the caches still hold other data.
+LEAST_STEPS = 3
+#: Steps before the first burst, so that the allocator and the convolutions' kernels settle.
+WARM_UP = 3
+#: Different batches that a network sees in turn.
+DATA = 3
+
+#: For each gauge: network, batch and optimizer, and seconds of a step's gradients.
+Then = tuple[tuple[str, str, float], ...]
+
+
+class Training:
+    """Trains a network as in a real run: the same replica, gradients in one vector, one batch size, one worker.
+
+    ``compute`` and ``update`` return how many seconds they took.
+    """
+
+    def __init__(self, cell: Cell) -> None:
+        self.model = cell.network.build()
+        self.loss = WatchedLoss(losses.build("cross_entropy") or torch.nn.functional.cross_entropy)
+        self.optimizer = optimizers.build(cell.optimizer, self.model.parameters())
+        self._replica = DataReplica(self.model, self.optimizer, self.loss, SingleCommunicator(), common=True)
+        self._batches = [Batch(*cell.network.samples(cell.batch), cell.batch, cell.batch) for _ in range(DATA)]
+        self._steps_done = 0
+        self.compute()
+        self._replica.settle(self._replica.reached())
+        self.update()
+
+    @property
+    def gradients(self) -> list[Tensor]:
+        """The vectors that gradients are added to."""
+        return [piece.grad for piece in self._replica.pieces]
+
+    def compute(self) -> float:
+        """Compute the gradients of the next batch."""
+        batch = self._batches[self._steps_done % DATA]
+        self._steps_done += 1
+        began = time.perf_counter()
+        self._replica.gradients(batch)
+        return time.perf_counter() - began
+
+    def update(self) -> float:
+        """Update the parameters."""
+        began = time.perf_counter()
+        for piece in self._replica.pieces:
+            self._replica.apply(piece, 0, piece.flat.numel())
+        return time.perf_counter() - began
+
+
+def row(cell: Cell, seconds: float, spread: float, *, threads: int, co_runners: int) -> OperatorTime:
+    """A gauge's step as a row of the table."""
+    return OperatorTime(
+        name=cell.network.model, phase=GAUGE, operands=(), results=(), options=f"batch {cell.batch}, {cell.optimizer}",
+        dtype="", threads=threads, co_runners=co_runners, seconds=seconds, spread=spread,
+    )  # fmt: skip
+
+
+def burst(training: Training, seconds: float) -> float:
+    """The median seconds of a step's gradients, over consecutive steps for ``seconds``."""
+    deadline, times_s = time.perf_counter() + seconds, list[float]()
+    while len(times_s) < LEAST_STEPS or time.perf_counter() < deadline:
+        times_s.append(training.compute())
+    return statistics.median(times_s[1:])
+
+
+def then(table: Sequence[OperatorTime], threads: int, co_runners: int) -> Then:
+    """How long the gauges took when ``table`` was filled, for these threads and co-runners."""
+    phase_and_setup = (GAUGE, threads, co_runners)
+    return tuple((x.name, x.options, x.seconds) for x in table if (x.phase, x.threads, x.co_runners) == phase_and_setup)
+
+
+class Gauge:
+    """Runs in a worker: the gauges whose earlier times are known."""
+
+    def __init__(self, before: Then) -> None:
+        earlier_s = {(name, options): seconds for name, options, seconds in before}
+        self._gauges = [(Training(cell), earlier_s[name]) for cell in GAUGES if (name := _key_of(cell)) in earlier_s]
+        for training, _ in self._gauges:
+            for _ in range(WARM_UP):
+                training.compute()
+
+    def slower(self, seconds: float) -> float:
+        """Now / then, measured for ``seconds``; 1 without gauges."""
+        if not self._gauges:
+            return 1.0
+        each_s = seconds / len(self._gauges)
+        return math.exp(statistics.fmean(math.log(burst(x, each_s) / then_s) for x, then_s in self._gauges))
+
+
+def _key_of(cell: Cell) -> tuple[str, str]:
+    gauge = row(cell, 0.0, 0.0, threads=1, co_runners=1)
+    return gauge.name, gauge.options
+
+
+def slower(table: Sequence[OperatorTime], threads: int, co_runners: int) -> float:
+    """How much slower this machine is now, measured once per process: the median over co-runners; 1 if unknown."""
+    before = then(table, threads, co_runners)
+    return _measured_slowdown(before, threads, co_runners) if before else 1.0
+
+
+@functools.lru_cache(maxsize=8)
+def _measured_slowdown(before: Then, threads: int, co_runners: int) -> float:
+    try:
+        with team(between_processes(), co_runners, threads=threads) as crew:
+            return statistics.median(measure(crew, work, before))
+    except (WorkerFailed, CommunicationError):
+        return 1.0
+
+
+def work(member: Member, before: Then) -> float:
+    """Runs in each worker."""
+    gauge = Gauge(before)
+    member.comm.barrier()
+    return gauge.slower(SECONDS)

@@ -1,0 +1,40 @@
+"""An optimizer's update as one operator of a table; its name gives the kind of update, its operands the parameters.
+
+Plain SGD updates all parameters as one vector, so its time depends on the number of elements. Adam and the like update
+one parameter after the other with a dozen calls each, so theirs depends on the number of parameters as well.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+
+import torch
+
+from manyhands.prediction.analytic import operations
+from manyhands.prediction.analytic.operations import Operation
+
+#: See `states`; other optimizers are assumed to have two.
+_STATE = {"sgd": 0, "sgd+momentum": 1, "adagrad": 1, "rmsprop": 1}
+
+
+def kind(optimizer: torch.optim.Optimizer) -> str:
+    """The kind of an optimizer's update: sgd, sgd+momentum, adam …"""
+    group = optimizer.param_groups[0]
+    name = type(optimizer).__name__.lower()
+    if name == "sgd":
+        name += "+momentum" if group.get("momentum") else ""
+        name += "+decay" if group.get("weight_decay") else ""
+    return name
+
+
+def states(optimizer: torch.optim.Optimizer) -> int:
+    """How many state tensors as large as a parameter the optimizer keeps."""
+    return _STATE.get(kind(optimizer).removesuffix("+decay"), 2)
+
+
+def of(optimizer: torch.optim.Optimizer, numels: Sequence[int], dtype: str = "float32") -> Operation:
+    """The update of parameters with ``numels`` elements each."""
+    size_B = sum(numels) * getattr(torch, dtype).itemsize
+    update = operations.update({"": size_B}, state=states(optimizer), dtype=dtype)
+    return replace(update, name=f"update:{kind(optimizer)}", operands=tuple((n,) for n in numels), results=())

@@ -1,0 +1,42 @@
+"""Fits the cost of running a step besides its operators: autograd's graph, the dispatcher, Python.
+
+    T − Σ tᵢ = a + b·operators + c·views + d·calls of modules
+
+T is the median step without stamps, tᵢ are the operators' medians in the table. The fit is by least squares over all
+steps, relative to T, with non-negative coefficients. Its rows in the table have the phase ``host``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+
+import numpy as np
+
+from manyhands.cluster.measured import OperatorTime
+from manyhands.prediction.operator_tables.interpolation import nonnegative
+
+PARTS = ("step", "operator", "view", "call")
+
+#: For one network at one batch size: T, Σ tᵢ, operators, views, calls.
+Step = tuple[float, float, int, int, int]
+
+
+def fit(steps: Sequence[Step], *, threads: int, co_runners: int) -> tuple[OperatorTime, ...]:
+    """One row for each part; ``spread`` is the mean relative error of a whole step."""
+    table = np.array(steps, dtype=float)
+    step_s, counts = table[:, 0], np.column_stack([np.ones(len(table)), table[:, 2:]])
+    coefficients = nonnegative(counts, step_s - table[:, 1], step_s)
+    error = float(np.mean(np.abs(table[:, 1] + counts @ coefficients - step_s) / step_s))
+    return tuple(
+        OperatorTime(
+            name=name, phase="host", operands=(), results=(), options="", dtype="",
+            threads=threads, co_runners=co_runners, seconds=float(c), spread=error,
+        )
+        for name, c in zip(PARTS, coefficients, strict=True)
+    )  # fmt: skip
+
+
+def seconds(rows: Mapping[str, OperatorTime], *, operators: int, views: int, calls: int) -> float:
+    """The overhead of a step with these numbers of operators, views and calls; 0 if nothing was measured."""
+    counts = dict(zip(PARTS, (1, operators, views, calls), strict=True))
+    return sum(row.seconds * counts[name] for name, row in rows.items())

@@ -1,0 +1,128 @@
+"""Predicts the time of a step that was never run, from a table of its operators."""
+
+from __future__ import annotations
+
+import functools
+import math
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+import torch
+
+from manyhands.cluster import Device
+from manyhands.cluster.measured import OperatorTime
+from manyhands.errors import BadInput
+from manyhands.prediction.analytic import data_sheet
+from manyhands.prediction.analytic.operations import Operation, Operations
+from manyhands.prediction.operator_tables import optimizer_step, overhead
+from manyhands.prediction.operator_tables.nearest import UNKNOWN, Table, anonymous
+from manyhands.prediction.operator_tables.operator_timing import accumulate_operator, clear_operator
+
+
+@dataclass(frozen=True)
+class OperatorEstimate:
+    """Seconds of one step by phase: forward, backward, update, and the host's overhead."""
+
+    seconds: dict[str, float]
+    #: The shares of the time that were looked up, interpolated, and taken from a roofline; their sum is 1. The host's
+    #: overhead is fitted and counts as interpolated.
+    shares: dict[str, float]
+    #: The error of the sum in seconds: errors of one operator's uses are added, those of different operators as
+    #: squares.
+    error_s: float
+
+    @property
+    def total_s(self) -> float:
+        """Seconds of the whole step."""
+        return math.fsum(self.seconds.values())
+
+    @property
+    def compute_s(self) -> float:
+        """Seconds of the step without the update."""
+        return self.total_s - self.seconds["update"]
+
+
+def price(
+    operations: Operations,
+    table: Sequence[OperatorTime],
+    *,
+    threads: int,
+    co_runners: int,
+    device: Device | None = None,
+    optimizer: torch.optim.Optimizer | None = None,
+) -> OperatorEstimate:
+    """Predicts the time of a step from `prediction.analytic.operations.count`, and of its update if an ``optimizer`` is given.
+
+    Only rows with exactly these ``threads`` and ``co_runners`` are used. If there are none, or they allow no roofline,
+    the specification of ``device`` gives a lower bound for each operator (`prediction.analytic.data_sheet`); without a device,
+    `BadInput` is raised. Approximation: an operator's time does not depend on what runs before and after it.
+    """
+    operator_table = _table_of(tuple(table), threads, co_runners)
+    step = _as_trained(operations, optimizer)
+    seconds = dict.fromkeys(("forward", "backward", "update", "host"), 0.0)
+    by_source = dict.fromkeys(("hit", "interpolation", "fallback"), 0.0)
+    errors: Counter[str] = Counter()
+    for x, times in Counter(step).items():
+        source, operator_s, error = _priced(x, operator_table, device, threads, co_runners)
+        seconds[x.phase] += times * operator_s
+        by_source[source] += times * operator_s
+        errors[x.name] += times * operator_s * error  # type: ignore[assignment]
+    seconds["host"] = overhead.seconds(
+        operator_table.host,
+        operators=sum(x.phase != "update" for x in step),
+        views=_views(operations),
+        calls=operations.calls,
+    )
+    by_source["interpolation"] += seconds["host"]
+    total_s = math.fsum(seconds.values())
+    if operator_table.host:
+        errors["host"] = total_s * operator_table.host["step"].spread  # type: ignore[assignment]
+    shares = {source: s / total_s if total_s else 0.0 for source, s in by_source.items()}
+    return OperatorEstimate(seconds, shares, math.hypot(*errors.values()))
+
+
+@functools.lru_cache(maxsize=8)
+def _table_of(table: tuple[OperatorTime, ...], threads: int, co_runners: int) -> Table:
+    return Table(x for x in table if (x.threads, x.co_runners) == (threads, co_runners))
+
+
+def _priced(
+    x: Operation, table: Table, device: Device | None, threads: int, co_runners: int
+) -> tuple[str, float, float]:
+    if (estimate := table.hit(x)) is not None:
+        return "hit", *estimate
+    if (estimate := table.between(x)) is not None:
+        return "interpolation", *estimate
+    if (estimate := table.roof(x)) is not None:
+        return "fallback", *estimate
+    if device is None:
+        raise BadInput(
+            f"the table has no operator measured with threads={threads} and co_runners={co_runners}, and there is no "
+            "device to fall back on. Measure with these (`measure(threads=…, co_runners=…)`), or give a device."
+        )
+    return "fallback", data_sheet.operator_s(x, device), UNKNOWN
+
+
+def _as_trained(operations: Operations, optimizer: torch.optim.Optimizer | None) -> list[Operation]:
+    """A traced step as the training loop runs it: gradients are added into one vector, which is cleared first."""
+    # The training loop passes the initial gradient of 1 to autograd, so it is not created.
+    step = [anonymous(x) for x in operations if not (x.name == "ones_like" and x.results == ((),))]
+    dtypes = Counter(x.dtype for x in operations if x.parameters) or Counter(["float32"])
+    dtype = dtypes.most_common(1)[0][0]
+    itemsize = getattr(torch, dtype).itemsize
+    numels = [size_B // itemsize for size_B in operations.parameter_B.values()]
+    if numels:
+        step.append(clear_operator(sum(numels), itemsize, dtype))
+        step += [accumulate_operator(n, itemsize, dtype) for n in numels]
+    if optimizer is not None:
+        step.append(optimizer_step.of(optimizer, numels, dtype))
+    return step
+
+
+def _views(operations: Operations) -> int:
+    """The number of views in a training step.
+
+    A trace has one more for each parameter: there, the first gradient is not added to a vector.
+    """
+    return max(operations.views - len(operations.parameter_B), 0)

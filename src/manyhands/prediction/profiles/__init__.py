@@ -1,0 +1,1 @@
+"""Measurements of the parts of a training step on this machine."""

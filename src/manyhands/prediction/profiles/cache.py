@@ -1,0 +1,174 @@
+"""A measured profile, and its cache: kept for a day in the user's cache folder, under a key of all that it depends on.
+
+A profile is independent of the cluster: it lists the exchanges, and each prediction computes their cost. The profile of
+a task with live objects is kept only as long as this process lives.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import hashlib
+import itertools
+import json
+import time
+import weakref
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+
+from manyhands._internal import files
+from manyhands.cluster.measured import Curve
+from manyhands.communication.transports.common.events import Operation
+from manyhands.data.files.paths import cache
+from manyhands.operators.bindings import library
+from manyhands.plan import Decided
+from manyhands.plan.partitioning import cut_of
+from manyhands.prediction.calibration.cache import machine
+from manyhands.prediction.context import Given
+from manyhands.prediction.profiles.fingerprints import fingerprint_data, fingerprint_model
+from manyhands.task import Task
+from manyhands.training.summary import versions
+
+#: How long a measurement is valid: other load on the host changes.
+FRESH_S = 24 * 3600.0
+#: Version of a profile's fields; raise it when a field changes its meaning.
+MEANING = 5
+#: The parts of a task that are either text or live objects.
+_PARTS = ("model", "data", "loss", "optimizer", "schedule")
+#: Fields of a task that do not change what a step costs. All others are part of the key.
+_NOT_IN_A_STEP = ("epochs", "steps", "seconds", "target_accuracy", "seed", "metrics")
+
+
+@dataclass(frozen=True)
+class Profile:
+    """How long a step takes without its exchanges, for each of ``ranks`` workers side by side."""
+
+    compute_s: float
+    update_s: float
+    rest_s: float
+    samples: float  # in the largest share of a batch
+    elements: float  # updated by the optimizer in a step
+    steps: int
+    #: A step's computing over its median; (steps × ranks).
+    factors: NDArray[np.float64]
+    #: Relative difference between the medians of the first and the second half of the steps.
+    spread: float
+    #: Operations of an average step and how often each occurs, including those inside the model (``cut``).
+    exchanges: tuple[tuple[Operation, float], ...]
+    when: float
+    #: In a pipeline: (kind, stage, seconds) of its actions without exchanges, see `lone_stage`, and (boundary, bytes)
+    #: that a micro-batch hands over.
+    actions: tuple[tuple[str, int, float], ...] = ()
+    hops: tuple[tuple[int, int], ...] = ()
+    #: Measured on a plain synchronous step, since the plan's own step has more than collectives.
+    plain: bool = False
+    #: Prices of the plan's transport, with knots at the sizes of its exchanges.
+    curves: tuple[Curve, ...] = ()
+    #: Operations inside the model, and how often each occurs in a step, averaged over ranks: pipeline stages differ.
+    cut_exchanges: tuple[tuple[Operation, float], ...] = ()
+
+    @property
+    def sent_here_B(self) -> int:
+        """In a pipeline: bytes that rank 0 hands over for a micro-batch."""
+        return next((n for boundary, n in self.hops if boundary == 0), 0)
+
+
+_HERE: dict[str, Profile] = {}
+
+
+def load(given: Given, plan: Decided) -> Profile | None:
+    """The profile of ``plan`` from the last day, or None."""
+    key = _key(given, plan)
+    profile = _HERE.get(key) or _read(key)
+    return profile if profile is not None and time.time() - profile.when < FRESH_S else None
+
+
+def store(given: Given, plan: Decided, profile: Profile) -> None:
+    """Store ``profile``. If the cache cannot be written, the step is measured again next time."""
+    key = _key(given, plan)
+    _HERE[key] = profile
+    if _lasting(given.task, plan):
+        table = dataclasses.asdict(profile) | {"factors": profile.factors.tolist()}
+        with contextlib.suppress(OSError):
+            _file(key).parent.mkdir(parents=True, exist_ok=True)
+            with files.replacing(_file(key)) as file:
+                json.dump(table, file)
+
+
+def operation(fields: Sequence[Any]) -> Operation:
+    """Builds an operation from its fields, as a worker or a file stores them."""
+    return Operation._make([*fields[:3], tuple(fields[3]), *fields[4:]])
+
+
+def _key(given: Given, plan: Decided) -> str:
+    """Hash everything that a profile depends on; live objects count by their `number`."""
+    task = {name: value for name, value in vars(given.task).items() if name not in _NOT_IN_A_STEP}
+    task |= {name: f"<{number(task[name])}>" for name in _PARTS if not isinstance(task[name], str | None)}
+    schedule = cut_of(plan).schedule  # the plan may only name the file that holds it
+    key_parts = [
+        MEANING,
+        task,
+        fingerprint_model(given.model),
+        fingerprint_data(given.splits),
+        {name: str(value) for name, value in plan.as_table().items() if name != "timeout_s"},
+        None if schedule is None else repr(schedule.rows),
+        versions(),
+        library.name(),
+        machine(),  # several machines may share a home folder
+        torch.cuda.get_device_name() if plan.device == "cuda" else None,
+    ]
+    return hashlib.sha256(json.dumps(key_parts, default=str, sort_keys=True).encode()).hexdigest()[:32]
+
+
+#: For each `id`: a function that returns the object while it lives, and its number. (Another object may get the same
+#: `id` later.)
+_NUMBERS: dict[int, tuple[Callable[[], Any], int]] = {}
+_counter = itertools.count()
+
+
+def number(x: Any) -> str:
+    """A number that no other live object of this process has; for a tuple, the numbers of its items."""
+    if type(x) is tuple:
+        return f"({', '.join(map(number, x))})"
+    alive, known = _NUMBERS.get(id(x), (lambda: None, -1))
+    if alive() is not x:
+        try:
+            alive = weakref.ref(x)
+        except TypeError:  # e.g. a list: keep it alive instead
+            alive = lambda: x  # noqa: E731
+        _NUMBERS[id(x)] = alive, (known := next(_counter))
+    return str(known)
+
+
+def _lasting(task: Task, plan: Decided) -> bool:
+    """Whether text describes task and plan completely; a user's code (``module:name``) may change between processes."""
+    parts = [*(getattr(task, name) for name in _PARTS), *map(str, plan.as_table().values())]
+    return all(x is None or (isinstance(x, str) and ":" not in x) for x in parts)
+
+
+def _read(key: str) -> Profile | None:
+    try:
+        table = files.parse_json(files.read(_file(key)))
+        fields: dict[str, Any] = {"factors": np.array(table["factors"])}
+        for name in ("exchanges", "cut_exchanges"):
+            fields[name] = tuple((operation(values), float(times)) for values, times in table[name])
+        fields |= {name: tuple(map(tuple, table[name])) for name in ("actions", "hops")}
+        fields["curves"] = tuple(_curve(curve) for curve in table["curves"])
+        return Profile(**table | fields)
+    except (OSError, ValueError, TypeError, LookupError, AttributeError):
+        return None
+
+
+def _curve(table: dict[str, Any]) -> Curve:
+    fields: dict[str, Any] = {name: tuple(x) if isinstance(x, list) else x for name, x in table.items()}
+    return Curve(**fields)
+
+
+def _file(key: str) -> Path:
+    return cache("profiles") / f"{key}.json"

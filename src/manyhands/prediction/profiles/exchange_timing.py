@@ -1,0 +1,116 @@
+"""Measures how long a plan's own exchanges take here, at their own sizes, with the workers that are being profiled.
+
+A calibrated curve is some minutes old and measured at other sizes. With such a curve, the error of a predicted step is
+three times as large on a host with changing load. So each operation of a step is measured again for a moment, in the
+order in which a step uses them (`calibration.patterns`). The plan's own step is never timed as a whole.
+
+Cost: `SECONDS` per pattern, in workers that already run; a few rounds for tensors that take longer.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from typing import Any
+
+from manyhands._internal.host import futex
+from manyhands.cluster.measured import Curve
+from manyhands.communication import transport_named
+from manyhands.communication.communicator import Communicator
+from manyhands.communication.counting import ASIDE
+from manyhands.communication.transports.common.events import Operation
+from manyhands.launch.worker_group import Team
+from manyhands.launch.worker_process import Member
+from manyhands.prediction.calibration.collectives import Meter
+from manyhands.prediction.calibration.patterns import PATTERNS
+from manyhands.prediction.calibration.retries import Try
+from manyhands.prediction.profiles.measure import measure
+from manyhands.simulation.costs.exchange import SERVED
+
+#: Length of the measurement of each pattern.
+SECONDS = 0.15
+#: Most sizes measured per operation: of a longer list, the ends and evenly spaced ones between.
+MOST_SIZES = 6
+
+
+def curves_here(
+    crew: Team, transport: str, operations: Iterable[Operation], compute_s: float, *, visited: bool = False
+) -> tuple[Curve, ...]:
+    """Curves with a knot at each size in ``operations``, measured by all of ``crew`` on its ``transport``.
+
+    ``compute_s``: how long a step computes. ``visited``: access to the servers' memory is measured elsewhere
+    (`visits`).
+    """
+    kind = transport_named(transport)
+    patterns = patterns_for(
+        operations, crew.size, shares_memory=kind.shares_memory, one_sided=kind.one_sided, visited=visited
+    )
+    if not patterns:
+        return ()
+    by_rank = measure(crew, job, patterns, compute_s, extra_s=4 * SECONDS * len(patterns))
+    return _curves(by_rank[0], transport, crew.size)
+
+
+def curves_by(comm: Communicator, operations: Iterable[Operation], compute_s: float) -> tuple[Curve, ...]:
+    """As `curves_here`, by ranks that already run. Collective; all ranks get the same curves."""
+    patterns = patterns_for(operations, comm.size, shares_memory=comm.shares_memory, one_sided=comm.one_sided)
+    return _curves(job(Member(comm), patterns, compute_s), comm.transport, comm.size)
+
+
+def _curves(measured: Sequence[dict[str, Any]], transport: str, ranks: int) -> tuple[Curve, ...]:
+    oversubscribed = ranks > futex.cores()
+    return tuple(
+        curve for series in measured for curve in Try(series, None, None, oversubscribed).curves(transport, ranks)
+    )
+
+
+def job(member: Member, patterns: dict[str, Sequence[int]], compute_s: float) -> list[dict[str, Any]]:
+    """Runs in each worker: measures each pattern at its sizes."""
+    return [Meter(member.comm, name, SECONDS, max(sizes), compute_s).at(sizes) for name, sizes in patterns.items()]
+
+
+def patterns_for(
+    operations: Iterable[Operation], ranks: int, *, shares_memory: bool, one_sided: bool, visited: bool = False
+) -> dict[str, Sequence[int]]:
+    """The patterns that contain ``operations``, and the sizes in bytes to measure them at.
+
+    Covers operations between all ``ranks`` or between two of them, without those whose purpose is in `ASIDE`.
+    """
+    relevant = [
+        op for op in operations if op.purpose not in ASIDE and (op.size == ranks or op.name in ("send", *SERVED))
+    ]
+    one_copy = shares_memory and any(op.name == "all_gather" and op.common for op in relevant)
+    scatters = any(op.name == "reduce_scatter" for op in relevant)
+    by_pattern: dict[str, set[int]] = {}
+    for op in relevant:
+        match op.name:
+            case "reduce_scatter":
+                name = "sharded" if one_copy else "scattered"
+            case "all_gather":
+                name = "sharded" if op.common and shares_memory else "scattered" if scatters else "all_gather"
+            case "broadcast" if op.common:
+                name = "barrier"
+            case "pull" | "push":
+                if shares_memory:
+                    by_pattern["handed"] = {0}
+                if visited:
+                    continue
+                name = "served" if shares_memory or one_sided else "send"
+            case "send":  # neighbours swap tensors; a pipeline stage sends one way
+                name = "send" if op.purpose == "cut" else "swap"
+            case "all_reduce" | "broadcast" | "all_to_all" | "barrier":
+                name = op.name
+            case _:
+                continue
+        by_pattern.setdefault(name, set()).add(0 if name == "barrier" else op.payload_B)
+    return {
+        name: _few(sorted(sizes - {0} or {0}))
+        for name, sizes in by_pattern.items()
+        if any(sizes) or not PATTERNS[name].sized
+    }
+
+
+def _few(sizes: Sequence[int]) -> Sequence[int]:
+    if len(sizes) <= MOST_SIZES:
+        return sizes
+    last = len(sizes) - 1
+    return [sizes[round(i * last / (MOST_SIZES - 1))] for i in range(MOST_SIZES)]

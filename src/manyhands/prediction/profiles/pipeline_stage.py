@@ -1,0 +1,145 @@
+"""Runs one rank of a pipeline without its neighbours, on examples of what they would send.
+
+Inputs are what the stage before computes for a micro-batch, prepared beforehand; returned gradients are ones; what the
+rank sends is copied, as into a slot. So a rank runs its own row of the schedule as fast as it can. Each action is timed
+from the end of the previous one to its own end, including its hand-over and all Python overhead. What follows a batch's
+last action (for PipeDream, its update) is the action `END`. From these times, `parallelism.pipeline.scheduling.schedule.makespan`
+computes the time of a step, with its waiting.
+"""
+
+from __future__ import annotations
+
+import statistics
+import time
+from collections import defaultdict
+from collections.abc import Sequence
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from manyhands.interfaces import rows_of
+from manyhands.parallelism.pipeline.runtime import Pipeline
+from manyhands.parallelism.pipeline.scheduling.schedule import Action, Schedule
+from manyhands.parallelism.pipeline.stage_p2p import Form
+from manyhands.simulation.mirror import Spent
+
+#: The kind of action for what a rank does after its row's last hand-over; it counts for that action's stage.
+END = "end"
+
+#: ``(outputs, whether it is a tensor alone)`` of a stage.
+Handed = tuple[list[Tensor], bool]
+
+
+class LoneHandover:
+    """Replaces `Handover` on one rank, and times each kind of action of each stage.
+
+    A recomputed forward counts as part of its backward. The exchanges of a stage that is itself cut are left out:
+    ``mirrored`` has the time that their mirrors have taken so far.
+    """
+
+    def __init__(self, schedule: Schedule, examples: dict[tuple[int, int], Handed], mirrored: Spent) -> None:
+        self._schedule, self._examples, self._mirrored = schedule, examples, mirrored
+        self._rank_of = schedule.stage_rank
+        self._passed_on: dict[tuple[int, int], list[Tensor]] = {}
+        self._slots: dict[tuple[int, torch.Size], Tensor] = {}
+        #: Bytes that a micro-batch sends over the boundary after each stage of this rank.
+        self.sent_B: dict[int, int] = {}
+        #: Seconds of all actions so far.
+        self.spent_s = 0.0
+        self._seconds: dict[tuple[str, int], list[float]] = defaultdict(list)
+        self._action = ("F", 0)
+        self._action_began = self._mirrored_s = 0.0  # when the current action began, and the mirrors' time until then
+
+    def computed(self, action: Action, began: float, ended: float) -> None:
+        """Called by `Pipeline.observe` when an action has computed, before its hand-over."""
+        self._action = action.kind, action.stage
+
+    def begin(self, schedule: Schedule) -> None:
+        """Start timing a batch."""
+        self._action_began, self._mirrored_s = time.perf_counter(), self._mirrored.here_s
+
+    def did(self, actions: int) -> None:
+        """Record the time of an action that has ended."""
+        since, mirrored_s = self._action_began, self._mirrored_s
+        self.begin(self._schedule)
+        took_s = self._action_began - since - (self._mirrored_s - mirrored_s)
+        self._seconds[self._action].append(took_s)
+        self.spent_s += took_s
+
+    def finish(self, samples: int) -> None:
+        """Record what followed the batch's last action."""
+        self._action = END, self._action[1]
+        self.did(0)
+
+    def clear(self) -> None:
+        """Discard the times so far."""
+        self._seconds.clear()
+
+    def medians(self) -> list[list[Any]]:
+        """A list of ``[kind, stage, median seconds]``."""
+        return [[*action, statistics.median(seconds)] for action, seconds in self._seconds.items()]
+
+    def send(self, stage: int, i: int, samples: int, tensors: Sequence[Tensor], form: Form) -> None:
+        """Between stages of this rank, tensors are passed on; others are copied into a slot."""
+        # The last batch of an epoch may be short; the size of a whole one counts.
+        self.sent_B[stage] = max(sum(t.nbytes for t in tensors), self.sent_B.get(stage, 0))
+        if self._rank_of(stage + 1) == self._rank_of(stage):
+            self._passed_on[stage, i] = [t.detach() for t in tensors]
+        else:
+            self._copy_to_slot(stage, tensors)
+
+    def receive(self, stage: int, i: int, samples: int) -> tuple[list[Tensor], Form]:
+        """What an earlier stage of this rank passed on, or else the example."""
+        passed_on = self._passed_on.pop((stage - 1, i), None)
+        tensors, alone = self._example(stage - 1, samples)
+        inputs = tensors if passed_on is None else passed_on
+        leaves = [t.detach().requires_grad_(t.is_floating_point()) for t in inputs]
+        return leaves, Form.of(leaves, [t.requires_grad for t in leaves], alone=alone)
+
+    def send_gradients(self, stage: int, i: int, samples: int, gradients: Sequence[Any], form: Form) -> None:
+        """Gradients for another rank are copied into a slot."""
+        if self._rank_of(stage - 1) != self._rank_of(stage):
+            self._copy_to_slot(stage - 1, [g for g in gradients if g is not None])
+
+    def _copy_to_slot(self, boundary: int, tensors: Sequence[Tensor]) -> None:
+        for t in tensors:
+            slot = self._slots.get((boundary, t.shape))
+            if slot is None:
+                slot = self._slots[boundary, t.shape] = torch.empty_like(t, requires_grad=False)
+            slot.copy_(t.detach())
+
+    def receive_gradients(self, stage: int, i: int, samples: int) -> list[Tensor]:
+        """Ones, in the shapes of the example."""
+        return [torch.ones_like(t) for t in self._example(stage, samples)[0] if t.is_floating_point()]
+
+    def _example(self, boundary: int, samples: int) -> Handed:
+        """The example for ``samples`` samples; for a short batch at an epoch's end, the first rows of a larger one."""
+        try:
+            return self._examples[boundary, samples]
+        except KeyError:
+            most = max(n for b, n in self._examples if b == boundary)
+            tensors, alone = self._examples[boundary, most]
+            return [rows_of(t, 0, samples) for t in tensors], alone
+
+
+def feed(pipeline: Pipeline, stages: Sequence[nn.Module], inputs: Any, count: int, *, mirrored: Spent) -> LoneHandover:
+    """Make ``pipeline`` run without neighbours.
+
+    ``stages``: all stages of a separate copy of the model; ``inputs``: a batch of ``count`` samples.
+    """
+    schedule = pipeline.schedule
+    m = schedule.micro_batches
+    sizes = {(k + 1) * count // m - k * count // m for k in range(m)} - {0}
+    examples = {}
+    with torch.no_grad():
+        for samples in sizes:
+            outputs = rows_of(inputs, 0, samples)
+            for s, stage in enumerate(stages[:-1]):
+                outputs = stage(outputs)
+                alone = isinstance(outputs, Tensor)
+                examples[s, samples] = ([outputs] if alone else list(outputs)), alone
+    handover = LoneHandover(schedule, examples, mirrored)
+    pipeline.handover = handover  # type: ignore[assignment]
+    pipeline.observe = handover.computed
+    return handover

@@ -1,0 +1,152 @@
+"""Measures how long a worker's visits to its servers' memory take: the strategy's own store, one worker at a time.
+
+    visit   lock;  push: θ ← u(θ, g);  pull: a copy of θ;  unlock
+
+``push`` and ``pull`` are each timed under the lock, from the request until the next one or the end of the lock. Workers
+take turns, and each computes before its turn as long as in a step. So a visit reads what another worker wrote last, and
+nobody waits for the lock: the simulation computes the queues, and how late a waiting worker wakes up has its own price
+(`calibration.patterns`). The pushed gradient is always that of the replica's last step, since the time depends on the
+values (Adam takes three times as long for zeros). The replica's parameters are restored at the end.
+
+Cost: `SECONDS` for each kind of visit and the memory of a store, in workers that already run.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Sequence
+from typing import Any, cast
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from manyhands._internal.host import futex
+from manyhands.cluster.measured import Curve
+from manyhands.communication.communicator import Communicator, Lock
+from manyhands.interfaces import Replica, Strategy
+from manyhands.prediction.calibration import timestamps
+from manyhands.prediction.calibration.patterns import computing
+from manyhands.prediction.calibration.retries import digits
+from manyhands.prediction.profiles.measure import slowest
+
+#: Seconds for each kind of visit, and the fewest and most visits of a worker.
+SECONDS, FEWEST, MOST = 0.15, 5, 200
+#: Visits before the first one that counts; they touch new memory.
+WARM = 3
+
+#: The operations under one lock: ``push``, ``pull``, or both.
+Kind = tuple[str, ...]
+#: Operation, bytes, seconds.
+Visited = list[tuple[str, int, float]]
+
+
+class Visits:
+    """Measures one worker's visits. Create it, and call `take`, on all ranks of ``comm`` together."""
+
+    def __init__(self, strategy: Strategy, replica: Replica, comm: Communicator, kinds: Sequence[Kind]) -> None:
+        self._comm, self._kinds, self._timed_comm = comm, sorted(kinds), _TimedCommunicator(comm)
+        worker: Any = strategy.start(replica, cast(Communicator, self._timed_comm))
+        self._store = worker.store
+        self._push = self._store.add if strategy.servers_add else self._store.push
+        self._pieces = replica.pieces
+        self._pushed = [torch.empty_like(piece.flat) for piece in replica.pieces]
+
+    def take(self, compute_s: float, seconds: float = SECONDS) -> Visited:
+        """The times of this worker's visits, ``seconds`` for each kind; ``compute_s``: how long a step computes."""
+        compute, times = computing(compute_s), self._timed_comm.times
+        times.clear()
+        parameters = [piece.flat.clone() for piece in self._pieces]
+        self._store.rebase()
+        for kind in self._kinds:
+            count_before = len(times)
+            began = time.perf_counter()
+            self._take_turns(kind, compute, WARM)
+            del times[count_before:]
+            visit_s = slowest(self._comm, time.perf_counter() - began) / WARM  # so that all make equally many visits
+            self._take_turns(kind, compute, min(max(int(seconds / visit_s), FEWEST), MOST))
+        for piece, saved in zip(self._pieces, parameters, strict=True):
+            piece.flat.copy_(saved)
+        return list(times)
+
+    def _take_turns(self, kind: Kind, compute: Any, times: int) -> None:
+        comm = self._comm
+        for turn in range(times * comm.size):
+            comm.barrier()
+            compute()
+            if turn % comm.size != comm.rank:
+                continue
+            for x, piece in zip(self._pushed, self._pieces, strict=True):
+                x.copy_(piece.grad)  # as backward has just written it
+            if kind == ("pull",):
+                self._store.pull()
+            elif "pull" in kind:
+                self._push(self._pushed, pull=True)
+            else:
+                self._push(self._pushed)
+
+
+def curves(by_worker: Sequence[Visited], transport: str, ranks: int) -> tuple[Curve, ...]:
+    """Curves of the median times of all workers' visits, with a knot for each size of a shard."""
+    by_size: dict[str, dict[int, list[float]]] = {}
+    for visits in by_worker:
+        for operation, n_B, visit_s in visits:
+            by_size.setdefault(operation, {}).setdefault(n_B, []).append(visit_s)
+    fitted = []
+    for operation, sizes in sorted(by_size.items()):
+        knots = [(n_B, *timestamps.median_and_spread(np.array(sizes[n_B]))) for n_B in sorted(sizes)]
+        fitted.append(
+            Curve(
+                transport=transport,
+                operation=operation,
+                ranks=ranks,
+                sizes_B=tuple(n_B for n_B, _, _ in knots),
+                seconds=tuple(digits(s) for _, s, _ in knots),
+                spread=tuple(digits(s, 2) for _, _, s in knots),
+                oversubscribed=ranks > futex.cores(),
+            )
+        )
+    return tuple(fitted)
+
+
+class _TimedCommunicator:
+    """Wraps ``comm`` and times its locks and memory accesses."""
+
+    def __init__(self, comm: Communicator) -> None:
+        self._comm = comm
+        self._requests: list[tuple[str, int, float]] = []  # of the current visit: operation, bytes, and when
+        self.times: Visited = []
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._comm, name)
+
+    def locks(self, count: int) -> list[_TimedLock]:
+        return [_TimedLock(self, lock) for lock in self._comm.locks(count)]
+
+    def access(self, operation: str, x: Tensor, *, at: int = 0) -> None:
+        self._comm.access(operation, x, at=at)
+        self._requests.append((operation, x.nbytes, time.perf_counter()))
+
+    def end_visit(self, began: float, ended: float) -> None:
+        """Record a visit's operations: the first starts when the visit began, the last ends when it ended."""
+        requests = self._requests
+        starts = [began, *(at for _, _, at in requests[1:]), ended]
+        for (operation, n_B, _), t0, t1 in zip(requests, starts, starts[1:], strict=False):
+            self.times.append((operation, n_B, t1 - t0))
+        requests.clear()
+
+
+class _TimedLock:
+    """A lock that reports how long it was held, including acquiring and releasing it."""
+
+    def __init__(self, timed_comm: _TimedCommunicator, lock: Lock) -> None:
+        self._timed_comm, self._lock = timed_comm, lock
+        self.lost = lock.lost
+
+    def __enter__(self) -> None:
+        self._began = time.perf_counter()
+        self._lock.__enter__()
+
+    def __exit__(self, *error: Any) -> None:
+        self._lock.__exit__(*error)
+        self._timed_comm.end_visit(self._began, time.perf_counter())

@@ -1,0 +1,381 @@
+"""Measures what a worker's step computes: the user's own training step, run for a quarter of a second on this machine.
+
+As many processes as the plan has workers (and this host takes) run a rank's own code side by side: the model or its
+part, the optimizer, the strategy's arithmetic. A `MirrorCommunicator` replaces the exchanges, so only computing is
+timed, including how the processes slow each other down through caches and memory. The prices of communication are added
+later to make a whole step.
+
+    compute, update, rest   medians of one worker's step, in seconds
+    factors                 how much each step was above or below the median, for all workers at the same moments
+    exchanges               operations of a step, to be priced
+    curves                  how long these exchanges take between these workers, at their own sizes, if all of the
+                            plan's workers are here; for servers in shared memory, the time under a lock (`visits`)
+
+Cost: starting the workers, `SECONDS`, and a tenth of a second for each kind of exchange (`exchanges`); once a day,
+see `profile_cache`.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import functools
+import time
+from collections import defaultdict
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import torch
+
+from manyhands._internal.host import futex
+from manyhands.cluster.measured import Curve
+from manyhands.communication import transport_named
+from manyhands.communication.communicator import Communicator
+from manyhands.communication.transports import between_processes
+from manyhands.communication.transports.common.events import Operation
+from manyhands.communication.transports.single import SingleCommunicator
+from manyhands.errors import BadInput
+from manyhands.launch.worker_group import Team, team
+from manyhands.launch.worker_process import Member
+from manyhands.plan import Decided
+from manyhands.plan.partitioning import cut_of
+from manyhands.prediction.context import Given
+from manyhands.prediction.profiles import cache
+from manyhands.prediction.profiles import server_timing as visits
+from manyhands.prediction.profiles.cache import Profile, operation
+from manyhands.prediction.profiles.exchange_timing import curves_here
+from manyhands.prediction.profiles.measure import measure
+from manyhands.prediction.profiles.pipeline_stage import LoneHandover, feed
+from manyhands.prediction.profiles.server_timing import Visits
+from manyhands.replica.precision import matrix_products_in
+from manyhands.simulation.mirror import MirrorCommunicator
+from manyhands.simulation.sized.folded import NotAlike
+from manyhands.strategies.synchronous import Synchronous
+from manyhands.task import Task
+from manyhands.training.evaluation.evaluator import to_device
+from manyhands.training.logging.progress import Progress
+from manyhands.training.logging.run_log import MetricsLog
+from manyhands.training.loop import Loop
+from manyhands.training.partitioning import workload
+from manyhands.training.run import Options, Run, device_of, replicas
+from manyhands.training.sampling.batches import batches
+from manyhands.training.sampling.sampler import Share
+from manyhands.training.setup import build_model, prepare
+
+#: Length of the measurement. Half as long before it lets allocators, caches and page tables settle.
+SECONDS = 0.25
+FEWEST_STEPS = 8
+#: Most steps: a median does not need more.
+MOST_STEPS = 1000
+#: Extra time allowed for building model and data in every worker.
+BUILDING_S = 60.0
+
+#: Takes a step from its share, inputs, target and the time at which fetching began.
+Step = Callable[[Share, Any, Any, float], None]
+
+
+def profile(given: Given, plan: Decided, **options: Any) -> Profile:
+    """`profiles` at the task's own batch size."""
+    return profiles(given, plan, [given.task.batch_size], **options)[given.task.batch_size]
+
+
+def profiles(
+    given: Given,
+    plan: Decided,
+    batches: Sequence[int],
+    *,
+    fresh: bool = False,
+    asked: Callable[[], Sequence[Operation]] = tuple,
+) -> dict[int, Profile]:
+    """The profile of ``plan`` at each global batch: from the cache if it is less than a day old, or measured now.
+
+    One team of workers measures all batches, since starting it is most of the cost.
+
+    Some strategies have ranks that exchange different things. For them, a plain synchronous step is measured:
+    gradients, and an update of all parameters. ``asked`` returns the operations that such a strategy exchanges.
+    """
+    task, data_dir = given.task, given.data_dir
+    givens = {batch: dataclasses.replace(given, task=dataclasses.replace(task, batch_size=batch)) for batch in batches}
+    cached = {batch: None if fresh else cache.load(givens[batch], plan) for batch in givens}
+    by_batch = {batch: profile for batch, profile in cached.items() if profile is not None}
+    if missing := [batch for batch in givens if batch not in by_batch]:
+        try:
+            measured = _measure(task, plan, data_dir, missing)
+        except NotAlike:
+            plain = dataclasses.replace(plan, strategy=Synchronous(update="replicated"))
+            try:
+                measured = _measure(task, plain, data_dir, missing, asked)
+            except NotAlike as e:
+                raise BadInput(
+                    f"a modelled step of {plan.mesh} with tensor={plan.tensor or 'auto'}: parts of this model send "
+                    f"messages to each other ({e}), and only collectives are modelled. Predict it on this machine, "
+                    "without cluster and compute, or choose another partition."
+                ) from None
+        for batch, profile in zip(missing, measured, strict=True):
+            by_batch[batch] = profile
+            cache.store(givens[batch], plan, profile)
+    return by_batch
+
+
+def co_runners(plan: Decided) -> int:
+    """How many of the plan's workers are measured side by side: all, as far as this host has cores; 2 at least.
+
+    A pipeline needs all of them, since every stage is different.
+    """
+    if plan.mesh["pipeline"] > 1:
+        return plan.workers
+    return min(plan.workers, max(futex.cores() // max(plan.threads, 1), 2))
+
+
+# -- in the workers ----------------------------------------------------------------------------------------------------
+
+
+def job(member: Member, batches: Sequence[int], seconds: float, data_dir: str | None) -> list[dict[str, Any]]:
+    """Runs in each worker: measures its rank's steps on a mirror, for one global batch after the other."""
+    task, plan = member.live
+    by_batch = []
+    for batch in batches:
+        try:
+            steps = steps_on_mirror(member, dataclasses.replace(task, batch_size=batch), plan, data_dir)
+            member.comm.barrier()
+            with matrix_products_in(plan.precision):
+                steps.take(seconds / 2)
+                steps.begin()
+                member.comm.barrier()
+                steps.take(seconds)
+        except NotAlike as e:
+            return [{"not_alike": str(e)}]
+        member.comm.barrier()
+        servers = steps.visits(member.comm)
+        by_batch.append(steps.record() | ({} if servers is None else {"visits": servers.take(steps.median_s)}))
+    return by_batch
+
+
+def steps_on_mirror(member: Member, task: Task, plan: Decided, data_dir: str | None) -> Steps:
+    """Prepares this rank's run on a mirror communicator. Collective.
+
+    Raises `NotAlike`, here or at the first step, if the strategy's ranks differ in what they exchange.
+    """
+    piped = plan.mesh["pipeline"] > 1
+    mirror = MirrorCommunicator(
+        member.comm.rank if piped else 0,  # rank 0 has the largest share
+        plan.workers,
+        transport=plan.transport,
+        shares_memory=transport_named(plan.transport).shares_memory,
+        really=member.comm if piped else None,
+        messages=plan.strategy.alike,
+        served=_is_served(plan),
+    )
+    device_of(plan, member.comm)  # by its real rank, as most mirrors are rank 0
+    mirror.context.gpu = member.comm.context.gpu
+    run = prepare(Member(mirror, (task, plan), allocator=member.allocator), task, plan, Options(data_dir=data_dir))
+    mirror.really = None
+    if _is_served(plan) and any(piece.width for piece in run.replica.pieces):
+        raise NotAlike("rows of a table")  # the rows depend on the batch; the simulation exchanges whole tables
+    # The loop's own work counts, too. Ranks other than 0 write no log and show no progress.
+    loop = Loop(run, MetricsLog(Path(), rank=1), Member(mirror, None), reads_late=False)
+    step = functools.partial(loop.take, progress=Progress(0, rank=1))
+    return Steps(run, mirror, _feed_pipeline(run, mirror) if piped else None, step)
+
+
+def _is_served(plan: Decided) -> bool:
+    """Whether one rank's steps can be measured alone although it has servers, in shared memory.
+
+    If the servers do more than add, their work must be measurable, too.
+    """
+    strategy = plan.strategy
+    if not transport_named(plan.transport).shares_memory or not strategy.by_itself:
+        return False
+    return strategy.servers_add or _visits_are_measured(plan)
+
+
+def _visits_are_measured(plan: Decided) -> bool:
+    """Whether all of the plan's workers are here, each with the whole model."""
+    return plan.mesh["data"] == plan.workers and exchanges_here(plan)
+
+
+def _feed_pipeline(run: Run, mirror: MirrorCommunicator) -> LoneHandover:
+    """Replaces the neighbours of the run's pipeline stage by examples of what they send."""
+    pipeline = run.replica.pipeline
+    assert pipeline is not None
+    with torch.random.fork_rng(devices=[]):
+        whole_model = build_model(run.task, run.splits, SingleCommunicator(), cut=True)
+        stages = cut_of(run.plan).stages(whole_model, workload(run.task, run.splits.train), SingleCommunicator())
+        count = run.task.batch_size // replicas(run.comm).size
+        inputs, _ = run.splits.train.rows(torch.arange(min(count, len(run.splits.train))))
+        device = device_of(run.plan, run.comm)
+        return feed(
+            pipeline,
+            [stage.to(device) for stage in stages],
+            to_device(inputs, device),
+            count,
+            mirrored=mirror.spent_cut,
+        )
+
+
+class Steps:
+    """Runs steps, each by ``step`` as `Loop.take`, and times their parts."""
+
+    def __init__(self, run: Run, mirror: MirrorCommunicator, handover: LoneHandover | None, step: Step) -> None:
+        self._step = step
+        self._run, self._mirror, self._handover = run, mirror, handover
+        self._batches = batches(run, run.sampler.batches(epochs=10**9, steps=None))
+        self.begin()
+
+    def begin(self) -> None:
+        """Discard the steps measured so far."""
+        self._rows: list[tuple[float, float, float]] = []
+        self._samples = self._steps_run = 0
+        self._updated_before = self._run.replica.updated
+        self._mirror.exchanges.clear()
+        if self._handover is not None:
+            self._handover.clear()
+
+    def take(self, seconds: float, *, skipped: int = 0) -> None:
+        """Run steps for ``seconds``, at least `FEWEST_STEPS`; the times of the first ``skipped`` are discarded.
+
+        So are those of steps in which the native engine records or checks its program: a long run has few of them.
+        """
+        run, replica, cut, spent = self._run, self._run.replica, self._mirror.spent_cut, self._mirror.spent
+        clock, device = time.perf_counter, device_of(run.plan, run.comm)
+        separate = not run.plan.strategy.updates_within  # otherwise the actions include it
+        deadline, rows_before, steps = clock() + seconds, len(self._rows), 0
+        while steps < FEWEST_STEPS or (clock() < deadline and steps < MOST_STEPS):
+            steps += 1
+            before = self._computed_s, replica.update_s, cut.here_s + spent.here_s
+            checked_passes = replica.checked_passes
+            began = clock()
+            share, inputs, target = next(self._batches)
+            inputs, target = to_device((inputs, target), device)
+            self._step(share, inputs, target, began)
+            step_s = clock() - began
+            compute_s, update_s = self._computed_s - before[0], replica.update_s - before[1] if separate else 0.0
+            mirrored_s = cut.here_s + spent.here_s - before[2]
+            rest_s = max(step_s - compute_s - update_s - mirrored_s, 0.0)
+            is_last_chance = steps >= FEWEST_STEPS - 1 and len(self._rows) - rows_before < 2  # a profile has two halves
+            if steps > skipped and (replica.checked_passes == checked_passes or is_last_chance):
+                self._rows.append((compute_s, update_s, rest_s))
+            self._samples = max(self._samples, len(share.indices))
+        self._steps_run += steps
+
+    @property
+    def _computed_s(self) -> float:
+        """Seconds computed so far, without the mirrors' own time; in a pipeline, of actions with their hand-overs."""
+        if self._handover is not None:
+            return self._handover.spent_s
+        return self._run.replica.compute_s - self._mirror.spent_cut.here_s
+
+    @property
+    def median_s(self) -> float:
+        """Median seconds that a step computes."""
+        return float(np.median([row[0] for row in self._rows]))
+
+    def visits(self, comm: Communicator) -> Visits | None:
+        """Measures visits to the strategy's servers. None without servers, or if not all workers are here."""
+        kinds, plan = self._mirror.spent.visits, self._run.plan
+        if not kinds or not _visits_are_measured(plan):
+            return None
+        return Visits(plan.strategy, self._run.replica, comm, sorted(kinds))
+
+    def record(self) -> dict[str, Any]:
+        """The measurements of this rank, from which `join_records` makes a profile."""
+        steps = self._steps_run  # includes steps whose times were discarded, since they exchanged, too
+        return {
+            "rows": torch.tensor(self._rows, dtype=torch.float64),
+            "samples": self._samples,
+            "elements": (self._run.replica.updated - self._updated_before) / steps,
+            "exchanges": [[*operation, times / steps] for operation, times in self._mirror.exchanges.items()],
+            "actions": [] if self._handover is None else self._handover.medians(),
+            "hops": [] if self._handover is None else [list(hop) for hop in self._handover.sent_B.items()],
+        }
+
+
+# -- in the launcher ---------------------------------------------------------------------------------------------------
+
+
+def _measure(
+    task: Task,
+    plan: Decided,
+    data_dir: str | None,
+    batches: Sequence[int],
+    asked: Callable[[], Sequence[Operation]] | None = None,
+) -> list[Profile]:
+    """One profile for each of ``batches``. The exchanges do not depend on the batch, so they are measured once."""
+    with _crew(task, plan) as crew:
+        by_rank = measure(crew, job, batches, SECONDS, data_dir, extra_s=BUILDING_S + 2 * SECONDS * len(batches))
+        for first, *_ in by_rank:
+            if "not_alike" in first:
+                raise NotAlike(first["not_alike"])
+        profiles = [join_records(records) for records in zip(*by_rank, strict=True)]
+        plain = asked is not None
+        operations = operations_of(profiles[0]) if asked is None else asked()
+        visited = visits.curves([first.get("visits", ()) for first, *_ in by_rank], plan.transport, plan.workers)
+        curves = _curves(crew, plan, operations, profiles[0].compute_s, visited=bool(visited))
+        return [dataclasses.replace(profile, curves=(*curves, *visited), plain=plain) for profile in profiles]
+
+
+def _curves(
+    crew: Team, plan: Decided, operations: Sequence[Operation], compute_s: float, *, visited: bool = False
+) -> tuple[Curve, ...]:
+    """Measures the plan's exchanges with ``crew``, or with a new team if the transport takes no live objects."""
+    if not exchanges_here(plan):
+        return ()
+    if transport_named(plan.transport).takes_objects():
+        return curves_here(crew, plan.transport, operations, compute_s, visited=visited)
+    with team(plan.transport, plan.workers, threads=plan.threads) as new_crew:
+        return curves_here(new_crew, plan.transport, operations, compute_s)
+
+
+def exchanges_here(plan: Decided) -> bool:
+    """Whether all of the plan's workers are among the profiled ones, on a transport that works here."""
+    alone = plan.workers == 1 or plan.workers != co_runners(plan)
+    kind = transport_named(plan.transport)
+    return not alone and kind.measurable and kind.missing() is None
+
+
+def operations_of(measured: Profile) -> list[Operation]:
+    """The operations that a step asks of the transport, with the hand-overs of a pipeline."""
+    hops = [Operation("send", size_B, 2, (0, 1), 0, 1, False, "cut") for _, size_B in measured.hops]
+    return [*(exchange for exchange, _ in measured.exchanges), *hops]
+
+
+def _crew(task: Task, plan: Decided) -> Team:
+    """Starts the workers: on the plan's own transport if all of them are here, so that it can be measured, too."""
+    kind = transport_named(plan.transport)
+    on_own_transport = kind.races() or (kind.takes_objects() and exchanges_here(plan))
+    transport = plan.transport if on_own_transport else between_processes()
+    live = (task, plan)
+    return team(transport, co_runners(plan), threads=plan.threads, allocator=plan.allocator, live=live)  # type: ignore[arg-type]
+
+
+def join_records(records: Sequence[dict[str, Any]]) -> Profile:
+    """Combines the records of all ranks into one profile, over the steps that all ranks have done."""
+    steps = min(len(record["rows"]) for record in records)
+    rows = np.stack([record["rows"][:steps].numpy() for record in records], axis=1)  # (step, rank, part)
+    medians = np.median(rows, axis=(0, 1))
+    cut_exchanges: dict[Operation, float] = defaultdict(float)
+    for record in records:
+        for *fields, times in record["exchanges"]:
+            if (exchange := operation(fields)).purpose == "cut":
+                cut_exchanges[exchange] += times / len(records)
+    computing = rows[:, :, 0] + rows[:, :, 2]
+    median_s = float(np.median(computing))
+    half_medians_s = [float(np.median(part)) for part in (computing[: steps // 2], computing[steps // 2 :])]
+    return Profile(
+        compute_s=float(medians[0]),
+        update_s=float(medians[1]),
+        rest_s=float(medians[2]),
+        samples=float(max(record["samples"] for record in records)),
+        elements=float(records[0]["elements"]),
+        steps=steps,
+        factors=computing / median_s,
+        spread=abs(half_medians_s[0] - half_medians_s[1]) / median_s,
+        exchanges=tuple((operation(fields), times) for *fields, times in records[0]["exchanges"]),
+        when=time.time(),
+        actions=tuple(
+            (kind, int(stage), float(seconds)) for record in records for kind, stage, seconds in record["actions"]
+        ),
+        hops=tuple((int(boundary), int(size_B)) for record in records for boundary, size_B in record["hops"]),
+        cut_exchanges=tuple(cut_exchanges.items()),
+    )

@@ -1,0 +1,127 @@
+"""What a search knows so far, from which it can answer at any moment.
+
+Each plan is waiting, refused, or has a cost. That is modelled until the plan has run, and measured from then on.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+from collections.abc import Callable, Iterable, Iterator, Mapping
+
+from manyhands.errors import BadInput, ManyhandsError
+from manyhands.interfaces import Setting
+from manyhands.plan import Decided, Plan, Resolved
+from manyhands.plan.description import strategy_from
+from manyhands.prediction.search.ranking import Learning, Ranked, Ranking, Refused, Timed, Why, in_order
+from manyhands.prediction.step_time import Prediction
+
+#: strategy → workers → samples until the target.
+Samples = Mapping[str, Mapping[int, float]]
+
+
+class Findings:
+    """The plans of a search and their costs. ``samples``: to the target, as a study has measured them."""
+
+    def __init__(self, samples: Samples | None = None) -> None:
+        self.waiting: dict[Decided, Resolved] = {}
+        self.refused: list[Refused] = []
+        #: Counts the plans that were asked for, also those that are decided alike.
+        self.looked_at = 0
+        self._samples = {strategy: dict(by_workers) for strategy, by_workers in (samples or {}).items()}
+        self._known_as: Learning = "measured" if samples else "simulated"
+        self._missed: set[tuple[str, int]] = set()
+        self._entries: dict[Decided, Ranked] = {}
+        self._settings: dict[Decided, Setting] = {}
+
+    def decide(self, plans: Iterable[Plan], decide: Callable[[Plan], Resolved]) -> None:
+        """Let each plan wait as ``decide`` returns it, or refuse it with the message of that."""
+        for plan in plans:
+            self.looked_at += 1
+            with self.refusing(plan, "cannot work"):
+                resolved = decide(plan)
+                self.waiting.setdefault(resolved.plan, resolved)
+
+    def replace(self, plan: Decided, *others: Resolved) -> None:
+        """Let other plans wait instead of ``plan``: itself with more decided, or several forms of it."""
+        del self.waiting[plan]
+        self.waiting |= {other.plan: other for other in others}
+        self.looked_at += len(others) - 1
+
+    def refuse(self, plan: Plan, why: Why, reason: str) -> None:
+        """Take a plan out of the search."""
+        if isinstance(plan, Decided):
+            self.waiting.pop(plan, None)
+            self._entries.pop(plan, None)
+        self.refused.append(Refused(plan, why, reason))
+
+    @contextlib.contextmanager
+    def refusing(self, plan: Plan, why: Why) -> Iterator[None]:
+        """A context whose error becomes the reason for refusing ``plan``; only bad input means that it cannot work."""
+        expected = BadInput if why == "cannot work" else ManyhandsError
+        try:
+            yield
+        except expected as e:
+            self.refuse(plan, why, str(e))
+
+    def add(self, prediction: Prediction) -> None:
+        """Note the cost of a plan that waits, or a better one of a plan that has a cost."""
+        plan = prediction.plan
+        if plan in self.waiting:
+            self._settings[plan] = self.waiting.pop(plan).setting
+        entry, before = Ranked(plan, prediction), self._entries.get(plan)
+        if prediction.runs:
+            modelled_s = None if before is None else before.epoch_s if before.timed is None else before.modelled_s
+            timed = Timed(entry.epoch_s, prediction.error, prediction.runs)
+            entry = dataclasses.replace(entry, timed=timed, modelled_s=modelled_s)
+        self._entries[plan] = self._with_learning(entry)
+
+    def learn(self, plan: Decided, samples: float | None) -> None:
+        """Note the samples that the plan's strategy needs to the target on so many workers; None if it missed that."""
+        if samples is None:
+            self._missed.add((str(plan.strategy), plan.workers))
+        else:
+            self._samples.setdefault(str(plan.strategy), {})[plan.workers] = samples
+        self._entries = {plan: self._with_learning(entry) for plan, entry in self._entries.items()}
+
+    @property
+    def entries(self) -> list[Ranked]:
+        """All plans that have a cost."""
+        return list(self._entries.values())
+
+    @property
+    def ranked(self) -> tuple[Ranked, ...]:
+        """Those whose learning is known, the best first."""
+        return in_order(self._entries.values())[0]
+
+    def ranking(self, cluster: str, not_reached: str = "") -> Ranking:
+        """The answer as it stands; ``not_reached`` is the reason given for plans that still wait."""
+        ranked, apart = in_order(self._entries.values())
+        waiting = (Refused(plan, "not looked at", not_reached) for plan in self.waiting)
+        by_target = any(entry.target_s is not None for entry in ranked)
+        refused = (*self.refused, *waiting)
+        return Ranking(cluster, self.looked_at, ranked, apart, refused, "target" if by_target else "epoch")
+
+    def _with_learning(self, entry: Ranked) -> Ranked:
+        """``entry`` with how its learning is known, and its samples to the target.
+
+        Exact plans learn alike on any number of workers; for others only their own number of replicas counts.
+        """
+        plan, setting = entry.plan, self._settings[entry.plan]
+        exact = plan.strategy.exact(setting)
+        replicas = plan.workers if plan.strategy.updates_within else plan.mesh["data"]
+        samples = self._samples.get(str(plan.strategy), {}).get(replicas) if self._samples else None
+        if samples is None and exact:
+            of_exact = [
+                needed
+                for text, by_workers in self._samples.items()
+                for workers, needed in by_workers.items()
+                if strategy_from(text).exact(dataclasses.replace(setting, workers=workers))
+            ]
+            samples = sum(of_exact) / len(of_exact) if of_exact else None
+        learning: Learning = "exact" if exact else "unknown"
+        if samples is not None:
+            learning = self._known_as
+        elif self._missed and (str(plan.strategy), replicas) in self._missed:
+            learning = "missed"
+        return dataclasses.replace(entry, learning=learning, samples_to_target=samples)

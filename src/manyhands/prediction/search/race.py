@@ -1,0 +1,92 @@
+"""Compares the runs of a search, and decides which plans run again: those that may still be the fastest. Pure.
+
+    log t = a_plan + b_round + noise          bar(n) = exp(Z · σ / √n) − 1
+
+t is the step of a run. A shared machine changes its speed by half within seconds, so plans run in rounds, and b takes
+out what all runs of a round have in common; a and b are fitted by least squares. σ is the standard deviation of the
+noise, n the runs of a plan. A plan stays in the race while the bars allow that it beats the leader by `SAME`. This is
+successive elimination (Even-Dar, Mannor & Mansour 2006, JMLR 7).
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Sequence
+from typing import NamedTuple
+
+import numpy as np
+
+from manyhands.plan import Decided
+from manyhands.prediction.search.ranking import Ranked, key
+
+#: Two bars of this many standard errors do not overlap if the plans differ by 2.8 of their difference's.
+Z = 2.0
+#: σ before anything is known, and as how many runs that guess counts.
+GUESSED, GUESSED_RUNS = 0.1, 2
+#: The fit expects a round's b to be 0, with this weight beside its runs; so a run that was alone in its round counts.
+STEADY = 0.3
+#: The least bar of one run and of two, which may both have met a slow moment.
+LEAST = {1: 0.45, 2: 0.15}
+#: A plan with so few runs stays in the race unless it is this far behind. The noise is not normal: a core that is slow
+#: for a second spoils the runs of that second, and a plan that has left the race never shows that it was unlucky.
+BEHIND = {1: 0.7, 2: 0.4, 3: 0.25, 4: 0.15}
+#: A smaller gain is not worth further runs.
+SAME = 0.02
+#: The leader is run at least `FEWEST_RUNS` times, a rival `ENOUGH_RUNS` times, and `MOST_RUNS` times if there is time.
+FEWEST_RUNS, ENOUGH_RUNS, MOST_RUNS = 3, 8, 24
+#: The most rivals that run in a round beside the leader.
+RIVALS = 3
+
+
+class Lap(NamedTuple):
+    """One run of a plan."""
+
+    plan: Decided
+    round: int
+    step_s: float
+
+
+class Standing(NamedTuple):
+    """A plan's step at the machine's usual speed, and the relative error of that."""
+
+    step_s: float
+    bar: float
+
+
+def standings(laps: Sequence[Lap]) -> dict[Decided, Standing]:
+    """What ``laps`` say of each of their plans."""
+    if not laps:
+        return {}
+    runs, logs = Counter(lap.plan for lap in laps), np.log([lap.step_s for lap in laps])
+    rounds = dict.fromkeys(lap.round for lap in laps)
+    of_plan = np.array([[lap.plan == plan for plan in runs] for lap in laps], dtype=float)
+    of_round = np.array([[lap.round == number for number in rounds] for lap in laps], dtype=float)
+    design = np.hstack([of_plan, of_round])
+    solver = np.linalg.solve(design.T @ design + np.diag([0.0] * len(runs) + [STEADY] * len(rounds)), design.T)
+    fitted = solver @ logs
+    squares, freedom = np.square(logs - design @ fitted).sum(), len(laps) - np.trace(design @ solver)
+    sigma = math.sqrt((squares + GUESSED_RUNS * GUESSED**2) / (freedom + GUESSED_RUNS))
+    return {
+        plan: Standing(math.exp(level), max(math.expm1(Z * sigma / math.sqrt(n)), LEAST.get(n, 0.0)))
+        for (plan, n), level in zip(runs.items(), fitted, strict=False)
+    }
+
+
+def next_round(entries: Sequence[Ranked], most_runs: int = MOST_RUNS) -> list[Decided]:
+    """The plans to run next, with the leader in their middle; none if the race is over."""
+    if not entries:
+        return []
+    leader, *others = sorted(entries, key=key)
+
+    def doubt(entry: Ranked) -> float:
+        return 1 + max(entry.prediction.error, BEHIND.get(entry.prediction.runs, 0.0))
+
+    def low_s(entry: Ranked) -> float:
+        return key(entry)[0] / doubt(entry)
+
+    high_s = key(leader)[0] * doubt(leader) / (1 + SAME)
+    rivals = sorted((e for e in others if e.prediction.runs < most_runs and low_s(e) < high_s), key=low_s)[:RIVALS]
+    if not rivals and leader.prediction.runs >= min(FEWEST_RUNS, most_runs):
+        return []
+    return [entry.plan for entry in (*rivals[:1], leader, *rivals[1:])]

@@ -1,0 +1,319 @@
+"""Ranks plans by their cost, and says how certain the order is and how many workers are worth it. Pure.
+
+    bars overlap   t_j (1 − e_j) ≤ t_1 (1 + e_1), t_1 the first of the order: the two may change places
+    gain           (t(w₁) / t(w₂))^(1 / log₂(w₂ / w₁)): the speed-up of doubling the workers, from one count to the next
+    knee           the last count up to which every gain is at least `KNEE`
+    price          workers × hours of an epoch × price of a worker-hour
+
+Plans that learn from a sample as one process does (`Strategy.exact`) are ranked by the time of an epoch. How many
+samples other plans need is unknown unless it was simulated or a study has measured it, so they are listed apart.
+
+If any plan has run, the first is one that has; and it has one worker unless more are clearly faster.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from typing import Any, Literal
+
+from manyhands.interfaces import StepParts
+from manyhands.plan import Decided, Plan
+from manyhands.prediction.step_time import Prediction
+
+#: The least speed-up from doubling the workers that is worth it: three quarters of the ideal one.
+KNEE = 1.5
+#: How many plans are printed.
+SHOWN = 10
+#: Several workers are chosen if they beat one by this much, and by half of their error bar.
+WORTH_WORKERS = 0.02
+
+#: How it is known what a plan learns from a sample: exactly as one process, measured by a study, or simulated.
+#: ``missed``: in a simulation it did not reach the target, or far later than the best plan.
+Learning = Literal["exact", "measured", "simulated", "missed", "unknown"]
+#: Why a plan is not ranked.
+Why = Literal["cannot work", "failed", "memory", "no price", "slower", "not looked at"]
+
+
+@dataclass(frozen=True)
+class Timed:
+    """A plan's measured time: the median seconds of an epoch over some runs, and its relative error."""
+
+    epoch_s: float
+    spread: float
+    runs: int
+
+
+@dataclass(frozen=True)
+class Ranked:
+    """A plan that can be run, with its cost; if it is ``timed``, all of ``prediction`` comes from its runs."""
+
+    plan: Decided
+    prediction: Prediction
+    learning: Learning = "exact"
+    samples_to_target: float | None = None
+    needed_B: int | None = None  # of memory
+    timed: Timed | None = None
+    modelled_s: float | None = None  # the epoch as it was modelled before the plan was run
+
+    @property
+    def epoch_s(self) -> float:
+        """Seconds of an epoch."""
+        summary = self.prediction.summary
+        return summary.wall_s / summary.epochs
+
+    @property
+    def target_s(self) -> float | None:
+        """Seconds until the target is reached; None if unknown."""
+        if self.samples_to_target is None:
+            return None
+        return self.samples_to_target / self.prediction.summary.samples_per_s
+
+    @property
+    def low_s(self) -> float:
+        """The lower end of the error bar of `epoch_s`."""
+        return self.epoch_s * (1 - self.prediction.error)
+
+    @property
+    def high_s(self) -> float:
+        """The upper end of the error bar of `epoch_s`."""
+        return self.epoch_s * (1 + self.prediction.error)
+
+    def as_dict(self) -> dict[str, Any]:
+        """Plain values, ready for JSON."""
+        summary = self.prediction.summary
+        return {
+            "plan": self.plan.as_table(),
+            "epoch_s": self.epoch_s,
+            "error": self.prediction.error,
+            "target_s": self.target_s,
+            "samples_to_target": self.samples_to_target,
+            "learning": self.learning,
+            "bound": bound(summary.step_parts_s)[0],
+            "needed_B": self.needed_B,
+            "measured_epoch_s": None if self.timed is None else self.timed.epoch_s,
+            "measured_spread": None if self.timed is None else self.timed.spread,
+            "prediction": self.prediction.as_dict(),
+        }
+
+
+@dataclass(frozen=True)
+class Refused:
+    """A plan that is not ranked, and the reason."""
+
+    plan: Plan
+    why: Why
+    reason: str
+
+
+@dataclass(frozen=True)
+class Point:
+    """The fastest plan with this number of workers."""
+
+    workers: int
+    epoch_s: float
+    gain: float | None  # over the previous number of workers; None for the first
+    plan: Decided
+    price: float | None = None
+
+
+@dataclass(frozen=True)
+class Worth:
+    """How many workers are worth it, for one way to divide the work."""
+
+    points: tuple[Point, ...]
+    knee: Point
+    fastest: Point
+    cheapest: Point
+
+    def as_dict(self) -> dict[str, Any]:
+        """Plain values, ready for JSON."""
+        points = [
+            {"workers": p.workers, "threads": p.plan.threads, "epoch_s": p.epoch_s, "gain": p.gain, "price": p.price}
+            for p in self.points
+        ]
+        named = {"knee": self.knee, "fastest": self.fastest, "cheapest": self.cheapest}
+        return {"points": points, **{name: point.workers for name, point in named.items()}}
+
+
+@dataclass(frozen=True)
+class Ranking:
+    """The result of `search`: ``ranked`` in order, ``apart`` the plans whose learning is unknown.
+
+    ``by``: whether the order is by time of an ``epoch`` or to the ``target``. ``choice`` is None if no plan can run.
+    """
+
+    cluster: str
+    looked_at: int
+    ranked: tuple[Ranked, ...]
+    apart: tuple[Ranked, ...]
+    refused: tuple[Refused, ...]
+    by: Literal["epoch", "target"] = "epoch"
+    price_per_worker_hour: float | None = None
+    notes: tuple[str, ...] = ()
+    took_s: float = 0.0
+    measuring_s: float = 0.0  # part of ``took_s``: running plans, and measuring the steps that a model rests on
+    here: bool = True  # the cluster is this machine, so that plans can be run
+    target: str | None = None  # in words, if the samples to it were simulated
+    interrupted: bool = False  # by Ctrl-C: this is the answer so far
+
+    @property
+    def choice(self) -> Ranked | None:
+        """The best plan."""
+        return next(iter(self.ranked), None)
+
+    @property
+    def alone(self) -> Ranked | None:
+        """The best plan with one worker."""
+        return next((entry for entry in self.ranked if entry.plan.workers == 1), None)
+
+    @property
+    def speed_up(self) -> float | None:
+        """How many times as fast as one worker the best plan is; None unless both have run, or neither."""
+        if self.alone is None or (self.alone.timed is None) != (self.ranked[0].timed is None):
+            return None
+        return key(self.alone)[0] / key(self.ranked[0])[0]
+
+    @property
+    def ties(self) -> tuple[Ranked, ...]:
+        """Plans that may be as fast as the first, within the error bars; a measured plan has that of its runs."""
+        return tuple(entry for entry in self.ranked[1:] if _bar(entry)[0] <= _bar(self.ranked[0])[1])
+
+    @property
+    def worth(self) -> Worth | None:
+        """How many workers are worth it, dividing the work as the first plan does."""
+        return None if self.choice is None else worth(self.choice, self.ranked, self.price_per_worker_hour)
+
+    @property
+    def regret(self) -> float | None:
+        """measured(first by the model) / measured(best) − 1, over the modelled plans that were run, if two were."""
+        both = [(key(e)[0] * e.modelled_s / e.epoch_s, key(e)[0]) for e in self.ranked if e.modelled_s is not None]
+        return min(both)[1] / min(measured_s for _, measured_s in both) - 1 if len(both) > 1 else None
+
+    def as_dict(self) -> dict[str, Any]:
+        """Plain values, ready for JSON; refused plans are grouped by reason."""
+        worth = self.worth
+        return {
+            "cluster": self.cluster,
+            "by": self.by,
+            "looked_at": self.looked_at,
+            "choice": None if self.choice is None else self.choice.plan.as_table(),
+            "speed_up": self.speed_up,
+            "target": self.target,
+            "interrupted": self.interrupted,
+            "within_error_bars": len(self.ties),
+            "ranked": [entry.as_dict() for entry in self.ranked[:SHOWN]],
+            "apart": [entry.as_dict() for entry in self.apart[:SHOWN]],
+            "refused": [
+                {"why": first.why, "plans": len(same), "reason": first.reason, "for_example": first.plan.as_table()}
+                for same in grouped(self.refused)
+                for first in same[:1]
+            ],
+            "worth": None if worth is None else worth.as_dict(),
+            "regret": self.regret,
+            "took_s": self.took_s,
+            "measuring_s": self.measuring_s,
+            "notes": list(self.notes),
+        }
+
+
+def key(entry: Ranked) -> tuple[float, int]:
+    """Sort key of plans: time, then cores, so that of equally fast plans the one with fewer cores goes first."""
+    cores = entry.plan.workers * max(entry.plan.threads, 1)
+    return (entry.epoch_s if entry.target_s is None else entry.target_s, cores)
+
+
+def in_order(plans: Iterable[Ranked]) -> tuple[tuple[Ranked, ...], tuple[Ranked, ...]]:
+    """Sorts plans into those whose learning is known, and those apart.
+
+    If the samples to the target are known of any plan, only plans with such a figure count as known.
+    """
+    every = sorted(plans, key=key)
+    by_target = any(entry.target_s is not None for entry in every)
+    known, apart = list[Ranked](), list[Ranked]()
+    for entry in every:
+        (known if (entry.target_s is not None if by_target else entry.learning == "exact") else apart).append(entry)
+    first = _safest(known)
+    known.sort(key=lambda entry: entry is not first)
+    return tuple(known), tuple(apart)
+
+
+def _safest(ordered: Sequence[Ranked]) -> Ranked | None:
+    """The best plan that has run, or the best one that has run with one worker if that is nearly as fast."""
+    timed = [entry for entry in ordered if entry.timed is not None]
+    alone = next((entry for entry in timed if entry.plan.workers == 1), None)
+    if alone is not None and key(alone)[0] <= key(timed[0])[0] * (
+        1 + max(WORTH_WORKERS, timed[0].prediction.error / 2)
+    ):
+        return alone
+    return next(iter(timed), None)
+
+
+def _bar(entry: Ranked) -> tuple[float, float]:
+    """The ends of the error bar of the time that a plan is ranked by."""
+    seconds, error = key(entry)[0], entry.prediction.error
+    return seconds * (1 - error), seconds * (1 + error)
+
+
+def bound(parts: StepParts) -> tuple[str, float]:
+    """What takes most of a step, ``computing``, ``communicating`` or ``waiting``, and its share."""
+    parts_s = {
+        "computing": parts.compute + parts.update,
+        "communicating": parts.communicate,
+        "waiting": parts.wait,
+    }
+    name = max(parts_s, key=lambda n: parts_s[n])
+    step_s = sum(parts_s.values())
+    return name, parts_s[name] / step_s if step_s else 1.0
+
+
+def grouped(refused: Iterable[Refused]) -> list[list[Refused]]:
+    """Groups plans whose reasons differ only in numbers; the largest groups first."""
+    groups: dict[tuple[str, str], list[Refused]] = {}
+    for entry in refused:
+        groups.setdefault((entry.why, re.sub(r"\d[\d.,e+-]*", "…", entry.reason)), []).append(entry)
+    return sorted(groups.values(), key=len, reverse=True)
+
+
+# -- how many workers are worth it -------------------------------------------------------------------------------------
+
+
+def worth(choice: Ranked, ranked: Sequence[Ranked], price: float | None = None) -> Worth:
+    """The fastest plan for each number of workers, dividing the work as ``choice`` does; one worker fits any way."""
+    best: dict[int, Ranked] = {}
+    for entry in ranked:
+        workers = entry.plan.workers
+        alike = workers == 1 or _division(entry.plan) == _division(choice.plan)
+        if alike and (workers not in best or entry.epoch_s < best[workers].epoch_s):
+            best[workers] = entry
+    points: list[Point] = []
+    for workers, entry in sorted(best.items()):
+        before = points[-1] if points else None
+        gain = None
+        if before is not None:
+            gain = (before.epoch_s / entry.epoch_s) ** (1 / math.log2(workers / before.workers))
+        paid = None if price is None else workers * entry.epoch_s / 3600 * price
+        points.append(Point(workers, entry.epoch_s, gain, entry.plan, paid))
+    return Worth(
+        tuple(points),
+        knee(points),
+        min(points, key=lambda p: p.epoch_s),
+        min(points, key=lambda p: p.workers * p.epoch_s),
+    )
+
+
+def knee(points: Sequence[Point]) -> Point:
+    """The last point up to which every gain is at least `KNEE`; ``points`` are in ascending order of workers."""
+    last = points[0]
+    for point in points[1:]:
+        if point.gain is None or point.gain < KNEE:
+            break
+        last = point
+    return last
+
+
+def _division(plan: Decided) -> tuple[str, str, bool]:
+    """How a plan divides the work: strategy, compressor, and whether the model is cut."""
+    return plan.strategy.name, plan.strategy.compressed_by, plan.mesh["data"] != plan.workers

@@ -1,0 +1,200 @@
+"""Lists the plans that a search looks at: a product of options, without duplicates.
+
+    workers × threads × mesh × strategy × compressor × micro-batches × recompute
+
+One worker trains alone whatever the strategy, so it gets one strategy and no compressor. Options that are left out have
+defaults: meshes that cut the model, compressors and micro-batches are then tried with the first strategy only, one of
+them at a time. Options that are given are combined with everything; combinations that cannot work are refused later.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import itertools
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+from manyhands._internal import limits
+from manyhands._internal.number_checks import is_whole, whole
+from manyhands.cluster import Cluster
+from manyhands.communication.compression.compressor import compressor_from
+from manyhands.communication.topology import Mesh, parse_mesh
+from manyhands.errors import BadInput, InvalidPlan, Problem
+from manyhands.plan import Plan
+from manyhands.plan.description import strategy_from
+
+#: Strategies that trained as well as plain SGD with their defaults (docs/strategies.md), by how much they wait for.
+STRATEGIES = ("synchronous", "synchronous(update='replicated')", "local", "ssp", "gossip")
+COMPRESSORS = ("none", "bfloat16", "top_k", "powersgd")
+MICRO_BATCHES = (1, 2, 4)
+#: Sizes of the axes that cut the model.
+CUTS = (2, 4, 8)
+#: Nodes looked at if the cluster's size is unlimited.
+NODES = 8
+_TOO_MANY = (
+    f"this search has more than {limits.MAX_PLANS:,} plans, which is the limit. Name fewer workers, strategies, "
+    "compressors or meshes."
+)
+
+
+@dataclass(frozen=True)
+class Space:
+    """The options of a search; None stands for the default, see above.
+
+    ``cores``: the machine's cores, which workers × threads must not exceed; None if each worker has its own device.
+    ``base``: what all plans have in common.
+    """
+
+    workers: tuple[int, ...]
+    cores: int | None = None
+    threads: tuple[int, ...] | None = None
+    strategies: tuple[str, ...] = STRATEGIES
+    meshes: tuple[str, ...] | None = None
+    compressors: tuple[str, ...] | None = None
+    micro_batches: tuple[int, ...] | None = None
+    recompute: tuple[bool, ...] = (False,)
+    base: Plan = field(default_factory=Plan)
+
+    def plans(self) -> Iterator[Plan]:
+        """Every plan once, as a user would ask for it."""
+        for workers in self.workers:
+            for threads in self._threads(workers):
+                for parts in self._parts(workers):
+                    yield dataclasses.replace(self.base, workers=workers, threads=threads, **parts)
+
+    def _threads(self, workers: int) -> Sequence[int]:
+        """Threads per worker: by default one, and as many as there are cores for; of given numbers those that fit."""
+        if self.cores is None:
+            return self.threads or (1,)
+        if self.threads is None:
+            return sorted({1, max(self.cores // workers, 1)})
+        return [n for n in self.threads if n * workers <= self.cores] or [min(self.threads)]
+
+    def _parts(self, workers: int) -> Iterator[dict[str, Any]]:
+        alone = workers == 1
+        for i, strategy in enumerate(self.strategies[:1] if alone else self.strategies):
+            for mesh in self._meshes(workers, first=i == 0):
+                cut = mesh is not None and mesh["data"] != workers
+                first = i == 0 and not cut
+                for compress in ("none",) if alone else self.compressors or (COMPRESSORS if first else ("none",)):
+                    plain = first and compress == "none"
+                    for micro in self.micro_batches or (MICRO_BATCHES if plain else (None,)):
+                        for recompute in self.recompute if mesh is not None and mesh["pipeline"] > 1 else (False,):
+                            yield {
+                                "strategy": strategy,
+                                "mesh": mesh,
+                                "compress": None if compress == "none" else compress,
+                                "micro_batches": micro,
+                                "recompute": recompute,
+                            }
+
+    def _meshes(self, workers: int, *, first: bool) -> list[Mesh | None]:
+        """The meshes for ``workers``; None stands for whole replicas."""
+        if self.meshes is None:
+            cuts = [(axis, n) for axis in ("tensor", "pipeline") for n in CUTS if workers % n == 0] if first else []
+            return [None, *(Mesh([("data", workers // n), (axis, n)]) for axis, n in cuts)]
+        meshes = [_mesh(text) for text in self.meshes]
+        complete = [
+            Mesh([("data", workers // mesh.size), *mesh.axes]) if "data" not in mesh else mesh
+            for mesh in meshes
+            if workers % mesh.size == 0
+        ]
+        return [mesh for mesh in complete if mesh.size == workers]
+
+
+def check(**options: Any) -> dict[str, Any]:
+    """The options that are not None, as `Space` takes them. Raises `InvalidPlan` with every problem of all of them."""
+    readers: dict[str, tuple[Callable[[Any], Any], str]] = {
+        "strategies": (strategy_from, "E.g. local(every=8)."),
+        "compressors": (compressor_from, "E.g. top_k."),
+        "meshes": (_mesh, "E.g. data, or tensor=2."),
+    }
+    maxima = {"workers": limits.MAX_WORKERS, "threads": limits.MAX_THREADS, "micro_batches": limits.MAX_MICRO_BATCHES}
+    problems: list[Problem] = []
+    lists: dict[str, Any] = {}
+    combinations = 1
+    for name in ("workers", "threads", "micro_batches", *readers, "recompute"):
+        if (given := options.get(name)) is None:
+            continue
+        is_list = isinstance(given, list | tuple | set | range | frozenset)
+        values = list(itertools.islice(given, limits.MAX_PLANS + 1)) if is_list else [given]
+        combinations *= max(len(values), 1)
+        if combinations > limits.MAX_PLANS:
+            raise BadInput(_TOO_MANY)
+        if not values:
+            cure = f"Or leave {name} out for the default."
+            problems.append(Problem(f"{name} is empty", "give at least one value.", cure))
+        if name in readers:
+            values = [_as_text(value, *readers[name], problems) for value in values]
+        elif name == "recompute":
+            values = list(map(bool, values))
+        else:
+            for value in dict.fromkeys(values):
+                if not is_whole(value, 1):
+                    problems.append(Problem(f"{name}={value!r}", "it is a whole number from 1.", f"E.g. {name}=1,2."))
+                else:
+                    whole(name, value, at_most=maxima[name])
+        lists[name] = tuple(dict.fromkeys(values))
+    if problems:
+        raise InvalidPlan(problems)
+    return lists
+
+
+def _mesh(text: Any) -> Mesh:
+    """Parses a mesh; axes that are left out are replicas, and ``data`` alone means whole replicas."""
+    if text == "data":
+        return Mesh()
+    try:
+        return text if isinstance(text, Mesh) else parse_mesh(text)
+    except (ValueError, AttributeError):
+        raise BadInput(f"mesh {text!r}: the form is axis=extent,axis=extent, e.g. tensor=2.") from None
+
+
+def _as_text(value: Any, read: Callable[[Any], Any], cure: str, problems: list[Problem]) -> str:
+    try:
+        parsed = read(value)
+    except BadInput as e:
+        problems.append(Problem(str(value), str(e), cure))
+        return str(value)
+    if isinstance(parsed, Mesh):
+        return ",".join(f"{axis}={n}" for axis, n in parsed.axes) or "data"
+    return str(parsed)
+
+
+def powers_of_two(most: int) -> tuple[int, ...]:
+    """1, 2, 4 … up to ``most``, and ``most`` itself.
+
+    >>> powers_of_two(6)
+    (1, 2, 4, 6)
+    """
+    return tuple(sorted({*(2**n for n in range(most.bit_length()) if 2**n <= most), most}))
+
+
+def asked(
+    lists: dict[str, Any], cluster: Cluster, *, here: bool, cores: int, most: int, base: Plan, limit: int
+) -> list[Plan]:
+    """The plans of a search, at most ``limit``, for this machine or for the devices of ``cluster``.
+
+    By default there are as many workers as cores or devices (on `NODES` nodes if the cluster's size is unlimited), but
+    at most ``most``, the samples of a batch.
+    """
+    available = cores if here else cluster.devices or NODES * cluster.devices_per_node
+    lists = {"workers": powers_of_two(max(min(available, most), 1))} | lists
+    space = Space(**lists, cores=cores if here else None, base=base)
+    plans = list(itertools.islice(space.plans(), min(limit, limits.MAX_PLANS) + 1))
+    workers = ",".join(map(str, space.workers))
+    if not plans:
+        raise BadInput(
+            f"a search of meshes {'; '.join(space.meshes or ())} with workers {workers}: no mesh fits "
+            "any of them. Use workers that are multiples of the meshes' sizes, or leave one of the two out."
+        )
+    if len(plans) > min(limit, limits.MAX_PLANS):
+        count = sum(1 for _ in itertools.islice(space.plans(), limits.MAX_PLANS + 1))
+        if count > limits.MAX_PLANS:
+            raise BadInput(_TOO_MANY)
+        raise BadInput(
+            f"this search has {count:,} plans for workers {workers}, and limit={limit}. Name fewer "
+            f"workers, strategies, compressors or meshes, or raise the limit: limit={count} (--limit {count})."
+        )
+    return plans

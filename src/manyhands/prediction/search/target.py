@@ -1,0 +1,128 @@
+"""The result that a search ranks plans by, and the samples that a plan needs to reach it.
+
+The plan learns the user's data in a simulation with real gradients, with the task's seed. It is evaluated at growing
+intervals, and the samples are interpolated between the last evaluation that misses the target and the first that
+reaches it. Approximation: another seed may need more samples or fewer.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import math
+import time
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from manyhands.errors import BadInput, ManyhandsError
+from manyhands.plan.engines import EAGER
+from manyhands.prediction.context import Given
+from manyhands.prediction.search.ranking import Ranked
+from manyhands.simulation import simulator
+from manyhands.training.evaluation.best import OWN, figure_in
+
+#: Each evaluation is this much further into the run than the one before, which bounds the error of the samples.
+GROWTH = 1.1
+#: Training a sample takes about as long as evaluating so many. Evaluations take at most as long as the steps between.
+EVALUATED_PER_TRAINED = 3
+#: A task that names no length learns for up to this many epochs.
+MOST_EPOCHS = 100
+
+Record = Mapping[str, Any]
+
+
+@dataclasses.dataclass(frozen=True)
+class Target:
+    """A value to reach on the test set: of ``test_accuracy``, ``test_loss`` or a metric."""
+
+    figure: str
+    value: float
+    higher: bool = True  # is better
+
+    def __str__(self) -> str:
+        return f"{self.figure.replace('test_', 'test ')} {self.value:g}"
+
+    def gap(self, record: Record) -> float:
+        """How far an evaluation is from the target: 0 or less if it reaches it, infinite without the figure."""
+        value = figure_in(record, self.figure)
+        return math.inf if value is None else (self.value - value) * (1 if self.higher else -1)
+
+    def samples(self, history: Sequence[Record]) -> float | None:
+        """The samples after which the evaluations of ``history`` first reach the target; None if none does."""
+        for i, record in enumerate(history):
+            if (gap := self.gap(record)) <= 0:
+                if i == 0 or math.isinf(before := self.gap(history[i - 1])):
+                    return float(record["samples"])
+                return float(record["samples"] + (record["samples"] - history[i - 1]["samples"]) * gap / (before - gap))
+        return None
+
+
+def parse(text: object) -> Target:
+    """Read ``figure=value``; whether higher is better is left to the caller, who knows the task's metrics.
+
+    >>> parse("Accuracy = 0.97")
+    Target(figure='test_accuracy', value=0.97, higher=True)
+    """
+    name, _, number = (part.strip() for part in str(text).partition("="))
+    try:
+        value = float(number)
+    except ValueError:
+        value = math.nan
+    if not name or not math.isfinite(value):
+        raise BadInput(f"target={text!r}: the form is figure=number, e.g. accuracy=0.97, loss=0.3 or f1=0.9.")
+    own = "test_" + name.lower().removeprefix("test_")
+    if own == "test_accuracy" and not 0 < value <= 1:
+        raise BadInput(f"target={text!r}: an accuracy is above 0 and at most 1, e.g. accuracy=0.97.")
+    return Target(own if own in OWN else name, value)
+
+
+class _Over(ManyhandsError):
+    """Ends a simulation early."""
+
+
+class Curve:
+    """The evaluations of one simulated run, which ends at the target, after ``most_samples``, or at ``deadline``."""
+
+    def __init__(self, target: Target, deadline: float, most_samples: float = math.inf) -> None:
+        self.history: list[Record] = []
+        self.out_of_time = False
+        self._target, self._deadline, self._most_samples = target, deadline, most_samples
+        self._due, self._last_due, self._fewest_steps = {1}, 1, 1
+
+    def simulate(self, given: Given, entry: Ranked) -> float | None:
+        """Let the plan of ``entry`` learn; return its samples to the target, or None. Raises what `simulate` does."""
+        plan, parts = entry.plan, entry.prediction.summary.step_parts_s
+        task = dataclasses.replace(given.task, seconds=None, target_accuracy=None)
+        if task.epochs is None and task.steps is None and task.schedule is None:
+            task = dataclasses.replace(task, epochs=MOST_EPOCHS)
+        if plan.device != "cpu":  # a simulation computes on the host
+            plan = dataclasses.replace(plan, engine=EAGER)
+        assert given.splits.test is not None
+        self._fewest_steps = math.ceil(len(given.splits.test) / (EVALUATED_PER_TRAINED * task.batch_size))
+        options = simulator.Options(compute_s=parts.compute, update_s=parts.update, watcher=self)
+        with contextlib.suppress(_Over):
+            simulator.simulated(task, plan, given.cluster, options, given.model, given.splits)
+        return self._target.samples(self.history)
+
+    def is_due(self, step: int) -> bool:
+        """Whether to evaluate after ``step``; the same for all workers, whichever asks first."""
+        if time.monotonic() > self._deadline:
+            self.out_of_time = True
+            raise _Over
+        while self._last_due < step:
+            self._last_due = max(self._last_due + self._fewest_steps, round(self._last_due * GROWTH))
+            self._due.add(self._last_due)
+        return step in self._due
+
+    def see(self, record: Record) -> None:
+        """Note an evaluation."""
+        self.history.append(record)
+        if self._target.gap(record) <= 0 or record["samples"] > self._most_samples:
+            raise _Over
+
+    @property
+    def outcome(self) -> str:
+        """How near a run has come that has missed the target, for a sentence."""
+        best = min(self.history, key=self._target.gap, default=None)
+        value = None if best is None else figure_in(best, self._target.figure)
+        return "no figure yet" if value is None else f"at best {value:.4g} in {self.history[-1]['step']:,} steps"

@@ -1,0 +1,81 @@
+"""Predicts a whole run from short real runs of the same plan.
+
+    step  = the median of the runs' median steps
+    error = exp √((t · s)² (1 + 1/n) + FLOOR²) − 1
+
+n: runs; s: the standard deviation of the logarithms of their steps; t: Student's quantile. That is the interval in
+which one more run falls. Steps within a run tell little about it: they share their memory layout, their cores and
+whatever else the machine was doing.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import math
+import statistics
+from collections.abc import Sequence
+
+from manyhands.interfaces import Measurement
+from manyhands.plan import Decided
+from manyhands.prediction.context import Given
+from manyhands.prediction.step_time.step import Prediction
+
+#: Student's t for 95 % on both sides, for 2, 3, … runs. The bar is to cover 90 %, but runs that follow each other are
+#: more alike than a later one.
+STUDENT = (12.71, 4.30, 3.18, 2.78, 2.57, 2.45, 2.36, 2.31, 2.26)
+#: The error that remains if all runs agree: a machine's speed drifts, and a long run is warmer than a short one.
+FLOOR = 0.05
+#: Beyond this error one figure would mislead, so the answer is a range.
+BUSY = 0.25
+
+
+@dataclasses.dataclass(frozen=True)
+class ShortRun:
+    """The first steps of a real run. ``mean_s``: the mean step after the warm-up, which decides a long run's time."""
+
+    summary: Measurement
+    mean_s: float
+
+
+def error_of(times_s: Sequence[float]) -> float:
+    """How far, relatively, one more run may be from the median of these; of a single run nothing better than `BUSY`."""
+    runs = len(times_s)
+    if runs == 1:
+        return BUSY
+    spread = statistics.stdev(map(math.log, times_s)) * math.sqrt(1 + 1 / runs)
+    return math.expm1(math.hypot(STUDENT[min(runs - 2, len(STUDENT) - 1)] * spread, FLOOR))
+
+
+def extrapolated(given: Given, plan: Decided, runs: Sequence[ShortRun], mean_s: float = 0.0) -> Prediction:
+    """The cost of the task's whole run, if it goes on as ``runs`` began; ``mean_s``: a better figure of their step."""
+    ordered = sorted((run.summary for run in runs), key=lambda summary: summary.step_s.median)
+    middle, times_s = ordered[len(runs) // 2], [summary.step_s.median for summary in ordered]
+    mean_s, error = mean_s or statistics.median(run.mean_s for run in runs), error_of(times_s)
+    steps, step_samples = given.steps, given.epoch_samples / given.steps_per_epoch
+    summary = dataclasses.replace(
+        middle,
+        steps=steps,
+        epochs=steps / given.steps_per_epoch,
+        wall_s=steps * mean_s,
+        samples_per_s=step_samples / mean_s,
+        step_s=dataclasses.replace(middle.step_s, median=statistics.median(times_s)),
+        train_loss=None,
+        test_accuracy=None,
+        metrics={},
+        peak_memory_B=0,
+    )
+    notes = []
+    if error > BUSY:
+        notes.append(
+            f"this machine is too busy or unsteady for one figure: the slowest of {len(runs)} short runs took "
+            f"{times_s[-1] / times_s[0]:.2f} times as long as the fastest, so go by the range"
+        )
+    period = plan.strategy.exchange.every or 1
+    if plan.workers > 1 and middle.steps < period <= steps:
+        notes.append(
+            f"workers exchange every {period:,} steps, which the short runs did not reach; that cost is missing"
+        )
+    link_B = {"within": summary.sent_B_per_step} if plan.workers > 1 else {}
+    return Prediction(
+        plan, given.cluster.name, summary, error, {"run": 1.0}, link_B, tuple(notes), runs=len(runs), busy=error > BUSY
+    )

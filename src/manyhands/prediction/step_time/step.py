@@ -1,0 +1,226 @@
+"""Predicts what a plan will cost on a cluster, before it is run, with the strategy's own code on priced replicas.
+
+    step    = compute + exposed communication + wait + update (+ bubble), of rank 0 in virtual time
+    error   = √(Σ (share of the step × error of that share's source)²)
+
+Computing time comes from the first source available (`computed`):
+
+- the user's own step, measured here (`profile`)
+- this machine's tables of operators
+- the roofline of a device's specification
+
+Communication time does, too:
+
+- the plan's own exchanges, measured with the profile (`exchanges`)
+- the calibrated curves of the plan's transport
+- α + βn of the cluster's links
+
+Strategies run as in `simulation.sized.run`. For a cut model, or a strategy that reads values (a robust rule, a compressor),
+one rank is measured on a mirror, and its steps are repeated for all ranks in lock-step (`virtual_run`).
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+from typing import Any
+
+from manyhands.errors import BadInput
+from manyhands.interfaces import Measurement, StepParts
+from manyhands.plan import Decided
+from manyhands.plan.partitioning import cut_of
+from manyhands.prediction.context import Given
+from manyhands.prediction.memory.capacity import fits, would_fit
+from manyhands.prediction.memory.footprint import footprint
+from manyhands.prediction.memory.gpu import gpu_notes, gpu_peak_B
+from manyhands.prediction.memory.parts import Memory
+from manyhands.prediction.step_time.compute_time import Computed, Source, add_cut_cost, computing, through_stages
+from manyhands.prediction.step_time.virtual_run import by_sizes, in_lock_step, of_the_whole_run, requested_operations
+from manyhands.simulation.costs.exchange import Prices
+from manyhands.simulation.spans import Spans
+
+#: Relative errors by the source of a figure, from validation (docs/results.md). ``formula``: how far α-β formulas were
+#: from measured curves. ``roofline``: the error on published tables, without a fitted constant.
+ERRORS = {
+    **{"measured": 0.03, "grid": 0.05, "operators": 0.08, "roofline": 0.6},
+    **{"curve": 0.10, "extrapolated": 0.2, "formula": 0.35},
+}
+#: Steps that are simulated for a median; the whole run is extrapolated from them.
+STEPS = 200
+#: Most processes started for a prediction.
+SIDE_BY_SIDE = 8
+
+
+@dataclass(frozen=True)
+class Prediction:
+    """The result of `predict`. ``summary`` is the record of a run, without loss and accuracy, which are None.
+
+    ``error`` is the relative error of the step; ``sources`` gives the share of the step that each source contributes.
+    """
+
+    plan: Decided
+    cluster: str
+    summary: Measurement
+    error: float
+    sources: Mapping[str, float]
+    #: Bytes that worker 0 sends in a step over each level of the cluster's links.
+    link_B: Mapping[str, float]
+    notes: tuple[str, ...] = ()
+    took_s: float = 0.0
+    #: Memory by worker, in parts; None if it was not requested.
+    memory: Memory | None = None
+    #: How many short real runs it is extrapolated from; 0 if it is modelled.
+    runs: int = 0
+    #: Those runs differed too much for one figure: go by `range_s`.
+    busy: bool = False
+
+    @property
+    def range_s(self) -> tuple[float, float]:
+        """The error bar: the shortest and the longest median step to expect."""
+        return self.step_s / (1 + self.error), self.step_s * (1 + self.error)
+
+    @property
+    def step_s(self) -> float:
+        """The median step."""
+        return self.summary.step_s.median
+
+    def as_dict(self) -> dict[str, Any]:
+        """Plain values, ready for JSON: the summary, and the prediction's own fields."""
+        return {
+            **self.summary.as_dict(),
+            "cluster": self.cluster,
+            "error": self.error,
+            "range_s": list(self.range_s),
+            "runs": self.runs,
+            "busy": self.busy,
+            "sources": dict(self.sources),
+            "link_B_per_step": dict(self.link_B),
+            "memory": None if self.memory is None else self.memory.as_dict(),
+            "took_s": self.took_s,
+            "notes": list(self.notes),
+        }
+
+
+def predicted(
+    given: Given,
+    plan: Decided,
+    *,
+    compute: Source | None = None,
+    fresh: bool = False,
+    notes: tuple[str, ...] = (),
+    computed: Computed | None = None,
+    steps: int = STEPS,
+    spans: Spans | None = None,
+) -> Prediction:
+    """The predicted cost of a step of ``plan``, which must be decided.
+
+    ``computed``: its computing time, if already known. ``steps``: the most steps to simulate. ``spans``: records who
+    did what when, for strategies that run in virtual time.
+    """
+    began = time.perf_counter()
+    _check_predictable(plan)
+    cluster, here = given.cluster, given.here
+    transport = plan.transport if here else None
+    if computed is None:
+        computed = computing(given, plan, compute=compute, fresh=fresh, asked=lambda: requested_operations(given, plan))
+    curves = computed.curves if here else ()
+    prices = Prices(cluster, plan.workers, transport, curves)
+    if cut_of(plan).divides:
+        computed = add_cut_cost(computed, prices)
+    profiled = computed.measured is not None and not computed.measured.plain
+    if not profiled and plan.strategy.servers_update:  # otherwise the price of a push includes it
+        itemsize = next((p.element_size() for p in given.model.parameters() if p.requires_grad), 4)
+        prices.serving_s_per_B = computed.cost.update(1) / itemsize
+    if plan.mesh["pipeline"] > 1:
+        computed = through_stages(plan, computed, prices)
+    if cut_of(plan).divides:
+        outcome = in_lock_step(given, plan, computed, prices)
+    else:
+        try:
+            outcome = by_sizes(given, plan, computed, prices, steps=steps, spans=spans)
+        except BadInput:
+            if not profiled:
+                raise  # the profile is of a plain step, whose exchanges are not this strategy's
+            outcome = in_lock_step(given, plan, computed, prices)
+    summary = of_the_whole_run(given, plan, outcome)
+    if computed.bubble:
+        summary = replace(summary, bubble_by_worker=list(computed.bubble))
+    sources = _sources(computed, summary, prices)
+    error = math.sqrt(
+        sum((fraction * ERRORS[name]) ** 2 for name, fraction in sources.items())
+        + computed.spread**2
+        + _spread(prices, sources) ** 2
+    )
+    level = None if plan.workers == 1 else "within" if here else cluster.level(plan.workers)
+    return Prediction(
+        plan,
+        cluster.name,
+        summary,
+        error,
+        sources,
+        {} if level is None else {level: summary.sent_B_per_step},
+        (*notes, *computed.notes),
+        time.perf_counter() - began,
+    )
+
+
+def memory_of(given: Given, plan: Decided) -> Memory:
+    """The memory that each worker of ``plan`` needs."""
+    return footprint(given.task, plan, model=given.model, splits=given.splits, data_dir=given.data_dir)
+
+
+def with_memory(given: Given, prediction: Prediction, memory: Memory | None = None) -> Prediction:
+    """``prediction`` with the memory of each worker, and a note if it does not fit.
+
+    ``peak_memory_B`` is the largest resident set of a worker, or on a device with its own memory what is stored there.
+    """
+    began = time.perf_counter()
+    plan, task, cluster = prediction.plan, given.task, given.cluster
+    memory = memory or memory_of(given, plan)
+    peak_B = memory.resident_B if cluster.device.kind == "cpu" else memory.tensors_B
+    notes = prediction.notes + gpu_notes(given, plan, memory)
+    if fits(memory, cluster, plan.workers) is not None:
+        problem = would_fit(task, plan, given.model, given.splits, cluster, data_dir=given.data_dir)
+        notes += () if problem is None else (f"out of memory: {problem}",)
+    took_s = prediction.took_s + time.perf_counter() - began
+    summary = replace(prediction.summary, peak_memory_B=peak_B, peak_gpu_memory_B=gpu_peak_B(given, plan, memory))
+    return replace(prediction, memory=memory, summary=summary, notes=notes, took_s=took_s)
+
+
+def _check_predictable(plan: Decided) -> None:
+    if not plan.strategy.scheduled:
+        raise BadInput(
+            f"predict with {plan.strategy} on {plan.mesh}: the order of its messages is known only when they "
+            "arrive, so their time cannot be predicted. Predict pipedream or synchronous on this mesh. `manyhands "
+            "plan` shows what each worker holds."
+        )
+    if plan.mesh["pipeline"] > 1 and plan.workers > SIDE_BY_SIDE:
+        raise BadInput(
+            f"predict with {plan.mesh}: the stages of a pipeline are measured at the same time, each in a process on "
+            f"this machine, and {plan.workers} workers are more than {SIDE_BY_SIDE}. Predict at most {SIDE_BY_SIDE}."
+        )
+
+
+def _spread(prices: Prices, sources: Mapping[str, float]) -> float:
+    """The relative error of the step due to the spread of calibrated prices."""
+    priced_s = sum(prices.sources.values())
+    communication = sum(share for name, share in sources.items() if name in prices.sources)
+    return communication * prices.spread_s / priced_s if priced_s else 0.0
+
+
+def _sources(computed: Computed, summary: Measurement, prices: Prices) -> dict[str, float]:
+    """The share of the step that each source contributes; waiting counts as computing."""
+    parts: StepParts = summary.step_parts_s
+    step_s = parts.compute + parts.communicate + parts.wait + parts.update + computed.cost.rest_s
+    if not step_s:
+        return {computed.source: 1.0}
+    communication_share = parts.communicate / step_s
+    by_price = prices.sources
+    priced_s = sum(by_price.values()) or 1.0
+    shares: dict[str, float] = {computed.source: 1.0 - communication_share}
+    for name, seconds in by_price.items():
+        if seconds:
+            shares[name] = shares.get(name, 0.0) + communication_share * seconds / priced_s
+    return shares

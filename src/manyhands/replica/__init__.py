@@ -1,0 +1,1 @@
+"""One worker's copy of the model: flat buffers, gradients, precision and optimizer updates."""

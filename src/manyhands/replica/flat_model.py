@@ -1,0 +1,365 @@
+"""A model whose parameters lie end to end in flat vectors, and their updates; a part of `contract.Replica`.
+
+Parameters of one group and dtype that the same workers hold share a flat vector, and so do their gradients. The model's
+parameters become views into it, so backward writes each gradient where the exchange needs it. Views keep the strides of
+the parameters: a convolution in channels-last memory stays so.
+
+This takes no memory beyond the model's; parameters in common memory exist once for all workers.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import logging
+import math
+import time
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from manyhands._internal.torch_compat import own_buffers
+from manyhands.communication import transport_named
+from manyhands.communication.communicator import Communicator
+from manyhands.errors import BadInput
+from manyhands.interfaces import (
+    OWN_STREAM,
+    Block,
+    Buffer,
+    Piece,
+    StateSlice,
+    buffers_of,
+    carried,
+    put_down,
+    takes,
+)
+from manyhands.interfaces.guard import Guard, LossScale
+from manyhands.replica.backward import backward
+from manyhands.replica.sparse_tables import RowUpdate, before_lookup, tables, updates_rows_alone
+from manyhands.replica.updates.slice_update import Span, strides_of
+from manyhands.replica.updates.slices import Updates
+from manyhands.replica.views import Homes
+
+log = logging.getLogger(__name__)
+
+
+class FlatModel:
+    """A worker's model and optimizer, with the parameters in ``comm``'s symmetric memory.
+
+    - ``common``: one copy of the parameters may serve all workers, as the strategy keeps them equal
+    - ``l2``: factor of the L2 penalty, which is added to gradients and not to the loss
+    - ``sparse``: tables with sparse gradients become separate pieces if the optimizer allows it (see `sparse_tables`)
+    - ``blocks``: the model's tensors that are cut along an axis of the mesh, see `tensor`
+    - ``divided``: axes of the mesh along which ranks have no parameter in common
+
+    Collective: every worker starts with rank 0's parameters and buffers.
+
+    Trainable parameters that the optimizer does not have stay as they are, and their gradients are dropped. A buffer
+    whose elements share memory (``expand``) is replaced by a contiguous copy, because it cannot be written to.
+    """
+
+    def __init__(
+        self,
+        model: nn.Module,
+        optimizer: torch.optim.Optimizer,
+        comm: Communicator,
+        *,
+        common: bool,
+        l2: float = 0.0,
+        sparse: bool = False,
+        blocks: Mapping[str, Block] | None = None,
+        divided: frozenset[str] = frozenset(),
+    ) -> None:
+        self.model, self.optimizer = model, optimizer
+        self.blocks = dict(blocks or {})
+        self.update_s = 0.0
+        #: Called when a "compute" or an "update" has ended, with the time at which it began; for a trace.
+        self.observe: Callable[[str, float], None] | None = None
+        self.updated = 0  # number of elements that `apply` has updated so far
+        self.pieces: list[Piece] = []
+        self.watching = True
+        self.loss_scale: LossScale | None = None  # used only under a guard, which takes it out again
+        self._backward: Callable[[Tensor], None] = backward
+        self._comm, self._divided, self._l2 = comm, divided, l2
+        self._decayed = False  # whether this step's gradients include the L2 term already
+        #: For each piece, where its parameters lie.
+        self.spans: list[list[Span]] = []
+        self._updates = Updates(optimizer, self.pieces, self.spans)
+        self._tables: dict[int, nn.Module] = {}  # for each sparse piece, the module that looks up rows in it
+        self._index: dict[int, int] = {}
+        self._left_out: list[nn.Parameter] = []
+        self._rests = False
+        _separate_elements(model)
+        #: All places for buffers, including empty ones.
+        self.places: list[Buffer] = buffers_of(model)
+        self._lay_out(common, tables(model) if sparse and not l2 else {})
+        self._start_alike()
+        if not self.pieces:
+            raise BadInput("The optimizer has no trainable parameter; there is nothing to learn.")
+        self._updates.begin()
+        if comm.rank == 0:
+            _warn_of_cudnn_copies(model, {id(s.parameter) for spans in self.spans for s in spans})
+
+    @property
+    def buffers(self) -> list[Tensor]:
+        """See `contract.Replica.buffers`; looked up at every call, as a forward pass may have replaced some."""
+        return [x for b in self.places if (x := b.tensor) is not None]
+
+    def adopt(self, buffers: Sequence[Tensor]) -> None:
+        """Replace all `buffers` by these, which may have other shapes."""
+        for b, value in zip([b for b in self.places if b.tensor is not None], buffers, strict=True):
+            b.put(value)
+
+    def _lay_out(self, common: bool, sparse: Mapping[int, nn.Module]) -> None:
+        names = {id(p): name for name, p in self.model.named_parameters()}
+        chunks: dict[tuple[int, torch.dtype, torch.device, frozenset[str], int], list[torch.nn.Parameter]] = {}
+        for g, group in enumerate(self.optimizer.param_groups):
+            by_rows = updates_rows_alone(self.optimizer, g)
+            for p in group["params"]:
+                if p.requires_grad:
+                    table = id(p) if by_rows and id(p) in sparse else 0
+                    axes = self._axes(names.get(id(p), ""))
+                    chunks.setdefault((g, p.dtype, p.device, axes, table), []).append(p)
+        for (g, dtype, device, axes, table), parameters in chunks.items():
+            numel = sum(p.numel() for p in parameters)
+            holders = self._comm.over(axes)
+            flat = self._allocate(holders, numel, dtype, device, common=common)
+            grad = flat.new_empty(0) if table else self._allocate(holders, numel, dtype, device, common=False)
+            spans: list[Span] = []
+            start = 0
+            writes = holders.rank == 0 or not holders.is_common(flat)
+            for p in parameters:
+                shape, strides = p.shape, strides_of(p)
+                view = flat[start : start + p.numel()].as_strided(shape, strides, start + flat.storage_offset())
+                if writes:
+                    view.copy_(p.data)
+                p.data = view
+                if not table:
+                    p.grad = grad[start : start + p.numel()].as_strided(shape, strides, start + grad.storage_offset())
+                spans.append(Span(names.get(id(p), f"group{g}.{len(spans)}"), p, start, start + p.numel()))
+                start += p.numel()
+            holders.broadcast(flat).wait()
+            self._index[id(flat)] = len(self.pieces)
+            name, bounds = f"group{g}.{str(dtype)[6:]}", [(s.start, s.stop) for s in spans]
+            shapes = [tuple(p.shape) for p in parameters]
+            piece = Piece(flat, grad, axes, name=name, group=g, spans=bounds, shapes=shapes)
+            if table:
+                piece.width = parameters[0].shape[1]
+                self._tables[len(self.pieces)] = sparse[table]
+                self._updates.rows[len(self.pieces)] = RowUpdate(self.optimizer, piece, spans[0].name)
+            self.pieces.append(piece)
+            self.spans.append(spans)
+
+    def _axes(self, name: str) -> frozenset[str]:
+        """The axes of the mesh along which workers hold the same part of the tensor ``name``."""
+        cut = self._divided | ({self.blocks[name].axis} if name in self.blocks else set())
+        return frozenset(a for a in self._comm.mesh if a not in cut)
+
+    def _allocate(
+        self, holders: Communicator, numel: int, dtype: torch.dtype, device: torch.device, *, common: bool
+    ) -> Tensor:
+        """Memory on the model's device that collectives can work on."""
+        if device.type == "cuda" and self._comm.size == 1:  # its transport would keep unused memory on the host
+            return torch.zeros(numel, dtype=dtype, device=device)
+        memory = holders.allocate(numel, dtype, common=common)
+        if memory.device == device:
+            return memory
+        if self._comm.size > 1 and device.type not in transport_named(self._comm.transport).devices:
+            advice = (
+                'Move the model and its batches there with .to(worker.device), or use mh.join(device="cpu").'
+                if memory.is_cuda
+                else "Use device=cpu, or transport=nccl for CUDA devices."
+            )
+            raise BadInput(
+                f"A model on {device} with transport={self._comm.transport}: this transport exchanges tensors on "
+                f"{memory.device}. {advice}"
+            )
+        return torch.zeros(numel, dtype=dtype, device=device)
+
+    def _start_alike(self) -> None:
+        """Copy from rank 0 what lies in no piece: buffers, and parameters that are frozen or not updated."""
+        in_pieces = {id(s.parameter) for group in self.spans for s in group}
+        others = [(name, p) for name, p in self.model.named_parameters() if id(p) not in in_pieces]
+        self._left_out = [p for _, p in others if p.requires_grad]
+        if self._left_out and self._comm.rank == 0:
+            names = ", ".join(name for name, p in others if p.requires_grad)
+            log.warning("trainable parameters that the optimizer does not have are not updated: %s", names)
+        if self._comm.size == 1:
+            return
+        for name, tensor in itertools.chain(others, self.model.named_buffers()):
+            if name.endswith(OWN_STREAM):  # the state of a rank's own random numbers
+                continue
+            shared = carried(tensor, f"{type(self.model).__name__}'s {name}")
+            self._comm.over(self._axes(name)).broadcast(shared).wait()
+            tensor.data.copy_(put_down(shared, tensor))
+
+    def before_lookup(self, piece: int, tell: Callable[[Tensor], None]) -> None:
+        before_lookup(self._tables[piece], tell)
+
+    # -- update ----------------------------------------------------------------------------------------------------
+
+    def apply(self, piece: Piece, lo: int, hi: int) -> None:
+        if lo >= hi:
+            return
+        t0 = time.perf_counter()
+        i = self._index[id(piece.flat)]
+        if self._l2 and not self._decayed:
+            self._add_l2(i, lo, hi)
+        self._updates(i, lo, hi)
+        self.updated += hi - lo
+        self.update_s += time.perf_counter() - t0
+        if self.observe is not None:
+            self.observe("update", t0)
+
+    def obey(self, guard: Guard) -> bool:
+        """Work under ``guard`` from the first step on; returns whether `apply` leaves out updates by itself."""
+        if (scale := self.loss_scale) is not None:
+            self._backward = lambda loss: backward(loss * scale.factor)
+        return self._updates.fuse(guard.found_inf)
+
+    def set_used(self, piece: int, used: Sequence[float]) -> None:
+        """From now on update only those parameters of a piece whose entry in ``used`` is not 0."""
+        for span, is_used in zip(self.spans[piece], used, strict=True):
+            span.unused = not is_used
+        self._updates.look_again(piece)
+
+    def add_l2(self, bounds: Sequence[tuple[int, int]]) -> None:
+        if self._l2 and not self._decayed:
+            for i, (lo, hi) in enumerate(bounds):
+                self._add_l2(i, lo, hi)
+            self._decayed = True
+
+    def _add_l2(self, i: int, lo: int, hi: int) -> None:
+        piece = self.pieces[i]
+        # Parameters that are not updated must not count in the norm either.
+        runs = [s.within(lo, hi) for s in self.spans[i] if not s.unused] if self.watching else [(lo, hi)]
+        for start, stop in runs:
+            if start < stop:
+                piece.grad[start:stop].add_(piece.flat[start:stop], alpha=self._l2)
+                piece.entries = None
+
+    def norm(self, bounds: Sequence[tuple[int, int]]) -> Tensor:
+        parts: dict[int, Tensor] = {}
+        for piece, spans, (lo, hi) in zip(self.pieces, self.spans, bounds, strict=True):
+            for s in spans:
+                start, stop = s.within(lo, hi)
+                if s.name in self.blocks:  # copied elements count only on the rank that owns them
+                    stop = min(stop, s.start + self.blocks[s.name].own)
+                # torch leaves out parameters without a gradient; another zero would change how the sum is rounded.
+                if start < stop and not s.unused:
+                    whole = s.parameter.grad if (start, stop) == (s.start, s.stop) else None
+                    own = piece.grad if piece.width else piece.grad[start:stop]
+                    parts[id(s.parameter)] = own if whole is None else whole
+        ordered = [parts.pop(id(p)) for p in self.model.parameters() if id(p) in parts]
+        ordered += parts.values()  # the optimizer's parameters that are not the model's, such as a loss's
+        zero = self.pieces[0].flat.new_zeros(())
+        return torch.nn.utils.get_total_norm(ordered) if ordered else zero
+
+    def _inner(self) -> Communicator:
+        """The ranks that hold parts of this replica."""
+        return self._comm.over(frozenset(self._comm.mesh) - {"data"})
+
+    def own_norm(self) -> Tensor:
+        bounds = [(0, piece.flat.numel()) for piece in self.pieces]
+        group, mesh = self._inner(), self._comm.mesh
+        if group.size == 1:
+            return self.norm(bounds)
+        square = self.pieces[0].flat.new_zeros(1, dtype=torch.float64)
+        for i, piece in enumerate(self.pieces):
+            holders = math.prod(mesh[a] for a in mesh if a in piece.replicated_over and a != "data")
+            alone = [bound if k == i else (0, 0) for k, bound in enumerate(bounds)]
+            square += self.norm(alone).to(torch.float64).square() / holders
+        with group.counting("control"):
+            group.all_reduce(square).wait()
+        return square.sqrt()[0]
+
+    def any_of_us(self, flag: bool) -> bool:
+        group = self._inner()
+        if group.size == 1:
+            return flag
+        flags = torch.tensor([float(flag)])
+        with group.counting("control"):
+            group.all_reduce(flags).wait()
+        return bool(flags.item())
+
+    def rest(self) -> None:
+        if not self._rests and self._updates.rest():
+            self._rests = True
+            self._meet_where_common()
+
+    def _wake(self) -> None:
+        self._updates.wake()
+        self._rests = False
+        self._meet_where_common()
+
+    def _meet_where_common(self) -> None:
+        """Wait until each worker has written its slice of common memory, which the others read."""
+        if any(self._comm.is_common(piece.flat) for piece in self.pieces):
+            self._comm.barrier()
+
+    def optimizer_state(self) -> list[StateSlice]:
+        return self._updates.state()
+
+    def load_optimizer_state(self, state: Sequence[StateSlice]) -> None:
+        self._updates.load(state)
+
+    # -- the model, for evaluation and export ----------------------------------------------------------------------
+
+    @contextlib.contextmanager
+    def using(self, parameters: Sequence[Tensor], buffers: Sequence[Tensor] = ()) -> Any:
+        """Use the model with other parameters (such as a consensus) and buffers; restores this worker's own after."""
+        places = [(b, b.tensor) for b in self.places]
+        existing = [(b, x) for b, x in places if x is not None]
+        pairs = [(p.flat, other) for p, other in zip(self.pieces, parameters, strict=True)]
+        for (b, own), other in zip(existing, buffers or [x for _, x in existing], strict=True):
+            if takes(own, other):
+                pairs.append((own, other))
+            else:
+                b.holder[b.key] = other
+        pairs = [(own, other) for own, other in pairs if own.data_ptr() != other.data_ptr()]
+        saved = [own.detach().clone() for own, _ in pairs]
+        with torch.no_grad():
+            for own, other in pairs:
+                own.copy_(other)
+        homes = Homes(s.parameter for spans in self.spans for s in spans)
+        try:
+            yield self.model
+        finally:
+            homes.bring_back()
+            for b, tensor in places:
+                b.holder[b.key] = tensor
+            with torch.no_grad():
+                for (own, _), value in zip(pairs, saved, strict=True):
+                    own.copy_(value)
+
+
+def _warn_of_cudnn_copies(model: nn.Module, in_flat_buffers: set[int]) -> None:
+    """Explain torch's warning about RNN weights, whose advice does not apply.
+
+    cuDNN wants them at the start of a storage, in an order that only cuDNN knows. Otherwise torch copies them in each
+    call, with the same result.
+    """
+    names = [
+        name or type(layer).__name__
+        for name, layer in model.named_modules()
+        if isinstance(layer, nn.RNNBase) and any(p.is_cuda and id(p) in in_flat_buffers for p in layer.parameters())
+    ]
+    if names and torch.backends.cudnn.enabled:
+        log.warning(
+            "the weights of %s lie in one buffer with the other parameters, so cuDNN may copy them in each call. The "
+            "results are the same. If torch advises flatten_parameters(), ignore it: that only adds another copy",
+            ", ".join(names),
+        )
+
+
+def _separate_elements(model: torch.nn.Module) -> None:
+    """Replace buffers made by ``expand`` with contiguous copies, so that averages and restored values fit."""
+    copies: dict[int, Tensor] = {}
+    for module in model.modules():
+        for name, b in own_buffers(module).items():
+            if b is None or b.layout is not torch.strided:
+                continue
+            if any(st == 0 and n > 1 for st, n in zip(b.stride(), b.shape, strict=True)):
+                own_buffers(module)[name] = copies.setdefault(id(b), b.contiguous())

@@ -1,0 +1,106 @@
+"""Updates only those rows of a large table that a batch uses; the others have no gradient.
+
+A table is the weight of an ``nn.Embedding`` or ``nn.EmbeddingBag`` made with ``sparse=True``. It becomes a separate
+piece; after backward ``piece.rows`` lists the rows and ``piece.grad`` holds their gradients, one after the other. No
+work is done for unused rows, so a step takes as long for a table of a gigabyte as for a small one.
+
+The result is exact. Rows are used only with optimizers that leave all other rows unchanged: plain SGD and Adagrad, both
+without weight decay. With any other optimizer the table is dense like every parameter.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from manyhands._internal.torch_compat import has_step_hooks
+from manyhands.interfaces import Piece, StateSlice
+
+
+def tables(model: nn.Module) -> dict[int, nn.Module]:
+    """The modules that look up rows in a weight with sparse gradients, by the weight's id."""
+    modules: dict[int, nn.Module] = {}
+    for module in model.modules():
+        if isinstance(module, nn.Embedding | nn.EmbeddingBag) and module.sparse:
+            modules[id(module.weight)] = module
+    return modules
+
+
+def updates_rows_alone(optimizer: torch.optim.Optimizer, group: int) -> bool:
+    """Whether the optimizer leaves rows without a gradient unchanged, and `RowUpdate` can update the others."""
+    options = optimizer.param_groups[group]
+    if type(optimizer) not in (torch.optim.SGD, torch.optim.Adagrad) or isinstance(options["lr"], Tensor):
+        return False
+    plain = not (options["weight_decay"] or options["maximize"] or options["differentiable"] or options.get("momentum"))
+    return plain and not has_step_hooks(optimizer)
+
+
+def take_gradient(piece: Piece, parameter: nn.Parameter) -> None:
+    """Move the gradient that backward has stored in ``parameter.grad`` into the piece."""
+    gradient, parameter.grad = parameter.grad, None
+    if gradient is None:
+        piece.rows, piece.grad = piece.flat.new_empty(0, dtype=torch.int64), piece.flat.new_empty(0)
+    elif gradient.layout is torch.strided:  # the model has also used the table as a whole
+        piece.rows, piece.grad = torch.arange(len(parameter), device=gradient.device), gradient.reshape(-1)
+    else:
+        gradient = gradient.coalesce()
+        piece.rows, piece.grad = gradient.indices()[0], gradient.values().reshape(-1)
+
+
+def before_lookup(module: nn.Module, tell: Callable[[Tensor], None]) -> None:
+    """Before every training forward, call ``tell`` with the rows that it will look up, each listed once."""
+
+    def report_rows(module: nn.Module, inputs: tuple[Any, ...]) -> None:
+        if module.training and torch.is_grad_enabled():
+            tell(torch.unique(inputs[0]))
+
+    module.register_forward_pre_hook(report_rows)
+
+
+class RowUpdate:
+    """SGD or Adagrad on the rows of one table that a batch has used, with torch's arithmetic for sparse gradients."""
+
+    def __init__(self, optimizer: torch.optim.Optimizer, piece: Piece, parameter: str) -> None:
+        self._optimizer, self._piece, self._parameter = optimizer, piece, parameter
+        self._squares: Tensor | None = None  # Adagrad's
+        self._steps = 0
+
+    def __call__(self) -> None:
+        """Update once by the piece's gradient."""
+        piece, group = self._piece, self._optimizer.param_groups[self._piece.group]
+        assert piece.rows is not None
+        table, values = piece.flat.view(-1, piece.width), piece.grad.view(-1, piece.width)
+        self._steps += 1
+        if isinstance(self._optimizer, torch.optim.SGD):
+            table.index_add_(0, piece.rows, values, alpha=-group["lr"])
+            return
+        if self._squares is None:
+            self._squares = torch.full_like(piece.flat, group["initial_accumulator_value"])
+        squares = self._squares.view(-1, piece.width)
+        squares.index_add_(0, piece.rows, values.square())
+        rate = group["lr"] / (1 + (self._steps - 1) * group["lr_decay"])
+        table.index_add_(0, piece.rows, values / squares[piece.rows].sqrt_().add_(group["eps"]), alpha=-rate)
+
+    def state(self) -> list[StateSlice]:
+        """The state in the form of torch's Adagrad."""
+        if self._squares is None:
+            return [StateSlice(self._parameter, "used", -1, -1, torch.ones(()))] if self._steps else []
+        return [
+            StateSlice(self._parameter, "sum", 0, self._squares.numel(), self._squares),
+            StateSlice(self._parameter, "step", -1, -1, torch.tensor(float(self._steps))),
+        ]
+
+    def load(self, state: Sequence[StateSlice]) -> None:
+        """Load a `state`, which may be divided at any bounds."""
+        for part in state:
+            if part.parameter != self._parameter:
+                continue
+            if part.key == "sum":
+                if self._squares is None:
+                    self._squares = torch.zeros_like(self._piece.flat)
+                self._squares[part.lo : part.hi] = part.values.reshape(-1)
+            elif part.key == "step":
+                self._steps = int(part.values)

@@ -1,0 +1,1 @@
+"""Applying an optimizer to a slice of a flat buffer."""

@@ -1,0 +1,85 @@
+"""SGD, Adam and AdamW by torch's fused kernels: one for a run of parameters, which a flag on the device can stop.
+
+Results equal those of the optimizer with ``fused=True``, and those without it up to rounding.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from manyhands._internal.torch_compat import fused_adam_, fused_adamw_, fused_sgd_
+from manyhands.interfaces import Piece, StateSlice
+from manyhands.optim.update_rules import VectorRule, adam_, sgd_, vector_rule_of
+from manyhands.replica.updates.slice_update import Span
+from manyhands.replica.updates.vector_update import Run, VectorUpdate
+
+
+def fused_rule_for(optimizer: torch.optim.Optimizer, piece: Piece) -> VectorRule | None:
+    """The rule of ``piece``, if it has a fused kernel and the user has not said ``fused=False``."""
+    if optimizer.param_groups[piece.group].get("fused") is False:
+        return None
+    rule = vector_rule_of(optimizer, piece.group, fused=True)
+    return rule if rule is not None and rule.apply in (sgd_, adam_) else None
+
+
+class FusedUpdate(VectorUpdate):
+    """Leaves parameters and state as they are while ``found_inf`` is 1, so only the device can count Adam's steps."""
+
+    def __init__(
+        self,
+        optimizer: torch.optim.Optimizer,
+        rule: VectorRule,
+        piece: Piece,
+        spans: Sequence[Span],
+        lo: int,
+        hi: int,
+        found_inf: Tensor,
+    ) -> None:
+        super().__init__(optimizer, rule, piece, spans, lo, hi)
+        self._found_inf = found_inf
+        self._steps: dict[Run, Tensor] = {}
+
+    def _is_plain(self, group: dict[str, Any]) -> bool:
+        return False  # an addition cannot be stopped
+
+    def _divide(self, run: Run) -> None:
+        run.parts = [self._part(run, run.start, run.stop)]
+
+    def _update(self, run: Run, group: dict[str, Any]) -> None:
+        ((flat, grad, state),) = run.parts
+        options = {name: group[name] for name in ("lr", "weight_decay", "maximize")} | {"found_inf": self._found_inf}
+        if self._is_sgd:
+            # Without dampening, the first step is like any other from a momentum of zero.
+            first = bool(state and group["dampening"] and not run.past.steps)
+            options |= {name: group[name] for name in ("momentum", "dampening", "nesterov")}
+            fused_sgd_([flat], [grad], state, is_first_step=first, **options)
+            if state and not (first and self._found_inf.item()):
+                run.past.steps = 1
+            return
+        if run not in self._steps:
+            self._steps[run] = torch.full_like(self._found_inf, run.past.steps)
+        steps = self._steps[run].add_(1).sub_(self._found_inf)
+        options |= {"beta1": group["betas"][0], "beta2": group["betas"][1], "eps": group["eps"]}
+        kernel = fused_adamw_ if group.get("decoupled_weight_decay") else fused_adam_
+        kernel([flat], [grad], state[:1], state[1:2], state[2:], [steps], amsgrad=group["amsgrad"], **options)
+
+    def _read_steps(self) -> None:
+        for run, steps in self._steps.items():
+            run.past.steps = int(steps)
+        self._steps.clear()
+
+    def _lay_out(self) -> list[Run]:
+        self._read_steps()
+        return super()._lay_out()
+
+    def state(self) -> list[StateSlice]:
+        self._read_steps()
+        return super().state()
+
+    def load(self, state: Sequence[StateSlice]) -> None:
+        self._read_steps()
+        super().load(state)

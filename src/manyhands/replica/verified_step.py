@@ -1,0 +1,133 @@
+"""Uses an engine's own training step only after its gradients have agreed with torch's on the user's model and batch.
+
+The comparison allows for near-ties. Where two numbers of a pooling window, or a number and zero, are equal up to
+rounding, two correct programs may send a gradient to different places, which changes the whole by up to 1e-3. A wrong
+program differs by more, and in every batch.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Sequence
+
+import torch
+from torch import Tensor
+
+from manyhands.engines.engine import Remark, WholeStep
+from manyhands.interfaces import Batch, rows_of
+
+log = logging.getLogger(__name__)
+
+#: Relative differences that near-ties and rounding may cause: in the norm of a parameter's gradient, and in the loss.
+GRADIENT, LOSS = 0.05, 1e-3
+#: A parameter's gradient below this part of the norm of all gradients is rounding.
+SMALL = 1e-5
+#: Number of batches in which the engine may disagree before it is given up.
+TRIES = 3
+
+Passes = Callable[[], tuple[Tensor, float]]
+
+
+class CheckedStep:
+    """Runs the engine's ``step``; call `check` instead until the step has ``agreed`` with torch's passes."""
+
+    def __init__(self, step: WholeStep, engine: str, parameters: Sequence[Tensor], *, sums: bool, warns: bool) -> None:
+        self._step, self._engine, self._parameters, self._sums, self._warns = step, engine, parameters, sums, warns
+        self.agreed = False
+        self.given_up = False
+        #: Whether the present pass has to be torch's own.
+        self.is_comparing = False
+        self._covers = False  # whether the step writes all gradients, so that none has to be set to zero before
+        self._is_prepared = False
+        self._tries = 0
+
+    def __call__(self, batch: Batch, micro_batches: int, shares: int) -> tuple[Tensor, float] | None:
+        """Write the gradients and return the mean loss and its weight; None: torch has to compute this batch."""
+        generator = torch.get_rng_state() if self._step.draws else None
+        buffers = [buffer.clone() for buffer in self._step.changes] if micro_batches > 1 else []
+        result = self._compute(batch, micro_batches, shares)
+        if result is None:  # torch repeats the batch, so it needs the same random numbers and buffers
+            if generator is not None:
+                torch.set_rng_state(generator)
+            for buffer, before in zip(self._step.changes, buffers, strict=False):
+                buffer.copy_(before)
+        return result
+
+    def _compute(self, batch: Batch, micro_batches: int, shares: int) -> tuple[Tensor, float] | None:
+        if not self._covers:
+            for parameter in self._parameters:
+                if parameter.grad is not None:
+                    parameter.grad.zero_()
+        part = float(shares) if self._sums else 1.0
+        if micro_batches == 1:
+            loss = self._step(batch.inputs, batch.target, part=part, add=False)
+            return None if loss is None else (loss, 1.0 if self._sums else float(batch.count))
+        n, m = batch.count, min(micro_batches, batch.count)
+        total = torch.zeros(())
+        for k in range(m):
+            lo, hi = k * n // m, (k + 1) * n // m
+            share = 1.0 if self._sums else (hi - lo) / n
+            loss = self._step(
+                rows_of(batch.inputs, lo, hi), rows_of(batch.target, lo, hi), part=part * share, add=k > 0
+            )
+            if loss is None:
+                return None
+            total = total + loss * share
+        return total, 1.0 if self._sums else float(n)
+
+    def check(self, batch: Batch, micro_batches: int, shares: int, by_torch: Passes) -> tuple[Tensor, float] | None:
+        """Compute a batch both ways. Use the engine's gradients if they agree with torch's, otherwise torch's.
+
+        Returns None for a batch that the step does not take, as a call does: a resumed run must treat it alike.
+        """
+        why = "" if self._is_prepared else self._step.prepare(batch.inputs)
+        self._is_prepared = True
+        if why:
+            if isinstance(why, Remark):
+                self._give_up(f"the model's step is recorded, since {why}", logging.DEBUG)
+            else:
+                self._give_up(f"torch computes this model, since {why}")
+            return None
+        self._covers = all(id(p) in self._step.written for p in self._parameters)
+        generator, buffers = torch.get_rng_state(), [buffer.clone() for buffer in self._step.changes]
+        result = self(batch, micro_batches, shares)
+        if result is None:
+            return None
+        self._tries += 1
+        gradients = [None if p.grad is None else p.grad.clone() for p in self._parameters]
+        changed = [buffer.clone() for buffer in self._step.changes]
+        torch.set_rng_state(generator)
+        for buffer, before in zip(self._step.changes, buffers, strict=True):
+            buffer.copy_(before)
+        self.is_comparing = True
+        try:
+            loss, count = by_torch()
+        finally:
+            self.is_comparing = False
+        if not self._alike(gradients, result[0], loss):
+            if self._tries == TRIES:
+                self._give_up("torch computes this model, since its gradients differ from torch's")
+            return loss, count
+        self.agreed = True
+        for parameter, gradient in zip(self._parameters, gradients, strict=True):
+            if gradient is not None and parameter.grad is not None:
+                parameter.grad.copy_(gradient)
+        for buffer, after in zip(self._step.changes, changed, strict=True):  # so that a resumed run has the same bits
+            buffer.copy_(after)
+        return result
+
+    def _alike(self, answer: Sequence[Tensor | None], loss: Tensor, expected_loss: Tensor) -> bool:
+        pairs = [
+            (g, p.grad) for g, p in zip(answer, self._parameters, strict=True) if g is not None and p.grad is not None
+        ]
+        total_norm = float(torch.nn.utils.get_total_norm([expected for _, expected in pairs]))
+        near = all(
+            float((g - expected).norm()) <= GRADIENT * float(expected.norm()) + SMALL * total_norm
+            for g, expected in pairs
+        )
+        return near and abs(float(loss) - float(expected_loss)) <= LOSS * (1e-3 + abs(float(expected_loss)))
+
+    def _give_up(self, why: str, level: int = logging.WARNING) -> None:
+        self.given_up = True
+        if self._warns:
+            log.log(level, "engine=%s: %s", self._engine, why)

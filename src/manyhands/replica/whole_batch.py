@@ -1,0 +1,199 @@
+"""Gives a forward pass the rows of the whole batch although each worker computes only a share of it.
+
+    z = [x_0; …; x_P−1]        ∂x_q = Σ_p w_p ∂_p z[rows of q] / w_q
+
+∂_p is the gradient of worker p's own loss, which enters the mean over workers with weight w_p: its number of samples,
+or the workers' mean count if losses count by themselves. The strategy multiplies worker q's gradient by w_q, so the
+mean is the gradient of the whole batch's loss. Guarantee: equal to one worker on the joined batch, up to the order of
+summation.
+
+Payload per rank: 2(P−1)/P · n forward and again backward, for n elements in the whole batch's rows; counted as ``cut``.
+Gradients of parameters are not sent before backward has ended. All workers must exchange equally often. Workers without
+samples, or with fewer micro-batches than others, take part with zeros; in such a short batch exchanges are announced.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import math
+from collections.abc import Iterator, Sequence
+from contextvars import ContextVar, Token
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from manyhands.communication.communicator import DTYPES, Communicator
+from manyhands.errors import BadInput
+from manyhands.interfaces import Batch, carried, put_down
+from manyhands.replica.sync_batch_norm import normalise
+
+
+class WholeBatch:
+    """The current step, through which a model or a loss reaches the samples of all workers."""
+
+    def __init__(self, model: nn.Module, comm: Communicator, *, micro_batches: int, in_step: bool) -> None:
+        self.group = comm.over(frozenset({"data"}))
+        #: The weight of this worker's loss in the mean; known when its backward pass begins.
+        self.weight = 1.0
+        self._norms = [m for m in model.modules() if isinstance(m, nn.SyncBatchNorm)]
+        self._used = bool(self._norms)
+        self._tried = False  # whether all workers have run a forward pass, and so know whether this is used
+        self._micro_batches, self._in_step = micro_batches, in_step
+        self._is_all = True
+        self._short = False
+        self._token: Token[WholeBatch | str | None] | None = None
+
+    def begin(self, batch: Batch) -> None:
+        """Start a step on this share of the batch."""
+        size = self.group.size
+        self._is_all = size == 1 or batch.count == batch.total
+        self._short = self._in_step and size > 1 and batch.total is not None
+        self._short = self._short and (batch.total or 0) < size * self._micro_batches
+        if self._short:
+            self._short = self._used or not self._tried
+        else:
+            self._tried = True
+
+    @property
+    def is_used(self) -> bool:
+        """Whether workers exchange rows within this step, or may do so."""
+        return self._short or self.exchanges
+
+    @property
+    def exchanges(self) -> bool:
+        """Whether workers are known to exchange rows within this step."""
+        return self._used and not self._is_all
+
+    def __enter__(self) -> None:
+        if self._is_all:
+            return
+        self._token = _under_way.set(self)
+        for norm in self._norms:
+            norm.__dict__["forward"] = functools.partial(self._normalise, norm)
+
+    def __exit__(self, *_: object) -> None:
+        if self._token is None:
+            return
+        _under_way.reset(self._token)
+        self._token = None
+        for norm in self._norms:
+            del norm.__dict__["forward"]
+
+    def follow(self) -> None:
+        """After this worker's last pass, contribute zeros to the others' exchanges until all are done."""
+        while self._short:
+            active, numel, kind = self._announce(0, 0, 0)
+            if not active:
+                return
+            with self.group.counting("cut"):
+                self.group.all_reduce(torch.zeros(numel // active, dtype=DTYPES[kind // active])).wait()
+
+    def sum_(self, x: Tensor) -> Tensor:
+        """``x ← Σ_p x``; contiguous."""
+        if self._short:
+            self._announce(1, x.numel(), DTYPES.index(x.dtype))
+        with self.group.counting("cut"):
+            self.group.all_reduce(x).wait()
+        return x
+
+    def _announce(self, *mine: int) -> list[int]:
+        sums = torch.tensor(mine)
+        with self.group.counting("control"):
+            self.group.all_reduce(sums).wait()
+        result: list[int] = sums.tolist()
+        return result
+
+    def count(self, counted: float) -> float:
+        """The divisor of this worker's total loss, which is also its weight: what its loss has ``counted``.
+
+        If workers exchange rows it is the mean of all workers' counts: a worker whose own loss counts nothing may have
+        rows that matter to the others.
+        """
+        if self._is_all or not self._used:
+            return counted
+        total, workers = self.sum_(torch.tensor([counted, 1.0], dtype=torch.float64)).tolist()
+        return float(total / workers)
+
+    def gather(self, x: Tensor) -> Tensor:
+        """See `gather`."""
+        self._check("mh.gather")
+        if not x.dim():
+            raise BadInput("mh.gather of a single number: it joins rows, one or more for each sample.")
+        sizes = torch.zeros(2, self.group.size, dtype=torch.int64)
+        sizes[:, self.group.rank] = torch.tensor([len(x), math.prod(x.shape[1:])])
+        lengths, widths = self.sum_(sizes).tolist()
+        if len(set(widths) - {0}) > 1:  # 0: that worker has no samples
+            raise BadInput(
+                f"mh.gather of rows of shape {tuple(x.shape[1:])}: the workers' rows have {widths} elements, and only "
+                "rows of equal shape can be joined. Pad them to one length before."
+            )
+        return _Gathered.apply(x, self, lengths)  # type: ignore[no-untyped-call, no-any-return]
+
+    def _normalise(self, norm: nn.SyncBatchNorm, x: Tensor) -> Tensor:
+        if not norm.training:
+            return type(norm).forward(norm, x)
+        self._check("nn.SyncBatchNorm")
+        if type(norm).forward is not nn.SyncBatchNorm.forward:
+            raise BadInput(
+                f"{type(norm).__name__} overrides the forward of nn.SyncBatchNorm, which would then only see this "
+                "worker's samples. Write a module that contains an nn.SyncBatchNorm instead of a subclass."
+            )
+        return normalise(norm, x, self)
+
+    def _check(self, what: str) -> None:
+        if not self._in_step:
+            raise BadInput(
+                f"{what} needs the whole batch, so all workers must run whole models together. Use "
+                "strategy=synchronous, without a pipeline and with shard=1 at most, or one worker. It does not work "
+                "in a simulation."
+            )
+        self._used = True
+
+
+class _Gathered(torch.autograd.Function):
+    @staticmethod
+    def forward(ctx: Any, x: Tensor, step: WholeBatch, lengths: Sequence[int]) -> Tensor:
+        start = sum(lengths[: step.group.rank])
+        ctx.step, ctx.start, ctx.stop = step, start, start + len(x)
+        own = carried(x, "the tensor given to mh.gather")
+        whole = own.new_zeros(sum(lengths), *own.shape[1:])
+        whole[ctx.start : ctx.stop] = own
+        return put_down(step.sum_(whole), torch.empty(len(whole), *x.shape[1:], dtype=x.dtype, device="meta"))
+
+    @staticmethod
+    def backward(ctx: Any, grad: Tensor) -> Any:
+        step = ctx.step
+        parts = carried(grad)
+        wide = parts.float() if parts.dtype in (torch.float16, torch.bfloat16) else parts
+        own = step.sum_(wide * step.weight)[ctx.start : ctx.stop] / (step.weight or 1.0)
+        return put_down(own.to(parts.dtype), grad[ctx.start : ctx.stop]), None, None
+
+
+_under_way: ContextVar[WholeBatch | str | None] = ContextVar("manyhands_step", default=None)
+
+
+@contextlib.contextmanager
+def provided_by(source: WholeBatch | str) -> Iterator[None]:
+    """Inside, `gather` takes its rows from ``source``; a string is the reason why it raises in training instead."""
+    before = _under_way.get()
+    _under_way.set(source)
+    try:
+        yield
+    finally:
+        _under_way.set(before)
+
+
+def gather(x: Tensor) -> Tensor:
+    """The rows of the whole batch, in its order, from every worker's ``x``; for a model's forward or a loss.
+
+        similarity = z @ mh.gather(z).T   # this worker's samples compared with the whole batch
+
+    Gradients flow back to the workers that own the rows, so the workers together learn what one worker would learn on
+    the whole batch. Returns ``x`` itself on a single worker, in evaluations, and outside of a run.
+    """
+    step = _under_way.get()
+    if isinstance(step, str) and torch.is_grad_enabled():
+        raise BadInput(f"mh.gather needs the whole batch, but {step}")
+    return step.gather(x) if isinstance(step, WholeBatch) else x

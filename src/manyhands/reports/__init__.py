@@ -1,0 +1,1 @@
+"""Results as documents, and their rendering as terminal text, JSON, HTML and charts."""

@@ -1,0 +1,328 @@
+"""Draws charts: lines or points over numbers, bars or points beside names.
+
+Intervals are whiskers, or a band if there are many points. Series that were not measured have their own line style. A
+strategy has the same colour in all charts of a report, and series never differ by colour alone.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import itertools
+import math
+import re
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+
+from manyhands.reports.document import Chart, Point, Series
+from manyhands.reports.formatting import number
+from manyhands.reports.svg import (
+    COLOURS,
+    GREY,
+    INK,
+    MORE_COLOURS,
+    PAPER,
+    SHADES,
+    SIZE,
+    SOFT,
+    printable,
+    settings,
+    svg,
+)
+
+if TYPE_CHECKING:
+    from matplotlib.axes import Axes
+    from matplotlib.axis import Axis
+    from matplotlib.figure import Figure
+
+#: Widths in CSS pixels: for paper and desktops, and for phones.
+WIDE, NARROW = 760.0, 350.0
+#: A line with more points than this has a band instead of whiskers, and only about eight markers.
+MANY = 16
+#: The largest value drawn; Matplotlib overflows somewhere beyond it, and below its inverse on a logarithmic axis.
+LARGEST = 1e100
+
+_PALETTE = (*COLOURS, *MORE_COLOURS)
+_MARKERS = "osD^vPX"
+_HATCHES = ("", "////", "\\\\\\\\", "----", "||||", "xxxx", "++++")
+_LINES = {"measured": "-", "ideal": "--", "fit": ":", "published": "-.", "simulated": "--", "computed": (0, (9, 3))}
+_ROW, _LETTER = 1.6 * SIZE, 0.55 * SIZE
+
+
+def strategy_colours(strategies: Sequence[str]) -> dict[str, str]:
+    """A colour for each strategy, the same in all charts; empty for a single strategy."""
+    names = dict.fromkeys(strategies)
+    return dict(zip(names, itertools.cycle(_PALETTE))) if len(names) > 1 else {}
+
+
+def draw(chart: Chart, *, width: float = WIDE, prefix: str = "", colours: Mapping[str, str] | None = None) -> str:
+    """The chart as SVG. ``prefix`` keeps the ids of several drawings on a page apart."""
+    from matplotlib.figure import Figure
+
+    shown, left_out = drawable(chart)
+    if _says_little_as_lines(shown):
+        shown = _beside_dots(shown)
+        names = _names(dataclasses.replace(shown, series=shown.series[::-1]))  # in the order of the last place
+    else:
+        names = _names(shown)
+    with settings():
+        figure = Figure((width / 72, 90 / 72), layout="constrained")
+        if shown.series:
+            axes = figure.subplots()
+            if names:
+                high = _beside_names(axes, shown, names, width, colours or {})
+            else:
+                high = _over_numbers(axes, shown, width, colours or {})
+            figure.set_figheight((high + _legend(figure, axes, width)) / 72)
+        else:
+            figure.text(0.5, 0.5, "There are no values to draw.", ha="center", color=SOFT)
+        return svg(figure, prefix or chart.name, title=chart.title, description=description_of(chart, left_out))
+
+
+# -- what can be drawn -------------------------------------------------------------------------------------------------
+
+
+def drawable(chart: Chart) -> tuple[Chart, int]:
+    """The chart without the points that its axes cannot show, and the number of these."""
+    named = chart.kind in ("bars", "stack") or bool(_names(chart))
+    series, left_out = [], 0
+    for s in chart.series:
+        points = [
+            Point(
+                printable(p.x) if isinstance(p.x, str) else number(p.x) if named else p.x,
+                p.y,
+                *((p.low, p.high) if _fits(p.low, chart.log_y) and _fits(p.high, chart.log_y) else ()),
+            )
+            for p in s.points
+            if _fits(p.y, chart.log_y) and (isinstance(p.x, str) or _fits(p.x, chart.log_x and not named))
+        ]
+        left_out += len(s.points) - len(points)
+        if points:
+            series.append(Series(printable(s.name), tuple(points), s.role))
+    return dataclasses.replace(chart, series=tuple(series), x=printable(chart.x), y=printable(chart.y)), left_out
+
+
+def _fits(value: object, log: bool) -> bool:
+    if not isinstance(value, int | float) or not abs(value) <= LARGEST:  # not >: a NaN fits nowhere
+        return False
+    return value >= 1 / LARGEST if log else True
+
+
+def description_of(chart: Chart, left_out: int = 0) -> str:
+    """The chart in words, for readers who cannot see it."""
+    kind = {"lines": "Lines", "points": "Points", "bars": "Bars", "stack": "Stacked bars"}[chart.kind]
+    names = ", ".join(s.name if s.role == "measured" else f"{s.name} ({s.role})" for s in chart.series)
+    return f"{kind}: {chart.y} over {chart.x}, for {names or 'nothing'}. {left_out_words(left_out)}".strip()
+
+
+def left_out_words(count: int) -> str:
+    """A sentence on points that are missing in the drawing."""
+    if not count:
+        return ""
+    return f"{count} {'value' if count == 1 else 'values'} cannot be drawn; see the table."
+
+
+def _names(chart: Chart) -> list[str]:
+    return list(dict.fromkeys(p.x for s in chart.series for p in s.points if isinstance(p.x, str)))
+
+
+def _places(chart: Chart) -> list[float]:
+    return sorted({float(p.x) for s in chart.series if s.role == "measured" for p in s.points})
+
+
+def _says_little_as_lines(chart: Chart) -> bool:
+    """Whether several measured lines have only one or two distinct x, or a crowd of them at most four."""
+    if chart.kind != "lines" or _names(chart) or not {s.role for s in chart.series} <= {"measured", "ideal"}:
+        return False
+    crowd = sum(s.role == "measured" for s in chart.series) > len(COLOURS)
+    return len(chart.series) > 1 and 1 <= len(_places(chart)) <= (4 if crowd else 2)
+
+
+def _beside_dots(chart: Chart) -> Chart:
+    """The same chart with a row of dots for each line, and the line's name beside it."""
+    rows = [s for s in chart.series if s.role != "ideal"]
+    rows.sort(key=lambda s: max((p.x, p.y) for p in s.points), reverse=True)
+    places = _places(chart)
+    series = [
+        Series(
+            f"{chart.x}: {number(x)}",
+            tuple(dataclasses.replace(p, x=s.name) for s in rows for p in s.points if p.x == x),
+        )
+        for x in places
+    ]
+    for ideal in (s for s in chart.series if s.role == "ideal"):
+        ends = [p.y for p in ideal.points if p.x == places[-1]]
+        series.append(Series(ideal.name, tuple(Point(s.name, y) for s in rows for y in ends), "ideal"))
+        if (start := ideal.points[0]).y not in ends:  # e.g. a speed-up of 1; a name with _ stays out of the legend
+            series.append(Series("_start", tuple(Point(s.name, start.y) for s in rows), "ideal"))
+    return dataclasses.replace(chart, kind="points", x="", series=tuple(s for s in series if s.points))
+
+
+# -- how it looks ------------------------------------------------------------------------------------------------------
+
+
+def _colour(name: str, colours: Mapping[str, str], otherwise: str) -> str:
+    """The colour of the strategy with which the name begins."""
+    if name.startswith("one process"):
+        return INK
+    matching = [strategy for strategy in colours if name.startswith(strategy)]
+    return colours[max(matching, key=len)] if matching else otherwise
+
+
+def _errors(points: Sequence[Point]) -> list[list[float]]:
+    """Lengths of the intervals below and above each point, NaN without an interval."""
+    return [
+        [math.nan if p.low is None else max(0.0, p.y - p.low) for p in points],
+        [math.nan if p.high is None else max(0.0, p.high - p.y) for p in points],
+    ]
+
+
+def _over_numbers(axes: Axes, chart: Chart, width: float, colours: Mapping[str, str]) -> float:
+    """Draw lines or points over numbers; returns the height in pixels."""
+    measured = [s for s in chart.series if s.role == "measured"]
+    for i, s in enumerate(chart.series):
+        # The measured series that this one belongs to, such as a fit's.
+        kin = [k for k, m in enumerate(measured) if m is s or (m.name and m.name in s.name)]
+        nth = max(kin, key=lambda k: (measured[k] is s, len(measured[k].name)), default=i)
+        colour = _colour(s.name, colours, _PALETTE[nth % len(_PALETTE)])
+        if s.role == "ideal" or (s.role == "published" and not kin):
+            colour = GREY
+        points = sorted(s.points, key=lambda p: p.x)
+        xs, ys, errors = [p.x for p in points], [p.y for p in points], _errors(points)
+        look: dict[str, Any] = {"label": _label(s), "color": colour, "linestyle": _LINES[s.role]}
+        if s.role in ("measured", "simulated"):
+            hollow = s.role == "simulated" or nth >= len(_MARKERS)
+            look |= {"marker": _MARKERS[nth % len(_MARKERS)], "markerfacecolor": PAPER if hollow else colour}
+            look |= {"markeredgecolor": colour if hollow else PAPER}
+            look |= {"markevery": (i, len(points) // 8)} if len(points) > MANY else {}
+        if s.role == "measured" and chart.kind == "points":
+            look["linestyle"] = "none"
+        axes.plot(xs, ys, **look)
+        if len(points) > MANY:
+            band = [[p.low for p in points], [p.high for p in points]]
+            axes.fill_between(xs, *np.array(band, float), color=colour, alpha=0.16, linewidth=0)
+        else:
+            axes.errorbar(xs, ys, errors, fmt="none", ecolor=colour)
+    axes.set(xscale="log" if chart.log_x else "linear", yscale="log" if chart.log_y else "linear")
+    _scale(axes.xaxis, chart.log_x, places := sorted({float(p.x) for s in chart.series for p in s.points}))
+    _scale(axes.yaxis, chart.log_y, values := [p.y for s in chart.series for p in s.points])
+    at = [math.log(x) if chart.log_x else x for x in places]
+    apart = min((b - a for a, b in itertools.pairwise(at)), default=0) * width
+    if len(at) < 10 and apart > max(30, 1.5 * _LETTER * len(f"{places[-1]:,.6g}")) * (at[-1] - at[0]):
+        axes.set_xticks(places)  # few and apart: 1, 2, 4 and 8 workers
+    if not chart.log_y and 0 <= min(values) < 0.5 * max(values):
+        axes.set_ylim(bottom=0)
+    axes.grid(axis="x", visible=False)
+    axes.set_xlabel(chart.x)
+    axes.set_title(_wrap(chart.y, int(width / _LETTER)))
+    return 200 + 0.15 * width
+
+
+def _beside_names(axes: Axes, chart: Chart, names: Sequence[str], width: float, colours: Mapping[str, str]) -> float:
+    """Draw a row of bars or dots for each name; returns the height in pixels."""
+    measured = [s for s in chart.series if s.role == "measured"]
+    beside = max(1, len(measured)) if chart.kind == "bars" else 1
+    sums: dict[tuple[str, bool], float] = {}  # lengths of a stack to the right and to the left of zero
+    for s in chart.series:
+        rows, values = [names.index(str(p.x)) for p in s.points], [p.y for p in s.points]
+        if s.role == "ideal" and len(set(values)) == 1 and len(rows) == len(names):
+            style = "-" if s.name.startswith("_") else "--"
+            axes.axvline(values[0], color=GREY, linestyle=style, linewidth=1.2, label=s.name, zorder=1)
+            continue
+        if s.role != "measured":
+            axes.plot(values, rows, "|", color=GREY, markersize=_ROW, markeredgewidth=2, label=_label(s))
+            continue
+        nth, errors = measured.index(s), _errors(s.points)
+        one = len(measured) == 1 or chart.kind == "points"
+        palette = SHADES if chart.kind == "stack" and colours else COLOURS
+        of_series = _colour(s.name, colours, palette[nth % len(palette)])
+        own = [_colour(str(p.x), colours, COLOURS[0]) if one else of_series for p in s.points]
+        if chart.kind == "points":
+            _dots(axes, s, rows, own, len(measured) - 1 - nth)
+            continue
+        starts = [sums.get((str(p.x), p.y < 0), 0.0) if chart.kind == "stack" else 0.0 for p in s.points]
+        sums |= {(str(p.x), p.y < 0): start + p.y for p, start in zip(s.points, starts, strict=True)}
+        thick = 0.75 / beside
+        at = [row + (nth % beside - (beside - 1) / 2) * thick for row in rows]
+        look: dict[str, Any] = {"hatch": _HATCHES[nth % len(_HATCHES)], "edgecolor": PAPER, "error_kw": {"ecolor": INK}}
+        bars = axes.barh(at, values, thick, starts, color=own, xerr=errors, label=s.name, **look)
+        if chart.kind == "bars":
+            axes.bar_label(bars, [number(value, 3) for value in values], padding=5)
+    for (name, below_zero), total in sums.items():
+        if chart.kind == "stack" and not below_zero:
+            axes.annotate(number(total, 3), (total, names.index(name)), (5, -4), textcoords="offset points")
+    axes.set_xscale("log" if chart.log_y else "linear")
+    _scale(axes.xaxis, chart.log_y, [p.y for s in chart.series for p in s.points], 6 if width > NARROW else 3)
+    labels, common = _without_common_words(names)
+    wrapped = [_wrap(label, int(0.4 * width / _LETTER)) for label in labels]
+    axes.set_yticks(range(len(names)), wrapped, color=INK)
+    axes.set_ylim(len(names) - 0.4, -0.6)
+    axes.margins(x=0.08 if chart.kind == "points" else 80 / width)
+    axes.grid(axis="y", visible=chart.kind == "points")
+    axes.tick_params(axis="y", length=0)
+    axes.spines["left"].set_visible(chart.kind != "points")
+    axes.set_xlabel(_wrap(chart.y, int(0.55 * width / _LETTER)))
+    axes.set_title(_wrap(f"{chart.x}{common}".strip(), int(0.5 * width / _LETTER)))
+    lines = max(name.count("\n") + 1 for name in wrapped)  # rows are equally high
+    return 80 + _ROW * len(names) * max(0.75 * lines + 0.1, 0.4 + 0.8 * beside)
+
+
+def _dots(axes: Axes, series: Series, rows: Sequence[int], colours: Sequence[str], from_last: int) -> None:
+    """Draw a dot in each row. Those of the last series are filled, and their values stand at the right."""
+    look: dict[str, Any] = {"marker": _MARKERS[from_last % len(_MARKERS)], "markersize": 8, "linestyle": "none"}
+    look |= {"markerfacecolor": PAPER, "markersize": 6} if from_last else {}
+    for p, row, colour in zip(series.points, rows, colours, strict=True):
+        if p.low is not None and p.high is not None:
+            axes.plot([p.low, p.high], [row, row], color=colour, linewidth=3, alpha=0.45, solid_capstyle="round")
+        axes.plot(p.y, row, color=colour, **look)
+        if not from_last:
+            text = f"{p.y:#.3g}" if 1 <= p.y < 99.95 else number(p.y, 3)
+            axes.annotate(text, (1, row), (6, -4), xycoords=("axes fraction", "data"), textcoords="offset points")
+    axes.plot([], [], color=SOFT, label=series.name, **look)
+
+
+def _without_common_words(names: Sequence[str]) -> tuple[list[str], str]:
+    """The names of many plans without the number of workers that they all have, and these words."""
+    counts = [words for name in names for words in re.findall(r" with [\d,]+ workers?(?: of \d+ threads?)?", name)]
+    if len(counts) < 3 or len(set(counts)) > 1:
+        return list(names), ""
+    return [name.replace(counts[0], "") for name in names], counts[0]
+
+
+def _wrap(text: str, letters: int) -> str:
+    """Break the text into lines of at most ``letters``, if possible at a space or a sign."""
+    lines = re.findall(rf".{{1,{letters}}}(?:(?<=[ (,_])|$)|.{{1,{letters}}}", text)
+    return "\n".join(line.strip() for line in lines)
+
+
+def _scale(axis: Axis, log: bool, values: Sequence[float], ticks: int = 6) -> None:
+    """Set round ticks, with numbers written as in the rest of the report."""
+    from matplotlib import ticker
+
+    if log:
+        decades = math.log10(max(values) / min(values))
+        steps = (1, 2, 3, 5, 7) if decades < 1 else (1, 2, 5) if decades < 3 else (1,)
+        axis.set_major_locator(ticker.LogLocator(subs=steps))
+        axis.set_minor_locator(ticker.NullLocator())
+    else:
+        whole = all(value == int(value) for value in values)
+        axis.set_major_locator(ticker.MaxNLocator(ticks, steps=[1, 2, 5, 10], integer=whole))
+    axis.set_major_formatter(ticker.FuncFormatter(lambda value, _: number(value, 6)))
+
+
+def _label(series: Series) -> str:
+    known = series.role == "measured" or series.role in series.name.lower() or series.name == "target"
+    return series.name if known else f"{series.name} ({series.role})"
+
+
+def _legend(figure: Figure, axes: Axes, width: float) -> float:
+    """Draw a legend above the axes if there are several series; returns its height."""
+    handles, labels = axes.get_legend_handles_labels()
+    if len(labels) < 2:
+        return 0.0
+    columns = max(1, int(width / (_LETTER * max(map(len, labels)) + 45)))
+    labels = [_wrap(label, int((width - 45) / _LETTER)) for label in labels]
+    figure.legend(handles, labels, loc="outside upper left", ncols=columns, borderaxespad=0, columnspacing=1.2)
+    lines: int = sum(label.count("\n") + 1 for label in labels)
+    return _ROW * -(-lines // columns)

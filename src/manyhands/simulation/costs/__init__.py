@@ -1,0 +1,1 @@
+"""The virtual time that computation, compression and communication take."""

@@ -1,0 +1,129 @@
+"""Measures in this process how long payloads take to encode and to decode.
+
+- `measured`: seconds per value to encode and to decode, once for each compressor. This is a table for simulations,
+  which have too many ranks to run their exchanges, and also send payloads in other ways than by a mean. It is measured
+  on one thread, with a normally distributed vector of 512 × 512 values (`rehearsal.sample`), unless given (`Coding`).
+- `exchange_s`: one exchange of all ranks, on tensors of a model's own shapes. It includes the fixed cost of each call,
+  which is most of the time for a small model; so ``compress=auto`` uses it.
+
+Some schemes are measured differently for the table. If workers create a payload together (PowerSGD, random-k), it is an
+exchange of two workers, half of it for encoding and half for decoding. For 16-bit floats, encoding is an exchange, too:
+the transport adds up the payloads, and the result is taken over without the checks of decoding. Only a receiver of
+single payloads decodes.
+
+Approximation of the table: time is proportional to the number of values. It ignores that vectors may not fit into a
+cache or may be tiny.
+"""
+
+from __future__ import annotations
+
+import functools
+import math
+import statistics
+import time
+from collections.abc import Callable
+from dataclasses import dataclass
+
+import torch
+from torch import Tensor
+
+from manyhands.communication.compression.common.layout import Layout, Shape
+from manyhands.communication.compression.common.meter import FIRST
+from manyhands.communication.compression.common.one_shot import OneShot
+from manyhands.communication.compression.common.size_only import sample, takes_sums
+from manyhands.communication.compression.compressor import Compressor
+from manyhands.simulation.sized.folded import FoldedCommunicator
+from manyhands.simulation.timing import repeated, threads
+
+SIDE = 512
+#: Most values of the measured vector, and seconds for one figure.
+SAMPLE, BUDGET_S = SIDE * SIDE, 0.02
+
+
+@dataclass(frozen=True)
+class Coding:
+    """Seconds per value to encode it into a payload and to decode it; None: measured in this process."""
+
+    encode_s: float | None = None
+    decode_s: float | None = None
+
+    def seconds(self, compressor: Compressor, numel: int, encoded: float, decoded: float) -> float:
+        """Seconds to encode ``encoded`` vectors and to decode ``decoded`` ones, with ``numel`` values each."""
+        if not numel or not (encoded or decoded):
+            return 0.0
+        encode_s, decode_s = self.encode_s, self.decode_s
+        if encode_s is None or decode_s is None:
+            measured_s = measured(compressor)
+            encode_s, decode_s = (measured_s[i] if s is None else s for i, s in enumerate((encode_s, decode_s)))
+        return numel * (encoded * encode_s + decoded * decode_s)
+
+
+@functools.lru_cache(maxsize=64)
+def measured(compressor: Compressor) -> tuple[float, float]:
+    """Seconds per value to encode and to decode, measured now."""
+    layout = Layout(((SIDE, SIDE),))
+    with threads(1):
+        if not isinstance(compressor, OneShot):
+            half_s = exchange_s(compressor, layout, 2) / layout.numel / 2
+            return half_s, half_s
+        x = sample(compressor, layout.numel)
+        state = Compressor.start(compressor, layout, 0, 2)
+        payload = compressor.encode(x.clone(), state)
+        if takes_sums(compressor, layout):  # the transport adds up payloads; encoding includes taking over the sum
+            comm = FoldedCommunicator(2, lambda _: 0.0, alike=True)
+            encode_s = _median_s(lambda x: compressor.exchange(x, x, comm, state), x)
+            decode_s = _median_s(lambda _: compressor.decode(payload, state), x)
+        else:
+            out = torch.zeros(layout.numel)
+            encode_s = _median_s(lambda x: compressor.encode(x, state), x)
+            decode_s = _median_s(lambda _: compressor.add_(out, payload, state), x)
+    return encode_s / layout.numel, decode_s / layout.numel
+
+
+def exchange_s(compressor: Compressor, layout: Layout, size: int, budget_s: float = BUDGET_S) -> float:
+    """Processor seconds that one of ``size`` ranks spends on an exchange, without communication.
+
+    The exchange runs on a communicator that moves nothing, so the fixed costs of tensors and slices are included.
+    Layouts with more than `SAMPLE` values are measured in part and scaled up.
+    """
+    part = part_of(layout)
+    comm = FoldedCommunicator(size, lambda _: 0.0, alike=True)
+    state = compressor.start(part, 0, size)
+    state.exchanges = FIRST + 1  # so that none of these is measured for the error
+    gradient = 1e-3 * torch.randn(part.numel, generator=torch.Generator().manual_seed(0), dtype=part.dtype)
+    sampled_s = _median_s(lambda x: compressor.aggregate(x, comm, state), gradient, budget_s)
+    return sampled_s * layout.numel / max(part.numel, 1)
+
+
+def payload_s(compressor: Compressor, layout: Layout, budget_s: float = BUDGET_S) -> tuple[float, float]:
+    """Seconds per value to encode and to decode a payload, for schemes whose payloads are independent of each other."""
+    assert isinstance(compressor, OneShot)
+    part = part_of(layout)
+    state = Compressor.start(compressor, part, 0, 2)
+    x = sample(compressor, part.numel)
+    payload = compressor.encode(x.clone(), state)
+    encode_s = _median_s(lambda x: compressor.encode(x, state), x, budget_s / 2)
+    decode_s = _median_s(lambda _: compressor.decode(payload, state), x, budget_s / 2)
+    return encode_s / max(part.numel, 1), decode_s / max(part.numel, 1)
+
+
+def part_of(layout: Layout) -> Layout:
+    """The largest tensors of ``layout``, with at most `SAMPLE` values in total; a larger tensor is cut by rows."""
+    shapes, remaining = list[Shape](), SAMPLE
+    for shape in sorted(layout.shapes, key=math.prod, reverse=True):
+        numel = math.prod(shape)
+        row = numel // shape[0] if shape and numel else 1
+        if numel > remaining:
+            rows = remaining // row
+            shape = (rows, *shape[1:]) if rows and len(shape) > 0 else (remaining,)
+        if 0 < math.prod(shape) <= remaining:
+            shapes.append(shape)
+            remaining -= math.prod(shape)
+    return Layout(shapes, layout.dtype)
+
+
+def _median_s(work: Callable[[Tensor], object], values: Tensor, budget_s: float = BUDGET_S) -> float:
+    """Median processor seconds of ``work`` on a copy of ``values``."""
+    x = values.clone()
+    times = repeated(work, budget_s, prepare=lambda: x.copy_(values), fewest=2, most=49, clock=time.thread_time)
+    return statistics.median(times)

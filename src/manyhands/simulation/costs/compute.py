@@ -1,0 +1,129 @@
+"""How long a worker computes: the cost of a step, times the factors that make workers late.
+
+A step's cost has three parts: forward and backward over a share, the optimizer over all elements, and the rest, such as
+fetching the batch and a strategy's own arithmetic. It is either given, measured in this process on one worker's share
+for a quarter of a second, or measured in as many processes as there will be workers (`prediction.profiles.step_profile`).
+
+If the cost is known at several shares, it is interpolated linearly between them. If it is known at one, it is
+proportional to the share; this is an approximation, since measured steps are piecewise linear in the batch. The cost of
+updating a slice is proportional to its length.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, field, replace
+from typing import Any
+
+import numpy as np
+
+from manyhands.communication.compression.compressor import Compressor
+from manyhands.interfaces import Batch
+from manyhands.replica.data_replica import DataReplica
+from manyhands.simulation.costs.compression import Coding
+
+#: Seconds of measuring, and the steps before it.
+MEASURE_S = 0.25
+WARM_UP = 5
+
+
+@dataclass(frozen=True)
+class StepCost:
+    """The cost of a step.
+
+    ``compute_s`` is for ``samples`` samples, ``update_s`` for ``elements`` parameters, ``rest_s`` for each step.
+    ``points``: computing times at several shares, ``(samples, seconds)`` in order. ``coding``: the cost of compressors.
+    """
+
+    compute_s: float
+    update_s: float
+    samples: float
+    elements: int
+    rest_s: float = 0.0
+    points: tuple[tuple[float, float], ...] = ()
+    coding: Coding = field(default_factory=Coding)
+
+    def compute(self, samples: Any) -> Any:
+        """Seconds of forward and backward, for a number of samples or a vector of them; 0 for none."""
+        if len(self.points) < 2:
+            return self.compute_s * samples / self.samples
+        return _interpolate(self.points, samples)
+
+    def update(self, elements: int) -> float:
+        """Seconds of the optimizer for this number of parameters."""
+        return self.update_s * elements / self.elements
+
+    def times(self, factor: float) -> StepCost:
+        """The cost on a machine that takes ``factor`` times as long."""
+        points = tuple((samples, factor * seconds) for samples, seconds in self.points)
+        seconds = {name: factor * getattr(self, name) for name in ("compute_s", "update_s", "rest_s")}
+        return replace(self, points=points, **seconds)
+
+
+@dataclass(frozen=True)
+class Pace:
+    """Advances a virtual clock by the cost of work; each method returns the seconds of that work.
+
+    It stands for one worker, whose ``factors`` are numbers, or for all at once, whose factors are vectors.
+    """
+
+    cost: StepCost
+    factors: Iterator[Any]
+    elapse: Callable[[Any, str], None]  # of a simulated communicator
+
+    def compute(self, samples: Any) -> Any:
+        """The next forward and backward; the rest of the step passes, too. ``samples`` may be a vector."""
+        seconds = self.cost.compute(samples) * next(self.factors)
+        self.elapse(seconds + self.cost.rest_s, "compute")
+        return seconds
+
+    def update(self, lo: int, hi: int) -> float:
+        """The update of one slice."""
+        seconds = self.cost.update(max(hi - lo, 0))
+        if seconds:
+            self.elapse(seconds, "update")
+        return seconds
+
+    def code(self, compressor: Compressor, numel: int, encoded: float, decoded: float) -> float:
+        """Encoding and decoding this many payloads."""
+        seconds = self.cost.coding.seconds(compressor, numel, encoded, decoded)
+        if seconds:
+            self.elapse(seconds, "compute")
+        return seconds
+
+
+def _interpolate(points: Sequence[tuple[float, float]], samples: Any) -> Any:
+    """Linear interpolation between points, extended beyond the outermost ones; never below 0, and 0 for no samples."""
+    known, seconds = (np.array(column, dtype=np.float64) for column in zip(*points, strict=True))
+    slopes = np.diff(seconds) / np.diff(known)
+    line = np.clip(np.searchsorted(known, samples, side="right") - 1, 0, len(slopes) - 1)
+    interpolated = np.maximum(seconds[line] + slopes[line] * (samples - known[line]), 0.0) * (np.asarray(samples) > 0)
+    return interpolated if np.ndim(samples) else float(interpolated)
+
+
+def measure_step(replica: DataReplica, batches: Iterator[Batch]) -> StepCost:
+    """Measures real steps on one worker's shares, with changing weights: medians over `MEASURE_S` after a warm-up."""
+    compute: list[float] = []
+    update: list[float] = []
+    step, deadline = 0, float("inf")
+    count = next(batches).count
+    while step <= WARM_UP or time.perf_counter() < deadline:
+        batch = next(batches)
+        began = time.perf_counter()
+        replica.gradients(batch)
+        computed = time.perf_counter()
+        for piece in replica.pieces:
+            replica.apply(piece, 0, piece.flat.numel())
+        updated = time.perf_counter()
+        if step == 0 and replica.watching:
+            replica.settle(replica.reached())
+        if step == WARM_UP:
+            deadline = updated + MEASURE_S
+            compute.clear()
+            update.clear()
+        compute.append(computed - began)
+        update.append(updated - computed)
+        step += 1
+    elements = sum(piece.flat.numel() for piece in replica.pieces)
+    return StepCost(float(np.median(compute)), float(np.median(update)), count, elements)

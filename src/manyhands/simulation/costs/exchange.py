@@ -1,0 +1,248 @@
+"""Prices operations on a cluster: α + βn on its links, and collectives by the best algorithm of their kind.
+
+n bytes, p ranks, α seconds of latency and 1/β bytes per second of the link, 1/γ bytes per second reduced:
+
+    all_reduce       min(⌈lg p⌉ (α + nβ + nγ),  2⌈lg p⌉ α + 2(p−1)/p nβ + (p−1)/p nγ)    doubling, Rabenseifner
+    reduce_scatter   ⌈lg p⌉ α + (p−1)/p n (β + γ)                                        recursive halving
+    all_gather       ⌈lg p⌉ α + (p−1)/p nβ                                               recursive doubling
+    broadcast        min(⌈lg p⌉ (α + nβ),  2⌈lg p⌉ α + 2(p−1)/p nβ)                      binomial tree, van de Geijn
+    all_to_all       (p−1) α + (p−1)/p nβ                                                pairwise
+    barrier          ⌈lg p⌉ α                                                            dissemination
+    send, pull, push α + nβ
+
+Thakur, Rabenseifner & Gropp (2005), Optimization of collective communication operations in MPICH, IJHPCA 19(1). Ranks
+fill nodes in order. Collectives across nodes with several devices have two levels: reduce and scatter within a node,
+exchange between nodes by all devices at once (each with its share of the port), and gather within a node. If the tensor
+is one shared copy on one node, an all-gather is a barrier. A parameter server has its own port, which serves one
+message after the other, so it is a queue.
+
+Sites are a third level: reduce and scatter within a site, exchange between sites, gather. A site has one link to the
+others. A message to the rank h places away shares it with h − 1 others (at most a site's workers), as if all ranks sent
+equally far at once. Server j lies at the site of rank j, and a request occupies it for the link's latency, too.
+
+Approximation: links are priced as if they had no other traffic, except for the sharing described here.
+
+On a machine that `manyhands calibrate` has measured, operations within a node are priced by the transport's curves
+(`curve_prices`) if there are any. The formulas then only convert a curve to another number of ranks.
+"""
+
+from __future__ import annotations
+
+import functools
+import math
+from collections.abc import Hashable, Sequence
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from manyhands.cluster import Cluster, Link
+from manyhands.cluster.measured import COMMON_GATHER, REREAD, WOKEN, Curve
+from manyhands.communication.counting import LOOKING
+from manyhands.communication.transports.common.events import Operation
+from manyhands.simulation.costs.measured_exchange import (
+    CURVE,
+    EXTRAPOLATED,
+    FORMULA,
+    UNKNOWN,
+    Curves,
+    Priced,
+    curves_of,
+)
+
+#: Operations between a worker and a server's memory.
+SERVED = ("pull", "push")
+
+
+class Prices:
+    """The seconds that operations take; before `begin` everything is free, so that setting up takes no time.
+
+    ``transport``: use its measured curves, if the cluster has some; None: those of shared memory. A measured machine
+    may have more workers than cores. ``here``: curves that replace those of the cluster, since they are newer, or
+    measured at exactly the needed sizes. ``crossing``: how many pulls and pushes share a link between sites.
+    """
+
+    def __init__(
+        self,
+        cluster: Cluster | None,
+        workers: int,
+        transport: str | None = None,
+        here: Sequence[Curve] = (),
+        *,
+        crossing: int = 1,
+    ) -> None:
+        self._cluster = cluster
+        self._begun = False
+        self._per_node = workers if cluster is None else cluster.devices_per_node
+        self._workers, self._crossing = workers, crossing
+        #: The workers of a site; all, if there is one site.
+        self.per_site = workers
+        self._gamma = 0.0
+        self._links: dict[str, Link] = {}
+        self._curves: Curves | None = None
+        #: Seconds priced so far, by the source of the price.
+        self.sources = {CURVE: 0.0, EXTRAPOLATED: 0.0, FORMULA: 0.0}
+        #: The total error of those seconds, assuming that all errors have the same sign.
+        self.spread_s = 0.0
+        #: Seconds that a server's optimizer takes per byte of pushed gradient.
+        self.serving_s_per_B = 0.0
+        #: Seconds from the release of a server's lock until a waiting rank continues.
+        self.woken_s = 0.0
+        if cluster is not None and workers > 1:
+            newer = {(curve.operation, curve.ranks) for curve in here}
+            older = curves_of(cluster.measured, transport)
+            measured = [*here, *(curve for curve in older if (curve.operation, curve.ranks) not in newer)]
+            if measured:
+                self._curves = Curves(measured, workers, self._per_node, self._form)
+                self._per_node = max(self._per_node, workers)
+                woken = self._curves.price(WOKEN, 0, 2)
+                self.woken_s = 0.0 if woken is None else woken.seconds
+            levels = ["between"] if not measured and cluster.nodes_for(workers) > 1 else []
+            levels += ["within"] if min(workers, self._per_node) > 1 else []
+            if not measured and cluster.sites_for(workers) > 1:
+                self.per_site = cluster.devices_per_site or workers
+                levels.append("sites")
+            self._links = {level: cluster.link(level) for level in levels}
+            memory, efficiency = cluster.device.memory_bandwidth.si, cluster.device.memory_efficiency
+            self._gamma = 3 / (memory * (1.0 if efficiency is None else efficiency.si))  # two numbers read, one written
+        self._collective = functools.lru_cache(maxsize=256)(self._price)
+        self._message = functools.cache(self._price_message)
+        self._to_servers = "between" if "between" in self._links else "within"
+
+    def begin(self) -> None:
+        """From now on, operations take time."""
+        self._begun = True
+
+    def __call__(self, operation: Operation) -> float:
+        """Seconds of ``operation``, counted from the arrival of the last rank."""
+        if not self._links or not self._begun or operation.purpose in LOOKING:
+            return 0.0
+        if "sites" in self._links and (sharing := self._sharing(operation)):
+            priced = _by_formula(float(self._across_s(operation.payload_B, sharing)))
+        elif operation.name in SERVED:
+            priced = self._message(operation.name, operation.payload_B, self._to_servers)
+        elif operation.name == "send":
+            a, b = operation.ranks
+            level = "within" if a // self._per_node == b // self._per_node else "between"
+            priced = self._message(operation.name, operation.payload_B, level)
+        else:
+            priced = self._collective(operation)
+        seconds, spread_s, source = priced
+        if operation.name == "push":
+            seconds += self.serving_s_per_B * operation.payload_B
+        self.sources[source] += seconds
+        self.spread_s += spread_s
+        return seconds
+
+    def queue(self, operation: Operation) -> Hashable | None:
+        """What the operation occupies: the server's port, or None."""
+        return operation.destination if operation.name in SERVED else None
+
+    def sends_s(self, size_B: int, sources: NDArray[np.int64], destinations: NDArray[np.int64]) -> NDArray[np.float64]:
+        """The prices of many sends at once."""
+        seconds = np.zeros(len(sources))
+        near = sources // self._per_node == destinations // self._per_node
+        for level, chosen in (("within", near), ("between", ~near)):
+            if level in self._links:
+                seconds[chosen] = self._message("send", size_B, level).seconds
+        if "sites" in self._links:
+            far = sources // self.per_site != destinations // self.per_site
+            seconds[far] = self._across_s(size_B, self._distance(sources[far], destinations[far]))
+        return seconds
+
+    def _sharing(self, operation: Operation) -> int:
+        """How many messages share the link between sites with this one, itself included; 0 if it does not use it."""
+        a, b = operation.source, operation.destination
+        if a is None or b is None or a // self.per_site == b // self.per_site:
+            return 0
+        return self._crossing if operation.name in SERVED else int(self._distance(a, b))
+
+    def _distance(self, a: Any, b: Any) -> Any:
+        return np.minimum((a - b) % self._workers, (b - a) % self._workers)
+
+    def _across_s(self, size_B: int, sharing: Any) -> Any:
+        """Seconds of a message between sites; it is never faster than the node's own port."""
+        link, most = self._links["sites"], min(self.per_site, self._workers - self.per_site)
+        share_Bps = link.bandwidth_Bps() / np.minimum(sharing, most)
+        return link.latency.si + size_B / np.minimum(share_Bps, self._links["between"].bandwidth_Bps())
+
+    def _price_message(self, name: str, size_B: int, level: str) -> Priced:
+        priced = None if self._curves is None else self._curves.price(name, size_B, 2)
+        return priced or _by_formula(self._links[level].seconds(size_B))
+
+    def _price(self, operation: Operation) -> Priced:
+        priced = None
+        if self._curves is not None:
+            priced = self._curves.price(operation.name, operation.payload_B, operation.size, common=operation.common)
+        return priced or _by_formula(self._by_closed_form(operation))
+
+    def _form(self, name: str, n: float, ranks: int) -> float:
+        """The formula for one node, which `Curves` needs."""
+        link = self._links["within"]
+        if name == REREAD:
+            return (ranks - 1) / ranks * n / link.bandwidth_Bps()
+        if name in (*SERVED, "send"):
+            return link.seconds(n)
+        return _flat("barrier" if name == COMMON_GATHER else name, n, ranks, link, 1, self._gamma)
+
+    def _by_closed_form(self, operation: Operation) -> float:
+        if "sites" not in self._links:
+            return self._in_a_site(operation)
+        sites: dict[int, list[int]] = {}
+        for rank in operation.ranks:
+            sites.setdefault(rank // self.per_site, []).append(rank)
+        if len(sites) == 1:
+            return self._in_a_site(operation)
+        fullest = max(sites.values(), key=len)
+        inner = operation._replace(size=len(fullest), ranks=tuple(fullest), common=False)
+        name, link = operation.name, self._links["sites"]
+        parts = ("reduce_scatter", "all_gather") if name == "all_reduce" else (name,)
+        inner_s = sum(self._in_a_site(inner._replace(name=part)) for part in parts) if inner.size > 1 else 0.0
+        n = operation.payload_B * (inner.size if name == "all_to_all" else 1)
+        # Where a site has few nodes, their ports may be slower than its link.
+        fewest = min(map(len, sites.values()))
+        ports_Bps = fewest * self._links["between"].bandwidth_Bps(min(fewest, self._per_node))
+        slower = max(1.0, link.bandwidth_Bps() / ports_Bps)
+        return inner_s + _flat(name, n * slower, len(sites), link, 1, self._gamma / inner.size / slower)
+
+    def _in_a_site(self, operation: Operation) -> float:
+        name, n, gamma = operation.name, operation.payload_B, self._gamma
+        nodes = {rank // self._per_node for rank in operation.ranks}
+        p, m = operation.size, len(nodes)
+        d = -(-p // m)
+        if m == 1 and operation.common and name == "all_gather":
+            name = "barrier"
+        if m == 1 or d == 1:
+            return _flat(name, n, p, self._links["between" if m > 1 else "within"], 1, gamma)
+        within, between = self._links["within"], self._links["between"]
+        if name == "all_to_all":
+            return _flat(name, n, p, between, d, gamma)
+        if name == "all_reduce":
+            within_s = _flat("reduce_scatter", n, d, within, 1, gamma) + _flat("all_gather", n, d, within, 1, gamma)
+            return within_s + _flat(name, n / d, m, between, d, gamma)
+        part = n / d if name in ("reduce_scatter", "all_gather") else n
+        return _flat(name, n, d, within, 1, gamma) + _flat(name, part, m, between, d if part < n else 1, gamma)
+
+
+def _by_formula(seconds: float) -> Priced:
+    return Priced(seconds, UNKNOWN * seconds, FORMULA)
+
+
+def _flat(name: str, n: float, p: int, link: Link, users: int, gamma: float) -> float:
+    """The formula for one level of links; ``users`` devices of a node send at the same time."""
+    alpha, beta = link.latency.si, 1 / link.bandwidth_Bps(users)
+    rounds, fraction = math.ceil(math.log2(p)) if p > 1 else 0, (p - 1) / p
+    match name:
+        case "all_reduce":
+            doubling = rounds * (alpha + n * (beta + gamma))
+            return min(doubling, 2 * rounds * alpha + fraction * n * (2 * beta + gamma))
+        case "reduce_scatter":
+            return rounds * alpha + fraction * n * (beta + gamma)
+        case "all_gather":
+            return rounds * alpha + fraction * n * beta
+        case "broadcast":
+            return min(rounds * (alpha + n * beta), 2 * rounds * alpha + 2 * fraction * n * beta)
+        case "all_to_all":
+            return (p - 1) * alpha + fraction * n * beta
+        case _:
+            return rounds * alpha

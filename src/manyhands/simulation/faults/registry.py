@@ -1,0 +1,15 @@
+"""Catalogues of what may disturb a simulated run. Listing the names imports none of the classes."""
+
+from manyhands._internal.registry import Catalogue
+
+stragglers = Catalogue(
+    "stragglers",
+    {
+        "lognormal": "manyhands.simulation.faults.stragglers:Lognormal",
+        "exponential": "manyhands.simulation.faults.stragglers:Exponential",
+        "pareto": "manyhands.simulation.faults.stragglers:Pareto",
+        "slow": "manyhands.simulation.faults.stragglers:Slow",
+    },
+)
+
+failures = Catalogue("failures", {"failures": "manyhands.simulation.faults.failures:Failures"})

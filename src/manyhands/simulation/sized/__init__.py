@@ -1,0 +1,1 @@
+"""Simulation from tensor sizes alone, without values."""

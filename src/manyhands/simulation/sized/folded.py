@@ -1,0 +1,180 @@
+"""Simulates all ranks by one, with a vector of clocks, for strategies whose workers all do the same.
+
+Ranks that call the same collectives in the same order, and nothing else, differ only in their clocks. So one of them
+runs the strategy's code, and for the others only the time is tracked:
+
+    compute      T ← T + c            c: how long each rank computes
+    collective   T ← max T + price
+
+(max-plus algebra, Baccelli, Cohen, Olsder & Quadrat 1992). If the ranks' costs are equal, too, one clock is enough.
+
+Guarantee: the same clocks as if every rank ran by itself, up to rounding of sums, provided that no rank's slice of an
+update is longer than rank 0's, whose length is used for all. Anything but a collective of all ranks (a message, a lock,
+a board, a pull) raises `NotAlike`; the ranks must then run one by one.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable, Sequence
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor
+
+from manyhands._internal.torch_compat import storage_id
+from manyhands.communication.communicator import DONE, Board, Communicator, Lock, Received, Window, Work
+from manyhands.communication.reduction import check_veto
+from manyhands.communication.transports import SIMULATED
+from manyhands.communication.transports.common.events import Operation
+from manyhands.communication.transports.single import SingleCommunicator
+from manyhands.errors import ManyhandsError
+from manyhands.simulation.sized import tensors
+
+Vector = NDArray[np.float64]
+#: Called with ``(name, begun, waited, ended)``, each a vector with a number per rank.
+FoldedObserver = Callable[[str, Vector, Vector, Vector], None]
+
+
+class NotAlike(ManyhandsError):
+    """Ranks differ in what they exchange, so they must run one by one."""
+
+
+class Everyone(tuple[int, ...]):
+    """All ranks. Prices are cached by operation, and hashing 100,000 ranks each time would be most of a step."""
+
+    @functools.cached_property
+    def _hash(self) -> int:
+        return super().__hash__()
+
+    def __hash__(self) -> int:
+        return self._hash
+
+
+class FoldedCommunicator(Communicator):
+    """Rank 0 of ``size``, with the clocks of all ranks: one for each, or a single one if they are ``alike``."""
+
+    def __init__(
+        self,
+        size: int,
+        price: Callable[[Operation], float],
+        *,
+        alike: bool,
+        shares_memory: bool = True,
+        observe: FoldedObserver | None = None,
+    ) -> None:
+        super().__init__(0, size)
+        self.transport = SIMULATED  # type: ignore[misc]
+        self.shares_memory = shares_memory  # type: ignore[misc]
+        self.price, self.observe = price, observe
+        self.clocks = np.zeros(1 if alike else size)
+        self.wait_s = np.zeros_like(self.clocks)  # of every rank; `counters` has rank 0's
+        self._everyone = Everyone(range(size))
+        #: Whether a step has gathered values from every rank; the time of such code grows with the ranks.
+        self.gathered_values = False
+        self._common: list[Tensor] = []
+
+    @property
+    def now(self) -> float:
+        """Rank 0's virtual clock."""
+        return float(self.clocks[0])
+
+    def elapse(self, seconds: float | Vector, doing: str = "compute") -> None:
+        """Advance the virtual clocks of all ranks."""
+        began = self.clocks
+        self.clocks = began + seconds
+        if self.observe is not None:
+            self.observe(doing, began, np.zeros_like(began), self.clocks)
+
+    def is_common(self, x: Tensor) -> bool:
+        return any(storage_id(x) == storage_id(memory) for memory in self._common)
+
+    def _allocate(self, numel: int, dtype: torch.dtype, common: bool) -> Tensor:
+        memory = tensors.zeros(numel, dtype)
+        if common:
+            self._common.append(memory)
+        return memory
+
+    def _meet(self, name: str, x: Tensor | None, root: int | None = None) -> None:
+        common = x is not None and bool(self._common) and self.is_common(x)
+        size_B = 0 if x is None else x.nbytes
+        size = len(self._everyone)
+        operation = Operation(name, size_B, size, self._everyone, root, None, common, self.context.purpose)
+        cost_s, began = self.price(operation), self.clocks
+        last = float(began.max())
+        waited = last - began
+        self.wait_s += waited
+        self.counters.wait_s += float(waited[0])
+        self.counters.communicate_s += cost_s
+        self.clocks = np.full_like(began, last + cost_s)
+        if self.observe is not None:
+            self.observe(name, began, waited, self.clocks)
+
+    def _all_reduce(self, x: Tensor, weight: float | None) -> Work:
+        self._meet("all_reduce", x)
+        self._sum(x, weight)
+        return DONE
+
+    def _reduce_scatter(self, x: Tensor, weight: float | None) -> None:
+        self._meet("reduce_scatter", x)
+        self._sum(x, weight)
+
+    def _sum(self, x: Tensor, weight: float | None) -> None:
+        """Multiplies a sum by the number of ranks, since all hold the same values."""
+        check_veto([weight])
+        if weight is None and not x.is_meta:
+            x.mul_(self.size)
+
+    def _all_gather(self, x: Tensor, bounds: Sequence[tuple[int, int]]) -> Work:
+        self._meet("all_gather", x)
+        if not x.is_meta:
+            own = x[slice(*bounds[0])].clone()
+            self.gathered_values |= self.step is not None
+            n = len(own)
+            if all(lo == p * n and hi == lo + n for p, (lo, hi) in enumerate(bounds)):
+                x[: self.size * n].view(self.size, n).copy_(own)
+                return DONE
+            for lo, hi in bounds[1:]:
+                x[lo:hi] = own[: hi - lo]
+        return DONE
+
+    def _all_to_all(self, x: Tensor) -> Tensor:
+        self._meet("all_to_all", x)
+        return x.clone() if x.is_meta else addressed(x, 0, self.size)
+
+    def _broadcast(self, x: Tensor, root: int) -> Work:
+        self._meet("broadcast", x, root)
+        return DONE
+
+    def _barrier(self) -> None:
+        self._meet("barrier", None)
+
+    def _alone(self) -> Communicator:
+        return SingleCommunicator()
+
+    def _split(self, color: int) -> Communicator:
+        raise NotAlike("split")
+
+    def _send(self, x: Tensor, to: int, tag: int) -> Work:
+        raise NotAlike("send")
+
+    def _recv(self, like: Tensor, frm: int | None, tag: int) -> Received:
+        raise NotAlike("recv")
+
+    def _access(self, operation: str, x: Tensor, at: int) -> None:
+        raise NotAlike(operation)
+
+    def locks(self, count: int) -> list[Lock]:
+        raise NotAlike("locks")
+
+    def board(self) -> Board:
+        raise NotAlike("board")
+
+    def window(self, size_B: int) -> Window:
+        raise NotAlike("window")
+
+
+def addressed(x: Tensor, rank: int, size: int) -> Tensor:
+    """The result of `all_to_all` on ``rank`` if all ranks hold the same ``x``: from each, the chunk for this rank."""
+    return x.view(size, -1)[rank].repeat(size)

@@ -1,0 +1,99 @@
+"""Simulates workers that wait for their neighbours in a graph by one rank, with a vector of clocks.
+
+The strategy's code runs as one of two ranks. When it sends to the other, every worker sends a message of that size to
+each of its neighbours in the graph of the full size; when it receives, every worker waits for all of its senders:
+
+    send      for each neighbour q in turn:   T_p ← T_p + price(p, q);   A_q ← max(A_q, T_p)
+    receive   T_q ← max(T_q, A_q)
+
+Guarantee: on regular graphs the same clocks as if every rank ran by itself, up to rounding. Approximations: random
+graphs are drawn anew (`edges`), and on the complete graph each worker's messages are spread evenly over its sending.
+"""
+
+from __future__ import annotations
+
+import functools
+from dataclasses import dataclass, replace
+
+import numpy as np
+from torch import Tensor
+
+from manyhands.communication.communicator import DONE, Received, Work
+from manyhands.communication.compression.compressor import Compressor
+from manyhands.simulation.costs.compute import Pace
+from manyhands.simulation.costs.exchange import Prices
+from manyhands.simulation.result import Outcome
+from manyhands.simulation.sized import edges
+from manyhands.simulation.sized import run as sizes
+from manyhands.simulation.sized.folded import Everyone, FoldedCommunicator, Vector
+from manyhands.strategies.common.neighbours import OverGraph
+
+
+class GraphCommunicator(FoldedCommunicator):
+    """Rank 0 of two, with the clocks of all workers."""
+
+    def __init__(self, strategy: OverGraph, workers: int, prices: Prices, *, shares_memory: bool) -> None:
+        super().__init__(2, prices, alike=False, shares_memory=shares_memory)
+        self._prices, self._every, self._everyone = prices, strategy.every, Everyone(range(workers))
+        self.clocks, self.wait_s, self._arrivals = np.zeros(workers), np.zeros(workers), np.zeros(workers)
+        self._ranks = np.arange(workers)
+        self._sent: list[Tensor] = []
+        self._sent_after_s = functools.cache(self._price_round)
+        self.rounds = edges.rounds_of(strategy, workers)
+        self.degree = workers - 1 if self.rounds is None else len(self.rounds[0])
+
+    def _price_round(self, number: int, size_B: int) -> Vector:
+        """Seconds until each rank has sent its first, second … message; on the complete graph only its last."""
+        ranks, sends_s = self._ranks, functools.partial(self._prices.sends_s, size_B)
+        if self.rounds is not None:
+            return np.cumsum([sends_s(ranks, receivers) for receivers in self.rounds[number]], axis=0)
+        sites = np.split(ranks, ranks[:: self._prices.per_site][1:])
+        middles = [site[len(site) // 2] for site in sites]
+        totals_s = [sends_s(np.full(self.degree, p), np.delete(ranks, p)).sum() for p in middles]
+        return np.repeat(totals_s, [len(site) for site in sites])[None]
+
+    def _send(self, x: Tensor, to: int, tag: int) -> Work:
+        number = 0 if self.rounds is None else (self.step or 0) // self._every % len(self.rounds)
+        after_s = self._sent_after_s(number, x.nbytes)
+        if self.rounds is None:
+            last = np.argmax(self.clocks + after_s[0])
+            self._arrivals = self.clocks[last] + after_s[0, last] * (self._ranks + 1) / len(self._ranks)
+        else:
+            for receivers, seconds in zip(self.rounds[number], after_s, strict=True):
+                np.maximum.at(self._arrivals, receivers, self.clocks + seconds)
+        self.clocks = self.clocks + after_s[-1]
+        self.counters.communicate_s += float(after_s[-1, 0])
+        self._sent.append(x)
+        return DONE
+
+    def _recv(self, like: Tensor, frm: int | None, tag: int) -> Received:
+        began, self.clocks = self.clocks, np.maximum(self.clocks, self._arrivals)
+        self.wait_s += self.clocks - began
+        return Received(1, like.copy_(self._sent.pop(0)))
+
+
+@dataclass(frozen=True)
+class _GraphPace(Pace):
+    """Decodes a payload from each of ``degree`` neighbours where the strategy decodes one."""
+
+    degree: int
+
+    def code(self, compressor: Compressor, numel: int, encoded: float, decoded: float) -> float:
+        return super().code(compressor, numel, encoded, decoded if encoded else decoded * self.degree)
+
+
+def run(sized: sizes.Sized, prices: Prices) -> Outcome:
+    """Simulates a run of two or more workers, whose strategy exchanges messages over a graph."""
+    strategy = sized.strategy
+    assert isinstance(strategy, OverGraph)
+    comm = GraphCommunicator(strategy, sized.workers, prices, shares_memory=sized.shares_memory)
+    pair = replace(strategy, graph=strategy.choices[0], degree=None)
+    pace = _GraphPace(sized.cost, sized.delays.rows(), comm.elapse, comm.degree)
+    outcome = sizes.on_one_rank(replace(sized, strategy=pair), comm, pace, prices, None)
+    outcome.how = "graph"
+    outcome.clocks.sent_B *= comm.degree
+    if comm.rounds is None:
+        outcome.approximations.append("a worker's messages to all others leave at even intervals")
+    elif strategy.graph in edges.REDRAWN:
+        outcome.approximations.append("the graph is another random one of the same degree")
+    return outcome

@@ -1,0 +1,223 @@
+"""Simulates a run without values: the strategy's own code on replicas that have only sizes.
+
+The first of these that is possible is used, with the same strategy object:
+
+    folded    every worker costs the same: one rank with one clock
+    vectors   workers differ at random: one rank with a clock for each; only for strategies of pure collectives
+    ranks     every rank by itself, in the order of virtual time
+
+If a batch is larger than the data set, the set is assumed to have as many samples.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, replace
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+
+from manyhands._internal.limits import MAX_WORKERS_ONE_BY_ONE
+from manyhands.communication.communicator import Communicator
+from manyhands.communication.topology import shares
+from manyhands.errors import BadInput
+from manyhands.interfaces import Batch, Strategy
+from manyhands.optim import optimizers
+from manyhands.simulation.costs.compute import Pace, StepCost
+from manyhands.simulation.costs.exchange import Prices
+from manyhands.simulation.faults.stragglers import Delays, Recorded
+from manyhands.simulation.ranks import SizedWorld
+from manyhands.simulation.replica import PricedReplica, Sizes
+from manyhands.simulation.result import Clocks, Outcome
+from manyhands.simulation.sized.folded import FoldedCommunicator, NotAlike, Vector
+from manyhands.simulation.sized.tensors import NoNumbers
+from manyhands.simulation.spans import Spans
+
+
+class Turn(NamedTuple):
+    """One step of all workers: its number, and its total samples."""
+
+    number: int
+    total: int
+
+
+def turns(samples: int, batch_size: int, *, epochs: int | None, steps: int | None) -> Iterator[Turn]:
+    """The steps of a run, divided as by `training.sampling.sampler`."""
+    number = epoch = position = 0
+    size = min(batch_size, samples)
+    while (epochs is None or epoch < epochs) and (steps is None or number < steps):
+        total = min(size, samples - position)
+        yield Turn(number, total)
+        number, position = number + 1, position + total
+        if position == samples:
+            epoch, position = epoch + 1, 0
+
+
+@dataclass(frozen=True)
+class Sized:
+    """The settings of a run without values."""
+
+    strategy: Strategy
+    workers: int
+    pieces: list[Sizes]
+    optimizer: torch.optim.Optimizer
+    samples: int
+    batch_size: int
+    length: dict[str, int | None]
+    cost: StepCost
+    delays: Delays | Recorded
+    shares_memory: bool
+    clip: float | None = None
+
+    def turns(self) -> Iterator[Turn]:
+        """The steps of the run."""
+        return turns(self.samples, self.batch_size, **self.length)
+
+    def extent(self) -> tuple[int, int]:
+        """The number of `turns` and of their samples, without going through them."""
+        size = min(self.batch_size, self.samples)
+        per_epoch, epochs = -(-self.samples // size), self.length["epochs"]
+        steps = min(n for n in (self.length["steps"], None if epochs is None else epochs * per_epoch) if n is not None)
+        return steps, steps // per_epoch * self.samples + steps % per_epoch * size
+
+    def cut_to(self, steps: int) -> Sized:
+        """The first ``steps`` of this run."""
+        return replace(self, length={"epochs": None, "steps": steps})
+
+    def replica(self, comm: Communicator, pace: Pace) -> PricedReplica:
+        """The replica of one rank."""
+        common = self.strategy.parameters == "common"
+        share_count = 1 if self.strategy.whole_batch else self.workers
+        return PricedReplica(
+            self.pieces, self.optimizer, comm, pace=pace, common=common, clip=self.clip, shares=share_count
+        )
+
+
+def few_steps(strategy: Strategy, workers: int, piece: Sizes, steps: int, cost: StepCost) -> Sized:
+    """A short run on one piece of a model, which shows what ``strategy`` asks of its workers and transport."""
+    optimizer = optimizers.build("sgd(lr=0.1)", [torch.nn.Parameter(torch.zeros(1))])
+    length = {"epochs": None, "steps": steps}
+    delays = Delays((), workers, 0)
+    return Sized(strategy, workers, [piece], optimizer, workers * steps, workers, length, cost, delays, True)
+
+
+def run(sized: Sized, prices: Callable[[], Prices], spans: Spans | None = None) -> Outcome:
+    """Simulates a run: with one rank for all if possible, otherwise rank by rank."""
+    if spans is not None:
+        _check_one_by_one(sized)
+    with refusing_numbers(sized.strategy):
+        with contextlib.suppress(NotAlike):
+            return _folded(sized, prices(), spans)
+        _check_one_by_one(sized)
+        if spans is not None:
+            spans.clear()
+        return _by_rank(sized, prices(), spans)
+
+
+def _check_one_by_one(sized: Sized) -> None:
+    if sized.workers > MAX_WORKERS_ONE_BY_ONE:
+        raise BadInput(
+            f"{sized.strategy} with {sized.workers:,} workers, simulated or traced one by one: the limit is "
+            f"{MAX_WORKERS_ONE_BY_ONE:,}. Use fewer, or simulate --sizes without --exact and --trace."
+        )
+
+
+@contextlib.contextmanager
+def refusing_numbers(strategy: Strategy) -> Iterator[None]:
+    """Raises `BadInput` if the strategy reads a value inside this context."""
+    try:
+        yield
+    except NoNumbers as e:
+        raise BadInput(
+            f"a simulation of {strategy} with sizes only: what it does next depends on numbers in parameters or "
+            f"gradients ({e}), which do not exist there. Simulate it with values."
+        ) from e
+
+
+def _folded(sized: Sized, price: Prices, spans: Spans | None) -> Outcome:
+    alike = not sized.delays.kinds
+    observe = None if spans is None else spans.folded(sized.workers)
+    comm = FoldedCommunicator(sized.workers, price, alike=alike, shares_memory=sized.shares_memory, observe=observe)
+    return on_one_rank(sized, comm, Pace(sized.cost, sized.delays.rows(), comm.elapse), price, spans)
+
+
+def on_one_rank(sized: Sized, comm: FoldedCommunicator, pace: Pace, price: Prices, spans: Spans | None) -> Outcome:
+    """Runs the strategy on a rank that keeps the clocks of all."""
+    alike = len(comm.clocks) == 1 and not sized.delays.kinds
+    replica = sized.replica(comm, pace)
+    if not alike and not sized.strategy.whole_batch:
+        replica.samples_of_all = functools.lru_cache(maxsize=4)(functools.partial(samples_of_all, sized.workers))
+    with comm.counting("control"):
+        worker = sized.strategy.start(replica, comm)
+    comm.clocks[:] = 0.0
+    comm.wait_s[:] = 0.0
+    comm.context.counters = type(comm.counters)()
+    price.begin()
+    clocks = Clocks()
+    steps = samples = 0
+    for turn in sized.turns():
+        comm.step = turn.number
+        if spans is not None:
+            spans.step = turn.number
+        count = turn.total if sized.strategy.whole_batch else -(-turn.total // sized.workers)  # rank 0 has the most
+        worker.step(Batch(None, None, count, turn.total))
+        clocks.ends.append(comm.now)
+        steps, samples = steps + 1, samples + turn.total
+    workers = sized.workers
+    clocks.last = np.broadcast_to(comm.clocks, workers).tolist()
+    clocks.wait_s = np.broadcast_to(comm.wait_s, workers).tolist()
+    clocks.compute_s = float(np.ravel(replica.compute_s)[0])
+    clocks.update_s = replica.update_s
+    clocks.communicate_s = comm.counters.communicate_s
+    clocks.sent_B = comm.counters.sent_B()
+    clocks.staleness = Counter(worker.staleness)
+    comm.step = None
+    worker.meet()
+    return Outcome(clocks, steps, samples, samples / sized.samples, "folded" if alike else "vectors")
+
+
+def samples_of_all(workers: int, total: int) -> Vector:
+    """Each worker's share of ``total`` samples."""
+    return np.array([hi - lo for lo, hi in shares(total, workers)], dtype=np.float64)
+
+
+def _by_rank(sized: Sized, price: Prices, spans: Spans | None) -> Outcome:
+    world = SizedWorld(sized.workers, price, queue=price.queue, observe=None if spans is None else spans.observe)
+    return in_world(sized, world, price, range(sized.workers), sized.delays.of)
+
+
+def in_world(
+    sized: Sized, world: SizedWorld, price: Prices, workers: Sequence[int], factors: Callable[[int], Iterator[float]]
+) -> Outcome:
+    """Runs the strategy on every rank of ``world``; rank p has the samples of ``workers[p]`` and ``factors(p)``."""
+    world.woken_s = price.woken_s
+    clocks = Clocks(last=[0.0] * world.size, wait_s=[0.0] * world.size)
+    steps = list(sized.turns())
+    totals = {turn.total for turn in steps}
+    shares_of = {total: [hi - lo for lo, hi in shares(total, sized.workers)] for total in totals}
+
+    def rank(comm: Any) -> None:
+        comm.shares_memory = sized.shares_memory
+        me = comm.rank
+        replica = sized.replica(comm, Pace(sized.cost, factors(me), comm.elapse))
+        with comm.counting("control"):
+            worker = sized.strategy.start(replica, comm)
+            comm.barrier()
+        price.begin()
+        comm.context.counters = type(comm.counters)()
+        for turn in steps:
+            comm.step = turn.number
+            count = turn.total if sized.strategy.whole_batch else shares_of[turn.total][workers[me]]
+            worker.step(Batch(None, None, count, turn.total))
+            if me == 0:
+                clocks.ends.append(comm.now)
+        clocks.store(comm, replica, worker)
+        worker.meet()
+
+    world.run(rank)
+    samples = sum(turn.total for turn in steps)
+    return Outcome(clocks, len(steps), samples, samples / sized.samples, "ranks")

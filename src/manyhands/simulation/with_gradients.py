@@ -1,0 +1,319 @@
+"""Simulates a run with real gradients: many virtual workers in one process, in virtual time.
+
+Every worker has a replica, a strategy's worker and a share of every batch, as in training. They run in one thread, one
+at a time, in the order of virtual time (`ranks`, `communication.transports.simulated`). So every gradient is computed
+at, and added to, the parameters of that moment, including races, staleness and bounds. Evaluation takes no virtual
+time, and records have the time of rank 0, as in training.
+
+Strategies that share one copy of the parameters have one for all workers. Activations exist once, since one worker
+computes at a time. Every worker has its own gradient.
+
+Guarantee: with one worker, and with strategies that work in lock-step on equal shares, the parameters equal those of
+training on shared memory with the same engine, bit for bit (with `batched` gradients, from `batched.FEWEST` workers, up
+to summation order).
+"""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any, Protocol
+
+import torch
+from torch import Tensor
+
+from manyhands.communication.transports.simulated import SimulatedCommunicator
+from manyhands.communication.transports.single import SingleCommunicator
+from manyhands.data import Splits
+from manyhands.interfaces import Batch, Strategy
+from manyhands.models import losses, metrics
+from manyhands.models.factory import copied
+from manyhands.optim import optimizers, schedules
+from manyhands.plan import Decided
+from manyhands.replica.data_replica import DataReplica
+from manyhands.simulation.batched import FEWEST, BatchedGradients
+from manyhands.simulation.costs.compute import Pace, StepCost, measure_step
+from manyhands.simulation.costs.exchange import Prices
+from manyhands.simulation.faults.stragglers import Delays
+from manyhands.simulation.ranks import GreenletWorld
+from manyhands.simulation.replica import TimedReplica
+from manyhands.simulation.result import Clocks, Outcome
+from manyhands.simulation.spans import Spans
+from manyhands.strategies.common import buffers as buffer_policy
+from manyhands.strategies.common.running_state import running_state
+from manyhands.task import Task
+from manyhands.training.callbacks import ASK_EVERY
+from manyhands.training.evaluation.evaluator import evaluate
+from manyhands.training.evaluation.metric_sums import Figures
+from manyhands.training.loop import advance
+from manyhands.training.partitioning import engine_of
+from manyhands.training.run import Since
+from manyhands.training.sampling import batchnorm_min_batch
+from manyhands.training.sampling.sampler import Sampler, Share, order
+from manyhands.training.setup import build_model, total_steps
+
+#: The order of an epoch, cached, since it is the same for all workers, possibly thousands.
+_order = functools.lru_cache(maxsize=2)(order)
+
+
+class SharedSampler(Sampler):
+    """A sampler whose workers, all in one process, share one order of samples."""
+
+    def _samples(self, epoch: int) -> Tensor:
+        return _order(self.n, self.seed, epoch)
+
+
+class Watcher(Protocol):
+    """Chooses when a run is evaluated, and sees each record. It may end the run by raising one of our errors."""
+
+    def is_due(self, step: int) -> bool:
+        """Whether to evaluate after ``step``; every worker asks, and all must get the same answer."""
+
+    def see(self, record: Mapping[str, Any]) -> None:
+        """Note an evaluation."""
+
+
+@dataclass(frozen=True)
+class Valued:
+    """The settings of a run with values."""
+
+    task: Task
+    plan: Decided
+    splits: Splits
+    cost: StepCost
+    delays: Delays
+    shares_memory: bool
+    evaluate: str | int
+    model: torch.nn.Module | None = None  # as the caller has built it from the task
+    watcher: Watcher | None = None  # replaces ``evaluate``
+
+
+def _unshared(model: torch.nn.Module, built_before: torch.nn.Module | None) -> torch.nn.Module:
+    """A copy if building has returned the same module again: that is the user's live one, which must not change."""
+    return copied(model) if model is built_before else model
+
+
+def sampler_of(task: Task, splits: Splits, strategy: Strategy, workers: int, rank: int, fewest: int = 1) -> Sampler:
+    """The sampler that divides batches among workers, or gives each the whole batch if the strategy needs that."""
+    if strategy.whole_batch:
+        workers, rank = 1, 0
+    return SharedSampler(
+        len(splits.train), batch_size=task.batch_size, workers=workers, rank=rank, seed=task.seed, fewest=fewest
+    )
+
+
+def _fewest(task: Task, model: torch.nn.Module, splits: Splits, plan: Decided) -> int:
+    workers = 1 if plan.strategy.whole_batch else plan.workers
+    return batchnorm_min_batch.fewest(task, model, splits, workers, plan.micro_batches)
+
+
+@dataclass
+class _Shared:
+    """What ranks write for each other; only one runs at a time."""
+
+    outcome: Outcome
+    sums: list[tuple[float, float]]  # loss and count since the last record, by rank
+    ends: bool = False
+    fewest: int = 0  # samples of a pass; 0: not known yet
+    batched: BatchedGradients | None = None
+
+
+def run(settings: Valued, prices: Prices, spans: Spans | None = None) -> Outcome:
+    """Simulates a run."""
+    workers = settings.plan.workers
+    world = GreenletWorld(workers, prices, queue=prices.queue, observe=None if spans is None else spans.observe)
+    world.woken_s = prices.woken_s
+    outcome = Outcome(Clocks(last=[0.0] * workers, wait_s=[0.0] * workers), 0, 0, 0.0, "values")
+    shared = _Shared(outcome, [(0.0, 0.0)] * workers)
+    with torch.random.fork_rng(devices=[]):
+        world.run(lambda comm: _Rank(settings, prices, shared, comm).run())
+    if shared.batched is not None and shared.batched.why_not:
+        outcome.notes.append(
+            f"workers compute their gradients one after the other, which takes longer: {shared.batched.why_not}"
+        )
+    outcome.epochs = outcome.samples / len(settings.splits.train)
+    return outcome
+
+
+class _Rank:
+    """One virtual worker."""
+
+    def __init__(self, settings: Valued, prices: Prices, shared: _Shared, comm: SimulatedCommunicator) -> None:
+        self._settings, self._prices, self._shared, self.comm = settings, prices, shared, comm
+        comm.shares_memory = settings.shares_memory  # type: ignore[misc]
+        task, strategy = settings.task, settings.plan.strategy
+        self._model = _unshared(build_model(task, settings.splits, comm, alike=strategy.whole_batch), settings.model)
+        self._loss = losses.build(task.loss)
+        optimizer = optimizers.build(task.optimizer, self._model)
+        shared.fewest = shared.fewest or _fewest(task, self._model, settings.splits, settings.plan)
+        self._sampler = sampler_of(task, settings.splits, strategy, comm.size, comm.rank, shared.fewest)
+        self._schedule = schedules.build(task.schedule, optimizer, steps=total_steps(task, self._sampler))
+        self.replica = TimedReplica(
+            self._model,
+            optimizer,
+            self._loss,
+            comm,
+            common=strategy.parameters == "common",
+            clip=task.clip,
+            precision=settings.plan.precision,
+            micro_batches=settings.plan.micro_batches,
+            shares=self._sampler.workers,
+            sparse=strategy.sparse,
+            **engine_of(settings.plan),
+        )
+        self.replica.fewest = shared.fewest
+        self.replica.pace = Pace(settings.cost, settings.delays.of(comm.rank), comm.elapse)
+        with comm.counting("control"):
+            self._worker = strategy.start(self.replica, comm)
+        self._since = Since(sums=losses.reduction(self._loss) == "sum")
+        policy = settings.plan.buffers if strategy.identical else "local"
+        self._state = running_state(lambda: self.replica.places, comm, policy)
+        if self._can_batch():
+            if shared.batched is None:
+                rows = functools.lru_cache(maxsize=1)(self._rows)
+                assert self._loss is not None
+                shared.batched = BatchedGradients(self._model, self._loss, settings.plan.workers, rows)
+                undivided = sampler_of(task, settings.splits, strategy, 1, 0)
+                self._whole_batches = undivided.batches(epochs=task.length["epochs"], steps=task.length["steps"])
+            self.replica.batched = shared.batched
+
+    def _can_batch(self) -> bool:
+        plan, strategy = self._settings.plan, self._settings.plan.strategy
+        plain = self._loss is not None and plan.micro_batches == 1 and plan.precision == "float32"
+        plain = plain and not engine_of(plan)
+        return plain and strategy.identical and not strategy.whole_batch and self._settings.plan.workers >= FEWEST
+
+    def _rows(self, step: int) -> tuple[Any, Any, int]:
+        """The samples of all workers in a step, in the order of ranks."""
+        share = next(s for s in self._whole_batches if s.before.step == step)
+        inputs, target = self._settings.splits.train.rows(share.indices)
+        return inputs, target, len(share.indices)
+
+    def run(self) -> None:
+        """Train, evaluate and finish."""
+        comm, worker, task = self.comm, self._worker, self._settings.task
+        with comm.counting("consensus"):
+            comm.barrier()
+        self._prices.begin()
+        comm.context.counters = type(comm.counters)()
+        self.replica.compute_s = self.replica.update_s = 0.0
+        recorded = -1
+        for share in self._sampler.batches(epochs=task.length["epochs"], steps=task.length["steps"]):
+            self._step(share)
+            cursor = share.after
+            if self._is_due(share):
+                worker.meet()
+                self._record(share.before.epoch, cursor)
+                recorded = cursor.step
+            elif task.seconds is not None and cursor.step % ASK_EVERY == 0:
+                worker.meet()
+                self._agree(self.comm.now >= task.seconds)
+            if self._shared.ends:
+                break
+        self._shared.outcome.clocks.store(comm, self.replica, worker)
+        if comm.rank == 0:
+            self._shared.outcome.clocks.compression = comm.counters.compression
+        if recorded != cursor.step:
+            worker.meet()
+            self._record(share.before.epoch, cursor)
+        self._finish()
+
+    def _step(self, share: Share) -> None:
+        comm, shared, count = self.comm, self._shared, len(share.indices)
+        comm.step = share.before.step
+        inputs, target = self._settings.splits.train.rows(share.indices)
+        if self._state is not None:
+            self._state.begin()
+        loss = self._worker.step(Batch(inputs, target, count, share.global_count))
+        if self._state is not None:
+            self._state.join(count)
+        if self._schedule is not None:
+            advance(self._schedule)
+        self._since.add(float(loss), count if self._since.sums else self.replica.count)
+        if comm.rank == 0:
+            shared.outcome.clocks.ends.append(comm.now)
+            shared.outcome.steps += 1
+            shared.outcome.samples += share.global_count
+
+    def _is_due(self, share: Share) -> bool:
+        every, watcher = self._settings.evaluate, self._settings.watcher
+        if watcher is not None:
+            return watcher.is_due(share.after.step)
+        return share.after.epoch != share.before.epoch if isinstance(every, str) else share.after.step % every == 0
+
+    def _agree(self, ends: bool) -> None:
+        """Take over rank 0's decision on whether to stop. Collective."""
+        if self.comm.rank == 0:
+            self._shared.ends = ends
+        with self.comm.counting("consensus"):
+            self.comm.barrier()
+
+    def _record(self, epoch: int, cursor: Any) -> None:
+        """As `training.summary.record`: the mean loss since the last record, and the test results. Collective."""
+        comm, shared, settings = self.comm, self._shared, self._settings
+        shared.sums[comm.rank] = self._since.so_far()
+        self._since.begin()
+        now = comm.now
+        parameters = self._worker.consensus()
+        agreed = buffer_policy.agree(self.replica.places, comm, settings.plan.buffers)  # type: ignore[arg-type]
+        with comm.counting("consensus"):
+            comm.barrier()
+        target = settings.task.target_accuracy
+        if comm.rank == 0:
+            total, count = (sum(column) for column in zip(*shared.sums, strict=True))
+            accuracy = test_loss = None
+            figures = Figures(metrics.build(settings.task.metrics))
+            if settings.splits.test is not None and settings.evaluate != "never":
+                with self.replica.using(parameters, agreed):
+                    accuracy, test_loss = evaluate(
+                        self.replica.answering, self._loss, settings.splits.test, SingleCommunicator(), figures=figures
+                    )
+            shared.outcome.history.append(
+                {
+                    "epoch": epoch,
+                    "step": cursor.step,
+                    "samples": shared.outcome.samples,
+                    "train_s": now,
+                    "train_loss": total / count if count else None,
+                    "test_accuracy": accuracy,
+                    "test_loss": test_loss,
+                    **({"metrics": figures.found} if figures.found else {}),
+                }
+            )
+            if settings.watcher is not None:
+                settings.watcher.see(shared.outcome.history[-1])
+        reached = target is not None and comm.rank == 0 and (shared.outcome.history[-1]["test_accuracy"] or 0) >= target
+        out_of_time = settings.task.seconds is not None and now >= settings.task.seconds
+        self._agree(reached or out_of_time)
+
+    def _finish(self) -> None:
+        comm, replica = self.comm, self.replica
+        self._worker.finish()
+        agreed = buffer_policy.agree(replica.places, comm, self._settings.plan.buffers)  # type: ignore[arg-type]
+        if comm.rank == 0:
+            replica.adopt(agreed)
+            self._shared.outcome.state = {name: x.detach().clone() for name, x in self._model.state_dict().items()}
+
+
+def cost_here(task: Task, plan: Decided, splits: Splits, model: torch.nn.Module | None = None) -> StepCost:
+    """The cost of one worker's step, measured in this process on its shares; ``model`` is as in `Valued`."""
+    comm = SingleCommunicator()
+    with torch.random.fork_rng(devices=[]):
+        model = _unshared(build_model(task, splits, comm), model)
+        optimizer = optimizers.build(task.optimizer, model)
+        replica = DataReplica(
+            model,
+            optimizer,
+            losses.build(task.loss),
+            comm,
+            common=False,
+            precision=plan.precision,
+            micro_batches=plan.micro_batches,
+            **engine_of(plan),
+        )
+        replica.fewest = _fewest(task, replica.model, splits, plan)
+        sampler = sampler_of(task, splits, plan.strategy, plan.workers, 0, replica.fewest)
+        shares = sampler.batches(epochs=10**9)
+        batches = (Batch(*splits.train.rows(s.indices), len(s.indices), s.global_count) for s in shares)
+        return measure_step(replica, batches)

@@ -1,0 +1,194 @@
+"""Asynchronous gossip, AD-PSGD: after each gradient a worker averages with one neighbour, which goes on computing
+(survey §VI-A).
+
+    worker p, whenever it has Δ = u(θ_p, g_p) − θ_p:   m = (θ_p + θ_q) / 2;   θ_q ← m;   θ_p ← m + Δ
+
+θ_p are the parameters of worker p, u its optimizer, and g_p the gradient at θ_p as it was when the step began. q is a
+neighbour in the graph, drawn anew for every exchange from the seed. By the time Δ is added, others may have averaged
+with θ_p: gradients are stale by a few exchanges, and no worker waits for another's gradient.
+
+Parameters lie in memory that neighbours can reach: shared memory, or windows over MPI. Each worker has a row with a
+lock. Every exchange takes its two locks in rank order, so no deadlock is possible and the paper's bipartite graph of
+active and passive workers is not needed. Locks are held while three vectors are written, never during a gradient.
+Without such memory a worker would have to check for requests while it computes; use `gossip(graph='matching')` there.
+
+Paper: X. Lian, W. Zhang, C. Zhang & J. Liu (2018), Asynchronous decentralized parallel stochastic gradient descent,
+arXiv:1710.06952, Algorithm 1.
+
+Payload per rank and exchange: n elements fetched and n put back.
+Guarantee: an exchange conserves θ_p + θ_q, up to rounding. It is an approximation, and results differ from run to run.
+A resume restores parameters and optimizer state exactly, but the race may go differently. One worker is plain SGD bit
+for bit.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, ClassVar, Literal, get_args
+
+import torch
+from torch import Tensor
+
+from manyhands.communication.communicator import Communicator
+from manyhands.errors import Problem
+from manyhands.interfaces import Batch, Parameters, Reference, Replica, Setting, Traffic, Worker
+from manyhands.strategies.common.independent import IndependentWorker
+from manyhands.strategies.common.neighbours import OverGraph
+from manyhands.strategies.common.peer_memory import Rows
+
+Choice = Literal["complete", "ring", "torus", "random_regular"]
+
+
+def partner(neighbours: Sequence[int], rank: int, exchange: int, seed: int) -> int:
+    """The neighbour with whom ``rank`` averages in its own exchange number ``exchange``."""
+    return random.Random(f"{seed} {rank} {exchange}").choice(neighbours)
+
+
+def average_pair_(own: Tensor, other: Tensor, delta: Tensor) -> None:
+    """Replace both by their mean, and add ``delta`` to ``own``."""
+    other.add_(own).mul_(0.5)
+    torch.add(other, delta, out=own)
+
+
+@dataclass(frozen=True)
+class AsynchronousGossip(OverGraph):
+    """Every ``every`` steps a worker averages with one neighbour in ``graph``, which goes on computing."""
+
+    name: ClassVar[str] = "asynchronous_gossip"
+    paper: ClassVar[Reference] = Reference(
+        "Lian, Zhang, Zhang & Liu",
+        "Asynchronous decentralized parallel stochastic gradient descent",
+        2018,
+        "arXiv:1710.06952",
+        survey="VI-A",
+    )
+    deterministic: ClassVar[bool] = False
+    steadier: ClassVar[str] = "with asynchronous_gossip, a smaller every= or graph='complete'"
+    uncompressed: ClassVar[str] = (
+        "two workers average while others compute, so neither knows what the other last received."
+    )
+    choices: ClassVar[tuple[str, ...]] = get_args(Choice)
+
+    graph: Choice = "complete"
+
+    def traffic(self, numel: int, size: int, itemsize: int = 4) -> Traffic:
+        """n elements fetched and n put back."""
+        return Traffic() if size == 1 else Traffic(2 * numel * itemsize, 2, every=self.every)
+
+    def problems(self, setting: Setting) -> list[Problem]:
+        """Checks that the graph exists for so many workers, and that neighbours can reach each other's memory."""
+        problems = super().problems(setting)
+        if setting.shares_memory or setting.one_sided or setting.workers == 1:
+            return problems
+        unshared = Problem(
+            f"{self} on transport={setting.transport}",
+            "a worker averages with a neighbour while that one computes, so both must reach the same memory.",
+            "Use transport=shared, threads or mpi, or gossip(graph='matching'), whose pairs wait for each other.",
+        )
+        return [*problems, unshared]
+
+    def start(self, replica: Replica, comm: Communicator) -> Worker:
+        return AsynchronousGossipWorker(replica, comm, self)
+
+
+class AsynchronousGossipWorker(IndependentWorker):
+    """Computes on a copy of its row of parameters; neighbours read and write the row itself."""
+
+    def __init__(self, replica: Replica, comm: Communicator, strategy: AsynchronousGossip) -> None:
+        super().__init__(replica, comm)
+        self._strategy = strategy
+        self._lay_out()
+
+    def _lay_out(self) -> None:
+        """Allocate a row and a lock for each worker of the group."""
+        strategy = self._strategy
+        self._alone = self.comm.size == 1
+        vectors = zip(self.flats, self.groups, strict=True)
+        self._rows = [] if self._alone else [Rows(group, flat.numel(), flat.dtype) for flat, group in vectors]
+        self._locks = [] if self._alone else [group.locks(group.size) for group in self.groups]
+        self._neighbours = [strategy.rounds(group.size)[0].receivers(group.rank) for group in self.groups]
+        self._published = False  # whether the rows hold the workers' parameters
+
+    def step(self, batch: Batch) -> Tensor:
+        if self._alone:
+            return self.own_step(batch)
+        if not self._published:
+            self._publish()
+        before = [self._fetch(i) for i in range(len(self.groups))]
+        loss = self.own_step(batch)
+        meets = self.steps % self._strategy.every == 0
+        for i, start in enumerate(before):
+            self._exchange(i, start) if meets else self._put(i, start)
+        return loss
+
+    def _publish(self) -> None:
+        for piece, rows, group in zip(self.replica.pieces, self._rows, self.groups, strict=True):
+            rows.get(group.rank).copy_(piece.flat)
+            rows.put(group.rank)
+        with self.comm.counting("control"):
+            self.comm.barrier()
+        self._published = True
+
+    def _fetch(self, i: int) -> Tensor:
+        """Copy this worker's row, which neighbours may have changed, into the model; returns another copy."""
+        flat, rank = self.replica.pieces[i].flat, self.groups[i].rank
+        with self._locks[i][rank]:
+            flat.copy_(self._rows[i].get(rank))
+        return flat.clone()
+
+    def _put(self, i: int, start: Tensor) -> None:
+        """Add the optimizer's change to the row, which neighbours may have changed meanwhile."""
+        flat, rank, rows = self.replica.pieces[i].flat, self.groups[i].rank, self._rows[i]
+        with self._locks[i][rank]:
+            row = rows.get(rank).add_(flat.sub_(start))
+            rows.put(rank)
+            flat.copy_(row)
+
+    def _exchange(self, i: int, start: Tensor) -> None:
+        flat, rank, rows, locks = self.replica.pieces[i].flat, self.groups[i].rank, self._rows[i], self._locks[i]
+        exchange = self.steps // self._strategy.every
+        other = partner(self._neighbours[i], rank, exchange, self._strategy.seed)
+        flat.sub_(start)
+        with locks[min(rank, other)], locks[max(rank, other)]:
+            self.groups[i].access("pull", flat, at=other)
+            own_row, partner_row = rows.get(rank), rows.get(other)
+            average_pair_(own_row, partner_row, flat)
+            self.groups[i].access("push", flat, at=other)
+            rows.put(rank)
+            rows.put(other)
+            flat.copy_(own_row)
+
+    def consensus(self) -> Parameters:
+        """The mean of the rows, once all workers have stopped writing."""
+        if self._published:
+            with self.comm.counting("consensus"):
+                self.comm.barrier()
+            self._adopt_row()
+        return super().consensus()
+
+    def finish(self) -> None:
+        """Adopt the consensus; after that the rows are out of date."""
+        super().finish()
+        self._published = False
+
+    def _adopt_row(self) -> None:
+        if self._published:
+            for piece, rows, group in zip(self.replica.pieces, self._rows, self.groups, strict=True):
+                piece.flat.copy_(rows.get(group.rank))
+
+    def regroup(self, comm: Communicator) -> None:
+        """Each worker keeps its row. The row of a lost worker is lost, with what others had averaged into it."""
+        self._adopt_row()
+        super().regroup(comm)
+        self._lay_out()
+
+    def state_dict(self) -> dict[str, Any]:
+        """The parameters are those of the worker's row. Called while no worker trains."""
+        self._adopt_row()
+        return super().state_dict()
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        super().load_state_dict(state)
+        self._published = False

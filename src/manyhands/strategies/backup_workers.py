@@ -1,0 +1,170 @@
+"""Backup workers: in each round the first n gradients count and late ones are dropped (survey §VI-A).
+
+    round r:   every worker computes g at θ_r;   the first n = P − b to arrive make ḡ = Σ n_p g_p / Σ n_p;
+               θ_{r+1} ← u(θ_r, ḡ);   a gradient that was computed at an older θ is dropped
+
+b = ``backups``. The computation is synchronous, with no stale gradients, but nobody waits for the b slowest workers,
+whose samples of that round are lost. Abadi et al. (2016) found 3 of 53 workers best; each additional one also computes
+in vain.
+
+``aggregate`` replaces the mean by a rule of `robust`: ``backup_workers(backups=1, aggregate=krum(f=1))`` tolerates one
+worker that sends arbitrary values, among the n that are in time. The server receives all gradients anyway, so unlike in
+`synchronous` this costs no payload, only memory on the server for n gradients, but the server itself must be trusted.
+Each worker has one vote. A gradient that is not finite is left out as one of the f; if there are more than the rule
+tolerates, all workers stop. A round with fewer votes than the rule needs (a last small batch) changes nothing.
+Strategies that apply each gradient as it arrives (`asynchronous`, `downpour`) have nothing to compare it with, so they
+lack this option.
+
+A round is decided as a whole, so there is one server: memory under a lock (a window over MPI), or one rank over gloo.
+
+Payload per rank and step: n elements pushed (also if they arrive late, which is only known on arrival) and n pulled.
+Approximation with a robust rule, and for b > 0, where a race decides which samples count. b = 0 equals one worker on
+the joined batch up to summation order. Rounds do not wait for workers that have finished; they use the remaining ones.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any, ClassVar
+
+import torch
+from torch import Tensor
+
+from manyhands.communication.communicator import Communicator
+from manyhands.errors import Problem
+from manyhands.interfaces import Batch, Exchange, Partners, Reference, Replica, Setting, Worker
+from manyhands.strategies.common.option_checks import check_whole
+from manyhands.strategies.parameter_server.rounds import Outcome
+from manyhands.strategies.parameter_server.strategy import OnServers
+from manyhands.strategies.parameter_server.worker import ServedWorker
+from manyhands.strategies.robust.aggregation import Aggregation, aggregation_from, is_row_finite, too_few
+from manyhands.strategies.synchronous import Synchronous
+
+log = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True)
+class BackupWorkers(OnServers):
+    """Synchronous rounds without the ``backups`` slowest workers; ``aggregate`` is the rule that joins gradients."""
+
+    name: ClassVar[str] = "backup_workers"
+    paper: ClassVar[Reference] = Synchronous.paper
+    exchange: ClassVar[Exchange] = Exchange(Partners.ROUND)
+    uncompressed: ClassVar[str] = (
+        "late gradients are dropped, and what compression left out of earlier ones would be lost with them."
+    )
+
+    backups: int = 1
+    aggregate: str = "mean"
+
+    def __post_init__(self) -> None:
+        check_whole("backups", self.backups, 0, "the workers that a round does not wait for")
+        if self.aggregate != "mean":
+            object.__setattr__(self, "aggregate", str(self.rule))  # equal rules, equal text
+
+    @property
+    def weighs_shares(self) -> bool:
+        """Unless a robust rule replaces the mean."""
+        return self.aggregate == "mean"
+
+    @property
+    def rule(self) -> Aggregation:
+        """The rule that ``aggregate`` names."""
+        return aggregation_from(self.aggregate)
+
+    def waited_for(self, workers: int) -> int:
+        """The number of gradients that complete a round."""
+        return max(1, workers - self.backups)
+
+    def exact(self, setting: Setting) -> bool:
+        """True if all workers are waited for, their mean is taken, and workers do not clip their own gradients."""
+        return setting.workers == 1 or (self.backups == 0 and self.aggregate == "mean" and not setting.clip)
+
+    def problems(self, setting: Setting) -> list[Problem]:
+        """Checks that a round waits for at least one worker, and for as many as a robust rule needs."""
+        problems = super().problems(setting)
+        if setting.workers > 1 and self.backups >= setting.workers:
+            problems.append(
+                Problem(
+                    f"{self} with {setting.workers} workers",
+                    "a round must wait for at least one gradient.",
+                    f"Use backups={setting.workers - 1} or less; the paper's best was 3 of 53.",
+                )
+            )
+        elif self.aggregate != "mean":
+            n, rule = self.waited_for(setting.workers), self.rule
+            whose = f"rounds that wait for {n} of {setting.workers} worker{'s' if setting.workers > 1 else ''}"
+            problems += too_few(rule, n, whose, f"workers={rule.fewest + self.backups} or more, or fewer backups")
+        return problems
+
+    def start(self, replica: Replica, comm: Communicator) -> Worker:
+        return BackupWorkersWorker(replica, comm, self)
+
+
+class BackupWorkersWorker(ServedWorker):
+    """Sends its gradient to the current round, and waits for the end of the round if it was in time."""
+
+    def __init__(self, replica: Replica, comm: Communicator, strategy: BackupWorkers) -> None:
+        super().__init__(replica, comm, strategy.open_store(replica, comm, replica.optimizer))
+        self.rule = strategy.rule
+        self.rounds = self.store.rounds(strategy.waited_for(comm.size), self.rule)
+        self._robust = strategy.aggregate != "mean"
+        self._warned: set[str] = set()
+        #: The number of this worker's gradients that were in time, and that were late.
+        self.in_time = self.late = 0
+
+    def step(self, batch: Batch) -> Tensor:
+        loss, usable, wrong = self.own_gradient(batch)
+        replica = self.replica
+        gradients = [piece.grad for piece in replica.pieces]
+        if usable and self._robust and not wrong and not is_row_finite([g[None] for g in gradients], 0):
+            wrong = "gradient"
+        if wrong and not self._robust:
+            self.diverge(wrong)
+        if wrong == "loss":  # then its gradient means nothing, even if it is finite
+            for gradient in gradients:
+                gradient.fill_(math.nan)
+        if not usable and replica.count:  # a sum over no samples is 0 and enters the mean
+            replica.add_l2([(0, g.numel()) for g in gradients])
+        late, outcome = self.rounds.bring(gradients, replica.count, votes=usable)
+        self.late += bool(late)
+        self.in_time += not late
+        if wrong:
+            if outcome is Outcome.SPOILT:
+                self.diverge(wrong)
+            self._warn_once(
+                wrong, f"the {wrong} of worker {self.comm.rank} is not finite, so {self.rule} leaves it out"
+            )
+            replica.count = 0.0  # leaves its loss out of the mean, as for a worker without samples
+            return torch.zeros(())
+        if outcome is Outcome.FEW and self.comm.rank == 0:
+            self._warn_once(
+                "few",
+                f"a round had too few gradients for {self.rule}, because workers had finished or had no samples; it "
+                "changed nothing",
+            )
+        return loss
+
+    def _warn_once(self, key: str, message: str) -> None:
+        if key not in self._warned:
+            log.warning("step %s: %s (logged only once)", self.comm.step, message)
+        self._warned.add(key)
+
+    def meet(self) -> None:
+        """See `Worker.meet`. Rounds do not wait for a worker that has called it, because it may finish early."""
+        self.rounds.aside(1)
+        super().meet()
+        self.rounds.aside(-1)
+        with self.comm.counting("control"):
+            self.comm.barrier()  # no round may begin while another worker is still aside
+
+    def state_dict(self) -> dict[str, Any]:
+        """The server's state and two counters. A round that was under way begins anew."""
+        return super().state_dict() | {"in_time": self.in_time, "late": self.late}
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        super().load_state_dict(state)
+        self.in_time, self.late = state["in_time"], state["late"]

@@ -1,0 +1,285 @@
+"""Compressed exchanges: means over all workers, and payloads for one server or neighbour (survey §VI-B).
+
+    a mean     x̄ = (1/P) Σ_p C(s_p x_p + e_p),   s_p = P n_p / Σ n        `CompressedMean`
+    a payload  C(x_p + e_p), sent to a server or a neighbour              `Parcels`
+
+x_p is what worker p contributes: a gradient under `synchronous` and on servers; the change of its parameters since
+workers last agreed under `local`, `diloco` and `ssp` (Basu, Data, Karakus & Diggavi 2019, Qsparse-local-SGD,
+arXiv:1906.02367); the pull of its spring under `elastic`. C is a compressor with residuals e_p
+(`communication.compression`). A worker's share s_p is 1 if all have the same weight, so thresholds are in units of a
+worker's own vector, however many workers there are.
+
+`CompressedWorker` is synchronous SGD with compressed gradients: θ ← u(θ, x̄). Workers first exchange their shares, 8
+bytes each. At this point a loss or gradient that is not finite stops all of them, before it can enter a residual.
+Clipping and the L2 term come after the mean.
+
+Guarantee: all workers get the same bits of a mean. A resume is exact, because the state contains the residuals and all
+other state of the compressor. Meta tensors, which have no values, go through the same operations, see `rehearsal`.
+
+Compressing begins when backward is over: none of its time is hidden, but thresholds and top-k see the whole gradient.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from manyhands.communication import transport_named
+from manyhands.communication.communicator import Communicator
+from manyhands.communication.compression.common import payload as parcel
+from manyhands.communication.compression.common.layout import Layout, Shape
+from manyhands.communication.compression.common.one_shot import OneShot
+from manyhands.communication.compression.common.size_only import codings, rehearse
+from manyhands.communication.compression.common.state import State
+from manyhands.communication.compression.common.table_rows import mean_of_rows
+from manyhands.communication.compression.compressor import Compressor, compressor_from
+from manyhands.communication.counting import reference_B
+from manyhands.errors import Problem
+from manyhands.interfaces import Batch, Piece, Replica, Setting, Strategy, Traffic, Worker, is_finite
+from manyhands.strategies.common.clipping import clip_and_update
+from manyhands.strategies.common.step_sync import (
+    gather_weights,
+    gradients_together,
+    ranks_over,
+    weights_of_all,
+)
+
+
+class Compressing(Strategy):
+    """A strategy with the option ``compress``: what is sent instead of dense vectors."""
+
+    compress: str
+
+    @property
+    def compressor(self) -> Compressor:
+        """The compressor that ``compress`` names."""
+        return compressor_from(self.compress)
+
+    @property
+    def compresses(self) -> bool:
+        """Whether ``compress`` is anything but ``none``."""
+        return self.compress != "none"
+
+    @property
+    def alone(self) -> str:
+        """The older name of `recipient`."""
+        return self.recipient
+
+    @property
+    def sends_at_most(self) -> bool:
+        """Also true if a payload's length depends on the values."""
+        return self.compressor.variable or super().sends_at_most
+
+    def traffic(self, numel: int, size: int, itemsize: int = 4) -> Traffic:
+        """As `traffic_of`, for one vector."""
+        return self.traffic_of(((numel,),), size, itemsize)
+
+    def problems(self, setting: Setting) -> list[Problem]:
+        """Also checks the compressor."""
+        return [*super().problems(setting), *self.problems_of_compressor(setting)]
+
+    def problems_of_compressor(self, setting: Setting) -> list[Problem]:
+        """Why the compressor cannot work with this strategy or in this setting."""
+        if not self.compresses:
+            return []
+        asked = f"compress={self.compress} with {self.name}"
+        return list(problems_of(self.compressor, asked, setting, recipient=self.recipient, moves=self.moves))
+
+    def _read_compress(self) -> None:
+        """Normalise the text, so that equal compressors have equal text."""
+        if self.compresses:
+            object.__setattr__(self, "compress", str(self.compressor))
+
+    def mean_B(self, shapes: Sequence[Shape], size: int, itemsize: int) -> tuple[int, int]:
+        """Bytes and messages that a rank sends for a mean over ``size`` ranks of one piece of these ``shapes``."""
+        if not self.compresses:
+            n_B = sum(map(math.prod, shapes)) * itemsize
+            return reference_B("all_reduce", n_B, size), 2 * (size - 1)
+        cost = self.compressor.cost(layout_for(shapes, itemsize), size)
+        return cost.sent_B, cost.messages
+
+
+def compressor_of(strategy: Strategy) -> Compressor | None:
+    """The compressor of any strategy; None if it sends dense vectors."""
+    return None if strategy.compressed_by == "none" else compressor_from(strategy.compressed_by)
+
+
+def layout_for(shapes: Sequence[Shape], itemsize: int) -> Layout:
+    """The layout of tensors whose elements have ``itemsize`` bytes."""
+    return Layout(shapes, torch.float64 if itemsize == 8 else torch.float32)
+
+
+def layout_of(piece: Piece) -> Layout:
+    """The layout of the tensors in a piece."""
+    return Layout(piece.shapes or ((piece.flat.numel(),),), piece.flat.dtype)
+
+
+def problems_of(
+    compressor: Compressor, asked: str, setting: Setting, *, recipient: str = "", moves: str = ""
+) -> Iterator[Problem]:
+    """Why this compressor cannot work in a setting; ``asked`` is what the user asked for.
+
+    ``recipient`` and ``moves``: see `contract.Strategy`.
+    """
+    if recipient and not parcel.travels(compressor):
+        why = (
+            "is the joint momentum of all workers"
+            if compressor.replaces_optimizer
+            else "can be decoded only together with that of all others"
+        )
+        yield Problem(
+            asked,
+            f"{recipient} receives one worker's payload at a time, and what {compressor.name} sends {why}.",
+            "Use one whose payloads can be decoded alone: top_k, strom, int8, qsgd, one_bit, bfloat16, …",
+        )
+    elif moves and compressor.replaces_optimizer:
+        yield Problem(
+            asked,
+            f"it applies momentum to gradients, but here {moves} sent, to which the optimizer has already "
+            "applied its own.",
+            "Use top_k(ratio=…) and the optimizer's own momentum, or strategy=synchronous.",
+        )
+    if moves and compressor.votes:
+        yield Problem(
+            asked,
+            f"{moves} sent, and a vote keeps only their signs: parameters would move by ±1.",
+            "Use sign_sgd(feedback=True), whose signs have a scale, or one_bit.",
+        )
+    if "cpu" not in transport_named(setting.transport).devices:
+        yield Problem(
+            f"{asked} on transport={setting.transport}",
+            "payloads are packed in the host's memory.",
+            "Leave compress out; between the GPUs of one machine it seldom saves time.",
+        )
+
+
+class Residuals:
+    """What a compressor keeps from one exchange to the next, for each of several vectors."""
+
+    _states: list[State]
+
+    def state_dict(self) -> list[dict[str, Any]]:
+        """The compressor's state for each vector."""
+        return [state.state_dict() for state in self._states]
+
+    def load_state_dict(self, state: Sequence[Mapping[str, Any]]) -> None:
+        """Restore the `state_dict` of the same rank."""
+        for own, saved in zip(self._states, state, strict=True):
+            own.load_state_dict(saved)
+
+
+class CompressedMean(Residuals):
+    """Compressed means of one vector for each piece, over the workers that hold it; keeps the residuals."""
+
+    def __init__(
+        self, replica: Replica, comm: Communicator, compressor: Compressor, axes: Sequence[frozenset[str]]
+    ) -> None:
+        self._replica, self._comm, self._compressor = replica, comm, compressor
+        self._groups = [comm.over(along) for along in axes]
+        self._members = [ranks_over(comm, along) for along in axes]
+        self._states = []
+        for i, (piece, group) in enumerate(zip(replica.pieces, self._groups, strict=True)):
+            layout, rank, size = layout_of(piece), group.rank, group.size
+            keeps = not (piece.flat.is_meta or piece.width)
+            self._states.append(compressor.start(layout, rank, size, i) if keeps else State(layout))
+
+    def average_(self, vectors: Sequence[Tensor], weights: Sequence[float]) -> list[Tensor | None]:
+        """Replace each vector by its mean over the workers, weighted by ``weights`` (one per rank). Collective.
+
+        Vectors and weights must be finite. The gradient of a sparse piece becomes that of all rows that some worker
+        has. Returns for each mean the indices of its nonzero elements if these are few, else None.
+        """
+        compressor, pieces = self._compressor, self._replica.pieces
+        for x, piece, group, members, state in zip(
+            vectors, pieces, self._groups, self._members, self._states, strict=True
+        ):
+            total = sum(weights[rank] for rank in members)
+            share = group.size * weights[self._comm.rank] / total if total else 0.0
+            if share != 1.0 and group.size > 1:
+                x.mul_(share)
+            if piece.width:
+                _average_rows(piece, group)
+                continue
+            self._replica.coded(compressor, state.layout, *codings(compressor, state.layout, group.size))
+            if x.is_meta:
+                rehearse(x, compressor, group, state.layout)
+            else:
+                compressor.aggregate(x, group, state)
+        return [state.touched for state in self._states]
+
+
+class Parcels(Residuals):
+    """A worker's payloads for others, one for each of several vectors; keeps the residuals."""
+
+    def __init__(
+        self,
+        replica: Replica,
+        comm: Communicator,
+        compressor: Compressor,
+        layouts: Sequence[Layout],
+        *,
+        feedback: bool = True,
+    ) -> None:
+        assert isinstance(compressor, OneShot), "the plan has been checked"
+        self._replica, self._comm, self._compressor = replica, comm, compressor
+        feedback = feedback and compressor.feedback
+        sizes_only = any(piece.flat.is_meta for piece in replica.pieces)
+        self._states = [
+            State(layout) if sizes_only else parcel.begun(compressor, layout, comm.rank, i, feedback=feedback)
+            for i, layout in enumerate(layouts)
+        ]
+
+    def pack_(self, i: int, x: Tensor, *, copies: int = 1) -> Tensor:
+        """The payload for vector ``i``, to be sent to ``copies`` others; ``x`` becomes what the payload decodes to."""
+        self._replica.coded(self._compressor, self._states[i].layout, 1.0, 1.0)
+        return parcel.pack_(x, self._compressor, self._comm, self._states[i], copies=copies)
+
+    def read(self, i: int, payload: Tensor) -> Tensor:
+        """Decode another worker's payload for its vector ``i``."""
+        layout = self._states[i].layout
+        self._replica.coded(self._compressor, layout, 0.0, 1.0)
+        if payload.is_meta:
+            return payload.new_empty(layout.numel, dtype=layout.dtype)
+        return parcel.unpacked(payload, self._compressor, layout)
+
+
+def _average_rows(piece: Piece, group: Communicator) -> None:
+    assert piece.rows is not None
+    if group.size == 1:
+        return
+    counted, purpose = group.counters.compression, group.context.purpose
+    before_B = group.counters.sent_B(purpose)
+    counts = [int(count) for count in weights_of_all(group, float(len(piece.rows)))]
+    piece.rows, piece.grad = mean_of_rows(piece.rows, piece.grad, piece.width, group, counts)
+    counted.dense_B += reference_B("all_reduce", piece.flat.nbytes, group.size)
+    counted.sent_B += group.counters.sent_B(purpose) - before_B
+
+
+class CompressedWorker(Worker):
+    """Averages compressed gradients of all workers, and updates all parameters."""
+
+    def __init__(self, replica: Replica, comm: Communicator, compressor: Compressor) -> None:
+        super().__init__(replica, comm)
+        self._mean = CompressedMean(replica, comm, compressor, [piece.replicated_over for piece in replica.pieces])
+
+    def step(self, batch: Batch) -> Tensor:
+        replica, comm = self.replica, self.comm
+        loss, count = gradients_together(replica, comm, batch)
+        gradients = [piece.grad for piece in replica.pieces]
+        finite = all(map(is_finite, gradients))
+        weights = gather_weights(comm, loss, count if finite else math.inf, what="loss or the gradient")
+        for piece, touched in zip(replica.pieces, self._mean.average_(gradients, weights), strict=True):
+            piece.entries = touched
+        clip_and_update(replica, comm)
+        return loss
+
+    def state_dict(self) -> dict[str, Any]:
+        """The compressor's state for each piece."""
+        return {"compression": self._mean.state_dict()}
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        self._mean.load_state_dict(state["compression"])

@@ -1,0 +1,77 @@
+"""The synchronous step on GPUs, in which the host reads no number: a `Guard` takes the place of the veto.
+
+    ḡ = Σ_p n_p g_p / Σ_p n_p
+
+Each worker multiplies its gradients by n_p in place, and they are summed. The weights are summed once a step, however
+many buckets there are: two numbers, counted as ``control``. Several workers wait for the exchange, so that it keeps
+its deadline; one worker waits for nothing.
+"""
+
+from __future__ import annotations
+
+import torch
+from torch import Tensor
+
+from manyhands.communication.communicator import Communicator, Work
+from manyhands.interfaces import Batch, Replica, Strategy
+from manyhands.interfaces.guard import Guard
+from manyhands.strategies.common.clipping import scale_to_limit_, update_all, whole_bounds
+from manyhands.strategies.synchronous import ReplicatedWorker, Synchronous
+
+
+def can_guard(strategy: Strategy, workers: int) -> bool:
+    """Whether a `GuardedWorker` computes the same as the resolved ``strategy``. A subclass may do anything."""
+    if type(strategy) is not Synchronous or strategy.compresses or not strategy.averages_gradients:
+        return False
+    return workers == 1 or strategy.parameters == "own"
+
+
+class GuardedWorker(ReplicatedWorker):
+    """Never raises `NonFiniteLoss`; the caller reads the guard's reports. ``fused``: updates obey the guard."""
+
+    def __init__(self, replica: Replica, comm: Communicator, guard: Guard, *, fused: bool) -> None:
+        super().__init__(replica, comm)
+        self._guard, self._fused = guard, fused
+        self._gradients = [piece.grad for piece in replica.pieces]
+
+    def step(self, batch: Batch) -> Tensor:
+        replica, guard, works = self.replica, self._guard, list[Work]()
+
+        def exchange(i: int, lo: int, hi: int, loss: Tensor, count: float) -> None:
+            if self.comm.size > 1:
+                grad = self._gradients[i][lo:hi]
+                works.append(self._groups[i].all_reduce(grad.mul_(count) if count else grad.zero_()))
+
+        loss, count = self._compute_and_send(batch, exchange)
+        loss = self._on_device(loss)
+        all_losses = loss if self.comm.size == 1 else self._average(loss, count, works)
+        guard.begin(self._gradients)
+        if replica.clip is not None:
+            bounds = whole_bounds(replica)
+            replica.add_l2(bounds)
+            norm = replica.norm(bounds)
+            guard.check_norm(norm)
+            scale_to_limit_(replica, bounds, norm)
+        guard.decide(loss, all_losses)
+        if self._fused or not guard.found_inf.item():
+            update_all(replica)
+        return loss
+
+    def _on_device(self, loss: Tensor) -> Tensor:
+        """``loss`` as the guard needs it: without dims, and in float32 at least."""
+        if loss.is_cpu:  # that of an empty share
+            return torch.full_like(self._guard.failed, loss.item())
+        return (loss if loss.dtype is torch.float64 else loss.float()).reshape(())
+
+    def _average(self, loss: Tensor, count: float, works: list[Work]) -> Tensor:
+        """Turn the sums of gradients into means; return 0, or NaN if some worker's loss is not finite."""
+        sums = torch.stack([loss.new_full((), count, dtype=torch.float64), loss.double() * 0])
+        with self.comm.counting("control"):
+            works.append(self.comm.all_reduce(sums))
+        for work in works:
+            work.wait()
+        total, all_losses = sums.unbind()
+        total = total.masked_fill(total == 0, 1)
+        for grad in self._gradients:
+            grad.div_(total)
+        return all_losses

@@ -1,0 +1,240 @@
+"""Common parts of the strategies whose workers train parameters of their own and meet every few steps (survey §VI-A).
+
+    θ_p ← u(θ_p, g_p)      between meetings: the user's optimizer, on this worker's share alone
+
+Parameters and optimizer state differ from worker to worker, so each worker saves its own. A worker whose loss is not
+finite stops updating. At the next meeting it enters with infinite weight, and then all workers stop (`NonFiniteLoss`
+names the step in which it happened).
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from manyhands.communication.communicator import Communicator
+from manyhands.communication.compression.compressor import Compressor
+from manyhands.errors import NonFiniteLoss, Vetoed
+from manyhands.interfaces import Batch, Parameters, Replica, StateSlice, Worker, is_finite
+from manyhands.strategies.common.clipping import clip_own_, update_all
+from manyhands.strategies.common.compressed import CompressedMean
+from manyhands.strategies.common.step_sync import agree_on_unused, rows_of_all, weights_of_all
+
+#: The weight of a worker that has seen no sample. Next to any other weight it is lost in rounding. If no worker has
+#: seen a sample, the mean is that of all workers, which keeps what they have in common (with all weights 0 it would be
+#: 0). A power of two scales exactly.
+NEXT_TO_NOTHING = 2.0**-60
+#: What may be found not to be finite; workers exchange the index.
+_QUANTITIES = ("loss", "gradient", "change of the parameters")
+
+
+class UncoupledWorker(Worker):
+    """A worker that is not in lock-step, so that the others learn of its divergence only when all meet."""
+
+    def __init__(self, replica: Replica, comm: Communicator) -> None:
+        super().__init__(replica, comm)
+        self.steps = 0  # completed since the beginning of the run, from which periods are counted
+        self._diverged: tuple[int, str] | None = None  # the step, and what was not finite
+
+    @property
+    def flats(self) -> list[Tensor]:
+        """This worker's parameters, one vector for each piece."""
+        return [piece.flat for piece in self.replica.pieces]
+
+    def copy_of_parameters(self) -> list[Tensor]:
+        """`flats` as they are now."""
+        return [flat.detach().clone() for flat in self.flats]
+
+    @property
+    def _current_step(self) -> int:
+        return self.comm.step if self.comm.step is not None else self.steps - 1
+
+    def meet(self) -> None:
+        self.leave_out_the_lost()
+        self.raise_what_diverged()
+
+    def raise_what_diverged(self) -> None:
+        """Raise `NonFiniteLoss` on every worker for the earliest divergence. Collective, counted as ``control``."""
+        step, what = self._diverged or (math.inf, _QUANTITIES[0])
+        with self.comm.counting("control"):
+            reports = rows_of_all(torch.tensor([step, _QUANTITIES.index(what)], dtype=torch.float64), self.comm)
+        step, rank, index = min((step, p, index) for p, (step, index) in enumerate(reports.tolist()))
+        if math.isfinite(step):
+            raise NonFiniteLoss(int(step), what=_QUANTITIES[int(index)], rank=rank)
+
+
+class IndependentWorker(UncoupledWorker):
+    """Updates its own parameters; a subclass says when and how workers meet. ``compressor`` is for their means."""
+
+    def __init__(self, replica: Replica, comm: Communicator, compressor: Compressor | None = None) -> None:
+        super().__init__(replica, comm)
+        self.groups = replicas_of(comm, replica)
+        self.samples = 0.0  # samples (or what the loss counts) since the last meeting: its weight there
+        self.alike = False  # all workers still have the parameters of the last meeting
+        self._count = 0.0  # the weight of the current gradient; 0: there is none to apply
+        self._mean_compressor = compressor
+        self.compressed_mean = self._new_compressed_mean()
+
+    def _new_compressed_mean(self) -> CompressedMean | None:
+        if self._mean_compressor is None or self.comm.size == 1:
+            return None
+        axes = [piece.replicated_over & {"data"} for piece in self.replica.pieces]
+        return CompressedMean(self.replica, self.comm, self._mean_compressor, axes)
+
+    def own_step(self, batch: Batch) -> Tensor:
+        """Compute the gradient of this worker's share and update by it; returns the local loss. No communication."""
+        loss = self.own_gradient(batch)
+        self.own_update()
+        return loss
+
+    def lock_step(self, batch: Batch) -> Tensor:
+        """`own_step` for workers that exchange in every step. Collective.
+
+        Before any worker updates, all raise if some loss is not finite, and agree on which parameters are in use.
+        """
+        loss = self.own_gradient(batch, together=True)
+        self.raise_what_diverged()
+        self.own_update()
+        return loss
+
+    def own_gradient(self, batch: Batch, *, together: bool = False) -> Tensor:
+        """The first half of `own_step`: compute and clip the gradient; returns the local loss."""
+        replica = self.replica
+        self.steps += 1
+        self.alike, self._count = False, 0.0
+        if self._diverged is not None:
+            return torch.tensor(math.nan)
+        loss, count = replica.gradients(batch)
+        if replica.watching and together:
+            agree_on_unused(replica, self.comm)
+        elif replica.watching:
+            if self.comm.size == 1:  # as in a plain loop; the states of several workers must stay alike to be averaged
+                replica.watch_every_step()
+            replica.settle(replica.reached())
+        if not math.isfinite(loss.item()):
+            self._stop_updating("loss")
+        elif count:
+            if clip_own_(replica):
+                self._count = count
+            else:
+                self._stop_updating("gradient")
+        return loss
+
+    def own_update(self) -> None:
+        """The second half of `own_step`: update, if there is a gradient."""
+        if self._count:
+            update_all(self.replica)
+            self.samples += self._count
+
+    def _stop_updating(self, quantity: str) -> None:
+        self._diverged = self._current_step, quantity
+        if self.comm.size == 1:
+            self.raise_what_diverged()
+
+    @property
+    def stands_still(self) -> bool:
+        return self._diverged is not None
+
+    @property
+    def seen(self) -> float:
+        """This worker's samples since the last meeting; never 0, so that a mean always exists."""
+        return self.samples or NEXT_TO_NOTHING
+
+    @property
+    def weight(self) -> float:
+        """This worker's weight in the mean at a meeting; infinity is a veto."""
+        return self.seen if self._diverged is None else math.inf
+
+    def average_(self, vectors: list[Tensor], weight: float) -> None:
+        """Replace each of ``vectors`` (one for each piece) by its weighted mean over the workers that hold the piece.
+
+        Collective. After a veto all workers raise `NonFiniteLoss`.
+        """
+        try:
+            works = [group.all_reduce(x, weight=weight) for x, group in zip(vectors, self.groups, strict=True)]
+            for work in works:
+                work.wait()
+        except Vetoed:
+            self.raise_what_diverged()
+            raise
+
+    def average_parameters(self, since: Sequence[Tensor]) -> None:
+        """Set parameters to the workers' weighted mean. Collective. After a veto all workers raise `NonFiniteLoss`.
+
+        With compression that is ``since``, the last parameters that all agreed on, plus the mean of the changes.
+        """
+        if self.compressed_mean is None:
+            self.average_(self.flats, self.weight)
+            return
+        changes = [flat - start for flat, start in zip(self.flats, since, strict=True)]
+        self.compressed_mean.average_(changes, self.agreed_weights(changes, self.weight))
+        for flat, start, change in zip(self.flats, since, changes, strict=True):
+            flat.copy_(start).add_(change)
+
+    def agreed_weights(self, changes: Sequence[Tensor], weight: float) -> list[float]:
+        """The weights of all workers, exchanged before anything enters a residual. Collective.
+
+        After a veto, or if some worker's ``changes`` are not finite, all workers raise `NonFiniteLoss`.
+        """
+        if math.isfinite(weight) and not all(map(is_finite, changes)):
+            self._stop_updating(_QUANTITIES[2])
+            weight = math.inf
+        weights = weights_of_all(self.comm, weight)
+        if math.inf in weights:
+            self.raise_what_diverged()
+        return weights
+
+    def consensus(self) -> Parameters:
+        """The mean of all workers' parameters, with equal weights."""
+        return self.mean(1.0)
+
+    def mean(self, weight: float) -> Parameters:
+        """The weighted mean of all workers' parameters, which do not change. Collective, counted as ``consensus``."""
+        if self.comm.size == 1 or self.alike:
+            return super().consensus()
+        mean = self.copy_of_parameters()
+        with self.comm.counting("consensus"):
+            self.average_(mean, weight)
+        return tuple(mean)
+
+    def regroup(self, comm: Communicator) -> None:
+        super().regroup(comm)
+        self.groups = replicas_of(comm, self.replica)
+        self.compressed_mean = self._new_compressed_mean()  # a compressor's state is laid out for a number of workers
+
+    def take_over(self, state: Mapping[str, Any], *, is_new: bool) -> None:
+        """Keep the optimizer's state and the place in the period; residuals start at zero."""
+        self.steps, self.alike = state["steps"], state["alike"]
+        self.replica.load_optimizer_state([StateSlice(*entry) for entry in state["optimizer"]])
+
+    def state_dict(self) -> dict[str, Any]:
+        """This worker's parameters, optimizer state and residuals, and its progress in the current period."""
+        optimizer_state = [[s.parameter, s.key, s.lo, s.hi, s.values] for s in self.replica.optimizer_state()]
+        period = {"steps": self.steps, "samples": self.samples, "alike": self.alike}
+        residuals = {} if self.compressed_mean is None else {"compression": self.compressed_mean.state_dict()}
+        return {**period, "parameters": self.copy_of_parameters(), "optimizer": optimizer_state, **residuals}
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        self.steps, self.samples, self.alike = state["steps"], state["samples"], state["alike"]
+        copy_all_(self.flats, state["parameters"])
+        self.replica.load_optimizer_state([StateSlice(*entry) for entry in state["optimizer"]])
+        if self.compressed_mean is not None:
+            self.compressed_mean.load_state_dict(state["compression"])
+
+
+def copy_all_(places: Sequence[Tensor], values: Sequence[Tensor]) -> None:
+    """Copy each of ``values`` to its place."""
+    for place, value in zip(places, values, strict=True):
+        place.copy_(value)
+
+
+def replicas_of(comm: Communicator, replica: Replica) -> list[Communicator]:
+    """For each piece, the group of ranks that hold the same piece in the other replicas of the model.
+
+    Ranks of one replica apply equal updates to the elements that they share, so they need not agree along other axes.
+    """
+    return [comm.over(piece.replicated_over & {"data"}) for piece in replica.pieces]

@@ -1,0 +1,253 @@
+"""Common parts of the strategies whose workers exchange only with their neighbours in a graph (survey §VI-A).
+
+    every ``every`` steps: send to the neighbours, receive from the neighbours, mix
+
+A worker waits only for those from which it receives in that exchange. All messages are sent before the first is
+received, so no deadlock is possible.
+
+Every message also carries news. When a worker's loss is not finite, the worker stops updating, and its messages name
+the exchange by which every worker will know; the graph bounds that. After that exchange all workers meet and stop.
+Until then the worker passes on its last parameters, which are finite. News and a scalar weight are not counted as
+payload.
+
+A worker that is killed drops out of the graph (`Strategy.survives`): its neighbours notice that their edges to it are
+broken. Nobody else needs to know, and nobody waits for it. The subclass decides what happens to the share that would
+have crossed the edge. A message that arrived only in part is dropped.
+
+At the next meeting the graph is drawn anew for the remaining workers. Until then its diameter may be larger than
+before, or it may be disconnected, so the exchange by which news reach every worker is unknown. So once a worker is
+known to be lost, news wait for that meeting, too. Messages also carry whether one is known to be lost. Neighbours
+decide by what they have exchanged, not by what one of them has learned since, so they decide alike. (If a worker dies
+in the very exchanges in which news travel, in a graph that is not complete, the news may reach only some of the others.
+These then wait for each other until the deadline.)
+"""
+
+from __future__ import annotations
+
+import functools
+import math
+from abc import abstractmethod
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import ClassVar, TypeVar
+
+import torch
+from torch import Tensor
+
+from manyhands.communication import graphs
+from manyhands.communication.communicator import Communicator
+from manyhands.communication.graphs import Graph, Mixing
+from manyhands.errors import DamagedPayload, PeerLost, Problem
+from manyhands.interfaces import Batch, Exchange, Partners, Replica, Setting, Strategy, Traffic
+from manyhands.strategies.common.independent import IndependentWorker
+from manyhands.strategies.common.option_checks import check_choice, check_whole
+
+T = TypeVar("T")
+
+
+@dataclass(frozen=True)
+class OverGraph(Strategy):
+    """A strategy whose workers exchange along the edges of a graph every ``every`` steps.
+
+    ``degree`` and ``seed`` are for random graphs. Without a degree, `graphs.default_degree` is used.
+    """
+
+    #: The names in `graphs.GRAPHS` that the strategy can use.
+    choices: ClassVar[tuple[str, ...]]
+
+    graph: str
+    every: int = 1
+    degree: int | None = None
+    seed: int = 0
+
+    def __post_init__(self) -> None:
+        check_choice("graph", self.graph, self.choices)
+        check_whole("every", self.every, 1, "the steps from one exchange to the next")
+        check_whole("seed", self.seed, 0, "the seed of a random graph")
+        if self.degree is not None:
+            check_whole("degree", self.degree, 1, "the number of neighbours")
+            if self.graph not in graphs.OF_A_DEGREE:
+                raise ValueError(
+                    f"degree={self.degree} with graph={self.graph}, whose degree is fixed; leave degree out"
+                )
+
+    @property
+    def survives(self) -> bool:
+        """True for graphs that exist for any number of workers."""
+        return graphs.fits_any_size(self.graph, self.degree)
+
+    @property
+    def exchange(self) -> Exchange:
+        """Neighbours in the graph, every ``every`` steps."""
+        return Exchange(Partners.NEIGHBOURS, self.every)
+
+    def period(self, workers: int, steps: int) -> int:
+        """Each round of ``one_peer`` reaches twice as far, on slower links; other graphs' rounds are alike."""
+        rounds = max(1, (workers - 1).bit_length()) if self.graph == "one_peer" else 1
+        return self.every * rounds if self.every <= steps else 1
+
+    def rounds(self, size: int) -> Graph:
+        """The graph for ``size`` ranks."""
+        return _build_graph(self.graph, size, self.degree, self.seed)
+
+    def traffic(self, numel: int, size: int, itemsize: int = 4) -> Traffic:
+        """For each exchange d messages of n elements, where d is the number of ranks that a worker sends to."""
+        if size == 1:
+            return Traffic()
+        d = len(self.rounds(size)[0].receivers(0))
+        return Traffic(d * numel * itemsize, d, every=self.every)
+
+    def exact(self, setting: Setting) -> bool:
+        return setting.workers == 1
+
+    def problems(self, setting: Setting) -> list[Problem]:
+        """Checks that the graph exists for so many workers."""
+        why = graphs.objection(self.graph, setting.workers, self.degree)
+        return [] if why is None else [Problem(f"{self} with workers={setting.workers}", *why)]
+
+
+#: Cached, so that ranks in one process share a graph.
+_build_graph = functools.lru_cache(maxsize=16)(graphs.build)
+
+
+class NeighbourWorker(IndependentWorker):
+    """Trains alone and exchanges along the graph; a subclass says how it uses what arrives."""
+
+    def __init__(self, replica: Replica, comm: Communicator, strategy: OverGraph) -> None:
+        super().__init__(replica, comm)
+        self.every, self._strategy = strategy.every, strategy
+        self.allocate_messages([piece.flat for piece in replica.pieces])
+        self._renew_graphs()
+
+    def allocate_messages(self, likes: Sequence[Tensor]) -> None:
+        """Allocate messages for `swap`, one for each piece, that hold vectors like ``likes``."""
+        self._outboxes = [_Parcel(like) for like in likes]
+        self._inboxes: list[list[_Parcel]] = [[] for _ in likes]
+
+    def _renew_graphs(self) -> None:
+        """Create the graph for the remaining workers."""
+        self.graphs = [self._strategy.rounds(group.size) for group in self.groups]
+        #: For each piece, the lost neighbours.
+        self.broken: list[set[int]] = [set() for _ in self.groups]
+        # If the model is split among workers, only `meet` carries news between its parts.
+        self._due = math.inf  # the exchange after which all meet, because one of them has stopped updating
+        self._peer_lost = False  # a sender knew of a lost worker; then all wait for the next planned meeting
+        undivided = all(group.size == self.comm.size for group in self.groups)
+        self._spread = graphs.reach(self.graphs[0]) if undivided else None
+
+    def step(self, batch: Batch) -> Tensor:
+        """Update this worker's parameters, and exchange them every ``every`` steps."""
+        loss = self.own_step(batch)
+        if self.comm.size > 1 and self.steps % self.every == 0:
+            self._exchange(self.steps // self.every)
+        return loss
+
+    @abstractmethod
+    def mix(self, i: int, mixing: Mixing) -> None:
+        """Exchange piece ``i`` in this round by `swap`, and mix what arrives into the parameters."""
+
+    def _exchange(self, k: int) -> None:
+        """Do exchange number ``k`` of the run, counted from 1."""
+        if self.stands_still and self._spread is not None:
+            self._due = min(self._due, k + self._spread - 1)
+        if any(self.broken) or (self._due < math.inf and self.comm.lost()):  # checked only if a meeting is due
+            self._peer_lost = True
+        for i, graph in enumerate(self.graphs):
+            self.mix(i, graph[(k - 1) % len(graph)])
+        if k >= self._due and not self._peer_lost:
+            self.meet()
+
+    def swap(self, i: int, mixing: Mixing, vector: Tensor, weight: float = 1.0) -> dict[int, tuple[Tensor, float]]:
+        """Send ``vector`` and ``weight`` to the neighbours; returns what arrived, by rank, valid until the next swap.
+
+        Nothing is sent to or received from ranks that are `broken`.
+        """
+        comm, group, out = self.comm, self.groups[i], self._outboxes[i]
+        to, senders = mixing.receivers(group.rank), [p for p in mixing.taken(group.rank) if p != group.rank]
+        inbox = self._inboxes[i]
+        inbox += [_Parcel(vector) for _ in range(len(senders) - len(inbox))]
+        out.pack(vector, self._due, self._peer_lost, weight)
+        with comm.counting("parcels"):
+            works = {q: self._over_edge(i, q, functools.partial(group.send, out.whole, q)) for q in to}
+            for p, parcel in zip(senders, inbox, strict=False):
+                self._over_edge(i, p, functools.partial(group.recv, parcel.whole, p))
+            for q, work in works.items():
+                if work is not None:
+                    self._over_edge(i, q, work.wait)
+        self._count_sent(len(to) - len(self.broken[i].intersection(to)), vector)
+        arrived = {}
+        for p, parcel in zip(senders, inbox, strict=False):
+            if p not in self.broken[i]:
+                due, peer_lost, weight_of_p = parcel.news()
+                self._due, self._peer_lost = min(self._due, due), self._peer_lost or bool(peer_lost)
+                arrived[p] = parcel.body, weight_of_p
+        return arrived
+
+    def swap_payloads(self, i: int, mixing: Mixing, payload: Tensor, most_B: int) -> dict[int, Tensor]:
+        """Send bytes to the neighbours; returns what arrived, by rank, at most ``most_B`` bytes each.
+
+        Lengths may differ. Only for strategies that end when a worker is lost.
+        """
+        comm, group = self.comm, self.groups[i]
+        to, senders = mixing.receivers(group.rank), [p for p in mixing.taken(group.rank) if p != group.rank]
+        head = torch.tensor([self._due, self._peer_lost, payload.numel()], dtype=torch.float64)
+        arrived: dict[int, Tensor] = {}
+        with comm.counting("parcels"):
+            works = [group.send(x, q) for q in to for x in (head, payload) if x.numel()]
+            for p in senders:
+                due, peer_lost, length = group.recv(torch.zeros_like(head), p).tensor.tolist()
+                if not 0 <= length <= most_B:
+                    raise DamagedPayload(f"rank {p} sent a payload of {length} bytes; it must have at most {most_B}")
+                self._due, self._peer_lost = min(self._due, due), self._peer_lost or bool(peer_lost)
+                like = payload.new_empty(int(length))
+                arrived[p] = group.recv(like, p).tensor if length else like
+            for work in works:
+                work.wait()
+        self._count_sent(len(to), payload)
+        return arrived
+
+    def _count_sent(self, sent: int, vector: Tensor) -> None:
+        """Count the vectors as payload, but not the news that is sent with them."""
+        tally = self.comm.counters.tallies[self.comm.context.purpose]["send"]
+        tally.calls += sent
+        tally.messages += sent
+        tally.sent_B += sent * vector.nbytes
+
+    def _over_edge(self, i: int, peer: int, do: Callable[[], T]) -> T | None:
+        """The result of ``do``, or None if the edge to ``peer`` is broken or breaks during the call."""
+        if peer in self.broken[i]:
+            return None
+        try:
+            return do()
+        except PeerLost:
+            if not self.groups[i].goes_on_without(peer):
+                raise
+            self.broken[i].add(peer)
+            return None
+
+    def regroup(self, comm: Communicator) -> None:
+        """Create a graph for the remaining workers."""
+        super().regroup(comm)
+        self._renew_graphs()
+
+
+class _Parcel:
+    """A message: three numbers, then a vector like ``like``."""
+
+    def __init__(self, like: Tensor) -> None:
+        head_B = 3 * torch.float64.itemsize
+        self.whole = like.new_empty(head_B + like.nbytes, dtype=torch.uint8)
+        self.head = self.whole[:head_B].view(torch.float64)
+        self.body = self.whole[head_B:].view(like.dtype)
+
+    def pack(self, vector: Tensor, due: float, peer_lost: bool, weight: float) -> None:
+        """Fill the message."""
+        self.head.copy_(torch.tensor([due, peer_lost, weight], dtype=torch.float64))
+        self.body.copy_(vector)
+
+    def news(self) -> tuple[float, float, float]:
+        """The three numbers. A message of a meta tensor has no values, so it reports no news."""
+        if self.whole.is_meta:
+            return math.inf, 0.0, 1.0
+        due, peer_lost, weight = self.head.tolist()
+        return due, peer_lost, weight

@@ -1,0 +1,19 @@
+"""Checks of the options of strategies and rules. They raise `ValueError`, to which the plan adds what was asked."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from manyhands._internal.number_checks import is_whole
+
+
+def check_whole(name: str, value: object, least: int, meaning: str) -> None:
+    """Refuse all but whole numbers from ``least``; ``meaning`` tells the user what the option counts."""
+    if not is_whole(value, least):
+        raise ValueError(f"{name}={value!r}: it must be a whole number of at least {least}, {meaning}")
+
+
+def check_choice(name: str, value: object, choices: Sequence[str]) -> None:
+    """Refuse all but one of ``choices``."""
+    if value not in choices:
+        raise ValueError(f"{name}={value!r}: it must be {', '.join(choices[:-1])} or {choices[-1]}")

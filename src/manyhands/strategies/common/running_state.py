@@ -1,0 +1,182 @@
+"""Keeps buffers that training itself reads and changes, such as codebooks and moving averages, equal on all workers.
+
+    b ← Σ_p n_p b_p / Σ_p n_p        b_p after worker p's forward pass, n_p its samples; b is the same before each step
+
+Guarantee: if b is linear in a mean over samples, as a moving average is, one worker on the joined batch would have the
+same b, up to rounding. It is an approximation if b is a sum over samples (a share has fewer), a quotient (a codebook)
+or written in places (a queue). With `gather` in the forward pass workers compute these alike, too.
+
+Buffers that all workers have computed alike stay as they are, bit for bit: tables, masks, a power iteration. So does a
+buffer whose shape differs between workers, such as a table that each makes as long as it needs. Whole numbers (a
+position in a queue) are taken from worker 0, since it always has samples.
+
+Payload per rank and step: two numbers, plus one for each such buffer, counted as ``control``; where workers differ,
+2(P−1)/P · n elements in float64, counted as ``state``. Models whose only buffers are those of normalisations have no
+cost.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import Counter
+from collections.abc import Callable, Sequence
+
+import torch
+from torch import Tensor
+
+from manyhands._internal.torch_compat import tensor_version
+from manyhands.communication.communicator import Communicator
+from manyhands.interfaces import Buffer, carried, put_down
+from manyhands.strategies.common.buffers import Form, empty, form_of
+from manyhands.strategies.common.step_sync import rows_of_all, values_of_all
+
+log = logging.getLogger(__name__)
+
+#: ``x.data.add_()`` can be detected only by the values. They are compared in the first ``LOOKED_AT`` steps, then every
+#: ``THEN_EVERY`` steps.
+LOOKED_AT, THEN_EVERY = 8, 64
+#: A buffer that has had more shapes than this follows the batch, so it is a table.
+SHAPES = 3
+
+
+class RunningState:
+    """Keeps buffers equal that a forward pass changes by each worker's own samples, as detected in the steps so far."""
+
+    def __init__(self, buffers: Callable[[], Sequence[Buffer]], group: Communicator) -> None:
+        self._buffers, self._group = buffers, group
+        self._kept_equal: dict[str, Form] = {}  # the buffers that are kept equal
+        self._kept_apart: set[str] = set()  # the buffers that each worker keeps for itself
+        self._shapes: Counter[str] = Counter()
+        self._steps = 0
+        self._warned = False
+        self._before: dict[str, tuple[Tensor, int, Tensor | None]] = {}
+
+    def begin(self) -> None:
+        """Call before a step."""
+        looks = self._steps < LOOKED_AT or self._steps % THEN_EVERY == 0
+        self._steps += 1
+        self._before = {
+            name: (x, _version(x), x.detach().clone() if looks else None)
+            for name, x in self._present().items()
+            if name not in self._kept_equal and name not in self._kept_apart
+        }
+
+    def join(self, samples: int) -> None:
+        """Call after a step in which this worker had ``samples`` samples. Collective."""
+        present = self._present()
+        changed = [name for name, x in present.items() if self._has_changed(name, x)]
+        sums = self._checksums(present, changed, samples)
+        if sums[:, 0].any():
+            self._settle(present, changed)
+            sums = self._checksums(present, [], samples)
+        if not (different := self._different(sums)):
+            return
+        float_names = [name for name in different if _is_real(self._kept_equal[name])]
+        values = self._means(float_names, present, samples) if float_names else {}
+        values |= {name: self._first(name, present) for name in different if name not in float_names}
+        for b in self._buffers():
+            if b.name in values:
+                b.put(values[b.name])
+        if float_names and not self._warned and self._group.rank == 0:
+            self._warn([name for name in self._different(sums[sums[:, 1] != 0]) if name in float_names])
+
+    def _present(self) -> dict[str, Tensor]:
+        places = ((b.name, b.tensor) for b in self._buffers() if b.use == "state")
+        return {name: x for name, x in places if x is not None and x.layout is torch.strided and not x.is_quantized}
+
+    def _like(self, name: str, present: dict[str, Tensor]) -> Tensor:
+        """This worker's value of a shared buffer; zeros if only others have it."""
+        return present[name] if name in present else empty(self._kept_equal[name], next(iter(present.values()), None))
+
+    def _has_changed(self, name: str, x: Tensor) -> bool:
+        if name in self._kept_apart:
+            return False
+        if name in self._kept_equal:
+            return self._kept_equal[name] != form_of(x)
+        then, version, value = self._before.get(name, (None, 0, None))
+        return x is not then or _version(x) != version or (value is not None and not torch.equal(value, x))
+
+    def _checksums(self, present: dict[str, Tensor], changed: Sequence[str], samples: int) -> Tensor:
+        """For each worker: whether it has detected new buffers, its samples, and checksums of its buffers.
+
+        The numbers' bits are returned as int64, in which NaN equals NaN.
+        """
+        sums = [_sum(present[name]) if name in present else 0.0 for name in self._kept_equal]
+        row = torch.tensor([float(bool(changed)), float(samples), *sums], dtype=torch.float64).view(torch.int64)
+        with self._group.counting("control"):
+            return rows_of_all(row, self._group)
+
+    def _different(self, sums: Tensor) -> list[str]:
+        """The buffers that differ between workers."""
+        differs = (sums != sums[0]).any(0).tolist()[2:]
+        return [name for name, d in zip(self._kept_equal, differs, strict=True) if d]
+
+    def _settle(self, present: dict[str, Tensor], changed: Sequence[str]) -> None:
+        """Agree on which buffers are kept equal from now on. Collective."""
+        with self._group.counting("control"):
+            reports = values_of_all([changed, {name: form_of(x) for name, x in present.items()}], self._group)
+        for name in sorted({name for reported, _ in reports for name in reported}):
+            forms = [reported[name] for _, reported in reports if name in reported]
+            self._shapes[name] += 1
+            if any(form != forms[0] for form in forms) or self._shapes[name] > SHAPES:
+                self._kept_equal.pop(name, None)
+                self._kept_apart.add(name)
+            else:
+                self._kept_equal[name] = forms[0]
+
+    def _means(self, names: Sequence[str], present: dict[str, Tensor], samples: int) -> dict[str, Tensor]:
+        """The means over workers, in float64, in which the mean of equal float32 numbers is exact. Collective."""
+        likes = [self._like(name, present) for name in names]
+        parts = [carried(like) for like in likes]
+        flat = torch.cat([*(part.double().view(-1) for part in parts), parts[0].new_ones(1, dtype=torch.float64)])
+        flat = flat * samples if samples else torch.zeros_like(flat)
+        with self._group.counting("state"):
+            self._group.all_reduce(flat).wait()
+        values = torch.split(flat[:-1] / flat[-1], [part.numel() for part in parts])
+        return {
+            name: put_down(value.view(part.shape).to(part.dtype), like)
+            for name, like, part, value in zip(names, likes, parts, values, strict=True)
+        }
+
+    def _first(self, name: str, present: dict[str, Tensor]) -> Tensor:
+        """Worker 0's value. Collective."""
+        like = self._like(name, present)
+        shared = carried(like)
+        with self._group.counting("state"):
+            self._group.broadcast(shared).wait()
+        return put_down(shared, like)
+
+    def _warn(self, names: Sequence[str]) -> None:
+        if names:
+            self._warned = True
+            log.warning(
+                "each worker's forward pass changes %s by its own samples, so they are averaged after every step. A "
+                "buffer that is no average over samples (a queue, cluster centres) should be computed from "
+                "mh.gather(…)",
+                ", ".join(names),
+            )
+
+
+def running_state(buffers: Callable[[], Sequence[Buffer]], group: Communicator, policy: str) -> RunningState | None:
+    """The `RunningState` for workers that step together; None if the model has no buffers that need it."""
+    if policy != "auto" or group.size == 1 or not any(b.use == "state" for b in buffers()):
+        return None
+    return RunningState(buffers, group)
+
+
+def _is_real(form: Form) -> bool:
+    dtype: torch.dtype = getattr(torch, form[0])
+    return dtype.is_floating_point or dtype.is_complex
+
+
+def _version(x: Tensor) -> int:
+    return -1 if x.is_inference() else tensor_version(x)
+
+
+def _sum(x: Tensor) -> float:
+    """A checksum of all elements. Rows have different weights, so that it detects a different order."""
+    real = x.detach() if x.dtype in (torch.float32, torch.float64) else carried(x)
+    if not real.numel():
+        return 0.0
+    rows = real.reshape(len(real) if real.dim() else 1, -1).sum(1, dtype=torch.float64)
+    return float(rows @ torch.linspace(1, 2, len(rows), dtype=torch.float64, device=rows.device))

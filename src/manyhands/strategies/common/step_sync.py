@@ -1,0 +1,99 @@
+"""Small exchanges between workers that step together: which parameters are in use, each worker's weight in a mean, and
+whether the step may go on.
+
+A worker whose loss is not finite enters the exchange with infinite weight. That is a veto: every worker raises in the
+same step, before any of them has updated anything.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import math
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from manyhands.communication.communicator import Communicator
+from manyhands.errors import NonFiniteLoss
+from manyhands.interfaces import Batch, Replica
+
+
+def gradients_together(replica: Replica, comm: Communicator, batch: Batch) -> tuple[Tensor, float]:
+    """`Replica.gradients` for workers that step together, and so must `agree_on_unused`. Collective."""
+    loss, count = replica.gradients(batch)
+    if replica.watching:
+        agree_on_unused(replica, comm)
+    return loss, count
+
+
+def agree_on_unused(replica: Replica, comm: Communicator) -> None:
+    """Have all workers agree on which parameters are in use. Collective, counted as ``control``.
+
+    Workers that step together call it after `Replica.gradients` while ``replica.watching``: normally only in the first
+    step, but in every step of a model that may use other parameters each time. Call it after everything that backward
+    announces has been sent, because collectives match by order.
+    """
+    replica.watch_every_step()
+    reached = replica.reached()
+    with comm.counting("control"):
+        for i, in_use in reached.items():
+            comm.over(replica.pieces[i].replicated_over).all_reduce(in_use).wait()
+    replica.settle(reached)
+
+
+def weight_of(loss: Tensor, count: float) -> float:
+    """This worker's weight in a mean: ``count``, or infinity (a veto) if its loss is not finite."""
+    return count if math.isfinite(loss.item()) else math.inf
+
+
+def gather_weights(comm: Communicator, loss: Tensor, count: float, *, what: str = "loss") -> list[float]:
+    """The weights of all workers in rank order, for strategies without a weighted exchange. Counted as ``control``.
+
+    An infinite ``count`` is a veto, too; ``what`` names what was not finite. It returns only after all workers have
+    called it, so by then all have finished reading the parameters for this step.
+    """
+    weights = weights_of_all(comm, weight_of(loss, count))
+    if not all(map(math.isfinite, weights)):
+        raise NonFiniteLoss(comm.step, what=what)
+    return weights
+
+
+def weights_of_all(comm: Communicator, weight: float) -> list[float]:
+    """The ``weight`` of each worker, in rank order. Collective, counted as ``control``."""
+    if comm.size == 1:
+        return [weight]
+    with comm.counting("control"):
+        weights: list[float] = rows_of_all(torch.tensor([weight], dtype=torch.float64), comm).flatten().tolist()
+    return weights
+
+
+def ranks_over(comm: Communicator, axes: frozenset[str]) -> list[int]:
+    """The ranks of ``comm.over(axes)``, in that group's order."""
+    return next(ranks for ranks in comm.mesh.groups(axes) if comm.rank in ranks)
+
+
+def rows_of_all(row: Tensor, comm: Communicator) -> Tensor:
+    """The ``row`` of each rank, in rank order. Rows are equally long, of int64 or float64. Collective."""
+    return gather_rows_(torch.zeros(comm.size, row.numel(), dtype=row.dtype), row, comm)
+
+
+def gather_rows_(rows: Tensor, row: Tensor, comm: Communicator) -> Tensor:
+    """Fill the matrix ``rows`` with the ``row`` of each rank, and return it. Collective."""
+    n = row.numel()
+    rows[comm.rank] = row
+    comm.all_gather(rows, [(p * n, (p + 1) * n) for p in range(comm.size)]).wait()
+    return rows
+
+
+def values_of_all(value: Any, comm: Communicator) -> list[Any]:
+    """The ``value`` of each rank, in rank order. It must fit into JSON. Collective; sends little if all are equal."""
+    text = json.dumps(value).encode()
+    digest = int.from_bytes(hashlib.sha256(text).digest()[:8], "little") >> 1
+    if len(set(rows_of_all(torch.tensor([digest]), comm).flatten().tolist())) == 1:
+        return [value] * comm.size
+    lengths = rows_of_all(torch.tensor([len(text)]), comm).flatten().tolist()
+    words = text.ljust(-(-max(lengths) // 8) * 8, b"\0")
+    rows = rows_of_all(torch.frombuffer(bytearray(words), dtype=torch.int64), comm)
+    return [json.loads(row.numpy().tobytes()[:n]) for row, n in zip(rows, lengths, strict=True)]

@@ -1,0 +1,156 @@
+"""DiLoCo: workers train alone for many steps; their average change is then the gradient for a second optimizer, which
+updates the centre (survey §VI-A).
+
+    θ_p ← u(θ_p, g_p)                              in every step; H = ``inner`` steps from one meeting to the next
+    Δ = c − Σ_p n_p θ_p / Σ_p n_p                  at a meeting
+    v ← μ v + Δ;   c ← c − η (Δ + μ v);   θ_p ← c
+
+θ_p are the parameters of worker p, u the user's optimizer, g_p the gradient of its share, n_p its samples (or what the
+loss counts) since the last meeting, c the centre, v its velocity, η = ``lr`` and μ = ``momentum`` of Nesterov's SGD
+(Douillard et al. 2023, DiLoCo, arXiv:2311.08105, algorithm 1). Each worker keeps its inner optimizer's state. With
+η = 1 and μ = 0 the centre is the mean, and this is `local`. The paper trains language models with H = 500 steps of
+AdamW, η = 0.7 and μ = 0.9; the default H here is for runs of hundreds of steps rather than of 88,000.
+
+``compress`` sends compressed changes instead of parameters: θ_p − c plus the residual, see `local`. The outer step then
+follows what has been sent: Δ = −(1/P) Σ_p C(s_p (θ_p − c) + e_p), the same bits on every worker.
+
+The consensus is the centre as an outer step taken now would leave it. At a meeting that is the centre itself. Between
+two meetings it includes what workers have learned since, so nothing is lost if a period is cut short.
+
+Payload per rank: 2(P−1)/P · n elements in every H-th step; with compression what the compressor declares, which is an
+upper bound where it depends on the values. Memory: the centre and its velocity, 2n.
+Guarantee: none. It is an approximation, also with one worker, since a second rule works on top of the user's optimizer.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, ClassVar
+
+from torch import Tensor
+
+from manyhands._internal.number_checks import is_positive
+from manyhands.communication.communicator import Communicator
+from manyhands.communication.compression.common.layout import Shape
+from manyhands.interfaces import Batch, Exchange, Parameters, Reference, Replica, Traffic, Worker
+from manyhands.strategies.common.compressed import Compressing, compressor_of
+from manyhands.strategies.common.independent import IndependentWorker, copy_all_
+from manyhands.strategies.common.option_checks import check_whole
+
+
+def outer_step(centre: Tensor, mean: Tensor, velocity: Tensor, lr: float, momentum: float) -> tuple[Tensor, Tensor]:
+    """``(c, v)`` after one step of Nesterov's SGD, whose gradient is the workers' mean distance from the centre."""
+    delta = centre - mean
+    velocity = momentum * velocity + delta
+    return centre - lr * (delta + momentum * velocity), velocity
+
+
+@dataclass(frozen=True)
+class DiLoCo(Compressing):
+    """Workers take ``inner`` steps alone, then one common step of Nesterov's SGD (``lr``, ``momentum``) along their
+    average change; ``compress`` is what is sent for that.
+    """
+
+    name: ClassVar[str] = "diloco"
+    weighs_shares: ClassVar[bool] = True
+    joinable: ClassVar[bool] = True
+    moves: ClassVar[str] = "differences of parameters are"
+    bears_cuts: ClassVar[bool] = True
+    paper: ClassVar[Reference] = Reference(
+        "Douillard et al.",
+        "DiLoCo: distributed low-communication training of language models",
+        2023,
+        "arXiv:2311.08105",
+        survey="VI-A",
+    )
+    plain_alone: ClassVar[bool] = False
+    steadier: ClassVar[str] = "with diloco, a smaller lr= or momentum="
+
+    inner: int = 16
+    lr: float = 0.7
+    momentum: float = 0.9
+    compress: str = "none"
+
+    def __post_init__(self) -> None:
+        self._read_compress()
+        check_whole("inner", self.inner, 1, "the steps between outer steps")
+        if not is_positive(self.lr):
+            raise ValueError(f"lr={self.lr}: the outer learning rate must be above 0; 1 takes the average as it is")
+        if not (self.momentum == 0 or is_positive(self.momentum)) or self.momentum >= 1:
+            raise ValueError(
+                f"momentum={self.momentum}: it must be at least 0 and below 1, else the velocity grows without bound"
+            )
+
+    @property
+    def exchange(self) -> Exchange:
+        """An outer step of all workers, every ``inner`` steps."""
+        return Exchange(every=self.inner)
+
+    @property
+    def survives(self) -> bool:
+        """True unless workers exchange in every step."""
+        return not self.lockstep
+
+    def traffic_of(self, shapes: Sequence[Shape], size: int, itemsize: int = 4) -> Traffic:
+        """In every ``inner``-th step an all-reduce of n elements, or what a compressor sends for it."""
+        return Traffic(*self.mean_B(shapes, size, itemsize), every=self.inner)
+
+    def start(self, replica: Replica, comm: Communicator) -> Worker:
+        return DiLoCoWorker(replica, comm, self)
+
+
+class DiLoCoWorker(IndependentWorker):
+    """Trains alone, and takes an outer step every ``inner`` steps; every worker keeps the same centre."""
+
+    def __init__(self, replica: Replica, comm: Communicator, strategy: DiLoCo) -> None:
+        super().__init__(replica, comm, compressor_of(strategy))
+        self._strategy = strategy
+        self._centre: list[Tensor] = []  # set in the first step, because a resume changes the parameters before it
+        self._velocity: list[Tensor] = []
+
+    def step(self, batch: Batch) -> Tensor:
+        if not self._centre:
+            self._centre = self.copy_of_parameters()
+            self._velocity = [flat.new_zeros(flat.shape) for flat in self.flats]
+        loss = self.lock_step(batch) if self._strategy.lockstep else self.own_step(batch)
+        if self.steps % self._strategy.inner == 0:
+            if self._strategy.survives:
+                self.leave_out_the_lost()
+            self.average_parameters(self._centre)
+            stepped = self._outer_steps(self.flats)
+            self._centre, self._velocity = [c for c, _ in stepped], [v for _, v in stepped]
+            copy_all_(self.flats, self._centre)
+            self.samples, self.alike = 0.0, True
+        return loss
+
+    def _outer_steps(self, means: Sequence[Tensor]) -> list[tuple[Tensor, Tensor]]:
+        lr, momentum = self._strategy.lr, self._strategy.momentum
+        return [
+            outer_step(c, mean, v, lr, momentum) for c, mean, v in zip(self._centre, means, self._velocity, strict=True)
+        ]
+
+    def consensus(self) -> Parameters:
+        """The centre as an outer step taken now would leave it; see the file's head."""
+        mean = self.mean(self.seen)
+        return mean if self.alike or not self._centre else tuple(c for c, _ in self._outer_steps(mean))
+
+    def state_dict(self) -> dict[str, Any]:
+        """Also the centre and its velocity."""
+        return {**super().state_dict(), "centre": self._centre, "velocity": self._velocity}
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        super().load_state_dict(state)
+        self._load_centre(state)
+
+    def take_over(self, state: Mapping[str, Any], *, is_new: bool) -> None:
+        """The period goes on, without an outer step; a new worker starts from worker 0's parameters."""
+        super().take_over(state, is_new=is_new)
+        copy_all_(self.flats, state["parameters"])
+        self.samples = 0.0 if is_new else state["samples"]
+        self._load_centre(state)
+
+    def _load_centre(self, state: Mapping[str, Any]) -> None:
+        devices = [piece.flat.device for piece in self.replica.pieces]
+        self._centre = [x.to(d, copy=True) for x, d in zip(state["centre"], devices, strict=False)]
+        self._velocity = [x.to(d, copy=True) for x, d in zip(state["velocity"], devices, strict=False)]

@@ -1,0 +1,213 @@
+"""Local SGD: every worker trains alone for some steps, then parameters are averaged (survey §VI-A).
+
+    θ_p ← u(θ_p, g_p)                       in every step
+    θ_p ← Σ_q n_q θ_q / Σ_q n_q             after every k-th
+
+θ_p are the parameters of worker p, u the optimizer, g_p the gradient of its share, n_p its samples (or what the loss
+counts) since the last meeting, and k = ``every`` (Stich 2019, Local SGD converges fast and communicates little,
+arXiv:1805.09767).
+
+``state`` decides what happens to the optimizer's state (momentum, Adam's moments) at a meeting:
+
+    local     every worker keeps its own
+    average   it is averaged like parameters; numbers that belong to a parameter as a whole, such as Adam's step
+              count, are the first worker's. The cost depends on the optimizer (n elements for momentum, 2n for
+              Adam) and is counted separately, under the purpose ``state``
+    reset     it is discarded
+
+``compress`` sends compressed changes instead of parameters: each worker's change since all last agreed on a, plus its
+residual (Basu, Data, Karakus & Diggavi 2019, Qsparse-local-SGD, arXiv:1906.02367; `strategies.common.compressed`):
+
+    θ_p ← a + (1/P) Σ_q C(s_q (θ_q − a) + e_q)
+
+All workers end with the same bits. Thresholds are in units of changes of parameters, not of gradients. A consensus
+between two meetings is exact and changes nothing.
+
+``switch=N`` is post-local SGD (Lin, Stich, Patel & Jaggi 2020, Don't use large mini-batches, use local SGD,
+arXiv:1808.07217): N steps exactly as in `synchronous`, then local ones. ``warmup=N``, from the same paper, averages
+parameters after each of the first N steps. Buffers such as BatchNorm's statistics follow the plan's ``buffers``
+(`strategies.common.buffers`), here as everywhere.
+
+Payload per rank: 2(P−1)/P · n elements in every k-th step, and in each of the first N; with compression what the
+compressor declares, which is an upper bound where it depends on the values.
+Guarantee: for k = 1 and plain SGD, N workers equal one on the joined batch up to summation order; with momentum too if
+state is averaged. Otherwise an approximation, because between meetings each worker sees only its own shares. With
+compression, what has been sent plus the residuals equals the workers' changes, up to rounding.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import Any, ClassVar, Literal
+
+from torch import Tensor
+
+from manyhands._internal.number_checks import is_whole
+from manyhands.communication.communicator import Communicator
+from manyhands.communication.compression.common.layout import Shape
+from manyhands.errors import Problem
+from manyhands.interfaces import Batch, Exchange, Parameters, Reference, Replica, Setting, Traffic, Worker
+from manyhands.strategies.common.compressed import Compressing, compressor_of
+from manyhands.strategies.common.independent import IndependentWorker, copy_all_
+from manyhands.strategies.common.moments import average_state
+from manyhands.strategies.common.option_checks import check_choice, check_whole
+from manyhands.strategies.synchronous import ReplicatedWorker
+
+
+@dataclass(frozen=True)
+class Local(Compressing):
+    """Workers train alone for ``every`` steps, then average their parameters; options: ``state`` (what happens to
+    momentum and moments), ``compress`` (what is sent instead of parameters), ``warmup`` and ``switch`` (how many first
+    steps exchange every time).
+    """
+
+    name: ClassVar[str] = "local"
+    weighs_shares: ClassVar[bool] = True
+    joinable: ClassVar[bool] = True
+    moves: ClassVar[str] = "differences of parameters are"
+    bears_cuts: ClassVar[bool] = True
+    paper: ClassVar[Reference] = Reference(
+        "Stich", "Local SGD converges fast and communicates little", 2019, "arXiv:1805.09767", survey="VI-A"
+    )
+    steadier: ClassVar[str] = "with local, a smaller every="
+
+    every: int = 16
+    state: Literal["local", "average", "reset"] = "local"
+    warmup: int = 0
+    switch: int = 0
+    compress: str = "none"
+
+    def __post_init__(self) -> None:
+        self._read_compress()
+        check_whole("every", self.every, 1, "the steps from one average to the next")
+        check_choice("state", self.state, ("local", "average", "reset"))
+        for name, value in (("warmup", self.warmup), ("switch", self.switch)):
+            if not is_whole(value, 0):
+                raise ValueError(f"{name}={value}: it must be a whole number of steps at the beginning, 0 for none")
+        if self.warmup and self.switch:
+            raise ValueError(
+                f"warmup={self.warmup} and switch={self.switch}: both set how the first steps are exchanged; give one"
+            )
+
+        if self.switch and self.compresses:
+            raise ValueError(
+                f"switch={self.switch} and compress={self.compress}: the first steps exchange gradients and later "
+                "ones changes of parameters, so what compression leaves out of the former cannot be added to the "
+                "latter; use warmup= instead of switch="
+            )
+
+    @property
+    def exchange(self) -> Exchange:
+        """An average over all workers, every ``every`` steps."""
+        return Exchange(every=self.every)
+
+    @property
+    def survives(self) -> bool:
+        """True unless workers exchange in every step; a loss in the first ``switch`` steps ends the run, too."""
+        return not self.lockstep
+
+    def after_warm_up(self) -> tuple[int, Local]:
+        return max(self.warmup, self.switch), replace(self, warmup=0, switch=0)
+
+    def meets(self, steps: int) -> bool:
+        """Whether all workers hold the same parameters after ``steps`` steps."""
+        first = max(self.warmup, self.switch)
+        return steps <= first or (steps - first) % self.every == 0
+
+    def traffic_of(self, shapes: Sequence[Shape], size: int, itemsize: int = 4) -> Traffic:
+        """For each average 2(P−1)/P · n elements, or what the compressor sends for it."""
+        sent_B, messages = self.mean_B(shapes, size, itemsize)
+        first = max(self.warmup, self.switch)
+        later = Traffic(sent_B, messages, every=self.every, first=first + self.every)
+        if not first:
+            return later
+        # Traffic has no last step, so that of the first steps is subtracted again from there on.
+        return Traffic(sent_B, messages) + Traffic(-sent_B, -messages, first=first + 1) + later
+
+    def exact(self, setting: Setting) -> bool:
+        """True with every=1, if the update is stateless and workers do not clip their own gradients."""
+        sums = self.every == 1 and setting.stateless and not setting.clip
+        return setting.workers == 1 or (sums and self.compressor.lossless)
+
+    def problems(self, setting: Setting) -> list[Problem]:
+        """Checks that the optimizer's state can be averaged, element by element."""
+        problems = super().problems(setting)
+        if self.state != "average" or setting.elementwise or setting.workers == 1:
+            return problems
+        return [
+            *problems,
+            Problem(
+                "local(state='average') with an optimizer that looks at whole tensors",
+                "state can be averaged only if it is a number for each parameter element.",
+                "Use state='local' or 'reset', or an optimizer such as sgd, adam, adamw, adagrad or rmsprop.",
+            ),
+        ]
+
+    def start(self, replica: Replica, comm: Communicator) -> Worker:
+        return LocalWorker(replica, comm, self)
+
+
+class LocalWorker(IndependentWorker):
+    """Trains alone, and averages parameters every few steps."""
+
+    def __init__(self, replica: Replica, comm: Communicator, strategy: Local) -> None:
+        super().__init__(replica, comm, compressor_of(strategy))
+        self._strategy, self._survives = strategy, strategy.survives
+        self._synchronous = ReplicatedWorker(replica, comm)
+        self._agreed: list[Tensor] = []  # set in the first step, because a resume changes the parameters before it
+
+    def step(self, batch: Batch) -> Tensor:
+        strategy = self._strategy
+        if self.comm.size == 1:
+            return self.own_step(batch)
+        if self.compressed_mean is not None and not self._agreed:
+            self._agreed = self.copy_of_parameters()
+        if self.steps < strategy.switch:
+            self.steps, self.alike = self.steps + 1, True
+            return self._synchronous.step(batch)
+        if self.alike and self.steps > strategy.switch:
+            self._renew_optimizer_state()
+        loss = self.lock_step(batch) if strategy.lockstep else self.own_step(batch)
+        if strategy.meets(self.steps):
+            self._check_for_losses()
+            self.average_parameters(self._agreed)
+            if self._agreed:
+                copy_all_(self._agreed, self.flats)
+            self.alike = True
+        return loss
+
+    def _check_for_losses(self) -> None:
+        if self._survives:
+            self.leave_out_the_lost()
+
+    def regroup(self, comm: Communicator) -> None:
+        super().regroup(comm)
+        self._synchronous = ReplicatedWorker(self.replica, comm)
+
+    def _renew_optimizer_state(self) -> None:
+        """Average or reset the optimizer's state after a meeting; done when the next step begins.
+
+        So a checkpoint at a meeting holds the state from before it, and a resume repeats this.
+        """
+        if self._strategy.state == "average":
+            self._check_for_losses()
+            average_state(self.replica, self.comm, self.seen)
+        elif self._strategy.state == "reset":
+            self.replica.load_optimizer_state([])
+        self.samples = 0.0
+
+    def consensus(self) -> Parameters:
+        """The mean that an uncompressed meeting would give now."""
+        return self.mean(self.seen)
+
+    def state_dict(self) -> dict[str, Any]:
+        """With compression also the parameters of the last meeting."""
+        if self.compressed_mean is None:
+            return super().state_dict()
+        return {**super().state_dict(), "agreed": self._agreed}
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        super().load_state_dict(state)
+        if self.compressed_mean is not None:
+            self._agreed = [x.clone() for x in state["agreed"]]

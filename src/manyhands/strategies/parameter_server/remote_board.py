@@ -1,0 +1,116 @@
+"""A board of counters on the first server, by which workers wait until others are far enough.
+
+It does over messages what the transport `shared` does in memory: a worker that has to wait gets a second answer later.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import torch
+from torch import Tensor
+
+from manyhands.communication.communicator import NEVER, Communicator
+from manyhands.errors import DeadlineExceeded, PeerLost
+from manyhands.strategies.parameter_server.requests import ANSWER, REQUEST, Ask, header
+from manyhands.strategies.parameter_server.rounds import naming_late_ranks
+
+#: Whom a WAIT waits for, if not for a single rank.
+OTHERS, ANY = -1, -2
+
+
+def far_enough(counters: Sequence[int], least: int, of: int, me: int) -> bool:
+    """Whether the counters of all ``OTHERS`` than ``me``, of ``ANY`` rank, or of rank ``of`` are at least ``least``."""
+    if of == ANY:
+        return any(least <= c < NEVER for c in counters)
+    return not _late_ranks(counters, least, of, me)
+
+
+def _late_ranks(counters: Sequence[int], least: int, of: int, me: int) -> list[int]:
+    return [p for p, c in enumerate(counters) if c < least and (p == of if of >= 0 else p != me)]
+
+
+class RemoteBoard:
+    """See `communicator.Board`: the counters lie on the first server."""
+
+    def __init__(self, comm: Communicator, number: int) -> None:
+        assert comm.servers is not None
+        # Workers keep these numbers also after some are lost.
+        self._comm, self._world, self._number = comm, comm.servers, number
+
+    def post(self, value: int) -> None:
+        self._ask(header(Ask.POST, self._number, read=value))
+
+    def read(self) -> list[int]:
+        return self._wait(0, OTHERS, "reading a board")
+
+    def wait(self, least: int, doing: str, *, rank: int | None = None) -> int:
+        return min(self._wait(least, OTHERS if rank is None else rank, doing))
+
+    def wait_for_one(self, least: int, doing: str) -> None:
+        self._wait(least, ANY, doing)
+
+    def _ask(self, request: Tensor) -> None:
+        with self._comm.counting("service"):
+            self._world.send(request, self._comm.size, REQUEST).wait()
+
+    def _wait(self, least: int, whom: int, doing: str) -> list[int]:
+        comm = self._comm
+        self._ask(header(Ask.WAIT, self._number, read=least, count=whom))
+        counters = self._receive()
+        if far_enough(counters, least, whom, comm.rank):
+            return counters
+        try:
+            return self._receive()
+        except DeadlineExceeded as e:
+            raise naming_late_ranks(e, _late_ranks(counters, least, whom, comm.rank), doing) from e
+
+    def _receive(self) -> list[int]:
+        counters = torch.zeros(self._comm.size, dtype=torch.int64)
+        result: list[int] = self._world.recv(counters, self._comm.size, ANSWER).tensor.tolist()
+        return result
+
+
+class Boards:
+    """The server's side of all boards: the posted counters, and the waiting workers."""
+
+    def __init__(self, world: Communicator, workers: int) -> None:
+        self._world, self._workers = world, workers
+        self._counters: dict[int, list[int]] = {}
+        self._waiting: list[tuple[int, int, int, int]] = []
+        self._lost: set[int] = set()
+
+    def post(self, worker: int, board: int, value: int) -> None:
+        """Store a counter, and answer the workers that have waited for it."""
+        self._counters_of(board)[worker] = value
+        self._answer_waiting_workers()
+
+    def wait(self, worker: int, board: int, least: int, of: int) -> None:
+        """Answer with the counters now, so that a timeout can name who is late, and again once they are high enough."""
+        self._send_counters(worker, board)
+        if not far_enough(self._counters_of(board), least, of, worker):
+            self._waiting.append((worker, board, least, of))
+
+    def lose(self, worker: int) -> None:
+        """Stop waiting for ``worker``, and drop its own waits."""
+        self._lost.add(worker)
+        self._waiting = [w for w in self._waiting if w[0] != worker]
+        for counters in self._counters.values():
+            counters[worker] = NEVER
+        self._answer_waiting_workers()
+
+    def _answer_waiting_workers(self) -> None:
+        for waiter in [w for w in self._waiting if far_enough(self._counters_of(w[1]), w[2], w[3], w[0])]:
+            self._waiting.remove(waiter)
+            try:
+                self._send_counters(waiter[0], waiter[1])
+            except PeerLost:
+                if not self._world.goes_on_without(waiter[0]):
+                    raise
+                # Continue with the others. The server notices the loss when it listens, and then calls `lose`.
+
+    def _counters_of(self, board: int) -> list[int]:
+        return self._counters.setdefault(board, [NEVER if p in self._lost else 0 for p in range(self._workers)])
+
+    def _send_counters(self, worker: int, board: int) -> None:
+        self._world.send(torch.tensor(self._counters_of(board)), worker, ANSWER).wait()

@@ -1,0 +1,155 @@
+"""A round joins several workers' gradients at one version of the shards into one update (survey §VI-A).
+
+    ḡ = Σ_p n_p g_p / Σ_p n_p   over the first n to come,   or A(g_1, …, g_n) by a rule of `robust`
+
+Rounds do not wait for workers that are *aside* (at an evaluation, or finished): a round ends with min(n, all remaining
+workers). The mean is accumulated, which takes one vector; a rule needs all n vectors. A rule treats vectors that are
+not finite, and too few vectors, as in `robust.lockstep`. A round is decided as a whole: which gradients are in time
+and, by Krum's rule, which of them counts, is the same for all shards. So they lie on one server.
+
+`Round` has the state and the arithmetic. It lies in memory that the caller provides: common memory under a lock
+(`common_store`), a window (`window_store`), or a server rank's own memory (`server`).
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Sequence
+from enum import IntEnum
+
+import torch
+from torch import Tensor
+
+from manyhands.errors import DeadlineExceeded
+from manyhands.interfaces import Piece
+from manyhands.strategies.robust.aggregation import Aggregation, is_row_finite
+
+#: Indices in ``counts``: how many workers have come, how many of them with a vote, how many with a vector but no vote;
+#: how many workers are aside; and, for the outcomes FEW and SPOILT, the number of the last such round plus 1.
+CAME, VOTES, IDLE, ASIDE, FEW, SPOILT = range(6)
+
+#: What a waiting worker is doing, for error messages.
+END_OF_A_ROUND = "backup_workers (until the end of the round)"
+
+
+class Outcome(IntEnum):
+    """A round was APPLIED, or dropped because it had too FEW votes, or was SPOILT by values that are not finite."""
+
+    APPLIED, FEW, SPOILT = range(3)
+
+
+class Rounds(ABC):
+    """One worker's interface to rounds; created by `Store.rounds`."""
+
+    @abstractmethod
+    def bring(self, vectors: Sequence[Tensor], weight: float, *, votes: bool) -> tuple[int, Outcome]:
+        """Send one gradient for each piece to the round whose parameters this worker has, then pull all shards.
+
+        Returns how many rounds it was late, and if it was in time (0), the outcome of the round once that has ended.
+        For ``weight`` and ``votes`` see `Round.take`.
+        """
+
+    @abstractmethod
+    def aside(self, by: int) -> None:
+        """From now on rounds do not wait for this worker (1), or wait for it again (−1)."""
+
+
+class Round:
+    """The current round; it waits for ``needed`` of ``workers``. The caller needs exclusive access to its memory."""
+
+    def __init__(
+        self,
+        pieces: Sequence[Piece],
+        needed: int,
+        workers: int,
+        rule: Aggregation,
+        *,
+        allocate: Callable[[int, torch.dtype], Tensor],
+    ) -> None:
+        self._needed, self._workers, self._rule = needed, workers, rule
+        self._averages = rule.name == "mean"
+        rows = 1 if self._averages else needed
+        self.vectors = [allocate(rows * p.flat.numel(), p.flat.dtype).view(rows, -1) for p in pieces]
+        self.weight = allocate(1, torch.float64)
+        self.counts = allocate(6, torch.int64).numpy()
+
+    def take(self, vectors: Sequence[Tensor], weight: float, *, votes: bool) -> None:
+        """Add a worker's vectors, none if ``weight`` is 0; ``votes`` is false for a sum over no samples."""
+        self.counts[CAME] += 1
+        if not weight:
+            return
+        so_far, row = float(self.weight), self.row(votes=votes)
+        for accumulated, vector in zip(self.vectors, vectors, strict=True):
+            if self._averages and so_far:
+                accumulated[row].lerp_(vector, weight / (so_far + weight))
+            else:
+                accumulated[row].copy_(vector)
+        self.weight += weight
+        self.counts[VOTES if votes else IDLE] += 1
+
+    def row(self, *, votes: bool) -> int:
+        """The row of the next vector: 0 for a mean; else votes are at the beginning, others at the end."""
+        if self._averages:
+            return 0
+        return int(self.counts[VOTES]) if votes else self._needed - 1 - int(self.counts[IDLE])
+
+    @property
+    def rows(self) -> set[int]:
+        """The rows that hold vectors."""
+        if self._averages:
+            return {0} if self.weight else set()
+        return {*range(self.counts[VOTES]), *range(self._needed - self.counts[IDLE], self._needed)}
+
+    def aside(self, by: int) -> None:
+        """Change by ``by`` the number of workers that are not waited for."""
+        self.counts[ASIDE] += by
+
+    @property
+    def complete(self) -> bool:
+        """Whether all workers that the round waits for have come."""
+        arrived = int(self.counts[CAME])
+        return arrived > 0 and arrived >= min(self._needed, self._workers - int(self.counts[ASIDE]))
+
+    def end(self, number: int) -> list[Tensor] | None:
+        """End the round and begin the next; returns the joined vectors (the round's memory), or None for no update."""
+        votes, idle, weight = int(self.counts[VOTES]), int(self.counts[IDLE]), float(self.weight)
+        arrived = int(self.counts[CAME])
+        self.counts[: IDLE + 1] = 0
+        self.weight.zero_()
+        if not weight:
+            return None
+        if self._averages:
+            return [mean[0] for mean in self.vectors]
+        finite = [p for p in range(votes) if is_row_finite(self.vectors, p)]
+        failed = votes - len(finite)
+        # Once other workers have finished, faulty ones may be the majority of the rest, and no rule can help.
+        if votes < self._rule.fewest or arrived < self._needed:
+            self.counts[FEW] = number + 1
+            return None
+        if failed > self._rule.bears(votes):
+            self.counts[SPOILT] = number + 1
+            return None
+        parts = [rows[finite] if failed else rows[:votes] for rows in self.vectors]
+        combined = self._rule.without(failed).combine(parts)
+        if idle:  # sums over no samples: they contain only the L2 term, and are averaged with the others
+            empty = [rows[self._needed - idle :].sum(dim=0) for rows in self.vectors]
+            combined = [(x * votes + other) / (votes + idle) for x, other in zip(combined, empty, strict=True)]
+        return combined
+
+    def outcome(self, number: int) -> Outcome:
+        """The outcome of round ``number``, which has ended; valid until a later round has the same outcome."""
+        for outcome, index in ((Outcome.FEW, FEW), (Outcome.SPOILT, SPOILT)):
+            if self.counts[index] == number + 1:
+                return outcome
+        return Outcome.APPLIED
+
+
+def naming_late_ranks(e: DeadlineExceeded, ranks: Sequence[int], doing: str) -> DeadlineExceeded:
+    """The timeout ``e`` of waiting for a server, with the ``ranks`` for which that server was waiting."""
+    names = f"rank{'s' if len(ranks) > 1 else ''} {', '.join(map(str, ranks))}"
+    return DeadlineExceeded(e.rank, names, e.step, e.seconds, doing)
+
+
+def late_for_a_round(e: DeadlineExceeded, number: int, last_rounds: Sequence[int]) -> DeadlineExceeded:
+    """The timeout ``e`` of round ``number``; ``last_rounds``: each worker's last round plus 1, `NEVER` if aside."""
+    return naming_late_ranks(e, [p for p, last in enumerate(last_rounds) if last <= number], END_OF_A_ROUND)

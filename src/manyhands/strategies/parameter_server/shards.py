@@ -1,0 +1,91 @@
+"""How pieces are divided into shards, one for each server (survey §VI-A).
+
+Every piece is divided into equal slices, so that all servers have equal work; a table is divided between its rows.
+"""
+
+from __future__ import annotations
+
+import itertools
+import math
+from collections.abc import Sequence
+from enum import Enum
+from typing import NamedTuple
+
+import torch
+from torch import Tensor
+
+from manyhands.communication.compression.common.layout import Shape
+from manyhands.communication.compression.compressor import Compressor
+from manyhands.communication.reduction import slices
+from manyhands.interfaces import Traffic
+from manyhands.strategies.common.compressed import layout_for
+
+
+class Shard(NamedTuple):
+    """``pieces[piece].flat[lo:hi]``; ``units`` are the parts of it that belong to single parameters."""
+
+    piece: int
+    lo: int
+    hi: int
+    units: slice  # its range in the store's list of all units
+    server: int  # the number of its server
+    width: int  # of the rows of a table; 0: dense
+
+    def of(self, vectors: Sequence[Tensor]) -> Tensor:
+        """This shard's part of ``vectors``, of which there is one for each piece."""
+        return vectors[self.piece][self.lo : self.hi]
+
+    @property
+    def first_row(self) -> int:
+        """The row of its table with which the shard begins."""
+        return self.lo // self.width
+
+    def among(self, rows: Tensor) -> slice:
+        """The range of ``rows``, which are in order, that lies in this shard."""
+        return slice(*torch.searchsorted(rows, rows.new_tensor([self.first_row, self.hi // self.width])).tolist())
+
+
+class Unit(NamedTuple):
+    """The part of one parameter that lies in one shard; it is always updated as a whole."""
+
+    lo: int
+    hi: int
+    parameter: int  # counted over all pieces
+
+
+class To(Enum):
+    """An access to a shard: READ its values and version, ADD to the values, or UPDATE the optimizer's state, too."""
+
+    READ, ADD, UPDATE = range(3)
+
+
+def bounds(numel: int, servers: int, width: int = 0) -> list[tuple[int, int]]:
+    """The bounds of a piece's shards; a table is divided between its rows, and small pieces have fewer shards."""
+    if width:
+        cuts = [numel // width * s // servers * width for s in range(servers + 1)]
+        return [(lo, hi) for lo, hi in itertools.pairwise(cuts) if hi > lo]
+    return [(lo, hi) for lo, hi in slices(numel, servers) if hi > lo]
+
+
+def traffic(
+    shapes: Sequence[Shape],
+    size: int,
+    itemsize: int,
+    servers: int,
+    *,
+    every: int = 1,
+    compressor: Compressor | None = None,
+) -> Traffic:
+    """The traffic of pulling or pushing all shards of a piece once in ``every`` steps: n elements, or one payload for
+    each shard.
+
+    A single worker sends nothing.
+    """
+    if size == 1:
+        return Traffic()
+    numel = sum(map(math.prod, shapes))
+    shards = bounds(numel, servers)
+    if compressor is None:
+        return Traffic(numel * itemsize, len(shards), every)
+    layout = layout_for(shapes, itemsize)
+    return Traffic(sum(compressor.payload_B(layout.part(lo, hi)) for lo, hi in shards), len(shards), every)

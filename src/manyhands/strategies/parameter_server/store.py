@@ -1,0 +1,219 @@
+"""A worker's interface to parameter servers: pull and push parameters shard by shard (survey §VI-A).
+
+    pull   read a shard, and its version
+    push   the shard's own optimizer takes a gradient: θ ← u(θ, g), version ← version + 1
+    add    θ ← θ + δ, version ← version + 1
+
+Li et al., "Scaling distributed machine learning with the parameter server", OSDI 2014; shards with their own optimizer
+and version are DistBelief's (Dean et al. 2012). The *staleness* of a push is the number of updates since its worker's
+pull.
+
+The shards lie in memory that all workers share (`common_store`), in the workers' own memory, which the others access
+one-sidedly (`window_store`), or on ranks of their own (`server`, seen through `remote_store`).
+"""
+
+from __future__ import annotations
+
+import functools
+from abc import ABC, abstractmethod
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from dataclasses import KW_ONLY, dataclass
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from manyhands.communication.communicator import Board, Communicator
+from manyhands.communication.compression.compressor import Compressor
+from manyhands.interfaces import Parameters, Replica
+from manyhands.optim.update_rules import Rule, rule_of
+from manyhands.strategies.common.compressed import Parcels, layout_of
+from manyhands.strategies.parameter_server.rounds import Rounds
+from manyhands.strategies.parameter_server.shards import Shard, Unit, bounds
+from manyhands.strategies.robust.aggregation import Aggregation
+
+
+@dataclass(eq=False, repr=False)
+class Store(ABC):
+    """One worker's interface to the servers, which divide each piece into ``servers`` shards. Created by all workers
+    together.
+
+    ``optimizer`` is applied by a push, with its current hyper-parameters; without one there is only `add`. ``scaled``:
+    the learning rate is divided by 1 + staleness (Zhang et al. 2016, arXiv:1511.05950). With a ``compressor`` one
+    payload for each shard is pushed or added, and the residuals are kept here. Rows of tables are not compressed.
+    """
+
+    replica: Replica
+    comm: Communicator
+    servers: int
+    _: KW_ONLY
+    optimizer: torch.optim.Optimizer | None = None
+    scaled: bool = False
+    compressor: Compressor | None = None
+
+    def __post_init__(self) -> None:
+        replica, comm = self.replica, self.comm
+        #: How many pushes had each staleness.
+        self.staleness: Counter[int] = Counter()
+        self.shards: list[Shard] = []
+        self.units: list[Unit] = []
+        self.parameters = 0
+        self._parameters_of: list[slice] = []  # for each piece, the numbers of its parameters
+        for i, piece in enumerate(replica.pieces):
+            spans = list(piece.spans) or [(0, piece.flat.numel())]
+            for server, (lo, hi) in enumerate(bounds(piece.flat.numel(), self.servers, piece.width)):
+                first = len(self.units)
+                for p, (start, stop) in enumerate(spans):
+                    if max(lo, start) < min(hi, stop):
+                        self.units.append(Unit(max(lo, start), min(hi, stop), self.parameters + p))
+                self.shards.append(Shard(i, lo, hi, slice(first, len(self.units)), server, piece.width))
+            self._parameters_of.append(slice(self.parameters, self.parameters + len(spans)))
+            self.parameters += len(spans)
+        self.read = [0] * len(self.shards)  # the version of each shard that this worker has pulled
+        self._parcels: Parcels | None = None
+        if self.compressor is not None and comm.size > 1:
+            wholes = [layout_of(piece) for piece in replica.pieces]
+            parts = [wholes[s.piece].part(s.lo, s.hi) for s in self.shards]
+            self._parcels = Parcels(replica, comm, self.compressor, parts)
+        self.rules = [None if self.optimizer is None else self._rule(i) for i in range(len(replica.pieces))]
+        self._lay_out()
+        for i, piece in enumerate(replica.pieces):
+            if piece.width:
+                replica.before_lookup(i, functools.partial(self._look_up, i))
+        self.rebase()
+
+    @abstractmethod
+    def _lay_out(self) -> None:
+        """Allocate the shards, with the optimizer's initial state. Collective."""
+
+    @abstractmethod
+    def _look_up(self, i: int, rows: Tensor) -> None:
+        """Pull the rows of piece ``i`` that a forward pass is about to look up."""
+
+    def _rule(self, i: int) -> Rule:
+        assert self.optimizer is not None
+        rule = rule_of(self.optimizer, self._group_of(i))
+        assert rule is not None, "the plan has been checked"
+        return rule
+
+    def _first_value(self, i: int) -> float:
+        """The initial value of the optimizer's state for piece ``i``; Adagrad's squares may begin above 0."""
+        return float(self._settings(i).get("initial_accumulator_value", 0.0))
+
+    def _group_of(self, i: int) -> int:
+        """The optimizer's parameter group of piece ``i``; a server's own optimizer has only one."""
+        return self.replica.pieces[i].group if self.optimizer is self.replica.optimizer else 0
+
+    def _settings(self, i: int) -> Mapping[str, Any]:
+        """The optimizer's current settings for piece ``i``."""
+        assert self.optimizer is not None
+        return self.optimizer.param_groups[self._group_of(i)]
+
+    def _own_values(self, shard: Shard) -> Tensor:
+        """This worker's copy of ``shard``."""
+        return self.replica.pieces[shard.piece].flat[shard.lo : shard.hi]
+
+    def _touched_rows(self, shard: Shard, vectors: Sequence[Tensor]) -> tuple[Tensor, Tensor]:
+        """The rows of ``shard`` that the last backward has touched, and their gradients in ``vectors``."""
+        rows = self.replica.pieces[shard.piece].rows
+        assert rows is not None
+        here = shard.among(rows)
+        return rows[here], vectors[shard.piece].view(-1, shard.width)[here]
+
+    def share_what_is_in_use(self) -> None:
+        """Mark the parameters that any worker's backward has reached as in use on all workers."""
+        if not self.replica.watching:
+            return
+        reached = self.replica.reached()
+        used = torch.ones(self.parameters, dtype=torch.int64)
+        for i, flags in reached.items():
+            used[self._parameters_of[i]] = flags
+        used = self._join_use(used)
+        self.replica.settle({i: used[self._parameters_of[i]].float() for i in reached})
+
+    @abstractmethod
+    def _join_use(self, used: Tensor) -> Tensor:
+        """Tell the servers which parameters this worker uses (1 or 0 for each); returns which any worker does."""
+
+    def _pack(self, vectors: Sequence[Tensor]) -> tuple[list[Tensor], Sequence[Tensor]]:
+        """The messages to all shards for ``vectors`` (one for each piece), and the vectors that they decode to."""
+        if self._parcels is None:
+            return [s.of(vectors) for s in self.shards], vectors
+        sent = [x if piece.width else x.clone() for x, piece in zip(vectors, self.replica.pieces, strict=True)]
+        payloads = [s.of(sent) if s.width else self._parcels.pack_(i, s.of(sent)) for i, s in enumerate(self.shards)]
+        return payloads, sent
+
+    @abstractmethod
+    def pull(self) -> None:
+        """Copy all shards into the replica's pieces."""
+
+    @abstractmethod
+    def push(self, vectors: Sequence[Tensor], *, pull: bool = False) -> None:
+        """Have the servers' optimizer apply a gradient for each piece; with ``pull`` also copy the updated shards."""
+
+    @abstractmethod
+    def add(self, vectors: Sequence[Tensor]) -> None:
+        """Add ``vectors``, one for each piece, to the servers' parameters."""
+
+    @abstractmethod
+    def rounds(self, needed: int, rule: Aggregation) -> Rounds:
+        """Start rounds: from now on ``rule`` joins ``needed`` gradients into one update. Collective.
+
+        All shards must lie on one server, see `rounds`.
+        """
+
+    @abstractmethod
+    def snapshot(self) -> Parameters:
+        """All parameters, once all workers have called it. Collective, counted as ``consensus``."""
+
+    @abstractmethod
+    def stop(self, step: int) -> None:
+        """Tell the other workers to come to a `Worker.meet`, because of an event in ``step``."""
+
+    @property
+    @abstractmethod
+    def stopped(self) -> bool:
+        """Whether some worker has called `stop`."""
+
+    def regroup(self, comm: Communicator) -> None:
+        """Continue with the workers of ``comm``, fewer than before; the servers' memory, locks and ranks stay."""
+        self.comm = comm
+
+    @abstractmethod
+    def board(self) -> Board:
+        """A new board of counters, all 0. Collective."""
+
+    @abstractmethod
+    def rebase(self) -> None:
+        """Copy rank 0's parameters to the shards. Collective."""
+
+    def state_dict(self) -> dict[str, Any]:
+        """The versions that this worker has pulled; on rank 0 also the servers' state."""
+        servers_state = self._servers_state() if self.comm.rank == 0 else {}
+        return {"read": list(self.read), **self.residuals(), **servers_state}
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Restore the `state_dict` of the same rank. Collective."""
+        self.read = list(state["read"])
+        self.load_residuals(state)
+        if self.comm.rank == 0:
+            self._load_servers_state(state)
+        self.comm.barrier()
+
+    @abstractmethod
+    def _servers_state(self) -> dict[str, Any]:
+        """The optimizer's ``slots``, the shards' ``versions``, the units' ``updates``, and the parameters ``used``."""
+
+    @abstractmethod
+    def _load_servers_state(self, state: Mapping[str, Any]) -> None:
+        """Restore a `_servers_state`."""
+
+    def residuals(self) -> dict[str, Any]:
+        """The residuals of this worker's compressed pushes."""
+        return {} if self._parcels is None else {"compression": self._parcels.state_dict()}
+
+    def load_residuals(self, state: Mapping[str, Any]) -> None:
+        """Restore the result of `residuals`."""
+        if self._parcels is not None:
+            self._parcels.load_state_dict(state["compression"])

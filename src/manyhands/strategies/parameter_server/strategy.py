@@ -1,0 +1,122 @@
+"""Common parts of the strategies on parameter servers: where they can run, and in how many shards.
+
+Where a server is memory, the pushing worker does the server's work under a shard's lock. Workers begin with different
+shards, so with as many shards as workers two of them rarely wait for the same lock. Where servers are ranks, each takes
+a process that could train, so by default there is only one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, field, replace
+from typing import ClassVar, Self
+
+from torch.optim import Optimizer
+
+from manyhands.communication import transport_named
+from manyhands.communication.communicator import Communicator
+from manyhands.communication.compression.common.layout import Shape
+from manyhands.errors import Problem
+from manyhands.interfaces import Exchange, Partners, Replica, Setting, Strategy, Traffic
+from manyhands.strategies.common.compressed import Compressing, compressor_of
+from manyhands.strategies.common.option_checks import check_whole
+from manyhands.strategies.parameter_server import shards
+from manyhands.strategies.parameter_server.remote_store import RemoteStore
+from manyhands.strategies.parameter_server.shared_store import CommonStore
+from manyhands.strategies.parameter_server.store import Store
+from manyhands.strategies.parameter_server.window_store import WindowStore
+
+
+@dataclass(frozen=True)
+class OnServers(Strategy):
+    """A strategy whose parameters lie on a server, to which workers push and from which they pull."""
+
+    @property
+    def shards(self) -> int:
+        """The number of shards, one for each server, into which each piece is divided."""
+        return 1
+
+    @property
+    def sends_at_most(self) -> bool:
+        """True, because a worker whose share is empty has nothing to push."""
+        return True
+
+    def traffic(self, numel: int, size: int, itemsize: int = 4) -> Traffic:
+        """A push and a pull."""
+        one_way = shards.traffic(((numel,),), size, itemsize, self.shards)
+        return one_way + one_way
+
+    def exact(self, setting: Setting) -> bool:
+        return setting.workers == 1
+
+    def problems(self, setting: Setting) -> list[Problem]:
+        """Checks that the transport can have a server, and that servers know the optimizer if they apply it."""
+        problems = []
+        if not setting.servers_in_memory and not transport_named(setting.transport).serves:
+            problems.append(
+                Problem(
+                    f"{self.name} on transport={setting.transport}",
+                    "its parameter servers need memory that all workers reach, or ranks that any worker can send to.",
+                    "Use transport=shared, threads, mpi or gloo.",
+                )
+            )
+        if self.servers_update and not setting.served:
+            problems.append(
+                Problem(
+                    f"{self.name} with this optimizer",
+                    "a server applies sgd, adagrad, adam or adamw (without maximize, amsgrad, fused or hooks).",
+                    "Use one of these, or a strategy whose workers update for themselves, e.g. ssp or local.",
+                )
+            )
+        return problems
+
+    def server_ranks(self, *, in_memory: bool) -> int:
+        """One rank for each shard, or none if servers are memory."""
+        return 0 if in_memory else self.shards
+
+    def open_store(
+        self, replica: Replica, comm: Communicator, optimizer: Optimizer | None = None, *, scaled: bool = False
+    ) -> Store:
+        """The servers of ``comm``: ranks, the workers' own memory, or common memory; see `Store`. Collective."""
+        kind = RemoteStore if comm.servers is not None else WindowStore if comm.one_sided else CommonStore
+        return kind(replica, comm, self.shards, optimizer=optimizer, scaled=scaled, compressor=compressor_of(self))
+
+
+@dataclass(frozen=True)
+class OnShards(Compressing, OnServers):
+    """A strategy with any number of servers, to which each worker pushes at its own pace.
+
+    ``servers`` is the number of shards that parameters are divided into, each with its own lock or rank. None means one
+    for each worker where servers are memory, and a single one where they are ranks. ``compress`` is what is pushed
+    instead of dense vectors; each worker keeps the rest for its next push. Pulls are dense.
+    """
+
+    exchange: ClassVar[Exchange] = Exchange(Partners.SERVERS)
+
+    servers: int | None = field(default=None, kw_only=True)
+    compress: str = field(default="none", kw_only=True)
+
+    def __post_init__(self) -> None:
+        self._read_compress()
+        if self.servers is not None:
+            check_whole("servers", self.servers, 1, "the number of shards, or None")
+
+    @property
+    def shards(self) -> int:
+        """``servers``, or 1 while that is None."""
+        return self.servers or 1
+
+    def push_traffic(self, shapes: Sequence[Shape], size: int, itemsize: int, *, every: int = 1) -> Traffic:
+        """The traffic of one rank that pushes one piece."""
+        return shards.traffic(shapes, size, itemsize, self.shards, every=every, compressor=compressor_of(self))
+
+    def traffic_of(self, shapes: Sequence[Shape], size: int, itemsize: int = 4) -> Traffic:
+        """A (compressed) push and a pull."""
+        return shards.traffic(shapes, size, itemsize, self.shards) + self.push_traffic(shapes, size, itemsize)
+
+    def resolve(self, setting: Setting) -> Self:
+        """Set ``servers`` if it is None."""
+        if self.servers is not None:
+            return self
+        ranks = self.server_ranks(in_memory=setting.servers_in_memory)
+        return replace(self, servers=ranks or setting.workers)

@@ -1,0 +1,89 @@
+"""Common parts of the workers on parameter servers: gradients without a barrier, and a joint stop."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from typing import Any
+
+from torch import Tensor
+
+from manyhands.communication.communicator import Communicator
+from manyhands.interfaces import Batch, Parameters, Replica
+from manyhands.strategies.common.clipping import clip_own_, whole_bounds
+from manyhands.strategies.common.independent import UncoupledWorker, copy_all_
+from manyhands.strategies.parameter_server.store import Store
+
+
+class ServedWorker(UncoupledWorker):
+    """Computes gradients with the parameters that it has pulled; a subclass says when it pulls and pushes."""
+
+    def __init__(self, replica: Replica, comm: Communicator, store: Store) -> None:
+        super().__init__(replica, comm)
+        self.store = store
+
+    def gradients(self, batch: Batch) -> tuple[Tensor, bool]:
+        """Compute and clip a gradient; returns this worker's loss, and whether there is a gradient to apply.
+
+        If loss or gradient are not finite, all workers stop (`NonFiniteLoss`).
+        """
+        loss, usable, wrong = self.own_gradient(batch)
+        if wrong:
+            self.diverge(wrong)
+        return loss, usable
+
+    def own_gradient(self, batch: Batch) -> tuple[Tensor, bool, str]:
+        """This worker's loss, whether it had samples, and "loss" or "gradient" if that is not finite, else ""."""
+        self.steps += 1
+        replica = self.replica
+        # The ranks of a replica must stop together, but one stage's servers may know before another's.
+        if replica.any_of_us(self.store.stopped):
+            self.meet()
+        loss, count = replica.gradients(batch)
+        usable = bool(count and batch.count)
+        if not math.isfinite(loss.item()):
+            return loss, usable, "loss"
+        if not usable:
+            return loss, False, ""
+        replica.add_l2(whole_bounds(replica))
+        return loss, True, "" if clip_own_(replica) else "gradient"
+
+    def diverge(self, what: str) -> None:
+        """Stop all workers with `NonFiniteLoss`, because this one's loss or gradient is not finite."""
+        self._diverged = self._current_step, what
+        self.store.stop(self._current_step)
+        self.meet()
+
+    @property
+    def staleness(self) -> Mapping[int, int]:
+        """How many gradients had each staleness, in updates between a worker's pull and its push."""
+        return self.store.staleness
+
+    def consensus(self) -> Parameters:
+        """The servers' parameters."""
+        return self.store.snapshot()
+
+    def regroup(self, comm: Communicator) -> None:
+        """Continue with fewer workers. Shards keep their state; a lock that a lost worker held is taken over."""
+        super().regroup(comm)
+        self.store.regroup(comm)
+
+    def rebase(self) -> None:
+        """Give the replicas' parameters to the servers."""
+        self.store.rebase()
+
+    def state_dict(self) -> dict[str, Any]:
+        """The parameters that this worker has pulled, and the servers' state."""
+        return {"steps": self.steps, "pulled": self.copy_of_parameters(), "store": self.store.state_dict()}
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Restore the `state_dict` of the same rank. Collective."""
+        self.steps = state["steps"]
+        copy_all_(self.flats, state["pulled"])
+        self.store.load_state_dict(state["store"])
+
+    def take_over(self, state: Mapping[str, Any], *, is_new: bool) -> None:
+        """Keep the servers' state, and pull; residuals start at zero."""
+        self.steps = state["steps"]
+        self.store.load_state_dict({**state["store"], **self.store.residuals()})
+        self.store.pull()

@@ -1,0 +1,96 @@
+"""The interface of all rules: n workers' vectors in, one vector out.
+
+    x = A(x_1, …, x_n),   at most f of the x_p arbitrary
+
+Rules work on vectors of any kind, and know neither workers nor transports. They can be used wherever there is a row for
+each worker (`RobustWorker`, a server). Every vector has the same weight: the number of samples behind it is a claim of
+its sender, who may be faulty.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from typing import ClassVar, Self
+
+from torch import Tensor
+
+from manyhands._internal.factories import described
+from manyhands._internal.grammar import format_description
+from manyhands._internal.registry import Reference, name_of
+from manyhands.errors import Problem
+from manyhands.interfaces import is_finite
+from manyhands.strategies.common.option_checks import check_whole
+from manyhands.strategies.robust import aggregations
+
+
+@dataclass(frozen=True)
+class Aggregation(ABC):
+    """A rule: comparable, printable (`aggregation_from` parses its `str`), and pure."""
+
+    name: ClassVar[str]
+    paper: ClassVar[Reference]
+    #: The condition behind `fewest`, for messages.
+    needs: ClassVar[str] = "n ≥ 1"
+
+    def __str__(self) -> str:
+        return format_description(name_of(self), self)
+
+    @property
+    def fewest(self) -> int:
+        """How many vectors the rule needs for its guarantee."""
+        return 1
+
+    @abstractmethod
+    def bears(self, vectors: int) -> int:
+        """How many of ``vectors`` may be arbitrary without moving the result away from the others."""
+
+    def without(self, failed: int) -> Self:
+        """The same rule for the remaining vectors, after ``failed`` arbitrary ones have been detected and left out."""
+        return self
+
+    @abstractmethod
+    def combine(self, parts: Sequence[Tensor]) -> list[Tensor]:
+        """Join vectors part by part: from ``(n, numel)``, with vector p in row p, to ``(numel,)``."""
+
+
+@dataclass(frozen=True)
+class ToleratesF(Aggregation):
+    """A rule that tolerates ``f`` arbitrary vectors."""
+
+    f: int = 1
+
+    def __post_init__(self) -> None:
+        check_whole("f", self.f, 0, "the workers whose vectors may be arbitrary")
+
+    def bears(self, vectors: int) -> int:
+        """``f``."""
+        return self.f
+
+    def without(self, failed: int) -> Self:
+        """The same rule with a smaller f."""
+        return replace(self, f=self.f - failed)
+
+
+def aggregation_from(value: str | Aggregation) -> Aggregation:
+    """A rule from its text; `str` of the result reads back to an equal one."""
+    return described("aggregation", value, aggregations, Aggregation, "median")  # type: ignore[type-abstract]
+
+
+def is_row_finite(parts: Sequence[Tensor], row: int) -> bool:
+    """Whether vector ``row`` is finite; ``parts`` as in `Aggregation.combine`."""
+    return all(is_finite(rows[row]) for rows in parts)
+
+
+def too_few(rule: Aggregation, vectors: int, whose: str, cure: str) -> list[Problem]:
+    """The problem if ``rule`` needs more than ``vectors``; ``whose`` they are and the ``cure`` are for its message."""
+    if vectors >= rule.fewest:
+        return []
+    return [
+        Problem(
+            f"aggregate={rule} with {whose}",
+            f"it needs {rule.needs} vectors, here at least {rule.fewest}.",
+            f"Use {cure}, a smaller f, or aggregate=median, which needs no f.",
+        )
+    ]

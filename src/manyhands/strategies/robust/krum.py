@@ -1,0 +1,105 @@
+"""Krum and Multi-Krum (Blanchard, El Mhamdi, Guerraoui & Stainer 2017, NeurIPS, arXiv:1703.02757).
+
+    s(p) = Σ_{q ∈ N(p)} ‖x_p − x_q‖²      N(p): the n − f − 2 vectors nearest to x_p, itself not counted
+    krum         x = the x_p of smallest s(p)
+    multi_krum   x = the mean of the m vectors of smallest s(p)
+
+The vector with the nearest neighbours wins. An arbitrary one that lies far away has at most f − 1 others of its kind
+near it, so its score must include distances to honest vectors. Ties go to the lower rank. Krum's result is one worker's
+own vector, with one worker's noise; multi_krum reduces the noise by averaging. With m > n − f an arbitrary vector is
+always among the chosen.
+
+Tolerates f of n ≥ 2f + 3. Cost: n²/2 distances of whole vectors on every worker.
+Payload per rank and step: (P−1) · n elements.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import ClassVar
+
+import torch
+from torch import Tensor
+
+from manyhands._internal.registry import Reference
+from manyhands.strategies.common.option_checks import check_whole
+from manyhands.strategies.robust.aggregation import ToleratesF
+
+
+def squared_distances(parts: Sequence[Tensor]) -> Tensor:
+    """``(n, n)`` in float64 on the host: ‖x_p − x_q‖² over all parts; infinite on the diagonal.
+
+    It uses differences, not ‖x‖² + ‖y‖² − 2x·y, because that loses small distances to cancellation.
+    """
+    n = parts[0].shape[0]
+    distances = torch.full((n, n), math.inf, dtype=torch.float64)
+    for p in range(n):
+        for q in range(p):
+            distances[p, q] = distances[q, p] = sum(
+                torch.linalg.vector_norm(rows[p] - rows[q], dtype=torch.float64).square().item() for rows in parts
+            )
+    return distances
+
+
+def scores(distances: Tensor, f: int) -> Tensor:
+    """s(p) for each of n vectors, from their squared distances; n ≥ f + 3."""
+    neighbours = distances.shape[0] - f - 2
+    return distances.sort(dim=1).values[:, :neighbours].sum(dim=1)
+
+
+def best_ranks(parts: Sequence[Tensor], f: int, m: int) -> list[int]:
+    """The m vectors with the smallest scores, best first; the lower rank wins ties."""
+    ranks: list[int] = torch.argsort(scores(squared_distances(parts), f), stable=True)[:m].tolist()
+    return ranks
+
+
+@dataclass(frozen=True)
+class Krum(ToleratesF):
+    """The vector that lies closest to its n − f − 2 nearest neighbours; tolerates f of at least 2f + 3 workers."""
+
+    name: ClassVar[str] = "krum"
+    paper: ClassVar[Reference] = Reference(
+        "Blanchard, El Mhamdi, Guerraoui & Stainer",
+        "Machine learning with adversaries: Byzantine tolerant gradient descent",
+        2017,
+        "NeurIPS, arXiv:1703.02757",
+        survey="VI-A",
+    )
+    needs: ClassVar[str] = "n ≥ 2f + 3"
+
+    @property
+    def fewest(self) -> int:
+        """2f + 3, by the theorem."""
+        return 2 * self.f + 3
+
+    def combine(self, parts: Sequence[Tensor]) -> list[Tensor]:
+        (best,) = best_ranks(parts, self.f, 1)
+        return [rows[best] for rows in parts]
+
+
+@dataclass(frozen=True)
+class MultiKrum(Krum):
+    """The mean of the ``m`` vectors with the smallest Krum score (None: n − f); tolerates f of at least 2f + 3
+    workers.
+    """
+
+    name: ClassVar[str] = "multi_krum"
+    needs: ClassVar[str] = "n ≥ 2f + 3 and n ≥ m + f"
+
+    m: int | None = None
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        if self.m is not None:
+            check_whole("m", self.m, 1, "the vectors to average, or None for n − f")
+
+    @property
+    def fewest(self) -> int:
+        """2f + 3, by the theorem, and at least m honest vectors."""
+        return max(super().fewest, (self.m or 0) + self.f)
+
+    def combine(self, parts: Sequence[Tensor]) -> list[Tensor]:
+        best = best_ranks(parts, self.f, self.m or parts[0].shape[0] - self.f)
+        return [rows[best].mean(dim=0) for rows in parts]

@@ -1,0 +1,286 @@
+"""Synchronous data-parallel SGD: all gradients are averaged before any worker updates (survey §VI-A, §V-A).
+
+    θ ← u(θ, ḡ),   ḡ = Σ_p n_p g_p / Σ_p n_p
+
+θ are the parameters, u is the optimizer, and g_p the mean gradient of worker p over its n_p samples. The update is one
+of:
+
+    sharded      reduce-scatter ḡ; worker p updates slice p and keeps optimizer state for it alone; all-gather θ
+                 (ZeRO stage 1, Rajbhandari et al. 2020, arXiv:1910.02054; U3 of the 2018 course project's family).
+                 On shared memory θ exists once and the all-gather is a barrier.
+    replicated   all-reduce ḡ; every worker updates everything. Where exchanges can overlap with backward, gradients of
+                 several buckets are sent as they become final (Li et al. 2020, arXiv:2006.15704). They count as one
+                 all-reduce for each piece, and bucket by bucket under the purpose ``buckets``.
+
+``aggregate`` replaces the mean by a rule of `robust`: ``synchronous(aggregate=krum(f=1))`` tolerates one worker that
+sends arbitrary values. Every worker then gathers all gradients and updates everything; see `robust.lockstep`.
+
+``compress`` sends compressed gradients: ``synchronous(compress=top_k(ratio=0.01))``. A plan's ``compress`` sets the
+same option; see `compressed`. For a table with sparse gradients (`replica.sparse_tables`), the rows that were looked
+up are sent uncompressed, see `compression.table_rows`.
+
+Micro-batches (gradient accumulation, *bunch mode* in Färber & Asanović 1997) are handled by the replica: there is one
+exchange per step, however many there are.
+
+Payload per rank and step: 2(P−1)/P · n elements for both kinds of update; (P−1) · n with a robust rule; with
+compression what the compressor declares, which is an upper bound where it depends on the values.
+Guarantee: N workers equal one worker on the joined batch up to summation order, and replicas are bit-identical. With a
+robust rule it is an approximation, since all workers have the same weight, as it is with lossy compression.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, replace
+from typing import ClassVar, Literal
+
+from torch import Tensor
+
+from manyhands.communication.communicator import Communicator, Work
+from manyhands.communication.compression.common.layout import Shape
+from manyhands.communication.counting import reference_B
+from manyhands.errors import NonFiniteLoss, Problem, Vetoed
+from manyhands.interfaces import Batch, Ready, Reference, Replica, Setting, Strategy, Traffic, Worker
+from manyhands.strategies.common.clipping import clip_, clip_and_update
+from manyhands.strategies.common.compressed import CompressedWorker, Compressing, problems_of
+from manyhands.strategies.common.option_checks import check_choice
+from manyhands.strategies.common.step_sync import agree_on_unused, gradients_together, weight_of
+from manyhands.strategies.robust.aggregation import Aggregation, aggregation_from, too_few
+from manyhands.strategies.robust.lockstep import RobustWorker
+
+
+@dataclass(frozen=True)
+class Synchronous(Compressing, Strategy):
+    """All workers average their gradients in every step; options: ``update`` (who applies the mean), ``aggregate`` (the
+    rule that joins gradients), ``compress`` (what is sent instead of gradients).
+    """
+
+    name: ClassVar[str] = "synchronous"
+    paper: ClassVar[Reference] = Reference(
+        "Chen, Pan, Monga, Bengio & Jozefowicz",
+        "Revisiting distributed synchronous SGD",
+        2016,
+        "arXiv:1604.00981",
+        survey="VI-A",
+    )
+    identical: ClassVar[bool] = True
+    joins_gradients: ClassVar[bool] = True
+
+    update: Literal["auto", "sharded", "replicated"] = "auto"
+    aggregate: str = "mean"
+    compress: str = "none"
+
+    def __post_init__(self) -> None:
+        check_choice("update", self.update, ("auto", "sharded", "replicated"))
+        if self.aggregate != "mean":
+            object.__setattr__(self, "aggregate", str(self.rule))  # equal rules, equal text
+        self._read_compress()
+
+    @property
+    def bears_cuts(self) -> bool:
+        """True for the mean, which works element by element; a robust rule compares whole vectors."""
+        return self.aggregate == "mean"
+
+    @property
+    def averages_gradients(self) -> bool:
+        """Unless a robust rule replaces the mean."""
+        return self.aggregate == "mean"
+
+    @property
+    def weighs_shares(self) -> bool:
+        """Unless a robust rule or a vote of signs replaces the mean."""
+        return self.aggregate == "mean" and not self.compressor.votes
+
+    @property
+    def rule(self) -> Aggregation:
+        """The rule that ``aggregate`` names."""
+        return aggregation_from(self.aggregate)
+
+    @property
+    def sparse(self) -> bool:
+        """Only with compression, and not if the scheme's momentum has to reach all rows."""
+        return self.compresses and not self.compressor.replaces_optimizer
+
+    @property
+    def plain_alone(self) -> bool:
+        """False for compression schemes with their own momentum; otherwise a single worker compresses nothing."""
+        return not self.compressor.replaces_optimizer
+
+    @property
+    def parameters(self) -> Literal["common", "own"]:
+        """``common`` if each element is updated by one worker only, so that one copy is enough."""
+        alone = self.update == "replicated" or self.aggregate != "mean" or self.compresses
+        return "own" if alone else "common"
+
+    def traffic_of(self, shapes: Sequence[Shape], size: int, itemsize: int = 4) -> Traffic:
+        """As `traffic`; with compression, what the compressor sends for tensors of these shapes."""
+        if not self.compresses:
+            return super().traffic_of(shapes, size, itemsize)
+        return Traffic(*self.mean_B(shapes, size, itemsize))
+
+    def traffic(self, numel: int, size: int, itemsize: int = 4) -> Traffic:
+        """2(P−1)/P · n elements, as reduce-scatter and all-gather or as all-reduce; (P−1) · n under a robust rule."""
+        if self.compresses:
+            return self.traffic_of(((numel,),), size, itemsize)
+        n_B = numel * itemsize
+        if self.aggregate != "mean":
+            return Traffic(reference_B("all_gather", size * n_B, size), size - 1)
+        if self.update == "replicated":
+            return Traffic(reference_B("all_reduce", n_B, size), 2 * (size - 1))
+        return Traffic(reference_B("reduce_scatter", n_B, size) + reference_B("all_gather", n_B, size), 2 * (size - 1))
+
+    def exact(self, setting: Setting) -> bool:
+        """True with the mean and a lossless compressor, and for a single worker with a robust rule."""
+        if setting.workers == 1:
+            return self.plain_alone
+        return self.aggregate == "mean" and self.compressor.lossless
+
+    def problems(self, setting: Setting) -> list[Problem]:
+        """Checks that the optimizer can update slices, a robust rule has enough workers, and options are compatible."""
+        if self.compresses:
+            return list(self._problems_of_compressor(setting))
+        if self.aggregate != "mean":
+            return list(self._problems_of_rule(setting))
+        if self.update == "sharded" and not setting.elementwise and setting.workers > 1:
+            return [
+                Problem(
+                    "synchronous(update='sharded') with an optimizer that looks at whole tensors",
+                    "a slice can be updated alone only if the optimizer works element by element.",
+                    "Use update='replicated', or an optimizer such as sgd, adam, adamw, adagrad or rmsprop.",
+                )
+            ]
+        return []
+
+    def _problems_of_compressor(self, setting: Setting) -> Iterator[Problem]:
+        asked = f"compress={self.compress}"
+        if self.aggregate != "mean":
+            yield Problem(
+                f"{asked} with aggregate={self.aggregate}",
+                "the rule compares whole gradients, and compressed workers send less than that.",
+                "Leave one of them out.",
+            )
+        if self.update == "sharded":
+            yield Problem(
+                f"{asked} with update='sharded'",
+                "every worker decodes the whole gradient, and so updates all parameters.",
+                "Leave out either compress, or update (and shard).",
+            )
+        if self.compressor.replaces_optimizer and not setting.stateless:
+            yield Problem(
+                f"{asked} with an optimizer that keeps state",
+                "the scheme applies momentum itself, so the optimizer must not.",
+                "Use plain SGD, e.g. optimizer=sgd(lr=0.1), and the scheme's momentum=.",
+            )
+        yield from problems_of(self.compressor, asked, setting)
+
+    def _problems_of_rule(self, setting: Setting) -> Iterator[Problem]:
+        rule, workers = self.rule, setting.workers
+        yield from too_few(
+            rule, workers, f"{workers} worker{'s' if workers > 1 else ''}", f"workers={rule.fewest} or more"
+        )
+        if self.update == "sharded":
+            yield Problem(
+                f"update='sharded' with aggregate={rule}",
+                "a worker that updates a slice for all others could send them anything, so every worker applies "
+                "the rule itself.",
+                "Leave update (and shard) out, or use aggregate=mean.",
+            )
+
+    def resolve(self, setting: Setting) -> Synchronous:
+        """Choose ``sharded`` where memory is shared and the optimizer allows it, else ``replicated``, which can overlap
+        with backward.
+        """
+        if self.update != "auto":
+            return self
+        plain = self.aggregate == "mean" and not self.compresses
+        sharded = setting.elementwise and setting.shares_memory and plain
+        return replace(self, update="sharded" if sharded else "replicated")
+
+    def with_state_shared(self, shared: bool) -> Synchronous:
+        """Set ``update`` accordingly."""
+        return replace(self, update="sharded" if shared else "replicated")
+
+    def start(self, replica: Replica, comm: Communicator) -> Worker:
+        if self.aggregate != "mean":
+            return RobustWorker(replica, comm, self.rule)
+        if self.compresses:
+            return CompressedWorker(replica, comm, self.compressor)
+        return ShardedWorker(replica, comm) if self.update == "sharded" else ReplicatedWorker(replica, comm)
+
+
+class ShardedWorker(Worker):
+    """Reduce-scatter, update a slice, all-gather."""
+
+    def __init__(self, replica: Replica, comm: Communicator) -> None:
+        super().__init__(replica, comm)
+        self._pieces = [(piece, comm.over(piece.replicated_over)) for piece in replica.pieces]
+
+    def step(self, batch: Batch) -> Tensor:
+        replica = self.replica
+        loss, count = gradients_together(replica, self.comm, batch)
+        weight = weight_of(loss, count)
+        try:
+            bounds = [group.reduce_scatter(piece.grad, weight=weight) for piece, group in self._pieces]
+        except Vetoed:
+            raise NonFiniteLoss(self.comm.step) from None
+        if replica.clip is not None:
+            clip_(replica, self.comm, bounds, sliced=True)
+        for (piece, _), (lo, hi) in zip(self._pieces, bounds, strict=True):
+            replica.apply(piece, lo, hi)
+        for piece, group in self._pieces:
+            group.all_gather(piece.flat).wait()
+        return loss
+
+
+class ReplicatedWorker(Worker):
+    """All-reduces gradients, in buckets during backward where that is possible, and updates all parameters."""
+
+    def __init__(self, replica: Replica, comm: Communicator) -> None:
+        super().__init__(replica, comm)
+        self._groups = [comm.over(piece.replicated_over) for piece in replica.pieces]
+        self._overlap = replica.runs > 1 and all(group.overlaps and group.size > 1 for group in self._groups)
+
+    def step(self, batch: Batch) -> Tensor:
+        replica, works = self.replica, list[Work]()
+
+        def exchange(i: int, lo: int, hi: int, loss: Tensor, count: float) -> None:
+            grad = replica.pieces[i].grad[lo:hi]
+            works.append(self._groups[i].all_reduce(grad, weight=weight_of(loss, count)))
+
+        try:
+            loss, _ = self._compute_and_send(batch, exchange)
+            for work in works:
+                work.wait()
+        except Vetoed:
+            for work in works:  # otherwise this worker would write where the others still read
+                with contextlib.suppress(Vetoed):
+                    work.wait()
+            raise NonFiniteLoss(self.comm.step) from None
+        clip_and_update(replica, self.comm)
+        return loss
+
+    def _compute_and_send(self, batch: Batch, exchange: Ready) -> tuple[Tensor, float]:
+        """`Replica.gradients`, with a call of ``exchange`` for each bucket or piece."""
+        replica = self.replica
+        if self._overlap:
+            with self.comm.counting("buckets"):
+                loss, count = replica.gradients(batch, ready=exchange)
+            self._count_pieces()
+        else:
+            loss, count = replica.gradients(batch)
+        if replica.watching:
+            agree_on_unused(replica, self.comm)
+        if not self._overlap:
+            for i, piece in enumerate(replica.pieces):
+                exchange(i, 0, piece.grad.numel(), loss, count)
+        return loss, count
+
+    def _count_pieces(self) -> None:
+        """Count one all-reduce for each piece, as the plan declares; buckets are counted separately."""
+        comm = self.comm
+        tally = comm.counters.tallies[comm.context.purpose]["all_reduce"]
+        for piece, group in zip(self.replica.pieces, self._groups, strict=True):
+            tally.calls += 1
+            tally.messages += 2 * (group.size - 1)
+            tally.sent_B += reference_B("all_reduce", piece.grad.nbytes, group.size)

@@ -1,0 +1,1 @@
+"""Turning a study's rows into findings, tables and charts."""

@@ -1,0 +1,274 @@
+"""Chooses the plan to use: the one that reaches a target soonest, if it is surely faster than one process.
+
+    target       the task's own target_accuracy; else what every run of one process had at its end, less one point
+                 (with several batches: at the batch with which one process learns best)
+    time         seconds of training until the target, interpolated between evaluations
+    gain         time of the best single process / time of the plan, run by run, with Student's 95 % interval, widened
+                 for the number of plans that could have been the fastest (`contenders.mean_of`)
+    it learns    its final accuracy is at least that of one process, or lower by no more than chance explains (at least
+                 one point, `curves.margin`), or, with three seeds or more, not significantly lower; if the task has a
+                 target: every run reached it
+
+The plan with the largest gain wins if its interval lies above 1. With three seeds or more this is an interval over the
+seeds' means; with fewer it is over runs, and each seed's own mean must lie above 1 too. If each plan ran once there is
+no interval, and the gain must exceed what noise makes of equal plans (`contenders.NOISY`). Learning is judged by the
+task's own metric (`scales`). A task without a test set is judged by samples per second; the advice then says that
+learning is unknown.
+
+A plan that uses more cores than there are is never advised, and nothing is advised from doubtful times (`headlines`).
+"""
+
+from __future__ import annotations
+
+import math
+import shlex
+import statistics
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from typing import Literal
+
+from manyhands.studies.analysis import curves, headlines
+from manyhands.studies.analysis.curves import LOSS_SHARE, last, reached_at
+from manyhands.studies.analysis.plan_stats import (
+    ALIKE,
+    NOISY,
+    SEEDS,
+    Contender,
+    Ratio,
+    Run,
+    by_seed,
+    by_task,
+    mean_of,
+    ratio,
+)
+from manyhands.studies.analysis.primary_metric import IN_POINTS, Scale, final_scale, result_in_words, signed
+from manyhands.task import DEFAULT_EPOCHS, Task
+
+Learning = Literal["as much", "less", "unknown"]
+
+
+@dataclass(frozen=True)
+class Target:
+    """What counts as having learned enough."""
+
+    value: float
+    scale: Scale
+    from_task: bool  # whether the task sets it
+    batch: int | None = None  # the batch with which one process learns best
+
+    def __str__(self) -> str:
+        return result_in_words(self.value, self.scale)
+
+    @property
+    def why(self) -> str:
+        """The reason for this value."""
+        if self.from_task:
+            return "the task's target_accuracy"
+        allowance = "one point" if self.scale in IN_POINTS else f"{100 * LOSS_SHARE:.0f} %"
+        sign = "minus" if signed(self.scale, 1) > 0 else "plus"
+        return f"what every run of one process at batch {self.batch} reached at its end, {sign} {allowance}"
+
+
+@dataclass(frozen=True)
+class Judged:
+    """A contender compared with the target and with the best single process."""
+
+    plan: Contender
+    samples: Mapping[Run, float] = field(default_factory=dict)  # until the target, for the runs that reached it
+    seconds: Mapping[Run, float] = field(default_factory=dict)
+    final: Mapping[Run, float] = field(default_factory=dict)  # accuracy or loss at the end
+    learns: Learning = "unknown"
+    reached: bool = True  # whether every run reached the target, if there is one
+    gain: Ratio | None = None  # in time to the target, or in samples/s without one; None: speeds do not compare
+
+    @property
+    def mean_final(self) -> float | None:
+        """The mean final accuracy or loss of its runs."""
+        return statistics.fmean(self.final.values()) if self.final else None
+
+    @property
+    def quiet_seconds(self) -> Mapping[Run, float]:
+        """``seconds`` without disturbed runs, for means: one such run may take many times as long as the others."""
+        return self.plan.undisturbed(self.seconds)
+
+
+@dataclass(frozen=True)
+class Advice:
+    """Which plan to use, and the comparison behind it."""
+
+    target: Target | None
+    scale: Scale | None
+    judged: tuple[Judged, ...]
+    alone: Judged | None  # the best single process
+    fastest: Judged | None = None  # the largest gain among the plans of several workers that learn
+    use: Judged | None = None  # the advised plan: `fastest` or `alone`; None without either
+    objection: str = ""  # why the times allow no advice
+    unranked: int = 0  # plans set aside because their runs were disturbed
+
+
+def advise(plans: Sequence[Contender]) -> Advice:
+    """Choose a plan by the rules at the top of this file."""
+    scale = final_scale(row for plan in plans for row in plan.rows.values())
+    target = _target(plans, scale)
+    finals = (plan.finals(scale) for plan in plans if plan.alone)
+    singles = [final for final in finals if final and math.isfinite(sum(final.values()))]
+    standard = max(singles, key=lambda final: signed(scale, statistics.fmean(final.values())), default={})
+    judged = [_against_target(plan, target, scale) for plan in plans]
+    judged = [replace(candidate, learns=_learns(candidate, standard, target, scale)) for candidate in judged]
+    if alone := min(_eligible(judged, alone=True), key=_quiet_cost, default=None):
+        rivals = len(_eligible(judged, alone=False))
+        judged = [replace(candidate, gain=_gain(candidate, alone, rivals)) for candidate in judged]
+        alone = min(_eligible(judged, alone=True), key=_quiet_cost)
+    many = _eligible(judged, alone=False)
+    fastest = max(many, key=lambda candidate: (not _disturbed(candidate), _rank(candidate)), default=None)
+    if objection := _objection(alone, fastest):
+        return Advice(target, scale, tuple(judged), alone, objection=objection)
+    unranked = sum(_disturbed(j) for j in (*many, *_eligible(judged, alone=True)) if j is not alone)
+    return Advice(target, scale, tuple(judged), alone, fastest, _chosen(alone, fastest), unranked=unranked)
+
+
+def _disturbed(judged: Judged) -> bool:
+    return judged.gain.disturbed if judged.gain else judged.plan.disturbed
+
+
+def _quiet_cost(judged: Judged) -> tuple[bool, float]:
+    return judged.plan.disturbed, _cost_s(judged)
+
+
+def _objection(alone: Judged | None, fastest: Judged | None) -> str:
+    """Why their times are no ground for advice. A larger batch and fewer samples are gains that need no cores."""
+    if any(_disturbed(judged) for judged in (alone, fastest) if judged):
+        return headlines.DISTURBED
+    if alone is None or fastest is None:
+        return ""
+    cores, batches = fastest.plan.cores, max(1.0, fastest.plan.batch / alone.plan.batch)
+    fewer = ratio(alone.samples, fastest.samples)
+    by_steps = headlines.objection(fastest.plan.speed_over(alone.plan), cores, batches)
+    return by_steps or headlines.objection(fastest.gain, cores, batches * (fewer.value if fewer else 1.0))
+
+
+def _chosen(alone: Judged | None, fastest: Judged | None) -> Judged | None:
+    if alone is None or fastest is None:
+        return fastest or alone
+    gain = fastest.gain
+    if gain is None:
+        return alone
+    surely = gain.value >= NOISY if gain.low is None else gain.surely_more and gain.value > 1 + ALIKE
+    return fastest if surely else alone
+
+
+def _eligible(judged: Sequence[Judged], *, alone: bool) -> list[Judged]:
+    """The plans that may be advised at all, of one process or of several."""
+    timed = [j for j in judged if j.plan.alone == alone and not j.plan.oversubscribed and j.plan.step_s > 0]
+    return [j for j in timed if j.learns != "less" and j.reached]
+
+
+# -- the target --------------------------------------------------------------------------------------------------------
+
+
+def _target(contenders: Sequence[Contender], scale: Scale | None) -> Target | None:
+    task_target = next((v for plan in contenders if (v := plan.task.get("target_accuracy")) is not None), None)
+    if task_target is not None:
+        return Target(float(task_target), "test_accuracy", from_task=True)
+    if scale is None:
+        return None
+    groups = by_task(plan for plan in contenders if plan.alone)
+    ends = {
+        group: [last(row.history, scale) for plan in plans for row in plan.rows.values()]
+        for group, plans in groups.items()
+    }
+    known = {group: [v for v in values if v is not None] for group, values in ends.items() if None not in values}
+    if not known:
+        return None
+    chosen = max(known, key=lambda group: signed(scale, statistics.fmean(known[group])))
+    return Target(curves.default_target(known[chosen], scale), scale, from_task=False, batch=groups[chosen][0].batch)
+
+
+def _against_target(contender: Contender, target: Target | None, scale: Scale | None) -> Judged:
+    final = contender.finals(scale)
+    if target is None:
+        return Judged(contender, final=final)
+    samples, seconds = {}, {}
+    for run, row in contender.rows.items():
+        samples_to_target = reached_at(row.history, target.value, target.scale, "samples")
+        seconds_to_target = reached_at(row.history, target.value, target.scale, "train_s")
+        if samples_to_target is not None and seconds_to_target is not None:
+            samples[run], seconds[run] = samples_to_target, seconds_to_target
+    return Judged(contender, samples, seconds, final, reached=len(samples) == len(contender.rows))
+
+
+# -- what is learned ---------------------------------------------------------------------------------------------------
+
+
+def _learns(judged: Judged, standard: Mapping[Run, float], target: Target | None, scale: Scale | None) -> Learning:
+    """``standard`` has the final values of the single process that learns best."""
+    if target is not None and target.from_task:
+        return "as much" if judged.reached else "less"
+    if scale is None or not judged.final or not standard:
+        return "unknown"
+    mean = statistics.fmean(judged.final.values())
+    if curves.no_worse(mean, statistics.fmean(standard.values()), scale, curves.tested(judged.plan.lines[0])):
+        return "as much"
+    if not math.isfinite(mean):
+        return "less"
+    own, base = by_seed(judged.final), by_seed(standard)
+    apart = {(seed, 0): own[seed] - base[seed] for seed in own if seed in base}
+    return "as much" if len(apart) >= SEEDS and mean_of(apart).contains(0.0) else "less"
+
+
+# -- speed -------------------------------------------------------------------------------------------------------------
+
+
+def _cost_s(judged: Judged) -> float:
+    """Seconds to the target, or seconds per sample without a target."""
+    return statistics.fmean(judged.quiet_seconds.values()) if judged.seconds else 1 / judged.plan.samples_per_s
+
+
+def _rank(judged: Judged) -> float:
+    if judged.gain is not None:
+        return judged.gain.value
+    # No gain: no single process reached the target.
+    return -_cost_s(judged) if judged.seconds else judged.plan.samples_per_s
+
+
+def _gain(judged: Judged, alone: Judged, rivals: int) -> Ratio | None:
+    if judged.plan.oversubscribed or not judged.reached:
+        return None
+    if not alone.seconds:  # there is no target
+        return judged.plan.speed_over(alone.plan, plans=rivals)
+    return judged.plan.ratio_to(alone.plan, alone.seconds, judged.seconds, plans=rivals)
+
+
+# -- the command -------------------------------------------------------------------------------------------------------
+
+#: Fields of a task and of a plan that are options of `manyhands train`, in the order in which they are written.
+_TASK = ("loss", "schedule", "clip", "metrics", "ema", "nonfinite")
+_PLAN = ("transport", "mesh", "shard", "micro_batches", "buffers", "precision", "device", "allocator", "engine")
+#: Fields of a plan that are written whatever their value: for most of them auto is not the default.
+_PLAN_AS_GIVEN = ("compress", "tensor", "pipeline", "fetchers", "shares")
+
+
+def command(of: Contender) -> str:
+    """The shell command that trains by this plan.
+
+    It names a seed only if the study has a single one that is not the default.
+    """
+    line = of.lines[0]
+    task, plan, default = line.cell.task, line.cell.plan, Task()
+    options: dict[str, object] = {key: task.get(key, getattr(default, key)) for key in ("model", "data", "optimizer")}
+    options |= {key: task[key] for key in _TASK if key in task}
+    options |= {"strategy": line.strategy, "workers": of.workers, "threads": of.threads}
+    options |= {key: plan[key] for key in _PLAN if key in plan and plan[key] != "auto"}
+    options |= {key: plan[key] for key in _PLAN_AS_GIVEN if key in plan}
+    if "timeout_s" in plan:
+        options["timeout"] = plan["timeout_s"]
+    options["batch_size"] = of.batch
+    if "steps" in task:
+        options["steps"] = task["steps"]
+    else:
+        options["epochs"] = task.get("epochs", DEFAULT_EPOCHS)
+    options |= {key: task[key] for key in ("seconds", "target_accuracy") if key in task}
+    if len(of.lines) == 1 and task.get("seed"):
+        options["seed"] = task["seed"]
+    words = [word for key, value in options.items() for word in (f"--{key.replace('_', '-')}", str(value))]
+    return shlex.join(["manyhands", "train", *words, *(["--recompute"] if plan.get("recompute") else [])])

@@ -1,0 +1,363 @@
+"""The report of a comparison: how much faster each plan is than one process, and whether it still learns.
+
+`manyhands.studies.analysis.advice` has the rules; this file writes the sentences, the table and the charts.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import math
+import statistics
+from collections.abc import Callable, Mapping, Sequence
+
+from manyhands.reports.document import Analysis, Chart, Listing, Point, Series
+from manyhands.reports.formatting import NONE, counted, in_bytes, in_ms, seconds
+from manyhands.studies.analysis import charts, headlines
+from manyhands.studies.analysis.advice import Advice, Judged, advise, command
+from manyhands.studies.analysis.cell_summary import Line
+from manyhands.studies.analysis.charts import MOST_BARS, left_out, titled
+from manyhands.studies.analysis.curves import scale_of
+from manyhands.studies.analysis.plan_stats import ALIKE, WIDE, Run, contenders, geometric_mean, ratio, useless
+from manyhands.studies.analysis.primary_metric import name_of, result_in_words, signed, value_text
+from manyhands.studies.analysis.sentences import limits, trust, wrong
+from manyhands.studies.fits import Estimate
+from manyhands.studies.grid import Study
+from manyhands.studies.store import Row
+
+_MISSED = "did not reach the target in every run"
+
+
+def analyse(study: Study, rows: Sequence[Row], lines: Sequence[Line]) -> Analysis:
+    """Compare all plans with one process, for your own model and data."""
+    plans = contenders(lines, rows)
+    advice = advise(plans)
+    drawn = scale_of(row for plan in plans for row in plan.rows.values())
+    target = advice.target.value if advice.target is not None and advice.target.scale == drawn else None
+    sentences = [
+        recommendation(advice) + headlines.unranked(advice.unranked),
+        *learning(advice),
+        *limits(advice.fastest.plan if advice.fastest else None),
+        *trust(lines),
+        *wrong(lines),
+    ]
+    figures = (
+        *time_to_target(advice),
+        *charts.against_seconds(plans, target=target),
+        *charts.speed_up(plans),
+        *charts.results(plans),
+        *charts.parts(plans),
+        *charts.against_samples(plans, target=target),
+        *charts.against_batch(plans),
+        *charts.throughput(plans),
+        *charts.sent(plans),
+    )
+    tables = (listing(advice, lines),) if lines else ()
+    return Analysis(
+        tuple(sentences[:5]),
+        figures,
+        command=command(advice.use.plan) if advice.use is not None else "",
+        notes=(*_method(advice), *sentences[5:]),
+        tables=tables,
+    )
+
+
+# -- sentences ---------------------------------------------------------------------------------------------------------
+
+
+def recommendation(advice: Advice) -> str:
+    """Which plan to use, why, and how sure that is."""
+    use, alone, fastest = advice.use, advice.alone, advice.fastest
+    if advice.objection:
+        return f"No plan can be recommended: {advice.objection}. {headlines.AGAIN}"
+    if use is None:
+        return f"No plan can be recommended: {_why_none(advice)}."
+    if use is fastest and alone is None:
+        return f"Use {use.plan.name}{_time_of_plan(use, advice)}; {_no_single(advice)}."
+    assert alone is not None
+    if use is fastest:
+        return (
+            f"Use {use.plan.name}{_time_of_plan(use, advice)}, {_gain_text(use)} as the best single process "
+            f"({alone.plan.name}{_time_alone(alone, advice)}), because {_reason(use, alone)}{_doubt(use)}."
+        )
+    name = alone.plan.name.removeprefix("one process with ").replace(" at ", ", ")
+    return f"Stay with one process ({name}{_time_alone(alone, advice)}): {_why_stay(advice)}."
+
+
+def _time_of_plan(use: Judged, advice: Advice) -> str:
+    if advice.target is None:
+        return f": {use.plan.samples_per_s:,.0f} samples a second"
+    return f": it reaches {advice.target} in {seconds(_mean(use.quiet_seconds))} of training"
+
+
+def _time_alone(alone: Judged, advice: Advice) -> str:
+    if advice.target is None:
+        return f", {alone.plan.samples_per_s:,.0f} samples a second"
+    return f", {seconds(_mean(alone.quiet_seconds))} to {advice.target}"
+
+
+def _gain_text(judged: Judged) -> str:
+    """How many times as fast, with the interval if it is narrow enough to be useful."""
+    gain = judged.gain
+    assert gain is not None
+    cores = judged.plan.cores
+    if gain.value / gain.drift[0] > cores * (1 + ALIKE):  # through fewer samples or a larger batch; the table has it
+        return f"at least {cores}× as fast" if (gain.low or 0) >= cores else f"probably at least {cores}× as fast"
+    remark = f", 95 % over {gain.over}" if gain.pairs > 1 else ", as the machine's speed varied"
+    return f"{headlines.times(gain, cores, interval=not useless(gain), remark=remark)} as fast"
+
+
+def _doubt(judged: Judged) -> str:
+    """A remark for a gain without a useful interval."""
+    gain = judged.gain
+    if gain is None or gain.low is None or gain.pairs == 1:
+        return "; measured only once, so that its uncertainty is not known"
+    return f"; its {gain.over} differ too much for a useful interval" if useless(gain) else ""
+
+
+def _reason(use: Judged, alone: Judged) -> str:
+    """Whether speed or learning makes the difference: time to target = samples to target / samples per second."""
+    speed = use.plan.speed_over(alone.plan)
+    fewer_samples = ratio(alone.samples, use.samples)
+    reasons = []
+    if speed is not None and abs(math.log(speed.value)) > math.log(1 + ALIKE):
+        more = f"{speed.value:.2f}× as many" if round(speed.value, 2) <= use.plan.cores else "more"
+        reasons.append(f"it trains on {more} samples a second")
+    if fewer_samples is not None and abs(math.log(fewer_samples.value)) > math.log(1 + ALIKE):
+        reasons.append(f"it needs {1 / fewer_samples.value:.2f}× as many samples")
+    return " and ".join(reasons) or "it is slightly better in both speed and learning"
+
+
+def _why_stay(advice: Advice) -> str:
+    fastest = advice.fastest
+    if fastest is None:
+        return _why_none(advice)
+    if fastest.gain is None:
+        return f"{fastest.plan.name} has no run of the same seed and round to compare with it"
+    gain = fastest.gain
+    text = f"the best plan of several workers that learns as much, {fastest.plan.name}, is {_gain_text(fastest)}"
+    if gain.high is not None and gain.high < 1:
+        overhead = charts.overhead(fastest.plan)
+        why = f", as communication and waiting are {100 * overhead:.0f} % of its step" if overhead >= 0.1 else ""
+        return f"{text}, clearly slower{why}"
+    if gain.low is None:
+        return text + (", too small a gain to rely on after one run" if gain.value > 1 else "") + _doubt(fastest)
+    if useless(gain):
+        return text + _doubt(fastest)
+    if gain.low > 1 and gain.value > 1 + ALIKE:
+        return f"{text}, but not with every seed"
+    more = "; more repeats (--repeats) could show one" if gain.value > 1 + ALIKE else ""
+    return f"{text}, and these runs show no clear difference{more}"
+
+
+def _why_none(advice: Advice) -> str:
+    """Why no plan of several workers can be advised."""
+    many = [candidate for candidate in advice.judged if not candidate.plan.alone]
+    if not many:
+        return "none was measured" if not advice.judged else "no plan of several workers was measured"
+    timed = [candidate for candidate in many if not candidate.plan.oversubscribed]
+    less = sum(candidate.learns == "less" for candidate in timed)
+    reasons = {
+        f"of several workers {_falling_short(advice, less)}": less,
+        _MISSED: sum(not j.reached and j.learns != "less" for j in timed),
+        "would need more cores than there are": len(many) - len(timed),
+    }
+    return ", ".join(f"{counted(n, 'plan')} {reason}" for reason, n in reasons.items() if n) or "no time was measured"
+
+
+def _falling_short(advice: Advice, plans: int) -> str:
+    """What plans did whose learning counts as "less". A task's own target may be out of reach for one process too."""
+    if advice.target is not None and advice.target.from_task:
+        return _MISSED
+    return f"learn{'s' if plans == 1 else ''} less than one process"
+
+
+def _no_single(advice: Advice) -> str:
+    if not any(candidate.plan.alone for candidate in advice.judged):
+        return "there is no single process to compare it with"
+    return "no single process reached the target in every run, so that no speed-up can be given"
+
+
+def learning(advice: Advice) -> list[str]:
+    """Whether the advised plan still learns, and which plans learn less."""
+    if not advice.judged:
+        return []
+    if advice.scale is None:
+        return ["It is not known whether it still learns: the task has no test set, or was not evaluated."]
+    parts = []
+    use, alone, scale = advice.use, advice.alone, advice.scale
+    if use is not None and alone is not None and use is not alone and use.learns == "as much":
+        parts.append(
+            f"It still learns: {_final(use, advice)} at the end against {_final(alone, advice)} of the single process"
+        )
+    less = [candidate for candidate in advice.judged if candidate.learns == "less"]
+    many = [candidate for candidate in advice.judged if not candidate.plan.alone]
+    to_target = advice.target is not None and advice.target.from_task
+    if less:
+        worst = min(less, key=lambda j: signed(scale, j.mean_final or 0.0))
+        short = f"{counted(len(less), 'plan')} of {len(advice.judged)} {_falling_short(advice, len(less))}"
+        least = f"; {worst.plan.name} learns least" if to_target else f", {worst.plan.name} least"
+        parts.append(f"{short}{least} ({_final(worst, advice)})")
+    elif many and to_target:
+        parts.append("every plan reaches the target")
+    elif any(candidate.learns == "unknown" for candidate in many):
+        parts.append("it is not known whether several workers learn as much as one process")
+    elif many:
+        parts.append("no plan learns less than one process")
+    text = "; ".join(parts)
+    return [f"{text[:1].upper()}{text[1:]}."] if text else []
+
+
+def _final(judged: Judged, advice: Advice) -> str:
+    assert advice.scale is not None
+    if judged.mean_final is None:
+        return "never evaluated"
+    return result_in_words(judged.mean_final, advice.scale)
+
+
+def _method(advice: Advice) -> list[str]:
+    notes = []
+    if advice.target is not None:
+        notes.append(f"Target: {advice.target}, {advice.target.why}.")
+    else:
+        notes.append("There is no target to reach, so that plans are compared only by samples a second.")
+    if at_once := [candidate for candidate in advice.judged if _at_once(candidate)]:
+        notes.append(
+            f"{counted(len(at_once), 'plan')} had already reached the target at the first evaluation, so that the "
+            "time is an upper bound; a higher target would separate them better."
+        )
+    able = [candidate for candidate in advice.judged if not candidate.plan.alone and candidate.gain is not None]
+    if len(able) > 1 and any(candidate.gain is not None and candidate.gain.low is not None for candidate in able):
+        notes.append(
+            f"The interval of the gain is Student's, over runs of the same seed and round, or over the means of three "
+            f"or more seeds. It is widened, as the plan was chosen as the fastest of {len(able)}."
+        )
+    return notes
+
+
+def _at_once(judged: Judged) -> bool:
+    """Whether a run had already reached the target at its first evaluation."""
+    firsts = {run: row.history[0]["samples"] for run, row in judged.plan.rows.items() if row.history}
+    return any(judged.samples.get(run) == samples for run, samples in firsts.items())
+
+
+# -- the table ---------------------------------------------------------------------------------------------------------
+
+
+def listing(advice: Advice, lines: Sequence[Line]) -> Listing:
+    """Every plan with its costs and final accuracy, the largest gain first."""
+    head = (
+        "plan",
+        "step, ms",
+        "compute + communicate + wait + update + fetch, ms",
+        "speed-up",
+        "samples to target",
+        "time to target",
+        "gain",
+        "sent/step",
+        "memory",
+        name_of(advice.scale),
+        "remark",
+    )
+    ordered = sorted(
+        advice.judged, key=lambda j: (j.plan.oversubscribed, not j.reached, -(j.gain.value if j.gain else 0.0))
+    )
+    body = [_table_row(candidate, advice) for candidate in ordered]
+    body += [
+        (line.name, *[NONE] * (len(head) - 2), line.status)
+        for line in lines
+        if line.status != "done" and line.cell.measure == "train"
+    ]
+    note = "There is no single process to compare with. "
+    if advice.alone is not None:
+        note = (
+            f"Speed-up and gain compare with the best single process, {advice.alone.plan.name}: in samples a second, "
+        )
+        note += "and in time to the target. " + ("This task has no target. " if advice.target is None else "")
+    if advice.target is not None:
+        note += f"Target: {advice.target}, {advice.target.why}. "
+    note += (
+        "In brackets: 95 % intervals by Student's t, over the means of three or more seeds, else over runs; that of "
+        "the gain is widened, as the best of several plans was picked. [?]: the runs are too few or differ too much, "
+        f"so that the ends would be more than {WIDE} times apart. Ratios and times to the target leave out disturbed "
+        "runs if two others remain. Parts of a step are means over worker 0's steps. Memory is the largest worker's, "
+        "sent/step the payload of one worker."
+    )
+    return Listing("Every plan against one process", head, tuple(body), note)
+
+
+def _table_row(judged: Judged, advice: Advice) -> tuple[str, ...]:
+    plan, alone, final = judged.plan, advice.alone, judged.mean_final
+    timed = judged.reached and not plan.oversubscribed
+    return (
+        plan.name,
+        in_ms(plan.step_s),
+        " + ".join(map(in_ms, dataclasses.astuple(plan.parts_s))),
+        _interval(plan.speed_over(alone.plan), unit="×") if alone and not plan.oversubscribed else NONE,
+        _interval(geometric_mean(judged.samples), "{:,.0f}".format) if judged.reached else "not reached",
+        _interval(geometric_mean(judged.quiet_seconds), seconds) if timed else NONE,
+        _interval(judged.gain, unit="×"),
+        in_bytes(plan.sent_B_per_step),
+        in_bytes(plan.peak_memory_B),
+        NONE if final is None else value_text(final, advice.scale),
+        _remark(judged, advice),
+    )
+
+
+def _remark(judged: Judged, advice: Advice) -> str:
+    plan = judged.plan
+    remarks = {
+        "recommended": advice.use is judged,
+        "best single process": advice.alone is judged,
+        "oversubscribed: no speed": plan.oversubscribed,
+        "learns less": judged.learns == "less",
+        f"target in {len(judged.seconds)} of {len(plan.rows)} runs": judged.learns != "less" and not judged.reached,
+        f"{len(plan.noisy)} of {len(plan.rows)} disturbed": plan.noisy,
+        f"{plan.failures} failed": plan.failures,
+    }
+    return ", ".join(remark for remark, applies in remarks.items() if applies)
+
+
+def _interval(estimate: Estimate | None, text: Callable[[float], str] = "{:,.2f}".format, unit: str = "") -> str:
+    if estimate is None:
+        return NONE
+    value = text(estimate.value) + unit
+    if estimate.low == estimate.high:  # also without an interval
+        return value
+    return f"{value} [{'?' if useless(estimate) else estimate.range_text(text)}]"
+
+
+def _mean(values: Mapping[Run, float]) -> float:
+    mean = geometric_mean(values)
+    return mean.value if mean is not None else statistics.fmean(values.values())
+
+
+# -- the chart ---------------------------------------------------------------------------------------------------------
+
+
+def time_to_target(advice: Advice) -> tuple[Chart, ...]:
+    """Seconds of training until the target for each plan, the fastest first."""
+    target = advice.target
+    if target is None:
+        return ()
+    timed = [candidate for candidate in advice.judged if not candidate.plan.oversubscribed]
+    means = [(j, mean) for j in timed if j.reached and (mean := geometric_mean(j.quiet_seconds))]
+    shown = sorted(means, key=lambda pair: pair[1].value)
+    if not shown:
+        return ()
+    first, time = shown[0]
+    goal = str(target)
+    title = f"{first.plan.name} reaches {goal} first, after {seconds(time.value)} of training"
+    if advice.alone is not None and advice.alone is not first:
+        title += f"; the best single process needs {seconds(_mean(advice.alone.quiet_seconds))}"
+        title += ", which is no clear difference" if first is advice.fastest and advice.use is not first else ""
+    subject = f"time to {goal}"
+    title = f"{subject}, from doubtful runs" if advice.objection else headlines.title(title, subject, [first.plan])
+    missing = [candidate for candidate in timed if not candidate.reached]
+    note = f"Target: {goal}, {target.why}. Geometric means over runs with Student's 95 % interval; lower is better."
+    if missing:
+        note += f" Left out: {counted(len(missing), 'plan')} that did not reach it in every run."
+    kept = sorted(shown, key=lambda pair: pair[0] is not advice.alone)[:MOST_BARS]
+    points = tuple(sorted((Point.at(j.plan.name, mean) for j, mean in kept), key=lambda point: point.y))
+    note += left_out(len(shown) - len(points), "slower")
+    bars = Series("time to target", points)
+    return (Chart("time-to-target", titled(title), "plan", "training until the target, s", (bars,), "bars", note=note),)

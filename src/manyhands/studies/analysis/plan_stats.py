@@ -1,0 +1,328 @@
+"""A contender is a plan on a task, over all its seeds and repeats; charts and comparisons compare contenders.
+
+Each cell of a study has one line, and another seed is another cell. A contender joins the lines that differ only in
+the seed, so that it has seeds × repeats runs. Two contenders are compared run by run, each with the other's run of the
+same seed and round, so that neither the seed nor a machine that drifts from round to round distorts the ratio.
+"""
+
+from __future__ import annotations
+
+import math
+import statistics
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any, TypeVar
+
+from manyhands._internal.grouping import by_key, group_by, varying_keys
+from manyhands._internal.statistics import student_mean
+from manyhands.interfaces import StepParts
+from manyhands.reports.formatting import counted
+from manyhands.studies.analysis.cell_summary import Line, median_fields, quiet
+from manyhands.studies.analysis.primary_metric import ACCURACY, Scale, final
+from manyhands.studies.fits import Estimate
+from manyhands.studies.grid import PER_WORKER
+from manyhands.studies.store import Row
+
+#: One run of a contender: its seed and its round.
+Run = tuple[int, int]
+_V = TypeVar("_V")
+
+#: With this many seeds, intervals are over their means. With two, Student's t is 12.7: too wide to show anything.
+SEEDS = 3
+
+#: Fields of a plan that have their own rule in a name.
+_ALWAYS_NAMED = ("strategy", "workers", "threads", "transport", "mesh")
+
+#: An interval whose ends differ by more than this factor is useless.
+WIDE = 10
+
+
+#: A ratio this close to 1 is no difference on an ordinary machine.
+ALIKE = 0.03
+#: Slowest over fastest median step of runs of one plan: on an ordinary machine it stays below this.
+NOISY = 1.25
+
+
+@dataclass(frozen=True)
+class Contender:
+    """One plan on one task, with at least one finished run. Unfinished runs count in no figure."""
+
+    lines: tuple[Line, ...]
+    rows: Mapping[Run, Row] = field(repr=False)
+    name: str = ""  # for sentences and charts, unique in its study
+    short: str = ""  # the same without the task, for charts of one task
+    group: str = ""  # the name of its task, empty if the study has only one
+    options: str = ""  # the end of ``short``: other fields in which plans differ, e.g. ", compress=int8"
+
+    @property
+    def strategy(self) -> str:
+        """The strategy with its options."""
+        return self.lines[0].strategy
+
+    @property
+    def workers(self) -> int:
+        """The number of workers."""
+        return self.lines[0].workers or 1
+
+    @property
+    def threads(self) -> int:
+        """The number of threads of each worker."""
+        return self.lines[0].threads or 1
+
+    @property
+    def transport(self) -> str | None:
+        """The transport, as decided."""
+        return self.lines[0].transport
+
+    @property
+    def task(self) -> dict[str, Any]:
+        """The task's table without the seed."""
+        return {k: v for k, v in self.lines[0].cell.task.items() if k != "seed"}
+
+    @property
+    def oversubscribed(self) -> bool:
+        """Whether it uses more cores than there are: its results are right, but its times say nothing about speed."""
+        return any(line.oversubscribed for line in self.lines)
+
+    @property
+    def alone(self) -> bool:
+        """Whether it is one process: plain SGD, whatever the strategy is called."""
+        return self.workers == 1
+
+    @property
+    def batch(self) -> int:
+        """Samples in a step, over all workers."""
+        return next(line.measured.global_batch for line in self.lines if line.measured is not None)
+
+    @property
+    def step_s(self) -> float:
+        """The median over seeds of each line's median step."""
+        return statistics.median(line.step_s.median for line in self.lines if line.step_s is not None)
+
+    @property
+    def samples_per_s(self) -> float:
+        """Samples per second at the median step."""
+        return self.batch / self.step_s if self.step_s > 0 else 0.0
+
+    @property
+    def parts_s(self) -> StepParts:
+        """The parts of a step, medians over seeds."""
+        return median_fields([line.parts_s for line in self.lines if line.parts_s is not None])
+
+    @property
+    def sent_B_per_step(self) -> float:
+        """Payload that one worker sends in a step."""
+        return statistics.median(line.sent_B_per_step for line in self.lines if line.sent_B_per_step is not None)
+
+    @property
+    def peak_memory_B(self) -> int:
+        """The largest peak of any run."""
+        return max(m.peak_memory_B for m in (r.measurement for r in self.rows.values()) if m is not None)
+
+    @property
+    def accuracies(self) -> dict[Run, float]:
+        """Final accuracy of each run; empty if the task has no accuracy."""
+        return self.finals(ACCURACY)
+
+    def finals(self, scale: Scale | None) -> dict[Run, float]:
+        """The final value of each run that has one."""
+        return {run: value for run, row in self.rows.items() if scale and (value := final(row, scale)) is not None}
+
+    @property
+    def cores(self) -> int:
+        """The cores of the machine."""
+        return self.lines[0].cores
+
+    @property
+    def speeds(self) -> dict[Run, float]:
+        """Samples per second of each run, at its median step."""
+        measured = {run: row.measurement for run, row in self.rows.items() if row.measurement is not None}
+        return {run: m.global_batch / m.step_s.median for run, m in measured.items() if m.step_s.median > 0}
+
+    def speed_over(self, base: Contender, *, plans: int = 1) -> Ratio | None:
+        """Its samples per second over those of ``base``, see `ratio`."""
+        return self.ratio_to(base, self.speeds, base.speeds, plans=plans)
+
+    def ratio_to(
+        self, base: Contender, of: Mapping[Run, float], to: Mapping[Run, float], *, plans: int
+    ) -> Ratio | None:
+        """`ratio` for a figure that says how many times as fast as ``base`` it is, with the noise of their runs."""
+        slowed = None if self is base else (self.slowed, base.slowed)
+        return ratio(of, to, noisy=self.noisy | base.noisy, plans=plans, slowed=slowed)
+
+    @property
+    def slowed(self) -> dict[Run, float]:
+        """How many times slower than at its best the machine was around each run, where that is notable."""
+        return {run: row.disturbance for run, row in self.rows.items() if row.disturbance and row.disturbance > NOISY}
+
+    @property
+    def noisy(self) -> frozenset[Run]:
+        """Runs that other work disturbed."""
+        return frozenset(run for run, row in self.rows.items() if row.noisy)
+
+    def undisturbed(self, values: Mapping[Run, _V]) -> dict[Run, _V]:
+        """The values of its undisturbed runs; all if fewer than two of these have one, as in a `ratio`."""
+        return {run: values[run] for run in quiet(list(values), self.noisy)}
+
+    @property
+    def disturbed(self) -> bool:
+        """Whether other work disturbed half of its runs or more, so that even their median is doubtful."""
+        return 2 * len(self.noisy) >= len(self.rows)
+
+    @property
+    def failures(self) -> int:
+        """The number of failed runs."""
+        return sum(line.failures for line in self.lines)
+
+
+def contenders(lines: Sequence[Line], rows: Iterable[Row]) -> tuple[Contender, ...]:
+    """Join lines into contenders; those without a finished run are left out. The order of the lines is kept."""
+    trained = [row for row in rows if row.status == "done" and row.measurement is not None and row.measure == "train"]
+    by_cell = group_by(sorted(trained, key=lambda row: row.repeat), lambda row: row.cell)
+    measured = [line for line in lines if line.measured is not None and line.cell.id in by_cell]
+    joined = []
+    for group in group_by(measured, lambda line: line.cell.plan_key).values():
+        runs = {(_seed(line), row.repeat): row for line in group for row in by_cell[line.cell.id]}
+        joined.append(Contender(tuple(group), runs))
+    return _with_names(joined)
+
+
+def _seed(line: Line) -> int:
+    seed = line.cell.task.get("seed", 0)
+    return seed if isinstance(seed, int) else 0
+
+
+def by_task(plans: Iterable[Contender]) -> dict[str, list[Contender]]:
+    """Contenders grouped by the name of their task."""
+    return group_by(plans, lambda plan: plan.group)
+
+
+def of_each_strategy(plans: Sequence[Contender], key: Callable[[Contender], Any]) -> list[Contender]:
+    """The best single process by ``key``, then the best plan of each strategy."""
+    kinds = group_by(plans, lambda plan: "" if plan.alone else plan.strategy)
+    return [max(kinds[kind], key=key) for kind in sorted(kinds, key=bool)]
+
+
+# -- names -------------------------------------------------------------------------------------------------------------
+
+
+def _with_names(plans: Sequence[Contender]) -> tuple[Contender, ...]:
+    """Give every contender the shortest name that tells it from the others."""
+    task_keys = varying_keys([plan.task for plan in plans])
+    plan_keys = [k for k in varying_keys([plan.lines[0].cell.plan for plan in plans]) if k not in _ALWAYS_NAMED]
+    single_strategies = {plan.strategy for plan in plans if plan.alone}
+    threads = {plan.threads for plan in plans if not plan.alone}
+    transports = by_key((plan.strategy, plan.transport) for plan in plans if not plan.alone)
+    meshes = by_key(((plan.strategy, plan.workers), plan.lines[0].cell.plan.get("mesh")) for plan in plans)
+    named = []
+    for plan in plans:
+        short = f"{plan.strategy} with {counted(plan.workers, 'worker')}"
+        if plan.alone and len(single_strategies) == 1:
+            short = f"one process with {counted(plan.threads, 'thread')}"
+        elif len(threads) > 1 or (plan.alone and plan.threads > 1):
+            short += f" of {counted(plan.threads, 'thread')}"
+        if not plan.alone and len(set(transports[plan.strategy])) > 1:
+            short += f" on {plan.transport}"
+        table = plan.lines[0].cell.plan
+        keys = [*plan_keys, "mesh"] if len(set(meshes[plan.strategy, plan.workers])) > 1 else plan_keys
+        options = "".join(f", {k}={table[k]}" for k in keys if k in table)
+        short += options
+        group = ", ".join(_setting_text(k, plan.task.get(k)) for k in task_keys)
+        name = f"{short} at {group}" if task_keys in (["batch_size"], [PER_WORKER]) else f"{short} ({group})"
+        named.append(Contender(plan.lines, plan.rows, name if group else short, short, group, options))
+    return tuple(named)
+
+
+def _setting_text(key: str, value: Any) -> str:
+    if key == "batch_size":
+        return f"batch {value}"
+    return f"{value} samples a worker" if key == PER_WORKER else f"{key.replace('_', ' ')} {value}"
+
+
+# -- ratios ------------------------------------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True)
+class Ratio(Estimate):
+    """The ratio of two contenders, and the runs behind it."""
+
+    pairs: int = 0  # number of pairs of runs
+    seeds: Mapping[int, float] = field(default_factory=dict, hash=False)  # the mean ratio of each seed
+    disturbed: bool = False  # whether it had to use runs that other work disturbed
+    drift: tuple[float, float] = (1.0, 1.0)  # factors by which the machine's speed may have raised and lowered it
+
+    @property
+    def over(self) -> str:
+        """What the interval is taken over: seeds, or pairs of runs."""
+        return (
+            counted(len(self.seeds), "seed") if len(self.seeds) >= SEEDS else f"{counted(self.pairs, 'pair')} of runs"
+        )
+
+    @property
+    def surely_more(self) -> bool:
+        """Whether the interval lies above 1; with fewer than `SEEDS` seeds each seed's mean must lie above 1 too."""
+        seeds_agree = len(self.seeds) >= SEEDS or all(mean > 1 for mean in self.seeds.values())
+        return self.low is not None and self.low > 1 and seeds_agree
+
+
+def useless(of: Estimate) -> bool:
+    """Whether the interval of a positive figure is too wide to say anything."""
+    return of.low is not None and of.high is not None and of.high > WIDE * of.low
+
+
+def ratio(
+    of: Mapping[Run, float],
+    to: Mapping[Run, float],
+    *,
+    noisy: Collection[Run] = (),
+    plans: int = 1,
+    slowed: tuple[Mapping[Run, float], Mapping[Run, float]] | None = None,
+) -> Ratio | None:
+    """The geometric mean of of/to over the runs that both have, with Student's 95 % interval; None without such runs.
+
+    The interval is computed on logarithms (see `mean_of`), so that a ratio and its inverse agree. ``noisy`` runs are
+    left out if at least two others remain. ``plans``: from how many plans this one was picked as the best.
+
+    ``slowed``: `Contender.slowed` of a plan and its base. A base that may have run at half speed may have doubled the
+    ratio, however well the runs agree. The interval reaches at least that far, in logarithms divided by √pairs. One
+    pair gets this range alone, widened by `NOISY`.
+    """
+    both = [run for run in of if run in to and of[run] > 0 and to[run] > 0]
+    logs = {run: math.log(of[run] / to[run]) for run in quiet(both, noisy)}
+    if not logs:
+        return None
+    estimate = mean_of(logs, plans=plans).map(math.exp)
+    seeds = {seed: math.exp(mean) for seed, mean in by_seed(logs).items()}
+    up, down = (
+        math.exp(sum(math.log(side.get(run, 1.0)) for run in logs) / len(logs) ** 1.5) for side in slowed or ({}, {})
+    )
+    value, low, high = estimate.value, estimate.low, estimate.high
+    if max(up, down) > 1:
+        low, high = estimate.ends or (value / down / NOISY, value * up * NOISY)
+        low, high = min(low, value / down), max(high, value * up)
+    return Ratio(value, low, high, len(logs), seeds, any(run in noisy for run in logs), (down, up))
+
+
+def mean_of(values: Mapping[Run, float], *, plans: int = 1) -> Estimate:
+    """The mean with Student's 95 % interval. One value has no interval.
+
+    With three seeds or more the interval is over the seeds' means. With fewer it is over runs, and runs of one seed
+    count as independent: it then says how well times repeat, not what another seed would give.
+
+    If the plan was picked as the best of m ``plans``, the interval has 1 − 0.05/m instead of 95 % (Bonferroni), so that
+    all m hold together.
+    """
+    seeds = by_seed(values)
+    return student_mean(list(seeds.values() if len(seeds) >= SEEDS else values.values()), 1 - 0.025 / max(plans, 1))
+
+
+def geometric_mean(values: Mapping[Run, float]) -> Estimate | None:
+    """Return the geometric mean of times or counts with its interval; values of 0 are left out."""
+    logs = {run: math.log(value) for run, value in values.items() if value > 0}
+    return mean_of(logs).map(math.exp) if logs else None
+
+
+def by_seed(values: Mapping[Run, float]) -> dict[int, float]:
+    """The mean of each seed's runs."""
+    seeds = by_key((seed, value) for (seed, _), value in values.items())
+    return {seed: statistics.fmean(runs) for seed, runs in seeds.items()}

@@ -1,0 +1,220 @@
+"""The report of the default study: how much sooner than a baseline each plan reaches a target.
+
+    time       seconds of training until the target, interpolated between evaluations; geometric mean over runs
+    speed-up   time of the baseline / time of the plan, for each pair of runs of one seed and round; geometric mean
+               with Student's 95 % interval (`contenders.ratio`)
+
+The baseline is the study's first plan. Plans differ in their engine, so a speed-up may exceed the number of cores.
+`manyhands.studies.analysis.advice` chooses the target.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import statistics
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from manyhands.plan.engines import EAGER
+from manyhands.reports.document import Analysis, Chart, Listing, Point, Series
+from manyhands.reports.formatting import NONE, counted, in_ms, seconds
+from manyhands.studies.analysis import charts, headlines, sentences
+from manyhands.studies.analysis.advice import Judged, Target, advise, command
+from manyhands.studies.analysis.cell_summary import Line
+from manyhands.studies.analysis.curves import points
+from manyhands.studies.analysis.plan_stats import Contender, Ratio, contenders, geometric_mean, useless
+from manyhands.studies.analysis.primary_metric import axis_of, name_of, value_text
+from manyhands.studies.fits import Estimate
+from manyhands.studies.grid import Study
+from manyhands.studies.report.provenance import subject
+from manyhands.studies.runner import simulated_cells
+from manyhands.studies.runner.resolved_cells import plan_labels
+from manyhands.studies.store import Row
+
+
+@dataclass(frozen=True)
+class PlanResult:
+    """A plan's runs, its time to the target and its speed-up; either is None where the runs do not give it."""
+
+    runs: Judged
+    time_s: Estimate | None
+    speedup: Ratio | None = None
+
+    @property
+    def plan(self) -> Contender:
+        """The plan, with its rows."""
+        return self.runs.plan
+
+
+def analyse(study: Study, rows: Sequence[Row], lines: Sequence[Line]) -> Analysis:
+    """Compare each plan's time to the target with that of the study's first plan."""
+    trained = [line for line in lines if line.cell.measure == "train"]
+    labels = plan_labels(study.cells())
+    plans = [_rename(plan, labels) for plan in contenders(trained, rows)]
+    advice = advise(plans)
+    target = advice.target
+    results = [PlanResult(runs, _mean_time_s(runs)) for runs in advice.judged]
+    baseline = next((r for r in results if r.plan.lines[0].cell.plan_key == study.cells()[0].plan_key), None)
+    if baseline is None or target is None:
+        reason = (
+            "the baseline was not measured" if baseline is None else "the task has no test set to reach a target on"
+        )
+        summary = (f"No speed-up can be given: {reason}.", *sentences.wrong(trained))
+        return Analysis(summary, (*charts.throughput(plans), *charts.parts(plans)))
+    results = [r if r is baseline else _add_speedup(r, baseline) for r in results]
+    best = _find_best(results)
+    headline = _describe_best(best, results, baseline, target)
+    caveats = [*sentences.wrong(trained), *_list_caveats(study, trained, results)]
+    return Analysis(
+        (headline, *caveats, *sentences.limits(best.plan if best else None), *sentences.trust(trained))[:5],
+        (
+            *_plot_curves(results, target),
+            *_plot_times(results, target),
+            *charts.parts(plans),
+            *simulated_cells.simulated_charts(lines),
+        ),
+        command=command(best.plan) if best and best.speedup and best.speedup.value > 1 else "",
+        notes=(f"Target: {target}, {target.why}.", *simulated_cells.simulated_sentences(lines)),
+        tables=(_build_table(results, baseline, target, rows),),
+        brief=(headline, *caveats[:2]),
+        plan_names=tuple(result.plan.name for result in results if result is not baseline),
+    )
+
+
+def _rename(plan: Contender, labels: dict[str, str]) -> Contender:
+    label = labels.get(plan.lines[0].cell.plan_key)
+    return plan if label is None else dataclasses.replace(plan, name=label, short=label)
+
+
+def _mean_time_s(runs: Judged) -> Estimate | None:
+    """Average the time to the target only if every run reached it: the others would be the slowest."""
+    return geometric_mean(runs.quiet_seconds) if runs.reached and not runs.plan.oversubscribed else None
+
+
+def _add_speedup(result: PlanResult, baseline: PlanResult) -> PlanResult:
+    if result.time_s is None or baseline.time_s is None:
+        return result
+    speedup = result.plan.ratio_to(baseline.plan, baseline.runs.seconds, result.runs.seconds, plans=1)
+    return dataclasses.replace(result, speedup=speedup)
+
+
+def _find_best(results: Sequence[PlanResult]) -> PlanResult | None:
+    """Return the plan with the largest speed-up among those with the most runs, unless it rests on disturbed runs."""
+    candidates = [((len(r.plan.rows), r.speedup.value), r) for r in results if r.speedup and not r.speedup.disturbed]
+    return max(candidates, key=lambda pair: pair[0])[1] if candidates else None
+
+
+# -- sentences ---------------------------------------------------------------------------------------------------------
+
+
+def _describe_best(best: PlanResult | None, results: Sequence[PlanResult], baseline: PlanResult, target: Target) -> str:
+    if not baseline.runs.reached:
+        return f"No speed-up can be given: {baseline.plan.name} did not reach {target} in every run."
+    if best is None or best.speedup is None:
+        if baseline.plan.noisy:
+            return f"No speed-up can be given: {headlines.DISTURBED}."
+        return f"No speed-up can be given: no other plan has undisturbed runs that all reached {target}."
+    name = "PyTorch" if baseline.plan.lines[0].engine == EAGER and baseline.plan.alone else "the baseline"
+    text = f"reaches {target} {_format_speedup(best.speedup)} as fast as {name}"
+    verdict = "Fastest" if best.speedup.value > 1 else "No plan is faster"
+    if any(r.speedup and r.speedup.value > best.speedup.value for r in results):
+        verdict += f" over {counted(best.speedup.pairs, 'run')}"
+    return f"{verdict}: {best.plan.name} {text}."
+
+
+def _list_caveats(study: Study, lines: Sequence[Line], results: Sequence[PlanResult]) -> list[str]:
+    caveats = []
+    planned = {cell.plan_key for cell in study.cells() if cell.measure == "train"}
+    if missing := planned - {line.cell.plan_key for line in lines}:
+        caveats.append(f"{len(missing)} of {len(planned)} plans did not run; the report says how to continue.")
+    if all(result.plan.lines[0].engine == EAGER for result in results):
+        caveats.append("No plan ran on the native engine. `manyhands doctor` shows whether it lacks a C++ compiler.")
+    if noisy := sum(len(result.plan.noisy) for result in results):
+        runs = sum(len(result.plan.rows) for result in results)
+        caveats.append(f"Other work on the machine disturbed {noisy} of {runs} runs; repeat the study when it is idle.")
+    return caveats
+
+
+def _format_speedup(speedup: Ratio) -> str:
+    if speedup.disturbed:
+        return f"{speedup.value:.1f}× [disturbed]"
+    interval = "?" if useless(speedup) else speedup.range_text("{:.1f}".format)
+    return f"{speedup.value:.1f}×" + (f" [{interval}]" if interval else "")
+
+
+# -- the table ---------------------------------------------------------------------------------------------------------
+
+
+def _build_table(results: Sequence[PlanResult], baseline: PlanResult, target: Target, rows: Sequence[Row]) -> Listing:
+    head = ("plan", "workers", "engine", name_of(target.scale), "time", "speed-up", "step, ms", "predicted")
+    body = tuple(_build_row(result, target, is_baseline=result is baseline) for result in results)
+    counts = sorted({len(result.plan.rows) for result in results})
+    runs = counted(counts[0], "run") if len(counts) == 1 else f"{counts[0]} to {counts[-1]} runs"
+    task = f"{subject(rows)}, " if subject(rows) else ""
+    title = f"Training time to {target}: {task}{counted(baseline.plan.cores, 'core')}, {runs} per plan"
+    note = (
+        f"The baseline is {baseline.plan.name} with {counted(baseline.plan.threads, 'thread')}. Time: seconds of "
+        "training until the target, without start-up and evaluations; the geometric mean over runs. Speed-up: the "
+        "baseline's time over the plan's, with Student's 95 % interval over pairs of runs of one seed and round. Each "
+        "interval is that plan's own, so plans whose intervals overlap may change places. [?]: the runs differ too "
+        "much for an interval. Step: the measured median. Predicted: the same step, predicted before the first run."
+    )
+    return Listing(title, head, body, note)
+
+
+def _build_row(result: PlanResult, target: Target, *, is_baseline: bool) -> tuple[str, ...]:
+    plan, final = result.plan, result.runs.mean_final
+    predicted_s = next((line.predicted_step_s for line in plan.lines if line.predicted_step_s is not None), None)
+    if result.time_s is not None:
+        time = seconds(result.time_s.value)
+    else:
+        time = "too few cores" if result.runs.reached else f"missed in {len(plan.rows) - len(result.runs.seconds)}"
+    return (
+        plan.name,
+        str(plan.workers),
+        plan.lines[0].engine or NONE,
+        NONE if final is None else value_text(final, target.scale),
+        time,
+        "baseline" if is_baseline else NONE if result.speedup is None else _format_speedup(result.speedup),
+        in_ms(plan.step_s),
+        NONE if predicted_s is None else in_ms(predicted_s),
+    )
+
+
+# -- charts ------------------------------------------------------------------------------------------------------------
+
+
+def _plot_curves(results: Sequence[PlanResult], target: Target) -> tuple[Chart, ...]:
+    """Plot one run of each plan: runs end at different steps, so their mean would stop short of the target."""
+    axis, unit = axis_of(target.scale)
+    series = []
+    for result in results:
+        curve = points(_find_median_run(result).history, target.scale, "train_s")
+        if curve and not result.plan.oversubscribed:
+            series.append(Series(result.plan.name, tuple(Point(x, unit * y) for x, y in curve)))
+    if not series:
+        return ()
+    end_s = max(float(s.points[-1].x) for s in series)
+    series.append(Series("target", (Point(0.0, unit * target.value), Point(end_s, unit * target.value)), "ideal"))
+    name = name_of(target.scale)
+    note = "Each line is the plan's run with the median time to the target. The clock stops during evaluations."
+    title = charts.titled(f"{name} over training time")
+    return (Chart(charts.slug(name, "over time"), title, "training, s", axis, tuple(series), note=note),)
+
+
+def _find_median_run(result: PlanResult) -> Row:
+    times_s = result.runs.quiet_seconds
+    if not times_s:
+        return next(iter(result.plan.rows.values()))
+    median_s = statistics.median_high(times_s.values())
+    return next(result.plan.rows[run] for run, time_s in times_s.items() if time_s == median_s)
+
+
+def _plot_times(results: Sequence[PlanResult], target: Target) -> tuple[Chart, ...]:
+    times_s = {r.plan.name: Estimate(t.value) if useless(t) else t for r in results if (t := r.time_s)}
+    bars = sorted((Point.at(name, time_s) for name, time_s in times_s.items()), key=lambda point: point.y)
+    if len(bars) < 2:
+        return ()
+    note = "Geometric means over runs, with Student's 95 % intervals where the runs give one; lower is better."
+    series = (Series("time to target", tuple(bars)),)
+    return (Chart("time-to-target", f"Time to {target}", "plan", "training, s", series, "bars", note=note),)

@@ -1,0 +1,106 @@
+"""Samples until a target, from the rows of a finished study, so that `search` can rank plans by time to accuracy.
+
+    samples(strategy, workers) = mean over runs of the samples until the target was reached (`curves`)
+
+Only rows with the same model, data, loss, optimizer, schedule, clip and global batch count. A plan has no entry if any
+of its runs missed the target.
+"""
+
+from __future__ import annotations
+
+import os
+import statistics
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from manyhands._internal.grouping import by_key
+from manyhands.errors import BadInput
+from manyhands.studies.analysis.curves import default_target, last, reached_at, scale_of
+from manyhands.studies.analysis.primary_metric import Scale, final, first_scale
+from manyhands.studies.store import Row, read
+from manyhands.task import Task
+
+#: Fields of a task that decide how much is learned from a sample.
+_SAME = ("model", "data", "loss", "optimizer", "schedule", "clip", "batch_size")
+
+
+@dataclass(frozen=True)
+class Reached:
+    """Samples until ``target``: strategy → workers → samples."""
+
+    samples: dict[str, dict[int, float]]
+    target: float
+    scale: Scale
+
+
+def samples_to_target(folder: str | os.PathLike[str], task: Task) -> Reached:
+    """How many samples each plan of the study in ``folder`` needs to reach the target of ``task``.
+
+    The target is ``task.target_accuracy``; without one, what every run of one worker had at its end, relaxed by one
+    point or 2 %, in the task's first metric if it has one (else see `scales`).
+
+    Raises `BadInput` if the study has no such runs, or none that reached the target.
+    """
+    asked = task.as_table()
+    trained = [row for row in read(Path(folder)) if row.status == "done" and row.measure == "train" and row.measurement]
+    rows = [row for row in trained if all(_task_of(row).get(name) == asked.get(name) for name in _SAME)]
+    if not rows:
+        others = "; ".join(sorted({_in_words(_task_of(row)) for row in trained})[:3]) or "no finished runs"
+        raise BadInput(
+            f"{folder} has no finished run of {_in_words(asked)}; it has {others}. Name a study of this task, or "
+            "leave study out."
+        )
+    target, scale = _target(rows, task, folder)
+    runs = by_key(((row.measurement.strategy, row.measurement.workers), row) for row in rows if row.measurement)
+    samples: dict[str, dict[int, float]] = {}
+    for (strategy, workers), of_plan in runs.items():
+        needed = [reached_at(row.history, target, scale, "samples") for row in of_plan]
+        reached = [at for at in needed if at is not None]
+        if len(reached) == len(needed):
+            samples.setdefault(strategy, {})[workers] = statistics.fmean(reached)
+    if not samples:
+        raise BadInput(
+            f"{folder}: no plan reached {scale} {target:.4g} in every run. Give the task a target_accuracy that they "
+            "reached (--target-accuracy), or leave study out."
+        )
+    return Reached(samples, target, scale)
+
+
+def _target(rows: Sequence[Row], task: Task, folder: str | os.PathLike[str]) -> tuple[float, Scale]:
+    if task.target_accuracy is not None:
+        return task.target_accuracy, "test_accuracy"
+    scale = _asked_scale(rows, task, folder) or scale_of(rows)
+    ends = [
+        value
+        for row in rows
+        if scale is not None and row.workers == 1 and (value := last(row.history, scale)) is not None
+    ]
+    if scale is None or not ends:
+        raise BadInput(
+            f"{folder} has no evaluated run of one worker on this task, from which a target could be taken. Give the "
+            "task a target_accuracy (--target-accuracy), or leave study out."
+        )
+    return default_target(ends, scale), scale
+
+
+def _asked_scale(rows: Sequence[Row], task: Task, folder: str | os.PathLike[str]) -> Scale | None:
+    """The task's first metric; None if it has none, or the same ones as the study."""
+    if not task.metrics or all(row.task.get("metrics") == task.as_table().get("metrics") for row in rows):
+        return None
+    scale = first_scale(task.metrics)
+    if all(final(row, scale) is None for row in rows):
+        raise BadInput(
+            f"{folder} did not measure {scale}: the task's first metric decides what counts as learned. Run the study "
+            "with the same --metrics, or leave them out here."
+        )
+    return scale
+
+
+def _task_of(row: Row) -> dict[str, object]:
+    assert row.measurement is not None
+    return Task().as_table() | row.task | {"batch_size": row.measurement.global_batch}
+
+
+def _in_words(task: dict[str, object]) -> str:
+    return f"{task['model']} on {task['data']} with {task['optimizer']} and batch size {task['batch_size']}"

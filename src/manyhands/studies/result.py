@@ -1,0 +1,246 @@
+"""The result of a study: its rows, one line per cell, the findings, and the page ``report.html``.
+
+report.html    sentences, verdicts, figures, table, failures, circumstances; one file, for any browser
+figures/       each figure as NAME.svg and NAME.csv
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import os
+import shlex
+import time
+from collections.abc import Iterable
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from rich.console import Console
+
+from manyhands._internal import files
+from manyhands.errors import BadInput, ManyhandsError
+from manyhands.reports.document import Analysis, Chart, Point, Series
+from manyhands.reports.formatting import counted
+from manyhands.studies.analysis.cell_summary import Line, summarize
+from manyhands.studies.grid import Study, parse
+from manyhands.studies.registry import analyses
+from manyhands.studies.runner import resolved_cells
+from manyhands.studies.runner.budget import left_out
+from manyhands.studies.store import STUDY, Row, read, write
+from manyhands.studies.text_table import Table, listed, safe_text, table
+
+REPORT, FIGURES = "report.html", "figures"
+
+
+#: A terminal shows no table with more rows than this, about a screen.
+MOST_SHOWN = 40
+#: A report takes about as long as this many small charts: up to ten larger ones, and a margin.
+SMALL_CHARTS = 35
+#: The same for analyses with fewer charts.
+SMALL_CHARTS_BY_ANALYSIS = {"speedup": 14}
+
+
+@dataclass(frozen=True)
+class StudyResult:
+    """What a study found, and the folder that holds it."""
+
+    study: Study
+    folder: Path
+    rows: tuple[Row, ...]
+    summary: tuple[Line, ...]
+    analysis: Analysis
+    drawn: Table
+    data_dir: str | os.PathLike[str] | None = None  # as it was given to the study
+
+    @property
+    def findings(self) -> tuple[str, ...]:
+        """The sentences of the summary, then the detailed ones."""
+        return (*self.analysis.sentences, *self.analysis.notes)
+
+    @property
+    def verdicts(self) -> tuple[str, ...]:
+        """Each claim with its outcome and the reason."""
+        return tuple(
+            f"{v.claim}: {v.outcome}.\n" + "\n".join(f"    {line}" for line in v.why.splitlines())
+            for v in self.analysis.verdicts
+        )
+
+    @property
+    def tables(self) -> tuple[Table, ...]:
+        """The analysis's own tables, or the table of all cells if it has none."""
+        own = [listed(listing) for listing in self.analysis.tables]
+        if self.analysis.brief:
+            own = [dataclasses.replace(shown, remarks=()) for shown in own]
+        return tuple(own) or (self.drawn,)
+
+    @property
+    def table(self) -> str:
+        """The tables as plain text, and the findings."""
+        return "\n".join([*(line for table in self.tables for line in (table.plain(), "")), *self._remarks()]).rstrip()
+
+    @property
+    def report(self) -> Path:
+        """The path of the page."""
+        return self.folder / REPORT
+
+    @property
+    def exit_code(self) -> int:
+        """1 if a run failed, else 0 if any cell was measured, else 2: no plan is valid."""
+        if any(line.failures for line in self.summary):
+            return 1
+        return 0 if any(line.status == "done" for line in self.summary) else 2
+
+    def show(self, console: Console) -> None:
+        """Print tables, findings and the page's path: drawn on a terminal, else as plain text."""
+        for i, shown in enumerate(self.tables):
+            if i:
+                console.print()
+            if len(shown.body) > MOST_SHOWN:
+                text = f"{counted(len(shown.body), 'row')}: the table is in the report."
+                console.print(safe_text(f"{shown.title}, {text}" if shown.title else text), soft_wrap=True)
+            else:
+                shown.show(console)
+        gap = () if self.analysis.brief else ("",)
+        for sentence in ("", *self._remarks(), *gap, f"Report: {self.report}"):
+            console.print(safe_text(sentence), soft_wrap=not console.is_terminal)
+
+    def lines(self) -> list[str]:
+        """What `show` prints, as lines."""
+        console = Console()
+        with console.capture() as captured:
+            self.show(console)
+        return captured.get().splitlines()
+
+    def as_dict(self) -> dict[str, Any]:
+        """Plain values, ready for JSON."""
+        return {
+            "study": self.study.name,
+            "folder": str(self.folder),
+            "report": str(self.report),
+            "findings": list(self.findings),
+            "sentences": list(self.analysis.sentences),
+            "verdicts": [dataclasses.asdict(verdict) for verdict in self.analysis.verdicts],
+            "command": self.analysis.command,
+            "left_out": self.analysis.left_out,
+            "tables": [dataclasses.asdict(listing) for listing in self.analysis.tables],
+            "charts": [chart.name for chart in self.analysis.charts],
+            "cells": [_plain(line) for line in self.summary],
+            "rows": [row.as_dict() for row in self.rows],
+        }
+
+    def _remarks(self) -> list[str]:
+        if self.analysis.brief:
+            return list(self.analysis.brief)
+        engines = sorted({line.engine for line in self.summary if line.engine})
+        computed_by = [f"Engine: {', '.join(engines)}."] if engines else []
+        recommended = [f"Recommended: {self.analysis.command}"] if self.analysis.command else []
+        skipped = self.analysis.left_out
+        missing = [skipped, f"To continue: {command(self.folder, self.data_dir)}"] if skipped else []
+        return [*self.findings, *self.verdicts, *computed_by, *missing, *recommended]
+
+
+def result_of(study: Study, folder: Path, rows: Iterable[Row]) -> StudyResult:
+    """The result from those of ``rows`` that belong to ``study``; a folder may hold more."""
+    cells = {cell.id: cell for cell in study.cells()}
+    own = tuple(row for row in rows if row.cell in cells and row.repeat <= cells[row.cell].repeats)
+    summary = summarize(list(cells.values()), own)
+    analysis = analyses.load(study.analysis)(study, own, summary)
+    trained = [line for line in summary if line.cell.measure == "train"]
+    analysis = dataclasses.replace(
+        analysis,
+        charts=(*analysis.charts, *resolved_cells.prediction_charts(trained)),
+        notes=(*analysis.notes, *resolved_cells.prediction_sentences(trained)),
+        left_out=left_out(study, own),
+    )
+    return StudyResult(study, folder, own, summary, analysis, table(summary))
+
+
+def report(folder: str | os.PathLike[str]) -> StudyResult:
+    """Write ``report.html`` and its figures again from the rows in a study's folder."""
+    study_folder = Path(folder)
+    rows = read(study_folder)
+    try:
+        text = files.read(study_folder / STUDY)
+    except (OSError, ValueError) as e:
+        raise BadInput(f"{study_folder} has no readable {STUDY} ({e}). Name the folder of a study.") from e
+    result = result_of(parse(text, where=str(study_folder / STUDY)), study_folder, rows)
+    write_page(result)
+    return result
+
+
+def write_page(result: StudyResult) -> None:
+    """Write ``report.html`` and the figures, each file atomically."""
+    from manyhands.studies.report import html  # imports matplotlib, which is slow
+
+    names = result.analysis.plan_names or [line.strategy for line in result.summary]
+    figures = html.figures(result.analysis.charts, names)
+    page = html.page(
+        result.study,
+        result.rows,
+        result.summary,
+        result.analysis,
+        figures,
+        result.drawn,
+        command=command(result.folder),
+    )
+    if figures:
+        try:
+            (result.folder / FIGURES).mkdir(parents=True, exist_ok=True)
+        except OSError as e:
+            raise ManyhandsError(f"{result.folder / FIGURES} cannot be created ({e.strerror or e}).") from e
+    for figure in figures:
+        write(result.folder / FIGURES, f"{figure.name}.svg", figure.wide)
+        write(result.folder / FIGURES, f"{figure.name}.csv", figure.csv)
+    write(result.folder, REPORT, page)
+
+
+def report_s(analysis: str) -> float:
+    """The expected time of `write_page` on this machine as it is now, from drawing a small chart."""
+    from manyhands.studies.report import html
+
+    chart = Chart("trial", "", "x", "y", (Series("trial", tuple(Point(x, x) for x in range(5))),))
+    html.figures([chart])  # loads matplotlib and its fonts
+    began = time.monotonic()
+    html.figures([chart])
+    return SMALL_CHARTS_BY_ANALYSIS.get(analysis, SMALL_CHARTS) * (time.monotonic() - began)
+
+
+def command(folder: Path, data_dir: str | os.PathLike[str] | None = None) -> str:
+    """The shell command that runs this study again in this folder, where it continues."""
+    data = [] if data_dir is None else ["--data-dir", os.fspath(data_dir)]
+    return shlex.join(["manyhands", "study", str(folder / STUDY), "--out", str(folder), *data])
+
+
+def _plain(line: Line) -> dict[str, Any]:
+    return {
+        "cell": line.cell.id,
+        "measure": line.cell.measure,
+        "status": line.status,
+        "reason": line.reason,
+        "strategy": line.strategy,
+        "workers": line.workers,
+        "threads": line.threads,
+        "transport": line.transport,
+        "engine": line.engine,
+        "oversubscribed": line.oversubscribed,
+        "repeats": line.repeats,
+        "failures": line.failures,
+        "step_s": dataclasses.asdict(line.step_s) if line.step_s else None,
+        "predicted_step_s": line.predicted_step_s,
+        "prediction_error": line.prediction_error,
+        "prediction_off": line.prediction_off,
+        "unpredicted": line.unpredicted,
+        "simulated_on": line.simulated_on,
+        "step_parts_s": dataclasses.asdict(line.parts_s) if line.parts_s else None,
+        "samples_per_s": line.samples_per_s,
+        "speed_up": line.speed_up,
+        "speed_up_against": line.base.cell.id if line.base else None,
+        "efficiency": line.efficiency,
+        "test_accuracy": line.accuracy,
+        "metrics": dict(line.metrics),
+        "sent_B_per_step": line.sent_B_per_step,
+        "sent_B_per_sample": line.sent_B_per_sample,
+        "wait_s": line.wait_s,
+        "staleness_mean": line.staleness_mean,
+        "staleness_max": line.staleness_max,
+    }

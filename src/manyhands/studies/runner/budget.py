@@ -1,0 +1,204 @@
+"""Keeps a study within ``budget_s`` by running fewer cells, the most telling first.
+
+1. Cells run once, in the order of `most_telling_first`. If they are to be repeated, they get half of the time: a few
+   plans with intervals say more than many without.
+2. These cells are repeated, in rounds.
+3. Any time that remains goes to the other cells.
+
+A run starts only if it is expected to end in time. The first `LEAST` always run, as fewer compare nothing, so a task
+whose runs take longer than half of the budget exceeds it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import statistics
+import time
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+from typing import Literal
+
+from manyhands._internal.grouping import all_but, group_by
+from manyhands.reports.formatting import counted
+from manyhands.studies.grid import Cell, Study
+from manyhands.studies.store import Row
+
+#: The budget of every short form, and of the default study, whose process then starts and ends within 90 s.
+QUICK_S, DEFAULT_S = 60, 85
+LEAST = 2
+#: Work beside the runs.
+Extra = Literal["prediction", "retry"]
+#: A run may take this many times as long as expected and still end in time.
+MARGIN = 1.5
+#: Predictions may take this share of the budget.
+MAX_PREDICTION_SHARE = 1 / 3
+#: Second attempts may take this share of the time so far.
+MAX_RETRY_SHARE = 0.1
+#: Until the first runs are done, they also need this much time left: a first prediction took 20 s on busy cores.
+FIRST_EXTRA_S = 40
+
+#: Values that stand for different families, and so come before the other values of their factor.
+TELLING = {
+    "plan.strategy": ("synchronous", "local", "hogwild", "asynchronous", "gossip", "ssp", "diloco"),
+    "plan.compress": ("none", "top_k", "powersgd", "int8", "one_bit", "float16"),
+    "plan.transport": ("auto",),
+    "plan.mesh": ("",),
+}
+
+
+def most_telling_first(cells: Sequence[Cell]) -> list[Cell]:
+    """Cells by their grid's priority, then seed by seed; the fewest and most workers, and `TELLING` values, first.
+
+    Among equals, one process and several workers take turns, task by task, so that the first two cells are a
+    comparison.
+    """
+    seeds = list(dict.fromkeys(cell.task.get("seed", 0) for cell in cells))
+    most = max(map(_workers, cells), default=1)
+
+    unusual = {cell.id: _unusual(cell, most) for cell in cells}
+    for of_task in group_by(cells, lambda cell: all_but(cell.task)).values():
+        # One process is the base of all other plans of its task, under whatever strategy or transport it is listed.
+        if singles := [cell.id for cell in of_task if _workers(cell) == 1]:
+            unusual[min(singles, key=unusual.__getitem__)] = min(unusual[cell.id] for cell in of_task)
+
+    def rank(cell: Cell) -> tuple[int, ...]:
+        return -cell.priority, seeds.index(cell.task.get("seed", 0)), unusual[cell.id]
+
+    alike = group_by(cells, lambda cell: (rank(cell), all_but(cell.task), _workers(cell) == 1))
+    turn = {cell.id: i for group in alike.values() for i, cell in enumerate(group)}
+    tasks = {task: i for i, task in enumerate(group_by(cells, lambda cell: all_but(cell.task)))}
+    return sorted(cells, key=lambda cell: (rank(cell), turn[cell.id], tasks[all_but(cell.task)]))
+
+
+def _unusual(cell: Cell, most_workers: int) -> int:
+    places = 0 if _workers(cell) in (1, most_workers) else 4
+    for factor, values in TELLING.items():
+        name = str(cell.value(factor) or values[0]).partition("(")[0]
+        places += values.index(name) if name in values else len(values) + 3
+    return places
+
+
+def _workers(cell: Cell) -> int:
+    workers = cell.plan.get("workers", 1)
+    return workers if isinstance(workers, int) else 1
+
+
+class OutOfTime(Exception):
+    """A run was ended at its deadline, and has no result."""
+
+
+@dataclass(frozen=True)
+class Deadline:
+    """A callback that ends a run at ``end_s`` of the clock."""
+
+    end_s: float
+    clock: Callable[[], float]
+
+    def passed(self, _: object = None) -> bool:
+        """Whether the time is up."""
+        return self.clock() > self.end_s
+
+    on_step = passed
+
+
+class Budget:
+    """Chooses the runs that fit into ``seconds`` from now; None allows everything."""
+
+    def __init__(self, seconds: float | None, clock: Callable[[], float] = time.monotonic) -> None:
+        self._clock, self._began = clock, clock()
+        self._end = math.inf if seconds is None else self._began + seconds
+        self._took: list[tuple[Cell, float]] = []
+        self._extras_s = {"prediction": 0.0, "retry": 0.0}
+
+    def runs(self, remaining: Sequence[tuple[int, Cell]]) -> Iterator[tuple[int, Cell]]:
+        """Those of the (repeat, cell) that fit. A run is timed until the next one is asked for."""
+        by_cell = group_by(remaining, lambda run: run[1].id)
+        cells = most_telling_first([runs[0][1] for runs in by_cell.values()])
+        queues = sorted((by_cell[cell.id] for cell in cells), key=lambda runs: runs[0][0])
+        halfway = (self._began + self._end) / 2
+        started = []
+        for queue in queues:
+            if not self._fits(queue[0][1], halfway if len(queue) > 1 else self._end):
+                break
+            started.append(queue)
+            yield from self._timed(queue.pop(0))
+        for group in (started, queues[len(started) :]):
+            yield from self._rounds(group)
+
+    def _rounds(self, queues: Sequence[list[tuple[int, Cell]]]) -> Iterator[tuple[int, Cell]]:
+        for _ in range(max(map(len, queues), default=0)):
+            for queue in queues:
+                if queue and self._fits(queue[0][1], self._end):
+                    yield from self._timed(queue.pop(0))
+
+    def _timed(self, run: tuple[int, Cell]) -> Iterator[tuple[int, Cell]]:
+        began = self._clock() - sum(self._extras_s.values())
+        yield run
+        self._took.append((run[1], self._clock() - sum(self._extras_s.values()) - began))
+
+    def _fits(self, cell: Cell, end_s: float) -> bool:
+        return len(self._took) < LEAST or self._clock() + MARGIN * self.expected_s(cell) <= end_s
+
+    def expected_s(self, cell: Cell) -> float:
+        """The cell's last run; for a new cell the median of the last five runs, longer if it has more workers."""
+        if own := [seconds for other, seconds in self._took if other.id == cell.id]:
+            return own[-1]
+        recent: list[float] = [
+            seconds * max(1.0, _workers(cell) / _workers(other)) ** 0.5 for other, seconds in self._took[-5:]
+        ]
+        return statistics.median(recent or [0.0])
+
+    def allows_extra(self, kind: Extra, run_s: float) -> bool:
+        """Whether there is time for a prediction or a second attempt, beside a run of ``run_s``."""
+        now = self._clock()
+        limit_s = (
+            MAX_RETRY_SHARE * (now - self._began)
+            if kind == "retry"
+            else MAX_PREDICTION_SHARE * (self._end - self._began)
+        )
+        needed_s = max(3 * MARGIN * run_s, FIRST_EXTRA_S if len(self._took) < LEAST else 0)
+        return math.isinf(self._end) or (self._extras_s[kind] <= limit_s and now + needed_s < self._end)
+
+    @contextlib.contextmanager
+    def extra(self, kind: Extra) -> Iterator[None]:
+        """Count the time as a prediction's or a second attempt's, not as the run's."""
+        began = self._clock()
+        yield
+        self._extras_s[kind] += self._clock() - began
+
+    def deadline(self, cell: Cell) -> Deadline | None:
+        """When the cell's next run has used half of the time that is left, or the time with which it fitted if that is
+        more; None if it must run to its end.
+        """
+        if math.isinf(self._end) or len(self._took) < LEAST:
+            return None
+        now = self._clock()
+        allowed_s = max((self._end - now) / 2, MARGIN * self.expected_s(cell))
+        return Deadline(min(now + allowed_s, self._end), self._clock)
+
+
+def left_out(study: Study, rows: Sequence[Row]) -> str:
+    """A sentence on the cells and repeats of a study with a budget that have no row; empty if there are none."""
+    if study.budget_s is None:
+        return ""
+    by_cell = group_by(rows, lambda row: row.cell)
+    cells = [cell for cell in study.cells() if cell.measure != "simulate"]
+    missing = [cell for cell in cells if cell.id not in by_cell]
+    begun = [cell for cell in cells if any(row.status != "refused" for row in by_cell.get(cell.id, ()))]
+    parts = []
+    if missing:
+        names = dict.fromkeys(_novelty(cell, begun) for cell in missing)
+        parts.append(f"{len(missing)} of {counted(len(cells), 'cell')} ({', '.join(names)})")
+    if repeats := sum(cell.repeats - len(by_cell[cell.id]) for cell in begun):
+        parts.append(counted(repeats, "repeat"))
+    return f"Left out within the budget of {study.budget_s:g} s: {' and '.join(parts)}." if parts else ""
+
+
+def _novelty(cell: Cell, measured: Sequence[Cell]) -> str:
+    """The first of the cell's values that no measured cell has."""
+    for factor in sorted(cell.factors, key=lambda factor: factor not in TELLING):
+        value = cell.value(factor)
+        if all(other.value(factor) != value for other in measured):
+            return str(value) if factor == "plan.strategy" else f"{factor.partition('.')[2]}={value}"
+    return "further combinations"

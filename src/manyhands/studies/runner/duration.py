@@ -1,0 +1,302 @@
+"""Estimates what a study would run and how long it would take: ``manyhands study --dry-run``.
+
+    run   = start of the workers + preparation + steps · step + evaluations · evaluation / min(workers, cores)
+    step  = one process's step on a worker's share · max(1, workers · threads / cores)
+
+Each kind of step is timed by two short trainings in this process, on the smallest and the largest share of a batch that
+the study's workers have; between the two it is interpolated linearly. The workers of each transport are started to see
+how long that takes. The study's time limit and finished rows are taken into account.
+
+`predict` is not asked: it measures each plan by itself, which made the estimate of the built-in studies four times
+slower on 2 cores, and it prices neither the start of workers nor evaluations.
+
+Assumed: communication and predictions take no time, cores do not slow each other down, no run is repeated after a
+disturbance, and none ends early at its target.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import itertools
+import os
+import time
+from collections.abc import Collection, Iterable, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from manyhands import api
+from manyhands._internal.grouping import by_key, group_by
+from manyhands._internal.host import futex
+from manyhands.communication.transports import ALONE
+from manyhands.errors import BadInput, ManyhandsError
+from manyhands.launch.smoke_job import SUM_RANKS
+from manyhands.launch.worker_group import team
+from manyhands.plan import Plan
+from manyhands.reports.formatting import counted
+from manyhands.studies.grid import Cell, Study
+from manyhands.studies.runner import gradient_noise, simulated_cells
+from manyhands.studies.runner.budget import Budget
+from manyhands.studies.runner.machine_noise import load_average
+from manyhands.studies.runner.resolved_cells import Planned, decide, names
+from manyhands.studies.runner.rounds import Rounds, order
+from manyhands.training.sampling.sampler import steps_per_epoch
+
+#: A short training ends after this time or number of steps.
+SECONDS, STEPS = 0.25, 20
+#: Time to simulate a cell: it builds the model and times steps for a quarter of a second.
+SIMULATED_S = 1.0
+#: Fields of a plan on which the step of one process depends.
+_OF_A_STEP = ("threads", "precision", "micro_batches", "device", "engine")
+
+ASSUMED = (
+    "This assumes that communication takes no time, that cores do not slow each other down, and that no run is "
+    "repeated."
+)
+
+
+@dataclass(frozen=True)
+class Timing:
+    """The times of one kind of step in one process."""
+
+    samples: int  # in the training data
+    prepare_s: float
+    step_s: tuple[tuple[int, float], ...]  # (share, seconds), by share
+    evaluate_s: float  # the whole test set
+
+    def step(self, share: int) -> float:
+        """Seconds of a step on ``share`` samples, interpolated linearly."""
+        (b0, t0), (b1, t1) = self.step_s[0], self.step_s[-1]
+        return t0 if b0 == b1 else max(0.0, t0 + (t1 - t0) * (share - b0) / (b1 - b0))
+
+
+@dataclass(frozen=True)
+class Expected:
+    """A cell and the expected time of one run; None if it is refused or could not be timed."""
+
+    planned: Planned
+    seconds: float | None = None
+    refused: str = ""
+    untimed: str = ""  # why there is no time
+
+    @property
+    def cell(self) -> Cell:
+        """The cell."""
+        return self.planned.cell
+
+    def __str__(self) -> str:
+        if self.refused:
+            return f"refused: {' '.join(self.refused.split())}"
+        repeats = f"{self.cell.repeats} × " if self.cell.repeats > 1 else ""
+        return repeats + (f"not timed: {self.untimed}" if self.seconds is None else f"{self.seconds:,.1f} s")
+
+
+@dataclass(frozen=True)
+class DryRun:
+    """What the study would run, and how long that takes."""
+
+    study: Study
+    cells: tuple[Expected, ...]
+    runs: int  # runs to do within the limit
+    left_out: int  # runs that would end after the limit
+    done: int  # runs that have a finished row
+    seconds: float
+    first_round_s: float  # the first round ignores the limit
+    cores: int
+    load_average: float  # in the minute before
+
+    @property
+    def exit_code(self) -> int:
+        """0 if any cell is valid, else 2."""
+        return 0 if any(not cell.refused for cell in self.cells) else 2
+
+    def as_dict(self) -> dict[str, Any]:
+        """Plain values, ready for JSON."""
+        return {
+            "study": self.study.name,
+            "runs": self.runs,
+            "left_out": self.left_out,
+            "done": self.done,
+            "refused": sum(bool(expected.refused) for expected in self.cells),
+            "seconds": self.seconds,
+            "minutes": self.seconds / 60,
+            "first_round_s": self.first_round_s,
+            "assumed": ASSUMED,
+            "cores": self.cores,
+            "load_average": self.load_average,
+            "cells": [
+                {
+                    "cell": expected.cell.id,
+                    "grids": list(expected.cell.grids),
+                    "measure": expected.cell.measure,
+                    "task": dict(expected.cell.task),
+                    "plan": dict(expected.cell.plan),
+                    "repeats": expected.cell.repeats,
+                    "run_s": expected.seconds,
+                    "refused": expected.refused,
+                    "untimed": expected.untimed,
+                }
+                for expected in self.cells
+            ],
+        }
+
+    def lines(self) -> list[str]:
+        """A line for each cell, by grid, then the total."""
+        lines = [f"Study {self.study.name}: {counted(len(self.cells), 'cell')}"]
+        cell_names = names([expected.planned for expected in self.cells])
+        grids = group_by(self.cells, lambda expected: (expected.cell.grids or ("",))[0])
+        for name, cells in grids.items():
+            width = max(len(cell_names[expected.cell.id]) for expected in cells)
+            lines += ["", f"{name}:"] if name else [""]
+            lines += [f"  {cell_names[expected.cell.id]:<{width}}  {expected}" for expected in cells]
+        refused = sum(bool(expected.refused) for expected in self.cells)
+        untimed = sum(bool(expected.untimed) for expected in self.cells)
+        limit = f"the study's limit of {self.study.budget_s or self.study.limit_s or 0:g} s"
+        notes = {
+            f"{counted(refused, 'cell')} refused, for the reason beside the name.": refused,
+            f"{counted(self.done, 'run')} done already.": self.done,
+            f"{counted(self.left_out, 'run')} left out, as they would end after {limit}.": self.left_out,
+            f"The first round alone takes {_duration(self.first_round_s)}, longer than {limit}: every plan is measured "
+            "once, whatever the limit.": not self.study.budget_s and 0 < (self.study.limit_s or 0) < self.first_round_s,
+            f"{counted(untimed, 'cell')} could not be timed and counted as 0 s.": untimed,
+            f"The machine is busy: load average {self.load_average:.1f} on {counted(self.cores, 'core')}. Disturbed "
+            "runs are repeated, so the study may take twice as long.": self.load_average > self.cores,
+        }
+        total = f"{counted(self.runs, 'run')}, {_duration(self.seconds)} on this machine."
+        return [*lines, "", total, *(note for note, applies in notes.items() if applies), ASSUMED]
+
+
+def estimate(
+    study: Study, *, data_dir: str | os.PathLike[str] | None = None, done: Collection[tuple[str, int]] = ()
+) -> DryRun:
+    """Estimate the runs of ``study``; ``done`` has the (cell, repeat) that need not run again."""
+    decided = [
+        decide(cell, simulated_cells.cluster_of(study.cluster) if cell.measure == "simulate" else None)
+        for cell in study.cells()
+    ]
+    timings = _Timings([plan for plan in decided if not plan.refused and plan.cell.measure != "simulate"], data_dir)
+    cells = tuple(_expected(plan, timings) for plan in decided)
+    seconds = {expected.cell.id: expected.seconds or 0.0 for expected in cells}
+    all_runs = list(order([expected.cell for expected in cells if not expected.refused]))
+    todo = [(repeat, cell) for repeat, cell in all_runs if (cell.id, repeat) not in done]
+    clock = timings.first_start_s if todo else 0.0
+    rounds, runs, first_round_s = Rounds(None if study.budget_s else study.limit_s, lambda: clock), 0, 0.0
+    chosen: Iterable[tuple[int, Cell]] = todo
+    if study.budget_s:
+        simulated = [run for run in todo if run[1].measure == "simulate"]
+        budget = Budget(study.budget_s - clock, lambda: clock)
+        chosen = itertools.chain(budget.runs([run for run in todo if run not in simulated]), simulated)
+    for repeat, cell in chosen:
+        if not rounds.may_run(repeat):
+            break
+        clock += seconds[cell.id]
+        runs += 1
+        if repeat == todo[0][0]:
+            first_round_s = clock
+    left_out, n_done = len(todo) - runs, len(all_runs) - len(todo)
+    return DryRun(study, cells, runs, left_out, n_done, clock, first_round_s, futex.cores(), load_average())
+
+
+def _expected(planned: Planned, timings: _Timings) -> Expected:
+    if planned.refused:
+        return Expected(planned, refused=planned.refused)
+    if planned.cell.measure == "simulate":
+        return Expected(planned, SIMULATED_S)
+    try:
+        return Expected(planned, timings.run_s(planned))
+    except BadInput as e:
+        return Expected(planned, refused=str(e))
+    except Exception as e:  # a model that fails does not stop the study, nor its estimate
+        return Expected(planned, untimed=f"{type(e).__name__}: {e}")
+
+
+class _Timings:
+    """Times each kind of step once, and the start of each transport's workers."""
+
+    def __init__(self, cells: Sequence[Planned], data_dir: str | os.PathLike[str] | None) -> None:
+        self._data_dir = data_dir
+        self._shares = by_key((_kind(cell), cell.share()) for cell in cells)
+        self._timings: dict[tuple[Any, ...], Timing | Exception] = {}
+        self._starts: dict[str, tuple[int, float]] = {}  # by transport: workers, and seconds to start them
+        self.first_start_s = 0.0  # once per study: starting the processes that fork workers
+        plans = [cell.plan for cell in cells if cell.plan and cell.plan.workers > 1 and cell.cell.measure == "train"]
+        for transport, workers in by_key((plan.transport, plan.workers) for plan in plans).items():
+            first, second = (_start_s(transport, min(workers)) for _ in range(2))
+            self._starts[transport] = min(workers), second
+            self.first_start_s += max(0.0, first - second)
+
+    def of(self, planned: Planned) -> Timing:
+        """The times of this cell's kind of step; raises what the model raised."""
+        kind = _kind(planned)
+        if kind not in self._timings:
+            try:
+                self._timings[kind] = _timed(planned, sorted(set(self._shares[kind])), self._data_dir)
+            except Exception as e:
+                self._timings[kind] = e
+        timing = self._timings[kind]
+        if isinstance(timing, Exception):
+            raise timing
+        return timing
+
+    def run_s(self, planned: Planned) -> float:
+        """Seconds of one run, by the formula at the top of this file."""
+        task, plan = planned.decided()
+        timing, workers, cores = self.of(planned), plan.workers, futex.cores()
+        step_s = timing.step(planned.share())
+        if planned.cell.measure == "noise":
+            # Workers compute one after the other. The training before it is short and shared by many cells: left out.
+            return workers * (gradient_noise.DRAWS * step_s + timing.prepare_s)
+        per_epoch = steps_per_epoch(timing.samples, task.batch_size)
+        steps = task.steps if task.steps is not None else (task.length["epochs"] or 1) * per_epoch
+        trained_s = steps * step_s * max(1.0, workers * plan.threads / cores)
+        if task.seconds is not None:
+            trained_s = min(trained_s, task.seconds)
+        evaluations = {"end": 1, "never": 0, "epoch": max(1, steps // per_epoch)}
+        evaluate = planned.cell.evaluate
+        n_evaluations = evaluations[evaluate] if isinstance(evaluate, str) else -(-steps // evaluate)
+        started, start_s = self._starts.get(plan.transport, (1, 0.0))
+        return (
+            start_s * max(1.0, workers / started)
+            + timing.prepare_s * (1 + max(1.0, workers / cores))
+            + trained_s
+            + n_evaluations * timing.evaluate_s / min(workers, cores)
+        )
+
+
+def _kind(planned: Planned) -> tuple[Any, ...]:
+    """What the time of one process's step depends on, besides the share. A learning rate does not matter."""
+    task, plan = planned.decided()
+    loss, optimizer = (str(part).partition("(")[0] for part in (task.loss, task.optimizer))
+    return task.model, task.data, loss, optimizer, task.clip is None, *(getattr(plan, name) for name in _OF_A_STEP)
+
+
+def _start_s(transport: str, workers: int) -> float:
+    """Seconds until workers have started; 0 if they cannot, as the study's own runs will show the reason."""
+    began = time.perf_counter()
+    try:
+        with team(transport, workers, threads=1) as crew:
+            crew.run(SUM_RANKS)
+    except ManyhandsError:
+        return 0.0
+    return time.perf_counter() - began
+
+
+def _timed(planned: Planned, shares: Sequence[int], data_dir: str | os.PathLike[str] | None) -> Timing:
+    """Time two short trainings of one worker: on the smallest share, and on the largest with an evaluation."""
+    task, plan = planned.decided()
+    single = Plan(workers=1, transport=ALONE, allocator="plain", **{name: getattr(plan, name) for name in _OF_A_STEP})
+    limits: Any = {"steps": STEPS, "epochs": None, "seconds": SECONDS, "target_accuracy": None, "schedule": None}
+    step_s, others_s, samples = [], [], 0
+    for share, evaluate in ((shares[0], "never"), (shares[-1], "end")):
+        began = time.perf_counter()
+        task = dataclasses.replace(task, batch_size=share, **limits)
+        summary = api.train(task, single, data_dir=data_dir, evaluate=evaluate, progress=False).summary
+        assert summary is not None
+        step_s.append((share, summary.step_s.median))
+        others_s.append(time.perf_counter() - began - summary.steps * sum(dataclasses.astuple(summary.step_parts_s)))
+        samples = round(summary.steps * summary.global_batch / summary.epochs)
+    prepare_s, with_evaluation_s = others_s
+    return Timing(samples, max(0.0, prepare_s), tuple(step_s), max(0.0, with_evaluation_s - prepare_s))
+
+
+def _duration(seconds: float) -> str:
+    return f"about {seconds / 60:.1f} minutes" if seconds >= 6 else "a few seconds"

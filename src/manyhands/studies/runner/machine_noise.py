@@ -1,0 +1,132 @@
+"""Detects other work on the machine by a short loop on every core, run between a study's runs.
+
+    contention of a run  = the loop's time by the clock / the processor time that it got
+    disturbance of a run = the loop's time / the quickest loop of the study so far
+
+Each is the worse of the values before and after the run. Contention is 1 on a free core of any speed and 2 on a core
+shared with one busy process. A virtual machine can halve its speed without any contention; this only widens the
+intervals of ratios (`contenders.ratio`). A run with contention beyond `BOUND` or disturbance beyond `SLOWEST` is
+repeated once, and marked as noisy if that was no better: see `manyhands.studies.runner.single_run`. The quickest loop is kept
+in the study's folder, so that a continued study compares with the same one.
+
+The loop misses other work that begins and ends within a run.
+
+Cost: two loops of some 20 ms a run on an idle machine, as those after a quiet run are also those before the next.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import os
+import statistics
+import threading
+import time
+from collections.abc import Callable
+
+import torch
+
+from manyhands._internal.host import futex
+from manyhands._internal.host.quota import own_quota
+from manyhands.simulation import timing
+
+#: A run beyond this contention is disturbed: halfway between a free core and a shared one.
+BOUND = 1.5
+#: So is one beyond this disturbance. An idle virtual machine of 2 cores was seen to change its speed by a factor of 2.
+SLOWEST = 3.0
+#: Contention counts if this many loops in a row show it: the run's own workers need a moment to end.
+LOOKS = 4
+#: One product of this size takes some 0.35 ms at 10^11 operations a second; torch releases the GIL meanwhile.
+SIZE, PRODUCTS = 256, 10
+#: The loop's time is the median of this many stretches, so that one interruption by the system does not count.
+STRETCHES = 5
+#: Loops at the start of a study, so that the first run has a quick one to compare with.
+FIRST = 5
+
+
+def load_average() -> float:
+    """The machine's load in the last minute; 0 if the system does not tell."""
+    return os.getloadavg()[0] if hasattr(os, "getloadavg") else 0.0
+
+
+def watched_cores() -> int:
+    """The number of cores that this process may keep busy all the time.
+
+    A quota is rounded down: a part of a core would be stopped now and then, which looks like noise.
+    """
+    return max(1, min(futex.cores(), int(own_quota() or futex.cores())))
+
+
+def loop_s() -> float:
+    """Seconds of a fixed piece of work on the slowest core, with all cores working."""
+    return max(seconds for seconds, _ in _loops())
+
+
+def contention() -> float:
+    """Time by the clock over processor time on the most contested core, with all cores working."""
+    least = math.inf
+    for _ in range(LOOKS):
+        least = min(least, max(ratio for _, ratio in _loops()))
+        if least <= BOUND:
+            break
+    return least
+
+
+def _loops() -> list[tuple[float, float]]:
+    """(seconds of a stretch, contention) for each core."""
+    cores = watched_cores()
+    allowed = sorted(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else []
+    results = [(0.0, 1.0)] * cores
+    ready = threading.Barrier(cores)
+    factor = torch.full((SIZE, SIZE), 1.0 / SIZE)
+
+    def work(core: int) -> None:
+        if len(allowed) == cores:  # new threads may start on one core, and would take each other for other work
+            with contextlib.suppress(OSError):
+                os.sched_setaffinity(0, {allowed[core]})
+        torch.set_num_threads(1)  # a new thread does not inherit this: its products would use all cores
+        product, stretches = torch.empty_like(factor), []
+        torch.mm(factor, factor, out=product)
+        ready.wait()
+        processor_began = time.thread_time()
+        for _ in range(STRETCHES):
+            began = time.perf_counter()
+            for _ in range(PRODUCTS):
+                torch.mm(factor, factor, out=product)
+            stretches.append(time.perf_counter() - began)
+        processor_s = time.thread_time() - processor_began
+        results[core] = statistics.median(stretches), sum(stretches) / processor_s if processor_s else 1.0
+
+    workers = [threading.Thread(target=work, args=(core,), daemon=True) for core in range(cores)]
+    with timing.threads(1):  # restores torch's setting afterwards
+        for worker in workers:
+            worker.start()
+        for worker in workers:
+            worker.join()
+    return results
+
+
+class Calibration:
+    """Keeps the study's quickest loop and the last one; ``quickest_s`` is the quickest of an earlier start."""
+
+    def __init__(self, loop: Callable[[], float] | None = None, *, quickest_s: float | None = None) -> None:
+        self._loop = loop or loop_s
+        self.last_s = min(self._loop() for _ in range(FIRST))
+        self.quickest_s = self.last_s if quickest_s is None else min(self.last_s, quickest_s)
+        self._last_contention = math.inf
+        self.contention = 1.0  # of the run that ended last
+
+    def begins(self) -> None:
+        """Call before a run. The last loop is reused unless it was disturbed, as the disturbance may be over."""
+        if self.last_s > BOUND * self.quickest_s:
+            self.last_s = self._loop()
+        if self._last_contention > BOUND:
+            self._last_contention = contention()
+
+    def ends(self) -> float:
+        """Call after a run; returns its disturbance, by the slower of the loops before and after it."""
+        after = contention()
+        self.contention, self._last_contention = max(self._last_contention, after), after
+        before, self.last_s = self.last_s, self._loop()
+        self.quickest_s = min(self.quickest_s, self.last_s)
+        return max(before, self.last_s) / self.quickest_s

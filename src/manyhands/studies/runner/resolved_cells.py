@@ -1,0 +1,184 @@
+"""A study's cells with every ``auto`` decided for this machine, and the predicted time of their steps.
+
+Each plan that trains is predicted once for all its seeds, before its first run, by the model of `api.predict` and a
+fresh measurement: a shared machine may have had another speed hours ago. If that fails, the reason is stored and the
+study continues.
+"""
+
+from __future__ import annotations
+
+import os
+import statistics
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from manyhands import api
+from manyhands._internal.grouping import group_by
+from manyhands.cluster import Cluster
+from manyhands.errors import BadInput
+from manyhands.plan import Decided
+from manyhands.reports.document import Chart, Point, Series
+from manyhands.reports.formatting import counted, rounded_percent
+from manyhands.studies.analysis.cell_summary import Line, cell_name
+from manyhands.studies.analysis.charts import MOST_CURVES
+from manyhands.studies.grid import Cell
+from manyhands.studies.store import Row
+from manyhands.task import Task
+
+#: Factors that a cell's name contains anyway.
+ALWAYS_NAMED = ("plan.strategy", "plan.workers", "plan.threads", "plan.transport")
+
+
+@dataclass(frozen=True)
+class Planned:
+    """A cell with its decided task and plan, or the reason why it is refused."""
+
+    cell: Cell
+    task: Task | None = None
+    plan: Decided | None = None
+    refused: str = ""
+
+    def decided(self) -> tuple[Task, Decided]:
+        """The task and the plan; raises `BadInput` with the reason if the cell is refused."""
+        if self.task is None or self.plan is None:
+            raise BadInput(self.refused)
+        return self.task, self.plan
+
+    def share(self) -> int:
+        """The largest share of a batch that one worker computes."""
+        task, plan = self.decided()
+        return task.batch_size if plan.strategy.whole_batch else -(-task.batch_size // plan.workers)
+
+
+def decide(cell: Cell, cluster: Cluster | None = None) -> Planned:
+    """Decide every ``auto`` of a cell, for this machine or for the ``cluster`` that it is simulated on."""
+    try:
+        task, plan = cell.make()
+        nodes = None if cluster is None else cluster.nodes_for(plan.workers or 1)
+        return Planned(cell, task, api.resolved(task, plan, nodes=nodes).plan)
+    except BadInput as e:
+        return Planned(cell, refused=str(e))
+
+
+def names(cells: Sequence[Planned]) -> dict[str, str]:
+    """The name of each cell for progress and estimates, by cell id: its plan, and what else varies in its grid."""
+    grids = group_by(cells, lambda plan: plan.cell.grids[:1])
+    varying = {name: _varying(grid) for name, grid in grids.items()}
+    labels = plan_labels([plan.cell for plan in cells])
+    return {
+        plan.cell.id: _name(plan, varying[name], labels.get(plan.cell.plan_key))
+        for name, grid in grids.items()
+        for plan in grid
+    }
+
+
+def plan_labels(cells: Sequence[Cell]) -> dict[str, str]:
+    """Return the grids' names by `Cell.plan_key` if every plan has a named grid to itself, else nothing."""
+    labels = {cell.plan_key: cell.grids[0] if cell.grids else "" for cell in cells if cell.measure == "train"}
+    return labels if all(labels.values()) and len(set(labels.values())) == len(labels) > 1 else {}
+
+
+def _name(planned_cell: Planned, varying: Sequence[str], label: str | None) -> str:
+    cell, plan = planned_cell.cell, planned_cell.plan
+    placement = (plan.workers, plan.threads, plan.transport) if plan else (None, None, None)
+    parts = [label or cell_name(cell, *placement)]
+    named_factors = ALWAYS_NAMED if plan else ALWAYS_NAMED[:1]
+    values = {factor: cell.value(factor) for factor in varying if factor not in named_factors}
+    parts += [f"{factor.partition('.')[2]}={value}" for factor, value in values.items() if value is not None]
+    return ", ".join(parts + ([cell.measure] if cell.measure != "train" else []))
+
+
+def _varying(cells: Sequence[Planned]) -> list[str]:
+    factors = dict.fromkeys(factor for plan in cells for factor in plan.cell.factors)
+    return [factor for factor in factors if len({plan.cell.value(factor) for plan in cells}) > 1]
+
+
+def stored_predictions(cells: Iterable[Cell], rows: Iterable[Row]) -> dict[str, dict[str, Any]]:
+    """Return the prediction fields of the rows of these cells that have one, by `Cell.plan_key`."""
+    keys = {cell.id: cell.plan_key for cell in cells}
+    return {
+        keys[row.cell]: {"predicted_step_s": row.predicted_step_s, "prediction_error": row.prediction_error}
+        for row in rows
+        if row.predicted_step_s is not None
+    }
+
+
+def predict_step(planned: Planned, *, data_dir: str | os.PathLike[str] | None = None) -> dict[str, Any]:
+    """Predict a cell's step on this machine; return the fields of `Row` that hold the result, or the reason."""
+    try:
+        guess = api.predict(*planned.decided(), compute="measured", memory=False, fresh=True, data_dir=data_dir)
+    except Exception as e:
+        return {"unpredicted": str(e) or type(e).__name__}
+    return {"predicted_step_s": guess.summary.step_s.median, "prediction_error": guess.error}
+
+
+def prediction_sentences(lines: Sequence[Line]) -> tuple[str, ...]:
+    """How far predictions were off, and which cells could not be predicted."""
+    known = [line for line in lines if line.prediction_off is not None]
+    sentences = []
+    if known:
+        errors = [abs(line.prediction_off or 0.0) for line in known]
+        worst = max(known, key=lambda line: abs(line.prediction_off or 0.0))
+        inside = sum(error <= (line.prediction_error or 0.0) for error, line in zip(errors, known, strict=True))
+        mean = rounded_percent(sum(errors) / len(errors))
+        text = f"Steps of {counted(len(known), 'plan')} were predicted with a mean error of {mean}"
+        if len(known) > 1:
+            middle, most = rounded_percent(statistics.median(errors)), rounded_percent(max(errors))
+            text += f", median {middle}, {most} at most ({worst.name})"
+        sentences.append(f"{text}; {inside} of them within the error bar.")
+    missing = [line for line in lines if line.unpredicted]
+    if missing:
+        first = missing[0].unpredicted.strip().splitlines()[0].rstrip(".")
+        sentences.append(f"{counted(len(missing), 'plan')} could not be predicted ({missing[0].name}: {first}).")
+    return tuple(sentences)
+
+
+def _short(line: Line) -> str:
+    if line.workers == 1:
+        return f"one process with {counted(line.threads or 1, 'thread')}"
+    return cell_name(line.cell, line.workers, line.threads, line.transport if "transport" in line.cell.plan else None)
+
+
+def _prediction_dots(lines: Mapping[str, Line], title: str) -> Chart:
+    """A row for each plan, for more strategies than a legend can tell apart."""
+    ratios = sorted(
+        (1 + (line.prediction_off or 0.0), line.prediction_error or 0.0, name) for name, line in lines.items()
+    )
+    dots = Series("predicted", tuple(Point(name, y, y * max(0.0, 1 - bar), y * (1 + bar)) for y, bar, name in ratios))
+    ideal = Series("as measured", tuple(Point(p.x, 1.0) for p in dots.points), "ideal")
+    note = "Predictions were made before the runs, and bars are their own error bars."
+    axes = "plan", "predicted step / measured step"
+    return Chart("predicted-against-measured", title, *axes, (dots, ideal), "points", note=note)
+
+
+def prediction_charts(lines: Sequence[Line]) -> tuple[Chart, ...]:
+    """Predicted against measured steps, with a series for each strategy or named plan, and the diagonal."""
+    series: dict[str, list[Point]] = {}
+    labels = plan_labels([line.cell for line in lines])
+    for line in lines:
+        if line.prediction_off is None or line.step_s is None or line.predicted_step_s is None:
+            continue
+        x, y, bar = 1e3 * line.step_s.median, 1e3 * line.predicted_step_s, line.prediction_error or 0.0
+        series.setdefault(labels.get(line.cell.plan_key, line.strategy), []).append(
+            Point(x, y, y * (1 - bar) if bar < 1 else y / (1 + bar), y * (1 + bar))
+        )
+    if sum(map(len, series.values())) < 2:
+        return ()
+    values = [value for points in series.values() for p in points for value in (float(p.x), p.y)]
+    ends = (min(values), max(values))
+    errors = [abs(line.prediction_off) for line in lines if line.prediction_off is not None]
+    title = f"Predictions are off by {rounded_percent(sum(errors) / len(errors))} on average"
+    if any(2 * line.noisy >= line.repeats for line in lines if line.prediction_off is not None):
+        title = "Predicted and measured steps, with disturbed runs"
+    known = {labels.get(line.cell.plan_key) or _short(line): line for line in lines if line.prediction_off is not None}
+    if len(series) > MOST_CURVES and len(known) == len(errors):
+        return (_prediction_dots(known, title),)
+    ideal = Series("ideal: as measured", tuple(Point(end, end) for end in ends), "ideal")
+    shown = (*(Series(name, tuple(points)) for name, points in series.items()), ideal)
+    note = (
+        "Each point is a plan, with medians over its runs; the prediction was made before them. Above the line a step "
+        "was shorter than predicted. Bars are the predictions' own error bars. Both axes are logarithmic."
+    )
+    axes = "measured step, ms", "predicted step, ms"
+    return (Chart("predicted-against-measured", title, *axes, shown, "points", log_x=True, log_y=True, note=note),)

@@ -1,0 +1,396 @@
+"""A study's rows, one for each cell and repeat, and how they are stored in the study's folder.
+
+    study.toml     the description
+    rows.sqlite    the rows, a column for each figure; the authoritative copy
+    rows.jsonl     the same rows, one per line, for tools that read text; rewritten when the folder is opened
+    runs/          the folders of the runs, see `single_run.RunFolder`
+
+A row is stored as soon as its run ends, so that an interrupted study loses only the run in progress. One process at a
+time writes to a folder.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import functools
+import json
+import operator
+import sqlite3
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any, Literal, TypeVar, get_type_hints
+
+from manyhands._internal.files import parse_json
+from manyhands._internal.host.folder_lock import FolderLock
+from manyhands.errors import BadInput, ManyhandsError
+from manyhands.interfaces import Measurement, Spread, StepParts
+from manyhands.studies.grid import Cell, Measure, Study
+from manyhands.training.logging.run_log import json_text
+
+STUDY, ROWS, LINES = "study.toml", "rows.sqlite", "rows.jsonl"
+
+#: The version of the table's format, for information only: rows are read by the columns that exist.
+VERSION = 4
+
+
+T = TypeVar("T")
+Status = Literal["done", "refused", "failed"]
+
+
+@dataclass(frozen=True)
+class Row:
+    """The result of one run: its measurement, or the reason why there is none."""
+
+    study: str
+    cell: str
+    repeat: int
+    status: Status
+    task: dict[str, Any]
+    plan: dict[str, Any]  # as the study asks
+    workers: int | None  # as decided; None if the run did not get that far
+    threads: int | None
+    transport: str | None
+    cores: int
+    host: str
+    processor: str
+    started_at: str
+    seconds: float  # the whole run, including starting workers, loading data and evaluating
+    load_average: float  # in the minute before the start
+    measure: Measure = "train"
+    reason: str = ""
+    traceback: str = ""
+    disturbance: float | None = None  # calibration loop around this run / the study's quickest, see machine_noise
+    noisy: bool = False  # whether other work disturbed it, even after a second attempt
+    attempts: int = 1
+    history: list[dict[str, Any]] = field(default_factory=list)  # see training.conclusion.record
+    noise: dict[str, float] | None = None  # of a noise cell, see gradient_noise.Noise
+    predicted_step_s: float | None = None  # the median step, predicted before the run
+    prediction_error: float | None = None  # its relative error bar
+    unpredicted: str = ""  # why there is no prediction
+    simulated_on: str = ""  # the cluster of a simulated run, and the source of its costs
+    engine: str | None = None  # as decided; None in rows older than engines
+    measurement: Measurement | None = field(default=None)
+    contention: float | None = None  # 1 on free cores, 2 on shared ones, see machine_noise; None in older rows
+    higher_is_better: dict[str, bool] = field(default_factory=dict)  # for each of the task's metrics, in its order
+
+    def as_dict(self) -> dict[str, Any]:
+        """Plain values, ready for JSON."""
+        return dataclasses.asdict(self)
+
+
+def _measurement_columns() -> dict[str, tuple[tuple[str, ...], Any]]:
+    """Maps each column, such as ``measured_step_s_median``, to its path in a measurement and its type."""
+    columns: dict[str, tuple[tuple[str, ...], Any]] = {}
+    for name, hint in get_type_hints(Measurement).items():
+        inner = get_type_hints(hint) if hint in (Spread, StepParts) else {}
+        for key, kind in inner.items():
+            columns[f"measured_{name}_{key}"] = (name, key), kind
+        if not inner:
+            columns[f"measured_{name}"] = (name,), hint
+    return columns
+
+
+def _sql_type(hint: Any) -> str:
+    """The SQL type of a column for values of type ``hint``."""
+    text = str(hint)
+    if _is_json(hint):
+        return "TEXT"
+    return "REAL" if "float" in text else "INTEGER" if "int" in text or "bool" in text else "TEXT"
+
+
+def _is_json(hint: Any) -> bool:
+    """Whether the column holds a table or a list, as JSON."""
+    return "dict" in str(hint) or "list" in str(hint)
+
+
+def _has_default(field: dataclasses.Field[Any]) -> bool:
+    return field.default is not dataclasses.MISSING or field.default_factory is not dataclasses.MISSING
+
+
+def _build(kind: type[T], values: Mapping[str, Any]) -> T:
+    """Build a ``kind`` from ``values``; a missing value takes the field's default."""
+    defaults = {f.name for f in dataclasses.fields(kind) if _has_default(f)}  # type: ignore[arg-type]
+    return kind(**{name: value for name, value in values.items() if value is not None or name not in defaults})
+
+
+# Column names come from our own classes; values are passed only as SQL parameters.
+_OWN = {name: hint for name, hint in get_type_hints(Row).items() if name != "measurement"}
+_MEASURED = _measurement_columns()
+COLUMNS = {**_OWN, **{name: hint for name, (_, hint) in _MEASURED.items()}}
+#: The columns as SQL declares them.
+DECLARED = {name: f"{name} {_sql_type(hint)}" for name, hint in COLUMNS.items()}
+#: Columns that every table of rows has; a table of another version may lack others, or have more.
+NEEDED = frozenset(f.name for f in dataclasses.fields(Row) if not _has_default(f))
+CREATE = f"CREATE TABLE rows ({', '.join(DECLARED.values())}, PRIMARY KEY (cell, repeat))"
+INSERT = f"INSERT OR REPLACE INTO rows ({', '.join(COLUMNS)}) VALUES ({', '.join('?' * len(COLUMNS))})"
+
+
+def _by_column(row: Row) -> dict[str, Any]:
+    """The row by column, with tables and lists as JSON."""
+    table = row.as_dict()
+    measured = table.pop("measurement")
+    for column, (path, _) in _MEASURED.items():
+        table[column] = None if measured is None else functools.reduce(operator.getitem, path, measured)
+    return {k: json.dumps(v) if isinstance(v, Mapping | list) else v for k, v in table.items()}
+
+
+def _read(value: Any, hint: Any) -> Any:
+    if value is None:
+        return None
+    return parse_json(value) if _is_json(hint) else bool(value) if hint is bool else value
+
+
+def _row_of(values: tuple[Any, ...]) -> Row:
+    """The row that `_by_column` stored as ``values``."""
+    table = {name: _read(value, hint) for (name, hint), value in zip(COLUMNS.items(), values, strict=True)}
+    measured: dict[str, Any] = {}
+    for column, (path, _) in _MEASURED.items():
+        value = table.pop(column)
+        if len(path) == 1:
+            measured[path[0]] = value
+        else:
+            measured.setdefault(path[0], {})[path[1]] = value
+    if measured["steps"] is None:
+        return _build(Row, table)
+    measured["step_s"] = _build(Spread, measured["step_s"])
+    measured["step_parts_s"] = _build(StepParts, measured["step_parts_s"])
+    return _build(Row, {**table, "measurement": _build(Measurement, measured)})
+
+
+#: A table of other figures, see `Rows.remember`; older folders get it when they are opened.
+_CREATE_KNOWN = "CREATE TABLE IF NOT EXISTS known (name TEXT PRIMARY KEY, value REAL)"
+
+
+class Rows:
+    """The rows of one folder, open for writing; a context manager."""
+
+    def __init__(self, folder: Path, study: Study) -> None:
+        self.folder = folder
+        try:
+            folder.mkdir(parents=True, exist_ok=True)
+            self._lock = FolderLock(folder, "the study's")
+        except OSError as e:
+            raise _unwritable(folder, e.strerror or e) from e
+        with contextlib.ExitStack() as opened:
+            opened.callback(self._lock.release)
+            try:
+                self._db = opened.enter_context(contextlib.closing(sqlite3.connect(folder / ROWS)))
+                self._prepare_tables()
+            except sqlite3.Error as e:
+                raise _unwritable(folder, e) from e
+            self._check_study(study)
+            write(folder, STUDY, study.to_toml())
+            write(folder, LINES, "".join(_line(row) for row in self.all()))
+            opened.pop_all()
+
+    def _check_study(self, study: Study) -> None:
+        """Refuse a folder with rows of a study of another name. An edited study of the same name keeps its rows."""
+        others = {row.study for row in self.all()} - {study.name}
+        if others:
+            raise BadInput(
+                f"{self.folder} holds the study {' and '.join(sorted(others))}, and this is {study.name}: a folder has "
+                "one study. Choose another folder with out= (--out)."
+            )
+
+    def _prepare_tables(self) -> None:
+        """Create both tables or neither, or add what those of another version lack."""
+        existing = _columns(self._db, self.folder / ROWS)
+        with self._db:
+            if existing:
+                for name in DECLARED.keys() - existing:
+                    self._db.execute(f"ALTER TABLE rows ADD COLUMN {DECLARED[name]}")
+            else:  # a new file, or one whose writer was killed at once
+                for statement in ("BEGIN IMMEDIATE", f"PRAGMA user_version = {VERSION}", CREATE, _CREATE_KNOWN):
+                    self._db.execute(statement)
+        with contextlib.suppress(sqlite3.OperationalError):  # see `remember`
+            self._db.execute(_CREATE_KNOWN)
+
+    def all(self) -> list[Row]:
+        """Every row, in the order of writing."""
+        return _select(self._db, self.folder / ROWS)
+
+    def add(self, *rows: Row) -> None:
+        """Store ``rows``, all or none; each replaces an earlier one of the same cell and repeat.
+
+        A failed or refused run never replaces a finished one.
+        """
+        try:
+            with self._db:
+                accepted = [row for row in rows if row.status == "done" or not self._is_done(row)]
+                self._db.executemany(
+                    INSERT, ([values[name] for name in COLUMNS] for values in map(_by_column, accepted))
+                )
+            with open(self.folder / LINES, "a", encoding="utf-8") as file:
+                file.writelines(map(_line, accepted))
+        except (sqlite3.Error, OSError) as e:
+            raise lost(self.folder, e) from e
+
+    def _is_done(self, row: Row) -> bool:
+        statuses = self._db.execute("SELECT status FROM rows WHERE cell = ? AND repeat = ?", (row.cell, row.repeat))
+        return bool(statuses.fetchone() == ("done",))
+
+    def done(self) -> set[tuple[str, int]]:
+        """(cell, repeat) of all measured runs; `finished` tells which of them need not run again."""
+        return set(self._db.execute("SELECT cell, repeat FROM rows WHERE status = ?", ("done",)))
+
+    def recall(self, name: str) -> float | None:
+        """The figure that `remember` stored under ``name``, or None."""
+        try:
+            stored = self._db.execute("SELECT value FROM known WHERE name = ?", (name,)).fetchone()
+        except sqlite3.Error:
+            return None
+        return None if stored is None else float(stored[0])
+
+    def remember(self, name: str, value: float) -> None:
+        """Store a figure that belongs to no row, for a later start of the study.
+
+        A full disk is ignored here; it ends the study at its next row.
+        """
+        with contextlib.suppress(sqlite3.OperationalError), self._db:
+            self._db.execute("INSERT OR REPLACE INTO known VALUES (?, ?)", (name, value))
+
+    def close(self) -> None:
+        """Close the file and let other processes write to the folder."""
+        self._db.close()
+        self._lock.release()
+
+    def __enter__(self) -> Rows:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+
+def lie_in(folder: Path) -> bool:
+    """Whether ``folder`` has rows of a study; raises `BadInput` without permission to look."""
+    try:
+        return (folder / ROWS).is_file()
+    except OSError as e:
+        raise BadInput(f"the study's folder {folder} cannot be opened ({e.strerror or e}). Name another folder.") from e
+
+
+def read(folder: Path) -> list[Row]:
+    """The rows of a study's folder, also while the study runs."""
+    path = folder / ROWS
+    if not lie_in(folder):
+        raise BadInput(
+            f"{folder} holds no {ROWS}. Name the folder of a study, e.g. one that `manyhands study` printed."
+        )
+    try:
+        return _read_as(path, "ro")
+    except _Unready:  # a writer was killed within a row; undoing that needs write access
+        return _read_as(path, "rw")
+
+
+def _read_as(path: Path, mode: str) -> list[Row]:
+    try:
+        db = sqlite3.connect(f"{path.absolute().as_uri()}?mode={mode}", uri=True)
+    except sqlite3.Error as e:
+        raise _unreadable(path, e) from None
+    with contextlib.closing(db):
+        return _select(db, path)
+
+
+def finished(rows: Iterable[Row], cells: Iterable[Cell]) -> set[tuple[str, int]]:
+    """(cell, repeat) of runs that need not run again: finished, and evaluated as often as ``cells`` now ask.
+
+    Refused and failed runs are tried again, as the cause may be fixed.
+    """
+    evaluations = {cell.id: cell.evaluate for cell in cells}
+    return {
+        (row.cell, row.repeat)
+        for row in rows
+        if row.status == "done" and (row.cell not in evaluations or _evaluated_enough(row, evaluations[row.cell]))
+    }
+
+
+def _evaluated_enough(row: Row, evaluate: str | int) -> bool:
+    """Whether the row was evaluated as often as ``evaluate`` asks.
+
+    Always true without any accuracy or test loss: there may be no test set, and another run would not change that.
+    """
+    evaluated = [record for record in row.history if {record.get("test_accuracy"), record.get("test_loss")} - {None}]
+    if evaluate in ("end", "never") or row.measurement is None:
+        return True
+    if row.measurement.test_accuracy is None and not evaluated:
+        return True
+    if isinstance(evaluate, str):
+        return bool(evaluated)
+    return bool(evaluated) and len(evaluated) >= evaluated[-1]["step"] // evaluate
+
+
+class _Unready(BadInput):
+    """The file cannot be read now, but perhaps after its writer has finished or its last change was undone."""
+
+
+def _unreadable(path: Path, e: Exception) -> BadInput:
+    """The error for a file of rows that SQLite cannot read."""
+    damaged = not isinstance(e, sqlite3.Error) or any(word in str(e) for word in ("malformed", "decode"))
+    if isinstance(e, sqlite3.OperationalError) and not damaged:
+        return _Unready(
+            f"{path} cannot be read now ({e}): another process may be writing it, or was killed while it did. Try "
+            "again as a user who may write in its folder."
+        )
+    if damaged:
+        return BadInput(
+            f"{path} is damaged ({e}). {LINES} beside it holds the same rows as text. Choose another folder with out= "
+            "(--out)."
+        )
+    return BadInput(f"{path} is not a file of rows ({e}). Choose another folder with out= (--out).")
+
+
+def _select(db: sqlite3.Connection, path: Path) -> list[Row]:
+    existing = _columns(db, path)
+    if not existing:
+        return []
+    names = ", ".join(name if name in existing else f"NULL AS {name}" for name in COLUMNS)
+    try:
+        return [_row_of(values) for values in db.execute(f"SELECT {names} FROM rows ORDER BY rowid")]
+    except (sqlite3.Error, ValueError, TypeError) as e:
+        raise _unreadable(path, e) from None
+
+
+def _columns(db: sqlite3.Connection, path: Path) -> set[str]:
+    """The columns of the rows; none if the file has no tables yet. Refuses a file that holds something else."""
+    try:
+        if not db.execute("SELECT count(*) FROM sqlite_master").fetchone()[0]:
+            return set()
+        columns = {column[1] for column in db.execute("PRAGMA table_info(rows)")}
+    except sqlite3.Error as e:
+        raise _unreadable(path, e) from None
+    if missing := NEEDED - columns:
+        raise BadInput(
+            f"{path} is no table of a study's rows: it has no column {', '.join(sorted(missing))}. Choose another "
+            "folder with out= (--out)."
+        )
+    return columns
+
+
+def write(folder: Path, name: str, text: str) -> None:
+    """Write a file of the study's folder atomically."""
+    fresh = folder / f".{name}-new"
+    try:
+        fresh.write_text(text, encoding="utf-8")
+        fresh.replace(folder / name)
+    except OSError as e:
+        raise lost(folder, e) from e
+
+
+def _unwritable(folder: Path, reason: object) -> BadInput:
+    return BadInput(
+        f"the study's folder {folder} cannot be written ({reason}). Choose another folder with out= (--out)."
+    )
+
+
+def lost(folder: Path, e: Exception) -> ManyhandsError:
+    """The error that ends a study whose folder can no longer be written."""
+    return ManyhandsError(
+        f"the study's folder {folder} cannot be written ({e}). The rows so far are kept: free some space and "
+        f"continue with out={str(folder)!r} (--out {folder})."
+    )
+
+
+def _line(row: Row) -> str:
+    return json_text(row.as_dict()) + "\n"

@@ -1,0 +1,161 @@
+"""Refuse to resume from a checkpoint of another run or model.
+
+A resume is exact or refused: the state of one optimizer means nothing to another, a schedule stretched to another
+length is another schedule, and in the middle of an epoch another order of samples would show some twice.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.optim import Optimizer
+
+from manyhands._internal.registry import module_of
+from manyhands.errors import BadInput
+from manyhands.task import Task, described
+from manyhands.training.sampling.sampler import Cursor
+
+#: Options that decide which state an optimizer keeps (torch 2.13: Adam, AdamW, RMSprop). SGD's momentum does not count:
+#: it may come into use later.
+_STATE_OPTIONS = ("amsgrad", "centered", "momentum")
+#: Names under which torch's schedules keep their length, if they have one.
+_LENGTH_NAMES = ("T_max", "total_steps")
+_MAIN_MODULE = re.compile(r"__(?:mp_)?main__([.:])")
+
+
+def origin(task: Task, optimizer: Optimizer, schedule: Any, *, n: int, data: str) -> dict[str, Any]:
+    """Return what must not change between a run and its continuation, as plain values."""
+    return {
+        "optimizer": optimizer_name(optimizer),
+        "schedule": None if task.schedule is None else described(task.schedule),
+        "length": None
+        if schedule is None
+        else next((getattr(schedule, k) for k in _LENGTH_NAMES if hasattr(schedule, k)), None),
+        "rates": None if schedule is None else [float(group["initial_lr"]) for group in optimizer.param_groups],
+        "seed": task.seed,
+        "n": n,
+        "data": data,
+    }
+
+
+def optimizer_name(optimizer: Optimizer) -> str:
+    """Return an optimizer's class, and the options that decide which state it keeps."""
+    kind = type(optimizer)
+    name = f"{module_of(kind)}.{kind.__qualname__}"
+    options = [k for k in _STATE_OPTIONS if any(group.get(k) for group in optimizer.param_groups)]
+    return f"{name} with {' and '.join(options)}" if options and kind.__name__ != "SGD" else name
+
+
+def _same(saved: Any, now: Any) -> bool:
+    """Whether both values name the same thing.
+
+    What a script defines is ``__main__:name`` to itself and ``script:name`` to others; in older checkpoints it is
+    ``__mp_main__:name`` to workers.
+    """
+    if saved == now or not (isinstance(saved, str) and isinstance(now, str)):
+        return bool(saved == now)
+    return any(
+        a.endswith(_MAIN_MODULE.sub(r"\1", b)) and _MAIN_MODULE.match(b) for a, b in ((saved, now), (now, saved))
+    )
+
+
+def check_same_run(saved: Mapping[str, Any], now: Mapping[str, Any], cursor: Cursor, *, source: Path) -> None:
+    """Raise `BadInput`, with both values and what works, unless ``now`` can continue exactly where ``saved`` was."""
+    anew = f"or start a new run from its parameters, {source / 'model.safetensors'}, in another folder (--out)."
+
+    def refuse(name: str, key: str, why: str, cure: str) -> None:
+        raise BadInput(
+            f"The checkpoint {source} was made with {name} {saved[key]}, this run asks for {now[key]}: {why} {cure}"
+        )
+
+    if saved["n"] != now["n"]:
+        refuse("a data set of size", "n", "it is another data set.", f"Resume with the data set of that run, {anew}")
+    if not _same(saved["optimizer"], now["optimizer"]):
+        refuse(
+            "optimizer",
+            "optimizer",
+            "one optimizer cannot use the state of another.",
+            f"Resume with the old one, {anew}",
+        )
+    if not _same(saved["schedule"], now["schedule"]):
+        refuse(
+            "schedule",
+            "schedule",
+            "a schedule cannot be replaced in the middle of a run.",
+            f"Resume with the old one, {anew}",
+        )
+    if saved["length"] != now["length"]:
+        refuse(
+            f"schedule {saved['schedule']} of length",
+            "length",
+            "with another length, its learning rates would have been different from the first step on.",
+            f"Resume with the old length, {anew}",
+        )
+    if saved["rates"] != now["rates"]:
+        refuse(
+            f"schedule {saved['schedule']} from learning rate",
+            "rates",
+            "a schedule continues from the learning rate it began with.",
+            f"Leave the learning rate (--lr) as it was, {anew}",
+        )
+    if cursor.position == 0:
+        return
+    for key, why in (
+        ("seed", "the rest of the epoch would have another order, with some samples used twice and some never."),
+        ("data", "the data set cannot change in the middle of an epoch."),
+    ):
+        # A function that gives data is named without its module, unless the task gave it as text.
+        if str(saved[key]).rpartition(":")[2] != str(now[key]).rpartition(":")[2]:
+            refuse(key, key, why, f"Resume with the old one, {anew}")
+
+
+#: A tensor, or the shape and dtype of one.
+Signature = Tensor | tuple[Sequence[int], torch.dtype]
+
+#: How many rows, and how long names, fit a terminal with the message around them.
+ROWS, NAME_WIDTH = 20, 60
+
+
+def difference_table(expected: Mapping[str, Signature], found: Mapping[str, Signature]) -> str | None:
+    """Return a table of up to 20 tensors that are missing, extra or of another shape or dtype; None if none is.
+
+    >>> print(difference_table({"fc.weight": ((10, 50), torch.float32)}, {"fc.weight": ((10, 20), torch.float32)}))
+    tensor     this model        checkpoint
+    fc.weight  float32 [10, 50]  float32 [10, 20]
+    """
+    model = {name: _signature_text(signature) for name, signature in expected.items()}
+    saved = {name: _signature_text(signature) for name, signature in found.items()}
+    names = [*model, *(name for name in saved if name not in model)]
+    rows = [(name, model.get(name, "-"), saved.get(name, "-")) for name in names if model.get(name) != saved.get(name)]
+    if not rows:
+        return None
+    table = [("tensor", "this model", "checkpoint"), *((_shortened(name), a, b) for name, a, b in rows[:ROWS])]
+    name_width, our_width = (max(len(row[i]) for row in table) for i in (0, 1))
+    lines = [f"{name:<{name_width}}  {a:<{our_width}}  {b}" for name, a, b in table]
+    if len(rows) > ROWS:
+        lines.append(f"… and {len(rows) - ROWS} more")
+    return "\n".join(lines)
+
+
+def check_same_model(expected: Mapping[str, Signature], found: Mapping[str, Signature], *, source: object) -> None:
+    """Raise `BadInput` with the table, unless the checkpoint at ``source`` holds exactly the ``expected`` tensors."""
+    table = difference_table(expected, found)
+    if table is not None:
+        raise BadInput(
+            f"The checkpoint {source} belongs to another model: names, shapes and dtypes have to agree.\n{table}\n"
+            "Resume with the model of that run, or start without --resume."
+        )
+
+
+def _signature_text(signature: Signature) -> str:
+    shape, dtype = (signature.shape, signature.dtype) if isinstance(signature, Tensor) else signature
+    return f"{dtype}".removeprefix("torch.") + f" {list(shape)}"
+
+
+def _shortened(name: str) -> str:
+    return name if len(name) <= NAME_WIDTH else f"{name[: NAME_WIDTH // 2 - 1]}…{name[-NAME_WIDTH // 2 :]}"

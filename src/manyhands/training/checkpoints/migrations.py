@@ -1,0 +1,206 @@
+"""Version what a run stores, so that it resumes with the values it ran with, whatever the defaults are by then.
+
+``plan.toml`` and a checkpoint's state have a ``format``, and ``defaults`` with each option that their specs leave out.
+
+    1   no number and no defaults; ``[plan]`` has no ``shares``
+    2   no number and no defaults
+    3   both
+
+To change a default, or to add an option whose default changes what is learned, add the earlier value to
+`OLDER_DEFAULTS` under the current `FORMAT`, and raise that by one.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+from manyhands._internal import files
+from manyhands._internal.grammar import format_description, format_value
+from manyhands._internal.number_checks import is_whole
+from manyhands.errors import BadInput
+from manyhands.interfaces import Strategy
+from manyhands.plan import Plan
+from manyhands.plan.defaults import (
+    ROLES,
+    Defaults,
+    Key,
+    fill_defaults,
+    format_defaults,
+    iter_options,
+    omit_defaults,
+    parse_defaults,
+)
+from manyhands.plan.engines import AUTO, EAGER
+from manyhands.task import Task
+
+FORMAT = 3
+
+#: The defaults that held up to and including a format. Fields of `Plan` have the role and name ``plan``.
+OLDER_DEFAULTS: dict[int, dict[Key, Any]] = {
+    1: {
+        Key("plan", "plan", "buffers"): "average",
+        Key("strategy", "elastic", "centre_first"): False,
+        Key("compress", "strom", "threshold"): 0.001,
+        Key("compress", "strom_adaptive", "threshold"): 0.001,
+        Key("compress", "two_bit", "threshold"): 0.5,
+        Key("compress", "random_k", "ratio"): 0.01,
+        Key("compress", "dgc", "ratio"): 0.001,
+    },
+}
+
+
+class RestoredPlan(Plan):
+    """A plan to which the stored run's defaults are already applied.
+
+    A `Plan` cannot tell an option that was left out from one that was set to the current default. The command line can.
+    """
+
+
+def check_format(number: object, source: Path) -> None:
+    """Raise `BadInput` unless this version can read format ``number``."""
+    if not isinstance(number, int) or not is_whole(number, 1):
+        raise BadInput(f"{source}: format is {number!r}, and must be an integer from 1 to {FORMAT}.")
+    if number > FORMAT:
+        raise BadInput(
+            f"{source} has format {number}, and this manyhands reads formats up to {FORMAT}. Upgrade manyhands."
+        )
+
+
+def _older_defaults(number: int) -> dict[Key, Any]:
+    newest_first = sorted((last for last in OLDER_DEFAULTS if last >= number), reverse=True)
+    return {key: value for last in newest_first for key, value in OLDER_DEFAULTS[last].items()}
+
+
+# -- plan.toml ---------------------------------------------------------------------------------------------------------
+
+
+def collect_defaults(tables: Mapping[str, Any], inherited: Defaults) -> dict[Key, Any]:
+    """Return the value of everything that ``[task]``, ``[plan]`` and ``[asked]`` leave out.
+
+    Defaults ``inherited`` from before a resume stay while they are in use, so that the next resume finds them, too.
+    """
+    asked = tables["asked"]
+    plan_defaults = Plan().as_table()
+    options = [(Key("plan", "plan", name), value, name in asked) for name, value in (plan_defaults | asked).items()]
+    for table in (tables["task"], tables["plan"], plan_defaults | asked):
+        options += iter_options(table)
+    in_use = {key: value for key, value, _ in options if key in inherited and _is_inherited(value, inherited[key])}
+    return in_use | {key: value for key, value, is_given in options if not is_given}
+
+
+def _is_inherited(value: Any, default: Any) -> bool:
+    return format_value(value) == format_value(default)
+
+
+def migrate(tables: Mapping[str, Any], source: Path) -> tuple[dict[str, Any], dict[Key, Any]]:
+    """Return the tables of a TOML file in the current format, and the defaults of the run that wrote it.
+
+    A file without ``[asked]`` and ``format`` was written by hand; the current defaults apply to it.
+    """
+    tables = dict(tables)
+    number = tables.pop("format", None)
+    if number is not None:
+        check_format(number, source)
+    for name, table in tables.items():
+        if not isinstance(table, dict):
+            raise BadInput(f"{source}: {name} is {table!r}, and must be a table of options, [{name}].")
+    recorded = parse_defaults(tables.pop("defaults", {}))
+    if "asked" not in tables:
+        return tables, recorded
+    plan = tables.get("plan", {})
+    older = _older_defaults(number or (2 if "shares" in plan else 1))
+    tables["plan"] = {"engine": EAGER} | plan  # the only engine of runs that name none
+    left_out = collect_defaults({"task": {}} | tables, {})
+    return tables, {key: value for key, value in older.items() if key in left_out} | recorded
+
+
+def read_run(folder: Path) -> tuple[dict[str, Any], dict[Key, Any]]:
+    """Return what `migrate` makes of a run's ``plan.toml``; both are empty if there is no readable one."""
+    file = folder / "plan.toml"
+    try:
+        tables = files.parse_toml(files.read(file))
+    except (OSError, ValueError):
+        return {}, {}
+    return migrate(tables, file)
+
+
+def restore_task(task: Mapping[str, Any], defaults: Defaults) -> dict[str, Any]:
+    """Return the fields of a task with a run's ``defaults`` filled in."""
+    # A checkpoint holds the schedule's options in its state, and rejects a schedule whose text has changed.
+    return fill_defaults(task, {key: value for key, value in defaults.items() if key.role != "schedule"})
+
+
+def restore_plan(plan: Mapping[str, Any], defaults: Defaults, decided: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the given fields of a plan with a run's ``defaults`` filled in; ``decided`` is that run's ``[plan]``."""
+    current = Plan().as_table()
+    fields = current | {key.option: v for key, v in defaults.items() if key.role == "plan" and key.option in current}
+    restored = fill_defaults(fields | dict(plan), defaults)
+    if restored.get("compress") == AUTO:
+        chosen = fill_defaults(decided, defaults).get("compress")
+        if chosen != decided.get("compress"):  # a resume would read the stored choice with the current defaults
+            restored["compress"] = chosen
+    return {name: value for name, value in restored.items() if name in plan or value != current[name]}
+
+
+def restore_request(task: Task, plan: Plan, folder: Path) -> tuple[Task, Plan, Defaults]:
+    """Return task and plan with the defaults of the run in ``folder`` filled in, and those defaults."""
+    tables, defaults = read_run(folder)
+    if isinstance(plan, RestoredPlan):
+        return task, plan, defaults
+    specs = {name: value for name, value in vars(task).items() if isinstance(value, str)}
+    task_changes = dict(restore_task(specs, defaults).items() - specs.items())
+    current = Plan().as_table()
+    given = {name: value for name, value in plan.as_table().items() if value != current.get(name)}
+    restored = restore_plan(given, defaults, tables.get("plan", {}))
+    plan_changes = {name: value for name, value in restored.items() if value != given.get(name)}
+    return dataclasses.replace(task, **task_changes), dataclasses.replace(plan, **plan_changes), defaults
+
+
+def describe_restored(task: Task, plan: Plan, defaults: Defaults) -> list[str]:
+    """Return a note for each spec that runs with one of a stored run's ``defaults`` instead of the current one."""
+    notes = []
+    for role, text in (task.as_table() | plan.as_table()).items():
+        short = omit_defaults(role, text, defaults)
+        if fill_defaults({role: short}, defaults)[role] != short:
+            notes.append(f"the run continues with {role}={text}, which is what {short} meant when it began")
+    return notes
+
+
+# -- checkpoints -------------------------------------------------------------------------------------------------------
+
+
+def describe_strategy(strategy: Strategy) -> dict[str, Any]:
+    """Return the entries of a checkpoint's state that identify its strategy."""
+    left_out = {o.key: o.value for o in iter_options({"strategy": str(strategy)}) if not o.is_given}
+    return {"format": FORMAT, "strategy": str(strategy), "defaults": format_defaults(left_out)}
+
+
+def stored_strategies(state: Mapping[str, Any]) -> list[str]:
+    """Return the strategy that wrote a checkpoint, as a spec; without a format number, both that it may have been."""
+    # In older checkpoints workers call the main script ``__mp_main__``.
+    table = {"strategy": state["strategy"].replace("__mp_main__:", "__main__:")}
+    recorded = parse_defaults(state.get("defaults", {}))
+    numbers = [state["format"]] if "format" in state else [1, 2]
+    return [fill_defaults(table, _older_defaults(number) | recorded)["strategy"] for number in numbers]
+
+
+def is_same_strategy(state: Mapping[str, Any], strategy: Strategy) -> bool:
+    """Return whether a checkpoint was written by ``strategy``, with the same value for every option."""
+    # In older checkpoints a user's own strategy has only its short name.
+    names = {_normalize(str(strategy)), _normalize(format_description(strategy.name, strategy))}
+    return any(_normalize(text) in names for text in stored_strategies(state))
+
+
+def _normalize(strategy: str) -> tuple[str, frozenset[tuple[Key, str]]]:
+    """Return a strategy's spec in a form that does not depend on which options it names, or in which order."""
+    options = list(iter_options({"strategy": strategy}))
+    if not options:
+        return strategy, frozenset()
+    values = set()
+    for key, value, _ in options:
+        is_spec = key.option in ROLES[key.role].nested  # whose options are listed by themselves
+        values.add((key, str(value).partition("(")[0] if is_spec else format_value(value)))
+    return strategy.partition("(")[0], frozenset(values)

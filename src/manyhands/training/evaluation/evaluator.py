@@ -1,0 +1,131 @@
+"""Accuracy and loss on a test set, where each sample counts once for any number of workers."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Mapping
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from manyhands._internal.torch_compat import tree_map
+from manyhands.communication.communicator import Communicator
+from manyhands.data import Dataset
+from manyhands.models.accuracy import Answers, Uses, share_of, way_of
+from manyhands.models.loss_counts import counter, loss_among, weight_of
+from manyhands.models.loss_terms import Terms
+from manyhands.replica.data_replica import arguments
+from manyhands.training.evaluation.metric_sums import Figures
+from manyhands.training.sampling.sampler import evaluation_shares
+
+#: Samples per forward pass: large enough for full speed, small enough for the cache and for memory.
+CHUNK = 500
+#: The fewest samples per forward pass: fewer would be slow for small models, and without a backward pass a few more
+#: than in a step cost little.
+FEWEST = 64
+#: Why most tasks without an accuracy have none.
+NO_CLASSES = "the targets are numbers to approximate, not classes"
+
+
+def chunk_of(samples: int) -> int:
+    """Return the samples per forward pass of an evaluation: as many as a worker has in a step, within limits.
+
+    So an evaluation needs no more memory than a step. In passes of 500, the process of a small GPT grew from 390 to 570
+    to 650 MB.
+    """
+    return min(max(samples, FEWEST), CHUNK)
+
+
+def evaluate(
+    model: torch.nn.Module,
+    loss: Callable[..., Any] | None,
+    data: Dataset,
+    comm: Communicator,
+    *,
+    device: str = "cpu",
+    chunk: int = CHUNK,
+    figures: Figures | None = None,
+) -> tuple[float | None, float | None]:
+    """Return ``(accuracy, mean loss)`` on all of ``data``, None for what does not exist (see `answers`). Collective.
+
+    Each worker evaluates a contiguous share; sums and counts are added, counted as ``consensus``. All workers call the
+    model equally often, because they may hold parts of it and compute together: a worker that has no sample left takes
+    another's and does not count it. ``chunk``: samples per forward pass, the same on all workers. ``figures`` are
+    computed in the same passes.
+    """
+    bounds = evaluation_shares(len(data), comm.size)
+    (first, last), (lo, hi) = bounds[0], bounds[comm.rank]
+    total = count = 0.0
+    uses = Uses()
+    answers, counts = Answers(uses), counter(loss, model)
+    was_training = model.training
+    model.eval()
+    try:
+        with torch.no_grad():
+            for offset in range(0, last - first, chunk):  # the first share is the largest
+                indices = torch.arange(lo + offset, min(lo + offset + chunk, hi))
+                has_samples = len(indices) > 0
+                inputs, target = data.rows(indices if has_samples else torch.tensor([0]))
+                inputs, target = to_device(inputs, device), to_device(target, device)
+                outputs = model(*arguments(inputs, target, loss))
+                if loss is None:  # the model does not show its answers
+                    outputs, result = None, loss_of_models_own(outputs)
+                if figures is not None:
+                    figures.show(outputs, target, len(indices), comm)
+                if not has_samples:
+                    continue
+                if loss is not None:
+                    with contextlib.nullcontext() if offset else uses:  # it is enough to watch the loss once
+                        result = loss(outputs, target)
+                if is_loss(result):
+                    part, n = _sum(result, len(indices), weight_of(counts, inputs, target, len(indices)))
+                    total, count = total + part, count + n
+                ways = answers.add(outputs, target)
+                if figures is not None:
+                    figures.add(outputs, target, len(indices), ways)
+    finally:
+        model.train(was_training)
+    sums = torch.cat([torch.tensor([total, count], dtype=torch.float64), answers.sums])
+    with comm.counting("consensus"):
+        comm.all_reduce(sums).wait()
+    total, count, *answered = sums.tolist()
+    if figures is not None:
+        figures.finish(way_of(answered), comm)
+    return share_of(answered), total / count if count else None
+
+
+def loss_of_models_own(outputs: Any) -> Any:
+    """Return the loss in a model's output, with its terms added up; output without a loss is returned as it is."""
+    loss = loss_among(outputs)
+    terms = isinstance(loss, Mapping) and loss and all(isinstance(t, Tensor) and not t.dim() for t in loss.values())
+    return Terms().joined(loss, None) if terms else loss
+
+
+def is_loss(result: Any) -> bool:
+    """Whether ``result`` has the form of a loss: a user's model may return something else when it is not training."""
+    return result.dim() == 0 if isinstance(result, Tensor) else isinstance(result, tuple) and len(result) == 2
+
+
+def _sum(result: Any, samples: int, weight: float) -> tuple[float, float]:
+    if isinstance(result, Tensor):
+        return float(result) * weight if weight else 0.0, weight
+    total, count = result
+    # A sum over samples is reported per sample, so that it compares across set sizes.
+    return float(total), float(samples if count is None else count)
+
+
+def to_device(tree: Any, device: str) -> Any:
+    """Return a pytree of tensors on ``device``; the same one if it is there already."""
+    if device == "cpu" or tree is None:
+        return tree
+    return tree_map(lambda t: t.to(device) if isinstance(t, Tensor) else t, tree)
+
+
+def never_reached(target_accuracy: float, why: str) -> str:
+    """Return the warning about a target accuracy that no evaluation can reach."""
+    cure = "; patience= (--patience) ends it when its test loss no longer falls" if why == NO_CLASSES else ""
+    return (
+        f"target_accuracy={target_accuracy} does not end this run: it has no accuracy, because {why}. It continues "
+        f"to its full length{cure}."
+    )

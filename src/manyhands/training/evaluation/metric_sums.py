@@ -1,0 +1,82 @@
+"""Compute the metrics of one evaluation: each worker adds up its samples, and the totals give the figures."""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Mapping
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from manyhands._internal.torch_compat import tree_map
+from manyhands.communication.communicator import Communicator
+from manyhands.models.accuracy import Read, Way
+from manyhands.models.metrics import Metric, figure_of, flat, is_counting, sums_of
+from manyhands.training.json_collectives import from_first, gather
+
+#: Key for the sums of a metric that reads outputs and targets itself.
+_OWN_SUMS = "itself"
+
+
+class Figures:
+    """The metrics of an evaluation, at the end in ``found``. Each sample counts once for any number of workers.
+
+    Sums are sent once, at the end. A metric object that counts by itself (`models.metrics.is_counting`) sees every
+    sample on worker 0, to which the others send outputs and targets: exact whatever it keeps, at the cost of that
+    traffic.
+    """
+
+    def __init__(self, metrics: Mapping[str, Metric]) -> None:
+        self.found: dict[str, float | None] = {}
+        self._metrics = metrics
+        self._counting = {name: _empty_copy(metric) for name, metric in metrics.items() if is_counting(metric)}
+        self._sums: dict[str, dict[str, list[Tensor]]] = {name: {} for name in metrics if name not in self._counting}
+
+    def add(self, outputs: Any, target: Any, samples: int, ways: Mapping[Way, Read]) -> None:
+        """Add a chunk of this worker's own samples."""
+        for name, sums in self._sums.items():
+            metric = self._metrics[name]
+            if getattr(metric, "of_answers", False):
+                results = {str(int(way)): metric(read) for way, read in ways.items()}
+            else:
+                results = {_OWN_SUMS: metric(outputs, target)}
+            for key, result in results.items():
+                if result is not None or key == _OWN_SUMS:
+                    new_sums = sums_of(name, metric, result, samples)
+                    sums[key] = [a + b for a, b in zip(sums[key], new_sums, strict=True)] if key in sums else new_sums
+
+    def show(self, outputs: Any, target: Any, samples: int, comm: Communicator) -> None:
+        """Show the same chunk to objects that count by themselves. Collective: a worker without samples passes 0."""
+        if not self._counting:
+            return
+        own = [_on_cpu(outputs), _on_cpu(target)] if samples else None
+        for chunk in gather(comm, own) or []:
+            for metric in self._counting.values() if chunk else ():
+                metric.update(*chunk)
+
+    def finish(self, way: Way | None, comm: Communicator) -> None:
+        """Compute the figures over all workers' samples, with answers read in this ``way``. Collective."""
+        everybody = gather(comm, self._sums)
+        if everybody is not None:
+            for name, metric in self._metrics.items():
+                if name in self._counting:
+                    self.found |= flat(name, self._counting[name].compute())
+                    continue
+                key = str(int(way)) if getattr(metric, "of_answers", False) and way is not None else _OWN_SUMS
+                by_worker = [sums[name][key] for sums in everybody if key in sums[name]]
+                total = [torch.stack(column).sum(0) for column in zip(*by_worker, strict=True)]
+                self.found[name] = figure_of(metric, total) if by_worker else None
+        self.found = from_first(comm, self.found)
+
+
+def _empty_copy(metric: Metric) -> Metric:
+    """Return a copy of a metric that has counted nothing; the user's own stays as it is."""
+    empty = copy.deepcopy(metric)
+    if callable(getattr(empty, "reset", None)):
+        empty.reset()
+    return empty
+
+
+def _on_cpu(tree: Any) -> Any:
+    return tree_map(lambda t: t.detach().cpu() if isinstance(t, Tensor) else t, tree)

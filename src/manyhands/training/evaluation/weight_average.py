@@ -1,0 +1,115 @@
+"""An exponential moving average of the weights, which is evaluated and saved beside them.
+
+    a ← d·a + (1 − d)·w      after every step; a = w after the first
+
+This is `torch.optim.swa_utils.AveragedModel` with `get_ema_multi_avg_fn` (B. T. Polyak, A. B. Juditsky, 1992,
+Acceleration of stochastic approximation by averaging, SIAM J. Control Optim. 30(4)). If all workers hold the same
+parameters, each averages a slice of them, and there is one copy where memory is shared. Otherwise each worker averages
+its own parameters, and the result is the mean of these averages, which equals the average of the workers' mean up to
+rounding. Buffers are those of the weights. Cost: a vector as long as the parameters, and a pass over a slice of it in
+each step.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+
+import torch
+from torch import Tensor, nn
+
+from manyhands.communication.communicator import Communicator
+from manyhands.communication.reduction import slices
+from manyhands.interfaces import Piece
+from manyhands.replica.data_replica import DataReplica
+
+
+@dataclass(frozen=True)
+class _Part:
+    """The average of one piece."""
+
+    piece: Piece
+    average: Tensor
+    divided: bool  # each worker averages a slice; otherwise all of its own parameters
+
+    def bounds(self, comm: Communicator) -> tuple[int, int]:
+        """Return the range that this worker averages; in common memory only this worker writes it."""
+        holders, numel = comm.over(self.piece.replicated_over), self.average.numel()
+        return slices(numel, holders.size)[holders.rank] if self.divided else (0, numel)
+
+
+class Average:
+    """The average of ``replica``'s parameters. Collective; ``identical``: workers' are equal after every step."""
+
+    def __init__(self, replica: DataReplica, comm: Communicator, decay: float, *, identical: bool) -> None:
+        self._replica, self._decay = replica, decay
+        self._begun = False
+        self._parts = []
+        for piece in replica.pieces:
+            flat, holders = piece.flat, comm.over(piece.replicated_over)
+            divided = identical or holders.is_common(flat)
+            # Half precision would lose a change by a thousandth.
+            dtype = torch.float32 if flat.dtype in (torch.float16, torch.bfloat16) else flat.dtype
+            memory = replica._allocate(holders, flat.numel(), dtype, flat.device, common=divided)
+            self._parts.append(_Part(piece, memory, divided))
+        self.take(comm, begun=False)
+
+    @torch.no_grad()
+    def step(self, comm: Communicator, failed: Tensor | None = None) -> None:
+        """Add the parameters after a step to the average, unless ``failed``, a flag on their device, is 1."""
+        if failed is not None and not self._begun and failed.item():
+            return
+        for part in self._parts:
+            lo, hi = part.bounds(comm)
+            average, current = part.average[lo:hi], part.piece.flat[lo:hi]
+            if self._begun and failed is not None:
+                average.lerp_(current.to(average.dtype), (1 - failed.to(average.dtype)) * (1 - self._decay))
+            elif self._begun:
+                average.lerp_(current.to(average.dtype), 1 - self._decay)
+            else:
+                average.copy_(current)
+        self._begun = True
+
+    def take(self, comm: Communicator, *, begun: bool) -> None:
+        """Start from the current parameters; without ``begun``, the next step replaces the average."""
+        self._begun = False
+        self.step(comm)
+        self._begun = begun
+
+    @contextlib.contextmanager
+    def shown(self, comm: Communicator, buffers: Sequence[Tensor]) -> Iterator[nn.Module]:
+        """Give the model averaged parameters inside the block. Collective, counted as ``consensus``."""
+        with comm.counting("consensus"), torch.no_grad():
+            averages = [self._whole_average(part, comm) for part in self._parts]
+            changed: list[tuple[Tensor, Tensor]] = []
+            for i, part in enumerate(self._parts):
+                flat = part.piece.flat
+                if comm.over(part.piece.replicated_over).is_common(flat):  # each writes its slice, while nobody reads
+                    lo, hi = part.bounds(comm)
+                    changed.append((flat[lo:hi], averages[i][lo:hi]))
+                    averages[i] = flat
+            originals = [(flat, flat.clone()) for flat, _ in changed]
+            self._copy_together(comm, changed)
+        try:
+            with self._replica.using(averages, buffers) as model:
+                yield model
+        finally:
+            with comm.counting("consensus"), torch.no_grad():
+                self._copy_together(comm, originals)
+
+    def _copy_together(self, comm: Communicator, pairs: Sequence[tuple[Tensor, Tensor]]) -> None:
+        comm.barrier()
+        for flat, values in pairs:
+            flat.copy_(values)
+        comm.barrier()
+
+    def _whole_average(self, part: _Part, comm: Communicator) -> Tensor:
+        """Return the whole average of a piece."""
+        holders = comm.over(part.piece.replicated_over)
+        if part.divided:
+            holders.all_gather(part.average).wait()
+            return part.average
+        mean = part.average.clone()
+        holders.all_reduce(mean, weight=1.0).wait()
+        return mean

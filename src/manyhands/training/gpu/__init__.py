@@ -1,0 +1,1 @@
+"""Training on a GPU without waiting for it in every step."""

@@ -1,0 +1,61 @@
+"""Undo what a failed step has done to a model's buffers, without asking the GPU whether it has failed."""
+
+from __future__ import annotations
+
+import torch
+from torch import Tensor
+
+from manyhands._internal.torch_compat import foreach_copy_
+from manyhands.interfaces import Kept, takes
+
+
+class KeptOnDevice(Kept):
+    """Holds the copies in one vector for each dtype, so that the number of kernels does not grow with the model."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._packed: list[Tensor] | None = None  # the copies that `_vectors` was made for
+        #: For each dtype: which buffers have it, their copies, room for their present values, and its views.
+        self._vectors: list[tuple[list[int], Tensor, Tensor, list[Tensor]]] = []
+
+    def put_back_if(self, failed: Tensor) -> None:
+        """`put_back` if ``failed`` is not 0. It is read only if a buffer has changed its form, or is of a rare kind."""
+        if not self._buffers:
+            return
+        tensors = [b.holder.get(b.key) for b in self._buffers]
+        checked = self._statistics and self._packed is self._values
+        if not checked and not all(map(_is_ordinary, tensors, self._values)):
+            if failed.item():
+                self.put_back()
+            return
+        with torch.no_grad():
+            if self._packed is not self._values:
+                self._pack()
+            condition = failed.bool()
+            for members, before, after, views in self._vectors:
+                present = [x for i in members if (x := tensors[i]) is not None]
+                foreach_copy_(views, present)
+                torch.where(condition, before, after, out=after)
+                foreach_copy_(present, views)
+
+    def _pack(self) -> None:
+        self._packed, self._vectors = self._values, []
+        for dtype in {x.dtype for x in self._values}:
+            members = [i for i, x in enumerate(self._values) if x.dtype == dtype]
+            values = [self._values[i] for i in members]
+            before = torch.cat([x.reshape(-1) for x in values])
+            after = torch.empty_like(before)
+            for i, view in zip(members, _views(before, values), strict=True):
+                self._values[i] = view
+            self._vectors.append((members, before, after, _views(after, values)))
+
+
+def _is_ordinary(x: Tensor | None, copy: Tensor) -> bool:
+    if x is None or x.requires_grad or x.layout is not torch.strided or x.is_quantized:
+        return False
+    return x.is_cuda and copy.is_cuda and takes(x, copy)
+
+
+def _views(vector: Tensor, likes: list[Tensor]) -> list[Tensor]:
+    parts = vector.split_with_sizes([x.numel() for x in likes])
+    return [part.view(x.shape).detach() for part, x in zip(parts, likes, strict=True)]

@@ -1,0 +1,162 @@
+"""The steps that a GPU was given and whose outcome the host has not read yet.
+
+Losses and flags stay on the device. One copy brings them to the host about twice a second, and before anything that
+depends on them. A step that ends the run is thus found late, but the `Guard` has kept the model as it was, and cursor
+and schedule are taken back: error and checkpoint are those of that step.
+"""
+
+from __future__ import annotations
+
+import copy
+import math
+import time
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor
+
+from manyhands.errors import BadInput, NonFiniteLoss
+from manyhands.interfaces.guard import Guard
+from manyhands.plan.partitioning import cut_of
+from manyhands.replica.data_replica import DataReplica
+from manyhands.strategies.common.gpu_step import GuardedWorker, can_guard
+from manyhands.training import nonfinite
+from manyhands.training.gpu.buffer_rollback import KeptOnDevice
+from manyhands.training.logging.progress import BAR_EVERY_S
+from manyhands.training.logging.run_log import MetricsLog
+from manyhands.training.logging.step_log import GROWTH
+from manyhands.training.logging.step_timer import STEP_TIMES, Cost
+from manyhands.training.run import Run
+from manyhands.training.sampling.sampler import Share
+from manyhands.training.sampling.to_gpu import is_plain
+
+#: The time between two readings, and the most steps.
+EVERY_S, LONGEST = BAR_EVERY_S, 1024
+
+
+class Outcome(NamedTuple):
+    """A step as the progress bar, the log and callbacks get it."""
+
+    share: Share
+    loss: float  # this worker's; NaN if the step was skipped
+    counted: float
+    step_s: float
+
+
+class _Unread(NamedTuple):
+    share: Share
+    counted: float
+    report: Tensor
+    place: Any  # of a stream, before the step
+    suspects: Tensor | None  # only of samples that cannot be fetched again
+
+
+def backlog_of(run: Run, metrics: MetricsLog, cost: Cost) -> Backlog | None:
+    """Put the run's steps under a guard and return their backlog; None if the host has to judge each step itself."""
+    plan, replica = run.plan, run.replica
+    if plan.device != "cuda" or plan.precision == "flexpoint" or not can_guard(plan.strategy, run.comm.size):
+        return None
+    whole = type(replica) is DataReplica and not cut_of(plan).divides
+    if not whole or any(piece.flat.dtype not in (torch.float32, torch.float64) for piece in replica.pieces):
+        if replica.loss_scale is not None:
+            raise BadInput(
+                "precision='float16' with this model: scaled gradients need a whole model with parameters in float32. "
+                "Use model.float(), or precision=bfloat16."
+            )
+        return None
+    skips = nonfinite.MOST if run.task.nonfinite == "skip" else 0
+    guard = Guard(replica.pieces[0].flat.device, skips, replica.loss_scale)
+    run.worker = GuardedWorker(replica, run.worker.comm, guard, fused=replica.obey(guard))
+    return Backlog(run, guard, metrics, cost)
+
+
+class Backlog:
+    """The unread steps of one rank; all ranks read after the same steps."""
+
+    def __init__(self, run: Run, guard: Guard, metrics: MetricsLog, cost: Cost) -> None:
+        self._run, self._guard, self._metrics, self._cost = run, guard, metrics, cost
+        self.failed = guard.failed
+        self.buffers = KeptOnDevice()
+        self._unread: list[_Unread] = []
+        self._length = 1  # at which the next reading is due
+        self._refetches = is_plain(run.splits.train)
+        self._mark()
+
+    @property
+    def due(self) -> bool:
+        """Whether it is time to `read`."""
+        return len(self._unread) >= self._length
+
+    def add(self, share: Share, inputs: Any, target: Any) -> None:
+        """Add the step that the worker has just taken."""
+        self.buffers.put_back_if(self.failed)
+        suspects = None if self._refetches else nonfinite.suspects(share, inputs, target)
+        place = self._run.sampler.place(share.before)
+        self._unread.append(_Unread(share, self._run.counted(share), self._guard.report, place, suspects))
+
+    def read(self) -> Outcome | None:
+        """Wait for the GPU, add the steps to the run's figures, and return the last, if any. Collective.
+
+        Raises `NonFiniteLoss` for a step that ends the run.
+        """
+        if not self._unread:
+            return None
+        run, began = self._run, time.perf_counter()
+        steps, self._unread = self._unread, []
+        reports = torch.stack([step.report for step in steps]).tolist()
+        step_s = self._spread(time.perf_counter() - began, len(steps))
+        for k, (step, (loss, all_losses, failed)) in enumerate(zip(steps, reports, strict=True)):
+            if failed:
+                self._skip_or_stop(step, k, what="gradient" if math.isfinite(all_losses) else "loss")
+            else:
+                run.since.add(loss, step.counted)
+                run.skipped_in_a_row = 0
+        if len(steps) >= self._length:
+            self._choose_length(step_s)
+        self._mark()
+        return Outcome(step.share, math.nan if failed else loss, 0.0 if failed else step.counted, step_s)
+
+    def _spread(self, waited_s: float, steps: int) -> float:
+        """Give each of the steps their mean time, and return it: the host has only timed how long it queued them."""
+        run, times = self._run, self._cost.times
+        run.trained_s += waited_s
+        run.replica.compute_s += waited_s
+        step_s = (run.trained_s - self._trained_s) / steps
+        if len(times) < STEP_TIMES:
+            times[-steps:] = [step_s] * steps
+        return step_s
+
+    def _choose_length(self, step_s: float) -> None:
+        """Choose by rank 0's clock when to read next."""
+        length = torch.tensor([max(1, int(min(EVERY_S / step_s, GROWTH * self._length, LONGEST)))])
+        with self._run.comm.counting("control"):
+            self._run.comm.broadcast(length).wait()
+        self._length = int(length)
+
+    def _skip_or_stop(self, step: _Unread, earlier: int, *, what: str) -> None:
+        """Handle a failed step, which ``earlier`` unread ones precede."""
+        run, share, suspects = self._run, step.share, step.suspects
+        if self._refetches:
+            suspects = nonfinite.suspects(share, *run.splits.train.rows(share.indices))
+        samples, error = nonfinite.blamed(run, share, suspects), NonFiniteLoss(share.before.step, what=what)
+        if nonfinite.may_skip(run, error):
+            nonfinite.skip(run, share.before.step, samples, self._metrics)
+            return
+        run.cursor, run.comm.step = share.before, share.before.step
+        run.sampler.take_up(step.place)
+        if run.schedule is not None:
+            state, groups = self._schedule
+            run.schedule.load_state_dict(state)
+            for group, options in zip(run.schedule.optimizer.param_groups, groups, strict=True):
+                group.update(options)
+            for _ in range(earlier):
+                run.schedule.step()
+        error.samples = nonfinite.blame_text(samples)
+        raise error
+
+    def _mark(self) -> None:
+        """Note the state before the first unread step."""
+        self._trained_s, schedule = self._run.trained_s, self._run.schedule
+        if schedule is not None:
+            groups = [{k: v for k, v in group.items() if k != "params"} for group in schedule.optimizer.param_groups]
+            self._schedule: tuple[Any, list[dict[str, Any]]] = copy.deepcopy((schedule.state_dict(), groups))

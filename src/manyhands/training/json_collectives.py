@@ -1,0 +1,79 @@
+"""Gather every rank's value on rank 0, or send rank 0's to every rank, by the communicator's own messages."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from manyhands.communication.communicator import Communicator
+from manyhands.errors import ManyhandsError
+from manyhands.launch.failure_reports import family, rebuilt
+from manyhands.launch.transfer.messages import decode, encode
+
+#: Messages carry 64-bit words, which every transport moves.
+_WORD_B = 8
+_TAG = 7001
+
+
+def gather(comm: Communicator, value: Any) -> list[Any] | None:
+    """Return every rank's ``value`` in rank order on rank 0, None elsewhere. Collective, counted as ``consensus``.
+
+    Values are numbers, text, lists, tuples, dicts and tensors.
+    """
+    if comm.size == 1:
+        return [value]
+    data = encode(value) if comm.rank != 0 else b""  # it may be a whole optimizer state: copy only what is sent
+    length = torch.tensor([len(data)], dtype=torch.int64)
+    with comm.counting("consensus"):
+        if comm.rank != 0:
+            comm.send(length, 0, _TAG).wait()
+            comm.send(_words(data), 0, _TAG).wait()
+            return None
+        result = [value]
+        for source in range(1, comm.size):
+            comm.recv(length, source, _TAG)
+            n = int(length)
+            words = torch.empty(-(-n // _WORD_B), dtype=torch.int64)
+            comm.recv(words, source, _TAG)
+            result.append(decode(words.numpy().tobytes()[:n]))
+        return result
+
+
+def from_first(comm: Communicator, value: Any, *, first: int = 0) -> Any:
+    """Return the ``value`` of rank ``first`` on every rank. Collective, counted as ``control``."""
+    if comm.size == 1:
+        return value
+    sends = comm.rank == first
+    data = encode(value) if sends else b""
+    length = torch.tensor([len(data)], dtype=torch.int64)
+    with comm.counting("control"):
+        comm.broadcast(length, first).wait()
+        n = int(length)
+        words = _words(data) if sends else torch.zeros(-(-n // _WORD_B), dtype=torch.int64)
+        comm.broadcast(words, first).wait()
+    return value if sends else decode(words.numpy().tobytes()[:n])
+
+
+def first_decides(comm: Communicator, decide: Callable[[], Any]) -> Any:
+    """Return rank 0's result of ``decide`` on every rank; an error that it raises there is raised on all ranks."""
+    verdict: Any = None
+    refusal: ManyhandsError | None = None
+    if comm.rank == 0:
+        try:
+            verdict = decide()
+        except ManyhandsError as e:
+            refusal = e
+    kind = None if refusal is None else family(refusal)
+    kind, message, verdict = from_first(comm, [kind, str(refusal), verdict])
+    if refusal is not None:
+        raise refusal
+    if kind is not None:
+        raise rebuilt(kind, message)
+    return verdict
+
+
+def _words(data: bytes) -> Tensor:
+    return torch.frombuffer(bytearray(data + bytes(-len(data) % _WORD_B)), dtype=torch.int64)

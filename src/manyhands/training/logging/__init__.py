@@ -1,0 +1,1 @@
+"""What a run records and shows: metrics, events, progress, traces and trackers."""

@@ -1,0 +1,82 @@
+"""Log steps now and then: loss, learning rate, speed.
+
+If a strategy exchanges in every step, the loss is that of the whole batch: the workers add theirs up, in a step that
+worker 0 chose by its clock the last time they did. Otherwise there is no whole batch, and the loss is worker 0's.
+"""
+
+from __future__ import annotations
+
+import time
+
+import torch
+
+from manyhands.training.logging.run_log import MetricsLog
+from manyhands.training.logging.step_timer import Cost
+from manyhands.training.run import Run
+from manyhands.training.sampling.sampler import Share
+
+#: The shortest time between two lines, so that a run of 10,000 steps a second is not slowed by its own log.
+EVERY_S = 0.1
+#: The steps until the next line may grow by this factor, as the first steps are slower than those that follow.
+GROWTH = 4
+
+
+class StepLog:
+    """Writes lines of ``metrics.jsonl``, and finds the loss that callbacks are given."""
+
+    def __init__(self, run: Run, metrics: MetricsLog, cost: Cost) -> None:
+        strategy = run.plan.strategy
+        self._run, self._metrics, self._cost = run, metrics, cost
+        self._in_step = strategy.lockstep and run.comm.size > 1
+        self._has_folder = run.options.out is not None
+        self._next_step, self._wait = run.cursor.step + 1, 1
+        self._logged_step = run.cursor.step
+        self._logged_at = cost.began - EVERY_S  # the first step has a line, however short the run
+        self._seen, self._trained_s = 0, run.trained_s
+
+    def add(self, loss: float, counted: float, share: Share, *, step_s: float) -> float:
+        """Add a step, whose loss on this worker counts as ``counted``; return the loss that callbacks are given.
+
+        Collective if workers exchange in every step and a line or a callback is due.
+        """
+        run, step, now = self._run, self._run.cursor.step, time.perf_counter()
+        if not self._in_step:
+            due = self._has_folder and now >= self._logged_at + EVERY_S
+        else:
+            due = self._has_folder and step >= self._next_step
+            if due or run.callbacks.meet_at(step):
+                loss = self._whole_batch_loss(loss, counted, share.global_count, now)
+        if due:
+            self._write(loss, epoch=share.before.epoch, step_s=step_s, now=now)
+        return loss
+
+    def _whole_batch_loss(self, loss: float, counted: float, batch: int, now: float) -> float:
+        """Return the loss of the whole batch, and learn from worker 0 when the next line is due."""
+        run, summed = self._run, self._run.since.sums
+        steps = run.cursor.step - self._logged_step
+        wait = int(EVERY_S * steps / max(now - self._logged_at, 1e-9))
+        wait = min(max(wait, 1), GROWTH * self._wait) if run.comm.rank == 0 else 0
+        sums = torch.tensor(
+            [(loss if summed else loss * counted) if counted else 0.0, counted, wait], dtype=torch.float64
+        )
+        with run.comm.counting("control"):
+            run.comm.all_reduce(sums).wait()
+        total, samples, wait = sums.tolist()
+        if run.cursor.step >= self._next_step:
+            self._wait = int(wait)
+            self._next_step = run.cursor.step + self._wait
+        return total / samples * (batch if summed else 1) if samples else loss
+
+    def _write(self, loss: float, *, epoch: int, step_s: float, now: float) -> None:
+        run, cost = self._run, self._cost
+        values = {
+            "epoch": epoch,
+            "loss": loss,
+            "lr": run.lr,
+            "step_s": step_s,
+            "samples_per_s": (cost.seen - self._seen) / (run.trained_s - self._trained_s),
+            **cost.compressing(run),
+        }
+        self._metrics.metrics(run.cursor.step, values)
+        self._logged_step, self._logged_at = run.cursor.step, now
+        self._seen, self._trained_s = cost.seen, run.trained_s

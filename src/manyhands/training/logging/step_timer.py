@@ -1,0 +1,159 @@
+"""Measure what the steps of a run cost this rank: times, their parts, bytes."""
+
+from __future__ import annotations
+
+import contextlib
+import statistics
+import time
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from typing import Any
+
+from manyhands.communication.compression.common.meter import Meter
+from manyhands.interfaces import Spread, StepParts
+from manyhands.training.run import Run
+
+#: The largest number of step times that are kept, which is plenty for a median.
+STEP_TIMES = 200_000
+#: The first steps, whose times do not count: allocators, caches and the kernel's page tables settle.
+WARM_UP = 5
+
+
+@dataclass
+class Cost:
+    """The cost of this process's steps for this rank; begun before the first step, `measured` after the last."""
+
+    first_step: int
+    began: float
+    trained_before_s: float
+    sent_before_B: int
+    parts_before: tuple[float, ...]
+    warm_up: int = WARM_UP
+    parts_from: int = 0  # the step from which parts are counted
+    times: list[float] = field(default_factory=list)
+    idle: list[float] = field(default_factory=list)  # in a pipeline: the share of each step without compute or update
+    busy_before_s: float = 0.0
+    seen: int = 0  # samples, of all ranks
+    moved_B: int = 0
+    compressed_before: Meter = field(default_factory=Meter)
+    compressed_logged: Meter = field(default_factory=Meter)
+    logged_step: int = 0
+    #: In a short run, the indices of the steps that torch has repeated as a check. A long run has few more of them.
+    checked: set[int] = field(default_factory=set)
+    checked_passes: int = 0
+    parts_so_far: tuple[float, ...] = ()
+
+    @classmethod
+    def begun(cls, run: Run) -> Cost:
+        """Start counting now."""
+        sent_B = _sent_B(run)
+        step, now, meter = run.cursor.step, time.perf_counter(), run.comm.counters.compression
+        begun = cls(step, now, run.trained_s, sent_B, _part_times_s(run), busy_before_s=_busy_s(run))
+        begun.compressed_before, begun.compressed_logged, begun.logged_step = meter.copy(), meter.copy(), step
+        return begun
+
+    def took(self, run: Run, step_s: float) -> None:
+        """Add a step. Times and their parts count from the end of the warm-up."""
+        if len(self.times) < STEP_TIMES:
+            self.times.append(step_s)
+            if run.comm.mesh["pipeline"] > 1:
+                busy_s = _busy_s(run)
+                self.idle.append(1 - (busy_s - self.busy_before_s) / step_s)
+                self.busy_before_s = busy_s
+            if run.options.short_s is not None:
+                self._leave_out_check(run)
+            if len(self.times) == self.warm_up and run.cursor.step + 1 != run.task.steps:  # else no step would count
+                self.end_warm_up(run)
+
+    def _leave_out_check(self, run: Run) -> None:
+        parts = _part_times_s(run)
+        is_after_first_timed = self.parts_from > 0 and len(self.times) > self.parts_from + 1  # one has to count
+        if run.replica.checked_passes != self.checked_passes and is_after_first_timed:
+            self.checked.add(len(self.times) - 1)
+            spent = (now - then for now, then in zip(parts, self.parts_so_far, strict=True))
+            self.parts_before = tuple(x + s for x, s in zip(self.parts_before, spent, strict=True))
+        self.checked_passes = run.replica.checked_passes
+        self.parts_so_far = parts
+
+    def end_warm_up(self, run: Run) -> None:
+        """Count times and their parts from the next step on."""
+        self.parts_before = _part_times_s(run)
+        self.warm_up = self.parts_from = len(self.times)
+        self.checked.clear()
+
+    @contextlib.contextmanager
+    def aside(self, run: Run) -> Iterator[None]:
+        """Exclude what happens inside (an evaluation or a checkpoint) from the cost of steps."""
+        before, sent_B = _part_times_s(run), _sent_B(run)
+        yield
+        self.sent_before_B += _sent_B(run) - sent_B
+        spent = (now - then for now, then in zip(_part_times_s(run), before, strict=True))
+        self.parts_before = tuple(x + s for x, s in zip(self.parts_before, spent, strict=True))
+        self.busy_before_s = _busy_s(run)
+        self.parts_so_far = _part_times_s(run)
+
+    def compressing(self, run: Run) -> dict[str, float]:
+        """Return the cost of compression since the last call, with error and kept mass if they were measured since."""
+        since, steps = run.comm.counters.compression - self.compressed_logged, run.cursor.step - self.logged_step
+        self.compressed_logged, self.logged_step = run.comm.counters.compression.copy(), run.cursor.step
+        return {k: v for k, v in _compression_figures(since, steps).items() if v is not None}
+
+    def measured(self, run: Run, wall_s: float) -> dict[str, Any]:
+        """Return the summary's figures of cost."""
+        steps = run.cursor.step - self.first_step
+        trained_s = run.trained_s - self.trained_before_s
+        sent_B = _sent_B(run) - self.sent_before_B
+        return {
+            "samples_per_s": self.seen / trained_s if steps else 0.0,
+            "step_s": Spread.of(self._list_steady_s()),
+            "step_parts_s": _parts(run, self.parts_before, max(steps - self.parts_from - len(self.checked), 1)),
+            "sent_B_per_step": sent_B / steps if steps else 0.0,
+            "moved_B_per_step": self.moved_B / steps if steps and run.comm.counts_moved else None,
+            "wall_s": wall_s,
+            "bubble_by_worker": self._bubble(),
+            **_compression_figures(run.comm.counters.compression - self.compressed_before, steps),
+        }
+
+    @property
+    def mean_s(self) -> float:
+        """The mean step after the warm-up."""
+        return statistics.fmean(self._list_steady_s() or [0.0])
+
+    def _list_steady_s(self) -> list[float]:
+        times = enumerate(self.times[self.parts_from :], self.parts_from)
+        return [seconds for index, seconds in times if index not in self.checked] or self.times
+
+    def _bubble(self) -> list[float]:
+        """Return this rank's idle share of a step; an empty list without a pipeline."""
+        idle = self.idle[self.parts_from :] or self.idle
+        return [statistics.median(idle)] if idle else []
+
+
+def _compression_figures(meter: Meter, steps: int) -> dict[str, float | None]:
+    """Return the summary's figures of compression."""
+    return {
+        "compression_ratio": meter.ratio,
+        "compression_error": meter.error,
+        "compression_kept": meter.kept,
+        "compression_s": meter.coding_s / steps if meter.used and steps else None,
+    }
+
+
+def _busy_s(run: Run) -> float:
+    """Return how long this rank has computed and updated so far."""
+    return run.replica.compute_s + run.replica.update_s
+
+
+def _sent_B(run: Run) -> int:
+    """Return the payload that the strategy has sent, and the cut if there is one."""
+    return sum(run.comm.counters.sent_B(purpose) for purpose in ("step", "cut"))
+
+
+def _part_times_s(run: Run) -> tuple[float, ...]:
+    """Return the times so far, in the order of `StepParts`."""
+    counters, replica = run.comm.counters, run.replica
+    return replica.compute_s, counters.communicate_s, counters.wait_s, replica.update_s, run.fetch_s
+
+
+def _parts(run: Run, before: tuple[float, ...], steps: int) -> StepParts:
+    return StepParts(*((now - then) / steps for now, then in zip(_part_times_s(run), before, strict=True)))

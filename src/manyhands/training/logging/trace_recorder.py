@@ -1,0 +1,222 @@
+"""Record what each worker of a real run does when: `manyhands train --trace FILE.json`.
+
+A run measures anyway how long its operations take and wait, and how long it computes and updates. A recorder turns each
+of these measurements into a span, on any transport. A run without a trace has no recorder and no cost. A span costs
+about a microsecond (benchmarks/tracing.py).
+
+    communicate, wait       from `Counters`; an operation's wait is drawn first, as only the sum is known
+    compute, update         the replica's `gradients` and `apply`; of a pipeline its actions, named as in a schedule
+    strategy                the rest of a step: a strategy's own arithmetic, a server's work in shared memory
+    fetch                   how long a step waits for its samples
+    evaluate, checkpoint    between steps; exchanges in them are drawn as such
+
+Clocks are `time.perf_counter`, which all processes of a Linux host share. Workers on other hosts are aligned by a
+barrier before the first step, so to within its duration. On a GPU, compute is the time of the call.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import platform
+import time
+from collections import defaultdict
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from manyhands.communication.counting import Context, Counters, Tally
+from manyhands.training.json_collectives import gather
+from manyhands.training.logging.trace import MOST, Span, write
+from manyhands.training.run import Run
+
+#: ``(begun, ended, …)``
+Timed = tuple[Any, ...]
+
+_clock = time.perf_counter
+
+
+class Recorder:
+    """The spans of one worker, up to ``most``; each takes some 150 bytes."""
+
+    def __init__(self, context: Context, most: int) -> None:
+        self.left_out = 0
+        self.began = 0.0
+        self.doing = ""  # the current operation
+        #: (begun, ended, kind, name, step); tuples in a list, as compact storage would take longer than a span may.
+        self.spans: list[tuple[float, float, str, str, int | None]] = []
+        self._context, self._most = context, most
+
+    @classmethod
+    def of(cls, run: Run) -> Recorder:
+        """Start recording a run that is about to take its first step. Collective."""
+        comm, replica = run.comm, run.replica
+        self = cls(comm.context, MOST // comm.size)
+        with comm.counting("control"):
+            comm.barrier()
+        self.began = _clock()
+        comm.context.counters = _Watched(self, comm.counters)
+        if replica.pipeline is not None:
+            replica.pipeline.observe = lambda action, begun, ended: self.add("compute", str(action), begun, ended)
+        replica.observe = lambda kind, begun: self.add(kind, kind, begun, _clock())
+        return self
+
+    def add(self, kind: str, name: str, begun: float, ended: float) -> None:
+        """Add a span."""
+        if len(self.spans) < self._most:
+            self.spans.append((begun, ended, kind, name, self._context.step))
+        else:
+            self.left_out += 1
+
+    @contextlib.contextmanager
+    def during(self, kind: str) -> Iterator[None]:
+        """Record what happens inside, except what has a kind of its own."""
+        begun = _clock()
+        try:
+            yield
+        finally:
+            self.add(kind, kind, begun, _clock())
+
+    def write(self, run: Run, file: Path) -> str:
+        """Write all workers' spans into ``file``, by rank 0; return why that failed, or an empty text. Collective.
+
+        Its messages are counted as ``consensus``.
+        """
+        own_spans = list(flat(self.spans))
+        names = list(dict.fromkeys((kind, name) for _, _, kind, name, _ in own_spans))
+        places = {name: i for i, name in enumerate(names)}
+        own = {
+            "rank": run.ranks[run.comm.rank],
+            "host": _host(),
+            "began": self.began,
+            "names": [list(name) for name in names],
+            "left_out": self.left_out,
+            "times": torch.tensor([span[:2] for span in own_spans], dtype=torch.float64),
+            "what": torch.tensor([places[k, n] for _, _, k, n, _ in own_spans], dtype=torch.int64),
+            "steps": torch.tensor([-1 if step is None else step for *_, step in own_spans], dtype=torch.int64),
+        }
+        workers = gather(run.comm, own)
+        if workers is None:
+            return ""
+        first = workers[0]
+        shift = {worker["rank"]: _clock_shift_s(worker, first) for worker in workers}
+        start = min(worker["began"] + shift[worker["rank"]] for worker in workers)
+        remote = [worker["rank"] for worker in workers if worker["host"] != first["host"]]
+        remarks = {
+            "left_out": sum(worker["left_out"] for worker in workers),
+            "clock": "one for all workers"
+            if not remote
+            else f"workers {', '.join(map(str, remote))} are on other hosts, aligned by a barrier before step one",
+        }
+        plan, comm = run.plan, run.comm
+        title = f"{plan.strategy}, {comm.size} worker{'s' * (comm.size > 1)} on {comm.transport}"
+        try:
+            spans = (span for worker in workers for span in _spans(worker, shift[worker["rank"]] - start))
+            write(file, spans, (worker["rank"] for worker in workers), title=title, said=remarks)
+        except Exception as e:  # the trained model is worth more than its trace
+            return str(e)
+        return ""
+
+
+class _Watched(Counters):
+    """Counters that tell a recorder what is added to them; it has ended when it is added."""
+
+    def __init__(self, recorder: Recorder, before: Counters) -> None:
+        self._recorder = recorder
+        self._wait_s, self._communicate_s = before.wait_s, before.communicate_s
+        for name in vars(before).keys() - {"wait_s", "communicate_s"}:
+            setattr(self, name, getattr(before, name))
+        self.tallies = defaultdict(lambda: _Operations(recorder))
+        for purpose, tallies in before.tallies.items():
+            self.tallies[purpose].update(tallies)
+
+    @property
+    def wait_s(self) -> float:
+        return self._wait_s
+
+    @wait_s.setter
+    def wait_s(self, value: float) -> None:
+        spent_s, self._wait_s = value - self._wait_s, value
+        if spent_s > 0:
+            ended, recorder = _clock(), self._recorder
+            recorder.add("wait", recorder.doing or "others", ended - spent_s, ended)
+
+    @property
+    def communicate_s(self) -> float:
+        return self._communicate_s
+
+    @communicate_s.setter
+    def communicate_s(self, value: float) -> None:
+        spent_s, self._communicate_s = value - self._communicate_s, value
+        recorder, ended = self._recorder, _clock()
+        begun = ended - spent_s
+        spans = recorder.spans
+        if spans and spans[-1][1] > begun and spans[-1][2] == "wait":  # counted in one sum with this; it came first
+            _, _, kind, name, step = spans[-1]
+            spans[-1] = begun - (spans[-1][1] - spans[-1][0]), begun, kind, name, step
+        if spent_s > 0:
+            recorder.add("communicate", recorder.doing or "communicate", begun, ended)
+        recorder.doing = ""
+
+
+class _Operations(defaultdict[str, Tally]):
+    """The tallies of a purpose; reading one means that its operation is about to begin."""
+
+    def __init__(self, recorder: Recorder) -> None:
+        super().__init__(Tally)
+        self._recorder = recorder
+
+    def __getitem__(self, operation: str) -> Tally:
+        self._recorder.doing = operation
+        return super().__getitem__(operation)
+
+
+def flat(spans: Iterable[Timed]) -> Iterator[Timed]:
+    """Yield the spans ``(begun, ended, …)`` of one worker without overlap: an inner span is cut out of the outer one.
+
+    >>> list(flat([(2.0, 3.0, "wait"), (1.0, 5.0, "compute")]))
+    [(1.0, 2.0, 'compute'), (2.0, 3.0, 'wait'), (3.0, 5.0, 'compute')]
+    """
+    open_spans: list[Timed] = []  # spans under way, the innermost last
+    at = -math.inf
+
+    def until(time: float) -> Iterator[Timed]:
+        """Yield what ends by ``time``, and of the innermost span that goes on the part before it."""
+        nonlocal at
+        while open_spans and at < time:
+            end = open_spans[-1][1]
+            if min(end, time) > at:
+                yield at, min(end, time), *open_spans[-1][2:]
+                at = min(end, time)
+            if end <= time:
+                open_spans.pop()
+
+    for span in sorted(spans, key=lambda span: (span[0], -span[1])):
+        yield from until(span[0])
+        while open_spans and open_spans[-1][1] < span[1]:  # the clock was read twice; the later reading counts
+            open_spans.pop()
+        at = max(at, span[0])
+        open_spans.append(span)
+    yield from until(math.inf)
+
+
+def _spans(worker: dict[str, Any], shift_s: float) -> Iterator[Span]:
+    """Yield a worker's spans, in seconds from the run's first step."""
+    for (begun, ended), name_index, step in zip(*(worker[k].tolist() for k in ("times", "what", "steps")), strict=True):
+        kind, name = worker["names"][name_index]
+        yield Span(worker["rank"], kind, name, begun + shift_s, ended + shift_s, None if step < 0 else step)
+
+
+def _host() -> str:
+    """Return an id of this host, whose processes share one clock."""
+    try:
+        return Path("/proc/sys/kernel/random/boot_id").read_text(encoding="ascii").strip()
+    except OSError:
+        return platform.node()
+
+
+def _clock_shift_s(worker: dict[str, Any], first: dict[str, Any]) -> float:
+    """Return the difference between a worker's clock and the first worker's."""
+    return 0.0 if worker["host"] == first["host"] else float(first["began"] - worker["began"])

@@ -1,0 +1,57 @@
+"""Imports of the fork server, which the workers forked from it need not repeat.
+
+The server may be started before its launcher knows whether the request can work. If the launcher ends meanwhile, the
+server exits at once, because it holds its launcher's output open.
+
+When nobody is left who could ask it for workers, the server ends. Python would first take down all of these libraries,
+which takes 0.6 s of processor time, or ten seconds on a busy machine, so the server exits at once here, too. Its
+workers never get here: a forked process ends by `os._exit` anyway.
+
+The server listens on a Unix socket in a private folder, which its launcher removes at its end. If the launcher was
+killed, the server removes it.
+"""
+
+import atexit
+import contextlib
+import os
+import sys
+import threading
+from multiprocessing import forkserver
+
+from manyhands._internal.fast_import import importing
+
+SERVES = any("multiprocessing.forkserver" in word for word in sys.orig_argv)
+_imported = threading.Event()
+
+
+def _watch(launcher: int) -> None:
+    while not _imported.wait(0.02):
+        if os.getppid() != launcher:
+            os._exit(0)
+
+
+def _leave() -> None:
+    address = forkserver._forkserver._forkserver_address  # type: ignore[attr-defined]
+    if address:
+        with contextlib.suppress(OSError):  # the launcher has removed them
+            os.unlink(address)
+            os.rmdir(os.path.dirname(address))
+    os._exit(0)
+
+
+if SERVES:
+    atexit.register(_leave)
+    watch = threading.Thread(target=_watch, args=(os.getppid(),), daemon=True)
+    watch.start()
+
+with importing():
+    # With the default transport and strategy, which each worker of each team would otherwise import for itself.
+    import manyhands.communication.transports.shared.communicator
+    import manyhands.launch.groups.forked
+    import manyhands.parallelism.data_parallel
+    import manyhands.strategies.synchronous
+    import manyhands.training.loop  # noqa: F401
+
+if SERVES:  # a process that forks should have no other thread
+    _imported.set()
+    watch.join()

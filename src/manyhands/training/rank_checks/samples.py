@@ -1,0 +1,222 @@
+"""Find out whether ranks have different data, from checksums of a few samples.
+
+Tensors in memory are read directly. Any other map-style data set is read in a child process, with the global generators
+seeded equally on all ranks. A field of a sample that differs is read again several times, and counts only if it is
+constant on each rank: otherwise it is augmented from a generator of the data set's own.
+
+Not compared: streams, which reading may consume; paths; and what fails to load in the child or takes too long.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import functools
+import math
+import os
+import time
+import zlib
+from collections.abc import Iterator, Mapping, Sequence, Sized
+from itertools import islice
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+from torch import Tensor
+from torch.utils.data import IterableDataset, Subset, TensorDataset
+
+from manyhands.communication.communicator import Communicator
+from manyhands.data.dataset import Arrays, Collated, tensors
+from manyhands.data.loaders.random_state import seed_pythons
+from manyhands.data.stream import Stream
+from manyhands.strategies.common.step_sync import values_of_all
+from manyhands.training.rank_checks.isolated_read import collect_in_child
+
+#: Samples that are compared. If 5 % of all samples differ, these include one with a probability of 96 %.
+SAMPLES = 64
+#: Limits of a checksum: elements of a tensor, and fields of a sample.
+MAX_ELEMENTS = 2**18
+MAX_FIELDS = 32
+#: Reads that confirm a difference. A random field repeats different values on two ranks with a probability of 4^-16.
+REPEATS = 16
+#: A slow data set is compared on the samples that it loads in this time.
+SAMPLING_S = 1.0
+#: The deadline of a child process.
+MAX_READ_S = 20.0
+#: Relative to a tensor's norm. Processors round differently, by about 1e-7 for each operation in float32.
+TOLERANCE = 1e-5
+#: In place of a sample's index: the checksums cover many rows of tensors in memory.
+_STORED = "stored"
+
+
+class Checksum(NamedTuple):
+    """One field of a sample. ``text`` is compared exactly, a floating-point ``projection`` up to ``tolerance``."""
+
+    text: str
+    projection: float = 0.0
+    tolerance: float = 0.0
+
+    def __str__(self) -> str:
+        return f"{self.text} with checksum {self.projection:.7g}" if self.tolerance else self.text
+
+
+#: Checksums by the index of a sample, then by field.
+Checksums = dict[str, dict[str, Checksum]]
+
+
+class _Mismatch(NamedTuple):
+    """A field of a sample in which ``rank`` differs from rank 0."""
+
+    sample: str
+    field: str
+    rank: int
+
+
+def find_data_difference(dataset: Any, comm: Communicator) -> str | None:
+    """Describe a difference between the ranks' data sets, the same one on all ranks, or return None. Collective."""
+    if isinstance(dataset, Collated):
+        dataset = dataset.items
+    timeout_s = min(MAX_READ_S, comm.timeout_s / 2)
+    own = _compute_checksums(dataset, timeout_s)
+    ranks = [{index: _parse(fields) for index, fields in table.items()} for table in values_of_all(own, comm)]
+    for mismatch in _find_mismatches(ranks):
+        index, field, rank = mismatch
+        is_constant = comm.rank not in (0, rank) or _is_constant(dataset, mismatch, own[index][field], timeout_s)
+        if all(values_of_all(is_constant, comm)):
+            where = field if index == _STORED else f"dataset[{index}]{field}"
+            return f"{where}: {ranks[0][index][field]} on rank 0, {ranks[rank][index][field]} on rank {rank}"
+    return None
+
+
+def is_path(value: Any) -> bool:
+    """Return whether ``value`` names files or folders, which may rightly differ between hosts."""
+    if isinstance(value, list | tuple):
+        return any(map(is_path, value))
+    if not isinstance(value, str):
+        return isinstance(value, os.PathLike)
+    return (os.sep in value and " " not in value) or os.path.exists(value)
+
+
+def _parse(fields: Mapping[str, Sequence[Any]]) -> dict[str, Checksum]:
+    return {field: Checksum(*values) for field, values in fields.items()}
+
+
+def _find_mismatches(ranks: Sequence[Checksums]) -> list[_Mismatch]:
+    """Return the first mismatch of each field, among the samples and fields that both ranks have read."""
+    tolerances: dict[str, float] = {}  # the largest of each field, since a value near zero has no scale of its own
+    for fields in ranks[0].values():
+        for field, checksum in fields.items():
+            tolerances[field] = max(tolerances.get(field, 0.0), checksum.tolerance)
+    mismatches: dict[str, _Mismatch] = {}
+    for rank, table in enumerate(ranks):
+        for index, fields in table.items():
+            for field, other in fields.items():
+                first = ranks[0].get(index, {}).get(field, other)
+                if first.text != other.text or abs(first.projection - other.projection) > tolerances.get(field, 0.0):
+                    mismatches.setdefault(field, _Mismatch(index, field, rank))
+    return list(mismatches.values())
+
+
+def _is_constant(dataset: Any, mismatch: _Mismatch, expected: Checksum, timeout_s: float) -> bool:
+    """Return whether further reads of the field all give the ``expected`` checksum."""
+    if mismatch.sample == _STORED:
+        return True
+    reads = collect_in_child(_read_samples(dataset, [int(mismatch.sample)] * REPEATS, timeout_s), timeout_s)
+    return [_parse(fields).get(mismatch.field) for fields in reads] == [expected] * REPEATS
+
+
+def _compute_checksums(dataset: Any, timeout_s: float) -> Checksums:
+    is_map_style = isinstance(dataset, Sized) and hasattr(dataset, "__getitem__")
+    if not is_map_style or isinstance(dataset, IterableDataset | Stream):
+        return {}
+    if stored := _checksum_stored_tensors(dataset):
+        return {_STORED: stored}
+    reads = collect_in_child(_read_chosen_samples(dataset), timeout_s)
+    return {str(index): _parse(fields) for index, fields in reads}
+
+
+def _choose_indices(length: int, count: int) -> np.ndarray:
+    """Return up to ``count`` indices, the same on all hosts. Even spacing could fall in step with periodic labels."""
+    if length <= count:
+        return np.arange(length)
+    return np.concatenate([[0, length - 1], np.random.RandomState(0).randint(length, size=count - 2)])
+
+
+def _checksum_stored_tensors(dataset: Any) -> dict[str, Checksum]:
+    """Return a checksum for each tensor of a data set that is only rows of tensors; nothing for other data sets."""
+    inner = dataset.dataset if type(dataset) is Subset else dataset
+    columns: Sequence[Any]
+    if isinstance(inner, Arrays):
+        columns = [x for name in inner._stored for x in tensors(getattr(inner, name)) if x.dim()]
+    else:
+        columns = inner.tensors if type(inner) is TensorDataset else [inner]
+    if not all(type(x) is Tensor and x.layout is torch.strided and not x.is_nested for x in columns):
+        return {}
+    checksums = {}
+    for number, column in enumerate(columns):
+        rows = _choose_indices(len(dataset), max(SAMPLES, MAX_ELEMENTS // max(math.prod(column.shape[1:]), 1)))
+        if inner is not dataset:
+            rows = np.asarray(dataset.indices, dtype=np.int64)[rows]
+        checksums[f"tensor {number} of the data set"] = _checksum_tensor(column.detach()[torch.from_numpy(rows)])
+    return checksums
+
+
+def _read_chosen_samples(dataset: Any) -> Iterator[tuple[int, dict[str, Checksum]]]:
+    indices = _choose_indices(len(dataset), SAMPLES).tolist()
+    yield from zip(indices, _read_samples(dataset, indices, SAMPLING_S), strict=False)
+
+
+def _read_samples(dataset: Any, indices: Sequence[int], budget_s: float) -> Iterator[dict[str, Checksum]]:
+    """Yield the checksums of each sample until the time is up. Reseeds the global generators, so it runs in a child."""
+    deadline = time.monotonic() + budget_s
+    for index in indices:
+        torch.default_generator.manual_seed(index)
+        seed_pythons(index)
+        yield dict(islice(_checksum_fields(dataset[index], ""), MAX_FIELDS))
+        if time.monotonic() > deadline:
+            return
+
+
+def _checksum_fields(value: Any, field: str) -> Iterator[tuple[str, Checksum]]:
+    """Yield the checksum of each tensor, array, number and text in a sample, with the expression that selects it."""
+    if isinstance(value, Tensor):
+        if value.layout is torch.strided:
+            yield field, _checksum_tensor(value.detach())
+    elif isinstance(value, str | bytes):
+        if not is_path(value):
+            data = value.encode(errors="replace") if isinstance(value, str) else value
+            yield field, Checksum(f"text with checksum {zlib.crc32(data):08x}")
+    elif isinstance(value, Mapping):
+        for key, item in value.items():
+            yield from _checksum_fields(item, f"{field}[{key!r}]")
+    elif isinstance(value, list | tuple) and not (value and all(type(item) is int for item in value[:MAX_FIELDS])):
+        for position, item in enumerate(value):
+            yield from _checksum_fields(item, f"{field}[{position}]")
+    elif dataclasses.is_dataclass(value):
+        for member in dataclasses.fields(value):
+            yield from _checksum_fields(getattr(value, member.name), f"{field}.{member.name}")
+    elif isinstance(value, int | float | list | tuple) or hasattr(value, "__array_interface__"):  # images have it, too
+        array = np.array(value)
+        if array.dtype.kind in "biufc":
+            yield field, _checksum_tensor(torch.from_numpy(array))
+
+
+def _checksum_tensor(tensor: Tensor) -> Checksum:
+    text = f"{tensor.dtype}".removeprefix("torch.") + f" {list(tensor.shape)}"
+    values = tensor.flatten()[:: max(math.ceil(tensor.numel() / MAX_ELEMENTS), 1)].cpu()
+    if values.is_complex():
+        values = values.real + values.imag / 2
+    if not values.is_floating_point():
+        if not tensor.dim():
+            return Checksum(str(values.item()))
+        return Checksum(f"{text} with checksum {zlib.crc32(values.numpy().tobytes()):08x}")
+    numbers = np.nan_to_num(values.double().numpy(), nan=0.0, posinf=0.0, neginf=0.0).clip(-1e100, 1e100)
+    projection = (numbers * _projection_weights()[: len(numbers)]).sum()
+    tolerance = max(TOLERANCE, torch.finfo(values.dtype).eps) * math.sqrt(np.square(numbers).sum())
+    return Checksum(text, float(projection), tolerance)
+
+
+@functools.cache
+def _projection_weights() -> np.ndarray:
+    """Return fixed random weights with magnitudes from 0.5 to 1, so that every element and its position count."""
+    weights = np.random.RandomState(0).uniform(-0.5, 0.5, MAX_ELEMENTS)
+    return weights + np.copysign(0.5, weights)

@@ -1,0 +1,101 @@
+"""Fetch the samples of every step to come: in the step, or ahead of it by processes (``fetchers=``)."""
+
+from __future__ import annotations
+
+import time
+from collections import deque
+from collections.abc import Callable, Generator, Iterator
+from contextlib import closing, nullcontext
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor
+
+from manyhands.data.dataset import Collated
+from manyhands.data.loaders.prefetch import Request, fetched
+from manyhands.data.loaders.random_state import Apart
+from manyhands.training.checkpoints.run_state import own_process
+from manyhands.training.run import Run, device_of
+from manyhands.training.sampling import to_gpu
+from manyhands.training.sampling.sampler import Share, fetch_seed
+
+
+class Fed(NamedTuple):
+    """What a step starts with."""
+
+    share: Share
+    inputs: Any
+    target: Any
+    began: float  # when the step asked for it, by `time.perf_counter`
+
+
+def fed(run: Run) -> Generator[Fed]:
+    """Yield what every step to come starts with, on its device. Batches are divided anew when a worker is lost."""
+    on_device = _source(run)
+    while not run.finished:
+        sampler = run.sampler
+        with closing(on_device(sampler.batches(run.cursor, **run.task.length))) as fetched_shares:
+            next_step = run.cursor.step
+            while run.sampler is sampler:
+                began = time.perf_counter()
+                try:
+                    fetched_share = next(fetched_shares, None)
+                except BaseException:
+                    run.comm.step = next_step
+                    raise
+                if fetched_share is None:
+                    return
+                share, inputs, target = fetched_share
+                next_step = share.after.step
+                yield Fed(share, inputs, target, began)
+
+
+def _source(run: Run) -> Callable[[Iterator[Share]], to_gpu.Batches]:
+    """Return a function like `batches` whose samples are on the run's device."""
+    data, device = run.splits.train, device_of(run.plan, run.comm)
+    if device == "cpu":
+        return lambda shares: batches(run, shares)
+    sharing = -(-run.comm.size // torch.cuda.device_count())  # at most: some workers may be on other hosts
+    if (resident := to_gpu.resident(data, device, sharing)) is not None:
+        return resident.batches
+    ahead = to_gpu.is_plain(data) or (run.fetchers > 0 and isinstance(data, Collated))
+    return lambda shares: to_gpu.copied(batches(run, shares), device, ahead=ahead)
+
+
+def batches(run: Run, shares: Iterator[Share]) -> Generator[tuple[Share, Any, Any]]:
+    """Yield each share with its samples; they are read ahead by the run's fetchers, or here if it has none."""
+    data = run.splits.train
+
+    def derive_seed(share: Share) -> int:
+        # Ranks that read the same samples have one rank in the sampler, and so augment them alike.
+        return fetch_seed(run.task.seed, run.sampler.rank, share.before.step)
+
+    if not run.fetchers or not isinstance(data, Collated):
+        needs_seed = isinstance(data, Collated) and _has_diverging_generators(run)
+        for share in shares:
+            with Apart(derive_seed(share)) if needs_seed else nullcontext():
+                inputs, target = data.rows(share.indices)
+            yield share, inputs, target
+        return
+    requested: deque[Share] = deque()
+
+    def requests() -> Iterator[Request]:
+        for share in shares:
+            requested.append(share)
+            numbers = share.indices
+            yield numbers.tolist() if isinstance(numbers, Tensor) else numbers, derive_seed(share)
+
+    pinned = device_of(run.plan, run.comm) != "cpu"
+    with closing(fetched(data, requests(), run.fetchers, pinned=pinned)) as batches_ahead:
+        for inputs, target in batches_ahead:
+            yield requested.popleft(), inputs, target
+
+
+def _has_diverging_generators(run: Run) -> bool:
+    """Return whether ranks that read the same samples would draw different random numbers for them.
+
+    Each pipeline stage draws for its own dropout, so the first stage's inputs would not match the last stage's targets.
+    Workers that are threads draw from one generator in turn.
+    """
+    shares_samples = run.sampler.workers < run.comm.size
+    return run.plan.mesh["pipeline"] > 1 or (shares_samples and not own_process(run.comm))

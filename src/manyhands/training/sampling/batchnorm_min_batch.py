@@ -1,0 +1,61 @@
+"""Keep every pass from getting a single sample if the model normalises over its batch: one number has no variance."""
+
+from __future__ import annotations
+
+import torch
+from torch import Tensor, nn
+
+from manyhands._internal.torch_compat import BatchNormBase, tree_map_only
+from manyhands.communication.topology import shares
+from manyhands.data import Splits
+from manyhands.data.loaders import random_state
+from manyhands.data.loaders.data_loader import Loaded
+from manyhands.data.stream import Stream
+from manyhands.errors import BadInput
+from manyhands.models.factory import copied
+from manyhands.replica.data_replica import arguments
+from manyhands.task import Task
+from manyhands.training.partitioning import workload
+
+
+def normalises(model: nn.Module) -> bool:
+    """Whether the model has a batch normalisation."""
+    return any(isinstance(module, BatchNormBase) for module in model.modules())
+
+
+def fewest(task: Task, model: nn.Module, splits: Splits, workers: int, micro_batches: int = 1) -> int:
+    """Return how many samples a pass through the model needs, 1 or 2; a copy is tried only if a pass may get one."""
+    parts = [hi - lo for size in _sizes(task, splits) for lo, hi in shares(size, workers)]
+    may_get_one = not parts or any(0 < part < 2 * micro_batches for part in parts)
+    return 2 if may_get_one and normalises(model) and _fails_on_one(task, model, splits) else 1
+
+
+def _fails_on_one(task: Task, model: nn.Module, splits: Splits) -> bool:
+    generators = random_state.states()
+    try:
+        inputs, target = tree_map_only(Tensor, Tensor.cpu, splits.train.rows(torch.tensor([0])))
+        with torch.no_grad():
+            copied(model).cpu().train()(*arguments(inputs, target, task.loss))
+    except Exception as e:  # a worker will report any other error
+        return isinstance(e, ValueError) and "more than 1 value per channel" in str(e)
+    finally:
+        random_state.put_states(generators)
+    return False
+
+
+def check(task: Task, model: nn.Module, splits: Splits) -> None:
+    """Refuse batches of one sample that the model cannot learn from."""
+    if 1 in _sizes(task, splits) and fewest(task, model, splits, workers=1) > 1:
+        n, size = len(splits.train), task.batch_size
+        better = next(other for other in range(size + 1, size + 4) if n % other != 1)
+        raise BadInput(
+            f"batch_size={size} with {n} samples: one batch of each epoch has a single sample, from which batch "
+            f"normalisation cannot compute a variance. Use another batch_size (--batch-size), e.g. {better}."
+        )
+
+
+def _sizes(task: Task, splits: Splits) -> set[int]:
+    """Return the sizes of the batches to come; none for a loader or a stream, which make their own."""
+    if isinstance(splits.train, Loaded | Stream):
+        return set()
+    return workload(task, splits.train).batch_sizes()

@@ -1,0 +1,74 @@
+"""Divide the batches that a `DataLoader`'s own sampler gives among the workers.
+
+The loader's batches are the global ones, of any size, and are divided into shares like any other. Every worker draws
+the same order by itself, see `data.loaders.order`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from typing import TypeVar
+
+import torch
+
+from manyhands.data.loaders.data_loader import Loaded
+from manyhands.errors import BadInput
+from manyhands.training.sampling.sampler import Cursor, Sampler, Share, epoch_seed
+
+T = TypeVar("T")
+
+
+class LoaderSampler(Sampler):
+    """`Sampler` with the order of a `Loaded` data set."""
+
+    def __init__(self, data: Loaded, *, workers: int, rank: int, seed: int, fewest: int = 1) -> None:
+        super().__init__(
+            data.epoch_samples, batch_size=data.batch_size, workers=workers, rank=rank, seed=seed, fewest=fewest
+        )
+        self._steps = data.epoch_steps
+        self._batches_of = data.order(lambda epoch: epoch_seed(seed, epoch)).epoch
+
+    @property
+    def epoch_steps(self) -> int | None:
+        return self._steps
+
+    def _batches(self, before: Cursor, epochs: int | None, steps: int | None) -> Iterator[Share]:
+        while epochs is None or before.epoch < epochs:
+            epoch, position, step = before
+            done = 0
+            for numbers, is_last in with_last(self._batches_of(epoch)):
+                done += len(numbers)
+                if done <= position:  # these were done before the resume
+                    continue
+                if steps is not None and step >= steps:
+                    return
+                step += 1
+                after = Cursor(epoch + 1, 0, step) if is_last else Cursor(epoch, done, step)
+                lo, hi = self._share(len(numbers), before.step)
+                own = numbers[lo:hi]
+                yield Share(before, after, _as_tensor(own), len(numbers))
+                before = after
+            if before.epoch == epoch:
+                raise BadInput(
+                    f"The DataLoader's sampler gives {done} samples in epoch {epoch}, and {position} of them are done, "
+                    "so no sample is left. Use a sampler that starts again in every epoch."
+                )
+
+
+def _as_tensor(numbers: list[object]) -> object:
+    """Return whole numbers as a tensor, which every data set takes; other keys go to the user's data set unchanged."""
+    return torch.tensor(numbers, dtype=torch.int64) if all(type(n) is int for n in numbers) else numbers
+
+
+def with_last(items: Iterable[T]) -> Iterator[tuple[T, bool]]:
+    """Yield each item, and whether it is the last.
+
+    >>> list(with_last("ab"))
+    [('a', False), ('b', True)]
+    """
+    iterator = iter(items)
+    for item in iterator:
+        for following in iterator:
+            yield item, False
+            item = following
+        yield item, True

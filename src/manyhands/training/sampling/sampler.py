@@ -1,0 +1,235 @@
+"""Choose the samples of a worker at a step: one order for each (seed, epoch), cut into batches, cut into shares.
+
+    order(epoch)      = permutation of 0 … n-1, drawn from (seed, epoch) alone
+    step's positions  = [p, min(p + B, n))             p = cursor.position, B = global batch
+    rank's share      = the rank-th of ``workers`` contiguous parts; parts differ by at most one sample,
+                        unless the sampler has `Proportions`
+
+The number of workers divides a batch but never changes it: for any number, a step sees the same samples. Nothing is
+dropped or padded, so the last batch of an epoch may be short and a worker's share may be empty; shares have to be
+weighted by their size. A `Cursor` is all that a checkpoint needs. As it counts samples and not steps, a run may resume
+in the middle of an epoch, on another number of workers and with another batch size, and still see every sample exactly
+once per epoch (guarantee).
+
+Cost: 8 bytes per sample and worker for the order, one ``torch.randperm`` an epoch, one slice a step.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Iterator
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor
+
+from manyhands.communication.topology import shares
+from manyhands.errors import BadInput
+from manyhands.training.sampling.proportions import Proportions
+
+
+class Cursor(NamedTuple):
+    """Where a run stands: ``position`` samples of ``epoch`` are done, after ``step`` steps since the start.
+
+    Always normalised: the end of an epoch is the start of the next one.
+    """
+
+    epoch: int = 0
+    position: int = 0
+    step: int = 0
+
+
+START = Cursor()
+
+#: Steps whose shares are cut in one call, which takes torch half as long as one by one (0.5 µs against 0.9 µs).
+BLOCK = 64
+
+
+class Share(NamedTuple):
+    """One worker's part of one step."""
+
+    before: Cursor
+    after: Cursor
+    indices: Any  # for `Dataset.rows`: an int64 view of the epoch's order (do not write to it), or a stream's part
+    global_count: int  # samples of the step over all workers
+
+
+def evaluation_shares(n: int, workers: int) -> list[tuple[int, int]]:
+    """Return the bounds of each worker's part of an evaluation set, in the data's own order.
+
+    Nothing is padded: every sample counts once, so sums and counts over the workers give the exact metric.
+    """
+    _require(n >= 0 and workers >= 1, f"{n} evaluation samples over {workers} workers: at least 1 worker is needed.")
+    return shares(n, workers)
+
+
+def order(n: int, seed: int, epoch: int) -> Tensor:
+    """Return the permutation of 0 … n-1 for (seed, epoch); torch's global generator is not touched.
+
+    `_hashed_seed` never changes. The shuffle is ``torch.randperm`` on a CPU generator, which torch does not promise to
+    keep between releases; a golden test watches it.
+    """
+    return torch.randperm(n, generator=torch.Generator().manual_seed(_hashed_seed("order", seed, epoch)))
+
+
+def epoch_seed(seed: int, epoch: int) -> int:
+    """Return the seed of a user's sampler or stream in an epoch: the same on all workers."""
+    return _hashed_seed("order", seed, epoch)
+
+
+def fetch_seed(seed: int, rank: int, step: int) -> int:
+    """Return the seed for a worker's samples of one step, where its own generators are not used for them."""
+    return (_hashed_seed("fetch", seed, step) + rank) % 2**63
+
+
+def worker_seed(seed: int, rank: int, epoch: int) -> int:
+    """Return the seed of a worker's own random numbers (dropout, augmentation) in an epoch, for ``torch.manual_seed``.
+
+    Guarantee: it depends on these three numbers alone, and different ranks of an epoch start different streams (the
+    low 32 bits, all that torch's CPU and NumPy's legacy generators take, differ). Seeding at the start of each epoch
+    makes a resume at an epoch's start exact without a stored generator state; a resume in mid-epoch needs that state.
+    """
+    return (_hashed_seed("worker", seed, epoch) + rank) % 2**63
+
+
+def _hashed_seed(purpose: str, seed: int, epoch: int) -> int:
+    """Return 63 bits of SHA-256 over the text ``manyhands/purpose/seed/epoch``, least significant byte first.
+
+    A hash, because torch's CPU generator reads only the low 32 bits of a seed (2.13: seeds 5 and 5 + 2**32 shuffle
+    alike) and because seed + epoch would let epoch 1 of seed 0 repeat epoch 0 of seed 1.
+    """
+    digest = hashlib.sha256(f"manyhands/{purpose}/{seed}/{epoch}".encode()).digest()
+    return int.from_bytes(digest[:8], "little") >> 1
+
+
+def steps_per_epoch(n: int, batch_size: int) -> int:
+    """Return the steps of an epoch; the last may be short."""
+    return -(-n // batch_size)
+
+
+class Sampler:
+    """One worker's view of the order; it stores only the current epoch's permutation.
+
+    >>> sampler = Sampler(10, batch_size=4, workers=2, rank=0, seed=7)
+    >>> [(len(share.indices), share.global_count) for share in sampler.batches(epochs=1)]
+    [(2, 4), (2, 4), (1, 2)]
+    """
+
+    def __init__(
+        self, n: int, *, batch_size: int, workers: int = 1, rank: int = 0, seed: int = 0, fewest: int = 1
+    ) -> None:
+        _require(n >= 1, "The data set is empty: training needs at least one sample.")
+        _require(batch_size >= 1, f"batch_size={batch_size}: a global batch holds at least 1 sample.")
+        _require(0 <= rank < workers, f"rank {rank} of {workers} workers: ranks go from 0 to workers - 1.")
+        self.n, self.batch_size, self.workers, self.rank, self.seed = n, batch_size, workers, rank, seed
+        #: A worker gets at least this many samples of a batch, or none.
+        self.fewest = fewest
+        #: Of the workers' shares; None: they are equal.
+        self.proportions: Proportions | None = None
+        self._epoch = -1
+        self._order = torch.empty(0, dtype=torch.int64)
+
+    @property
+    def full_batch(self) -> int:
+        """Size of a batch that the end of an epoch does not shorten."""
+        return min(self.batch_size, self.n)
+
+    @property
+    def largest(self) -> int:
+        """Size of the largest of equal shares of a full batch; the same on all workers."""
+        return -(-self.full_batch // self.workers)
+
+    @property
+    def epoch_steps(self) -> int | None:
+        """Steps of an epoch; None if unknown."""
+        return steps_per_epoch(self.n, self.batch_size)
+
+    def seen(self, cursor: Cursor) -> int:
+        """Return how many samples all workers together have had at ``cursor``."""
+        return cursor.epoch * self.n + cursor.position
+
+    def epochs(self, cursor: Cursor) -> float:
+        """Return the epochs that are done at ``cursor``, with the fraction of the current one."""
+        return cursor.epoch + cursor.position / self.n
+
+    def place(self, cursor: Cursor) -> Any:
+        """Return what a checkpoint needs beside the cursor."""
+        return None
+
+    def take_up(self, place: Any) -> None:
+        """Continue from a `place`."""
+
+    def batches(
+        self, cursor: Cursor = START, *, epochs: int | None = None, steps: int | None = None
+    ) -> Iterator[Share]:
+        """Yield this worker's shares from ``cursor`` on.
+
+        ``epochs`` or ``steps`` is the length of the whole run, counted from its start and not from the cursor, so that
+        a resumed run is given the same number as the one it continues.
+        """
+        if (epochs is None) == (steps is None):
+            raise BadInput(f"epochs={epochs}, steps={steps}: give exactly one of them.")
+        self._check(cursor)
+        return self._batches(cursor, epochs, steps)
+
+    def _check(self, cursor: Cursor) -> None:
+        """Refuse a position that this data set does not have."""
+        _check(cursor, self.n)
+
+    def _batches(self, before: Cursor, epochs: int | None, steps: int | None) -> Iterator[Share]:
+        while epochs is None or before.epoch < epochs:
+            epoch, position, step = before
+            for indices, global_count in self._cut(self._samples(epoch)[position:], step):
+                if steps is not None and step >= steps:
+                    return
+                position += global_count
+                step += 1
+                after = Cursor(epoch, position, step) if position < self.n else Cursor(epoch + 1, 0, step)
+                yield Share(before, after, indices, global_count)
+                before = after
+
+    def _cut(self, samples: Tensor, first: int) -> Iterator[tuple[Tensor, int]]:
+        """Yield (this rank's share, global count) for each remaining step of an epoch, from step ``first`` on."""
+        size = self.full_batch
+        if self.proportions is not None:  # step by step, as they may change
+            n = len(samples)
+            for step, start in enumerate(range(0, n, size), first):
+                count = min(size, n - start)
+                lo, hi = self._share(count, step)
+                yield samples[start + lo : start + hi], count
+            return
+        lo, hi = self._share(size)
+        for start in range(0, len(samples), BLOCK * size):
+            block = samples[start : start + BLOCK * size]
+            steps, last = divmod(len(block), size)
+            for indices in block[: steps * size].view(steps, size)[:, lo:hi].unbind():
+                yield indices, size
+            if last:
+                lo, hi = self._share(last)
+                yield block[steps * size + lo : steps * size + hi], last
+
+    def _share(self, count: int, step: int = 0) -> tuple[int, int]:
+        """Return this rank's part of ``count`` samples; if parts would be too small, only the first workers get one."""
+        if self.proportions is not None and (bounds := self.proportions.bounds(count, self.rank, step)):
+            return bounds
+        busy = self.workers if count >= self.fewest * self.workers else max(count // self.fewest, 1)
+        return shares(count, busy)[self.rank] if self.rank < busy else (count, count)
+
+    def _samples(self, epoch: int) -> Tensor:
+        if epoch != self._epoch:
+            self._epoch, self._order = epoch, order(self.n, self.seed, epoch)
+        return self._order
+
+
+def _check(cursor: Cursor, n: int) -> None:
+    _require(min(cursor) >= 0, f"{cursor} is no place in a run: nothing in it may be negative.")
+    _require(
+        cursor.position < n,
+        f"The checkpoint is at sample {cursor.position} of epoch {cursor.epoch}, but the data set has {n} samples: "
+        "it is another data set. Resume with the one the run began with.",
+    )
+
+
+def _require(condition: bool, message: str) -> None:
+    if not condition:
+        raise BadInput(message)

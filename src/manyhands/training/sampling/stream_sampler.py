@@ -1,0 +1,106 @@
+"""Divide the batches of a stream among the workers; its samples have no numbers, so shares hold the samples.
+
+The stream is read one batch ahead, to know which batch ends the epoch. Its position is saved as it was before that, so
+a checkpoint continues with the very next sample; see `data.stream`.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterator
+from typing import Any
+
+from manyhands.data.stream import UNKNOWN, Part, Stream
+from manyhands.errors import BadInput
+from manyhands.training.sampling.sampler import Cursor, Sampler, Share, epoch_seed
+
+log = logging.getLogger(__name__)
+
+
+class StreamSampler(Sampler):
+    """`Sampler` of a `Stream`."""
+
+    def __init__(
+        self, data: Stream, *, batch_size: int, workers: int, rank: int, seed: int, processes: int = 0, fewest: int = 1
+    ) -> None:
+        super().__init__(
+            len(data), batch_size=data.batch_size or batch_size, workers=workers, rank=rank, seed=seed, fewest=fewest
+        )
+        self._data, self._processes = data, processes
+        #: For the newest cursors: the number of samples in all finished epochs, and the stream's position.
+        self._marks: dict[Cursor, tuple[int, Any]] = {}
+        self._first: tuple[int, Any] = 0, None
+
+    @property
+    def epoch_steps(self) -> int | None:
+        return None if self.n == UNKNOWN else super().epoch_steps
+
+    def seen(self, cursor: Cursor) -> int:
+        """See `Sampler.seen`; here samples are counted as they come."""
+        return self._mark(cursor)[0] + cursor.position
+
+    def epochs(self, cursor: Cursor) -> float:
+        """See `Sampler.epochs`; whole epochs only, if the stream does not say how long it is."""
+        return float(cursor.epoch) if self.n == UNKNOWN else super().epochs(cursor)
+
+    def place(self, cursor: Cursor) -> Any:
+        return list(self._mark(cursor))
+
+    def _mark(self, cursor: Cursor) -> tuple[int, Any]:
+        return self._marks.get(cursor, self._first)
+
+    def take_up(self, place: Any) -> None:
+        if place is not None:
+            ended, at = place
+            self._first = ended, at
+
+    def _check(self, cursor: Cursor) -> None:
+        """Accept any position: a stream may be longer than it says."""
+
+    def _batches(self, before: Cursor, epochs: int | None, steps: int | None) -> Iterator[Share]:
+        while (epochs is None or before.epoch < epochs) and (steps is None or before.step < steps):
+            epoch, position, step = before
+            parts = self._parts(before)
+            part = next(parts, None)
+            if part is None and position == 0:
+                raise BadInput(
+                    f"The stream gives no sample in epoch {epoch}: every epoch reads it from the start. Let its "
+                    "__iter__ begin at the first sample each time, or give fewer steps= (--steps), so that one pass is "
+                    "enough."
+                )
+            while part is not None:
+                position, step = position + part.of, step + 1
+                place = self._data.place() if self._data.keeps_place else None
+                ends = steps is not None and step >= steps  # then it is not read any further
+                following = None if ends else next(parts, None)
+                mark = self._mark(before)
+                after = Cursor(epoch, position, step)
+                self._marks = {before: mark, after: (mark[0], place)}
+                if following is None and not ends:
+                    after = Cursor(epoch + 1, 0, step)
+                    self._marks = {before: mark, after: (mark[0] + position, None)}
+                yield Share(before, after, part, part.of)
+                if ends:
+                    return
+                before, part = after, following
+            if before.epoch == epoch:  # the run was resumed exactly at the end of the stream
+                ended = self._mark(before)[0] + position
+                before = Cursor(epoch + 1, 0, step)
+                self._marks = {before: (ended, None)}
+
+    def _parts(self, cursor: Cursor) -> Iterator[Part]:
+        """Yield parts from ``cursor`` on: from the saved position, or by reading again and skipping what is done."""
+        place = self._mark(cursor)[1]
+        passed = cursor.position if place is None else 0
+        if passed and self.rank == 0:
+            log.warning(
+                "the stream cannot resume at a position: its first %s samples are read again and skipped", f"{passed:,}"
+            )
+        return self._data.batches(
+            self.batch_size,
+            self._share,
+            seed=epoch_seed(self.seed, cursor.epoch),
+            place=place,
+            passed=passed,
+            processes=self._processes,
+        )

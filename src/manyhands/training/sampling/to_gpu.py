@@ -1,0 +1,101 @@
+"""Bring samples to a GPU without letting it run idle: all of them once if they fit, else batch by batch."""
+
+from __future__ import annotations
+
+import functools
+from collections import deque
+from collections.abc import Generator, Iterator
+from contextlib import closing
+from typing import Any, TypeGuard
+
+import torch
+from torch import Tensor
+
+from manyhands._internal.torch_compat import tree_map_only
+from manyhands.data.dataset import Arrays, Dataset, tensors
+from manyhands.data.pixels import Pixels
+from manyhands.models.host_copies import remember
+from manyhands.training.sampling.sampler import Share
+
+#: The part of a GPU's free memory that samples may take; activations and optimizer state are yet to come.
+ROOM = 0.25
+#: The host may be this many steps ahead of the GPU while it copies batches, each of which takes memory on both.
+QUEUED = 2
+
+Batches = Generator[tuple[Share, Any, Any]]
+#: Untyped, because its streams and events have no type hints.
+cuda: Any = torch.cuda
+
+
+def is_plain(data: Dataset) -> TypeGuard[Arrays]:
+    """Whether a batch is just rows of tensors, whenever it is fetched. A user's subclass may do anything."""
+    return type(data) in (Arrays, Pixels)
+
+
+def resident(data: Dataset, device: str, workers: int) -> Resident | None:
+    """Return the samples on ``device``, or None if they cannot lie there. ``workers`` may share that GPU."""
+    if not is_plain(data) or data.size_B * workers > ROOM * cuda.mem_get_info(device)[0]:
+        return None
+    return Resident(data, device)
+
+
+class Resident:
+    """Samples that lie on a GPU; a step sends only their numbers."""
+
+    def __init__(self, data: Arrays, device: str) -> None:
+        self._data, self._device, self._host_targets = data.to(device), device, tensors(data.target)
+
+    def batches(self, shares: Iterator[Share]) -> Batches:
+        """Yield each share with its samples."""
+        for share in shares:
+            inputs, target = self._data.rows(_send(share.indices, self._device))
+            for x, whole in zip(tensors(target), self._host_targets, strict=True):
+                remember(x, functools.partial(whole.index_select, 0, share.indices))
+            yield share, inputs, target
+
+
+def copied(batches: Batches, device: str, *, ahead: bool) -> Batches:
+    """Yield ``batches`` on ``device``, copied from pinned memory on a stream of their own while earlier steps compute.
+
+    ``ahead``: a batch is fetched before the previous one is yielded. That would break an exact resume if fetching drew
+    from this process's random numbers.
+    """
+    computing, copying = cuda.current_stream(device), cuda.Stream(device)
+
+    def start(x: Tensor) -> Tensor:
+        if not x.is_cpu or x.layout is not torch.strided or x.is_nested:
+            return x.to(device)
+        with cuda.stream(copying):
+            there = _send(x, device)
+        there.record_stream(computing)
+        remember(there, lambda: x)
+        return there
+
+    started = ((share, tree_map_only(Tensor, start, batch), copying.record_event()) for share, *batch in batches)
+    steps: deque[Any] = deque()
+    with closing(batches):
+        for share, (inputs, target), arrived in _one_ahead(started) if ahead else started:
+            computing.wait_event(arrived)
+            yield share, inputs, target
+            steps.append(computing.record_event())
+            if len(steps) > QUEUED:
+                steps.popleft().synchronize()
+
+
+def _send(x: Tensor, device: str) -> Tensor:
+    dense = x.contiguous() if 0 in x.stride() else x  # an expanded tensor cannot be pinned
+    return dense.pin_memory().to(device, non_blocking=True)
+
+
+def _one_ahead(items: Iterator[Any]) -> Iterator[Any]:
+    """Yield each item after the next has been made; an error still comes in its own turn."""
+    made: deque[Any] = deque()
+    try:
+        for item in items:
+            made.append(item)
+            if len(made) > 1:
+                yield made.popleft()
+    except Exception:
+        yield from made
+        raise
+    yield from made

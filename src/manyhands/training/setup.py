@@ -1,0 +1,213 @@
+"""Prepare a run from a task and a plan: data, model, optimizer, replica, worker."""
+
+from __future__ import annotations
+
+import dataclasses
+import threading
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from manyhands import data as data_sets
+from manyhands import models
+from manyhands._internal.host import process_memory
+from manyhands.communication import transport_named
+from manyhands.communication.communicator import Communicator
+from manyhands.data import Splits
+from manyhands.data.loaders.data_loader import Loaded
+from manyhands.data.loaders.prefetch import can_fetch
+from manyhands.data.loaders.random_state import seed_all, seed_pythons
+from manyhands.data.loading import opened_anew
+from manyhands.data.stream import Stream
+from manyhands.errors import BadInput
+from manyhands.interfaces import Strategy
+from manyhands.launch.worker_process import Member
+from manyhands.models import losses, metrics
+from manyhands.models.factory import copied, fitted
+from manyhands.optim import optimizers, schedules
+from manyhands.plan import Decided
+from manyhands.plan.partitioning import cut_of
+from manyhands.plan.shares import EQUAL, proportions
+from manyhands.task import Task, described
+from manyhands.training.checkpoints.compatibility import Signature
+from manyhands.training.checkpoints.run_state import own_process
+from manyhands.training.checkpoints.save_and_resume import resume
+from manyhands.training.evaluation.weight_average import Average
+from manyhands.training.json_collectives import from_first
+from manyhands.training.partitioning import divide
+from manyhands.training.run import Options, Run, Since, device_of, replicas
+from manyhands.training.sampling import batchnorm_min_batch
+from manyhands.training.sampling.loader_sampler import LoaderSampler
+from manyhands.training.sampling.proportions import Proportions
+from manyhands.training.sampling.sampler import Sampler, worker_seed
+from manyhands.training.sampling.stream_sampler import StreamSampler
+
+_BUILDING = threading.Lock()  # workers that are threads share torch's global generator
+
+
+def prepare(member: Member, task: Task, plan: Decided, options: Options) -> Run:
+    """Build data, model, optimizer, replica and worker; on a resume, restore them from the newest checkpoint."""
+    process_memory.forget_peak()
+    comm = member.comm
+    comm.mesh = plan.mesh
+    strategy, device = plan.strategy, device_of(plan, comm)  # before any factory of the user's says "cuda"
+    # Random numbers that a factory draws without a seed of its own are the same on all workers. A live data set draws
+    # them when it is read, and there each worker has its own.
+    is_live = not isinstance(task.data, str) and hasattr(task.data, "__getitem__")
+    data_seed = worker_seed(task.seed, comm.rank, 0) if is_live else task.seed
+    if own_process(comm):
+        seed_pythons(data_seed)
+    data = opened_anew(task.data) if transport_named(comm.transport).races() else task.data
+    splits = data_sets.load(data, folder=Path(options.data_dir) if options.data_dir else None)
+    check_same_data(splits, options.data, comm)
+    cut = cut_of(plan)
+    model = build_model(task, splits, comm, alike=strategy.whole_batch, cut=cut.divides)
+    if transport_named(comm.transport).races():  # no thread may draw samples while another seeds the common generator
+        with comm.counting("control"):
+            comm.barrier()
+    shapes: dict[str, Signature] = {
+        name: (tuple(value.shape), value.dtype) for name, value in model.state_dict().items()
+    }
+    parameters = sum(p.numel() for p in model.parameters())
+    make_replica = divide(model, plan, task, splits.train, comm)
+    model.to(device)
+    loss = losses.build(task.loss, device=device)
+    optimizer = optimizers.build(task.optimizer, model)
+    fetchers = plan.fetchers if isinstance(plan.fetchers, int) else 0
+    sharing = 1 if strategy.whole_batch else replicas(comm).size
+    divided = not cut.divides and sharing * plan.micro_batches > 1
+    fewest = batchnorm_min_batch.fewest(task, model, splits, sharing, plan.micro_batches) if divided else 1
+    sampler = sampler_of(task, splits, strategy, comm, processes=fetchers, fewest=fewest)
+    if plan.shares != EQUAL and sampler.workers > 1:
+        # Every worker makes all passes, in which layers may exchange rows, and a variance needs two samples.
+        least = plan.micro_batches * (2 if batchnorm_min_batch.normalises(model) else 1)
+        sampler.proportions = Proportions(proportions(plan.shares) or (1,) * sampler.workers, least)
+    schedule = schedules.build(task.schedule, optimizer, steps=total_steps(task, sampler))
+    replica = make_replica(
+        model,
+        optimizer,
+        loss,
+        comm,
+        common=strategy.parameters == "common",
+        clip=task.clip,
+        precision=plan.precision,
+        shares=sampler.workers,
+    )
+    replica.fewest = fewest
+    process_memory.give_back()
+    with comm.counting("control"):
+        worker = strategy.start(replica, replicas(comm) if strategy.bears_stages else comm)
+    replica.terms.keeps = True
+    since = Since(sums=losses.reduction(loss) == "sum", terms=replica.terms)
+    ranks = list(range(comm.size))
+    run = Run(
+        task,
+        plan,
+        options,
+        comm,
+        splits,
+        model,
+        loss,
+        replica,
+        worker,
+        schedule,
+        sampler,
+        since,
+        ranks,
+        worker.comm,
+        shapes,
+        parameters,
+        metrics=metrics.build(task.metrics),
+        fetchers=fetchers if can_fetch(splits.train) or isinstance(splits.train, Stream) else 0,
+    )
+    if task.ema is not None:
+        run.average = Average(replica, comm, task.ema, identical=strategy.identical)
+    if options.first_steps is not None:
+        run.task = dataclasses.replace(task, epochs=None, steps=options.first_steps)
+    if options.resume:
+        resume(run)
+    return run
+
+
+def sampler_of(
+    task: Task, splits: Splits, strategy: Strategy, comm: Communicator, *, processes: int = 0, fewest: int = 1
+) -> Sampler:
+    """Return the sampler that divides the batches among the workers of ``comm``.
+
+    A worker gets at least ``fewest`` samples of a batch, or none. ``processes`` read a stream ahead.
+    """
+    whole_batch, group = strategy.whole_batch, replicas(comm)
+    common = {"workers": 1 if whole_batch else group.size, "rank": 0 if whole_batch else group.rank}
+    common |= {"seed": task.seed, "fewest": fewest}
+    if isinstance(splits.train, Loaded):
+        return LoaderSampler(splits.train, **common)
+    if isinstance(splits.train, Stream):
+        return StreamSampler(splits.train, batch_size=task.batch_size, processes=processes, **common)
+    return Sampler(len(splits.train), batch_size=task.batch_size, **common)
+
+
+def build_model(
+    task: Task, splits: Splits, comm: Communicator, *, alike: bool = False, cut: bool = False
+) -> torch.nn.Module:
+    """Build the model from the task's seed, and set the random generators of torch, Python and NumPy for training.
+
+    Rank 0 continues drawing where a single process would, other ranks elsewhere. ``alike``: all continue as rank 0
+    does, because they compute on the same samples; ranks of one replica always do. ``cut``: the model will be split, so
+    a live model of the user's is copied for rank 0, too.
+    """
+    replica = replicas(comm).rank
+    with _BUILDING:
+        seed_all(task.seed, own_process=own_process(comm))
+        model = models.build(task.model, inputs=splits.inputs, classes=splits.classes)
+        fitted(model, splits, loss=task.loss, name=described(task.model))
+        # Threads share one module, and splitting it would change the user's.
+        races = transport_named(comm.transport).races()
+        shared = races and isinstance(task.model, torch.nn.Module)
+        if shared and (comm.rank > 0 or cut):
+            model = copied(model)
+        if replica > 0 and not races and not alike:
+            own_seed = worker_seed(task.seed, replica, 0)
+            seed_all(own_seed, own_process=own_process(comm))
+    if not any(p.requires_grad for p in model.parameters()):
+        raise BadInput(f"model {described(task.model)} has no trainable parameters; there is nothing to learn.")
+    return model.train()
+
+
+def signature(splits: Splits) -> list[Any]:
+    """Return what tells two loads of one description apart: name, sizes, shape, classes."""
+    tested = None if splits.test is None else len(splits.test)
+    shape = None if splits.inputs is None else list(splits.inputs)
+    return [splits.name, len(splits.train), tested, shape, splits.classes]
+
+
+def check_same_data(splits: Splits, expected: list[Any] | None, comm: Communicator) -> None:
+    """Refuse a worker that has loaded other data than the launcher or rank 0. Collective."""
+    own = signature(splits)
+    first = from_first(comm, own if expected is None else expected)
+    if own != first:
+        raise BadInput(
+            f"worker {comm.rank} has loaded different data ({_signature_text(own)}, from {splits.source}) than "
+            f"the first process ({_signature_text(first)}). All need the same: name the folder with data_dir= "
+            "(--data-dir), and make a factory of your own return the same samples at every call."
+        )
+
+
+def _signature_text(signature: list[Any]) -> str:
+    name, train, test, shape, classes = signature
+    return f"{name}: {train} + {test or 0} samples of shape {shape}, {classes} classes"
+
+
+def total_steps(task: Task, sampler: Sampler) -> int:
+    """Return the number of steps of the whole run; 0 if it is unknown."""
+    length = task.length
+    if length["steps"] is not None:
+        return length["steps"]
+    if sampler.epoch_steps is None:
+        if task.schedule is not None:
+            raise BadInput(
+                f"schedule {described(task.schedule)} with data of unknown length: a schedule needs the number of "
+                "steps of the whole run. Give steps= (--steps)."
+            )
+        return 0
+    return (length["epochs"] or 1) * sampler.epoch_steps

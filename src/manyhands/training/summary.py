@@ -1,0 +1,257 @@
+"""Record where a run stands, during the run and at its end, and summarize it."""
+
+from __future__ import annotations
+
+import dataclasses
+import logging
+import platform
+import sys
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from manyhands._internal.host import process_memory
+from manyhands.communication.communicator import Communicator
+from manyhands.data import Dataset
+from manyhands.interfaces import Measurement, Spread
+from manyhands.launch.worker_process import Member
+from manyhands.models.loss_terms import Terms, added
+from manyhands.parallelism.pipeline.scheduling import gpipe, schedule
+from manyhands.plan.defaults import omit_defaults, parse_defaults
+from manyhands.replica.data_replica import DataReplica
+from manyhands.strategies.common import buffers as buffer_policy
+from manyhands.task import described
+from manyhands.training import handover
+from manyhands.training.checkpoints.save_and_resume import folder_lost
+from manyhands.training.checkpoints.whole_model import averaged_model, together
+from manyhands.training.evaluation.best import EMA
+from manyhands.training.evaluation.evaluator import NO_CLASSES, chunk_of, evaluate, never_reached
+from manyhands.training.evaluation.metric_sums import Figures
+from manyhands.training.json_collectives import from_first, gather
+from manyhands.training.logging.run_log import MetricsLog, read_summary
+from manyhands.training.run import Run, device_of, replicas
+from manyhands.version import VERSION
+
+log = logging.getLogger(__name__)
+
+#: Figures that summaries of older versions may lack.
+LATER = {"metrics", "peak_gpu_memory_B"}
+
+
+def record(run: Run, epoch: int, metrics: MetricsLog, *, cut_short: bool = False) -> None:
+    """Record the mean training loss since the last record and, if requested, results on the test set. Collective.
+
+    ``train_s`` is measured by rank 0's clock, without evaluations and checkpoints. ``cut_short``: the run ends here,
+    before a record was due; if it is resumed, the mean continues with the samples counted so far.
+    """
+    cursor, comm = run.cursor, run.comm
+    run.replica.rest()
+    total = torch.tensor([*run.since.so_far(), float(bool(run.since.terms.sums))], dtype=torch.float64)
+    with comm.counting("consensus"):
+        comm.all_reduce(total).wait()
+    terms = _means_of_terms(run) if total[2] else {}
+    run.cut_short = cut_short
+    if not cut_short:
+        run.since.begin()
+    accuracy = test_loss = None
+    test_metrics: dict[str, float | None] = dict.fromkeys(run.metrics)
+    if run.splits.test is not None and run.options.evaluate not in ("end", "never"):
+        parameters = run.worker.consensus()
+        group = replicas(comm)
+        agreed = buffer_policy.agree(run.replica.places, group, run.plan.buffers)  # type: ignore[arg-type]
+        with run.replica.using(parameters, agreed):
+            model = run.replica.answering
+            accuracy, test_loss, test_metrics = _test_figures(run, model, run.splits.test, group)
+        test_metrics |= _averaged_figures(run, agreed, group)
+        if run.options.judge is not None:  # rank 0's exact values, so that all ranks end at the same step
+            accuracy, test_loss, test_metrics = from_first(comm, [accuracy, test_loss, test_metrics])
+        target = run.task.target_accuracy
+        if target is not None and accuracy is None and not (run.history or run.options.warned or comm.rank):
+            log.warning("%s", never_reached(target, NO_CLASSES))
+    entry: dict[str, Any] = {
+        "epoch": epoch,
+        "step": cursor.step,
+        "samples": run.sampler.seen(cursor),
+        "train_s": run.trained_s,
+        "train_loss": float(total[0] / total[1]) if total[1] else None,
+        "test_accuracy": accuracy,
+        "test_loss": test_loss,
+    }
+    if terms:
+        entry["terms"] = terms
+        trained = {f"train_{name}": value for name, value in terms.items()}
+        metrics.metrics(cursor.step, {"epoch": epoch, "train_loss": entry["train_loss"], **trained})
+    if test_metrics:
+        entry["metrics"] = test_metrics
+        _log_test_metrics(entry, metrics)
+    run.history.append(entry)
+    metrics.event("record" if cursor.position else "epoch", **entry)
+    if run.options.evaluate not in ("end", "never"):
+        run.tell_of_evaluation(entry)
+    comm.barrier()
+
+
+def _log_test_metrics(record: dict[str, Any], metrics: MetricsLog) -> None:
+    """Log the requested metrics of the test set, with its loss and accuracy."""
+    if record["test_loss"] is not None:
+        test_values = {f"test_{name}": value for name, value in record["metrics"].items()}
+        standard = {name: record[name] for name in ("test_accuracy", "test_loss")}
+        metrics.metrics(record["step"], {"epoch": record["epoch"], **test_values, **standard})
+
+
+def _averaged_figures(run: Run, buffers: Sequence[torch.Tensor], group: Communicator) -> dict[str, float | None]:
+    """Return the same figures for averaged weights, if there are any: ``accuracy_ema``, ``loss_ema`` … Collective."""
+    if run.average is None or run.loss is None or run.splits.test is None:
+        return {}
+    with run.average.shown(run.comm, buffers):
+        accuracy, loss, test_metrics = _test_figures(run, run.replica.answering, run.splits.test, group)
+    return {f"{name}{EMA}": value for name, value in {**test_metrics, "accuracy": accuracy, "loss": loss}.items()}
+
+
+def _means_of_terms(run: Run) -> dict[str, float]:
+    """Return the mean of each named term of the loss, over all samples since the last record. Collective."""
+    everybody, terms = gather(run.comm, run.since.state()[2]), Terms()
+    terms.sums = added(everybody or [])
+    means: dict[str, float] = from_first(run.comm, terms.means())
+    return means
+
+
+def _test_figures(
+    run: Run, model: torch.nn.Module, test: Dataset, group: Communicator
+) -> tuple[float | None, float | None, dict[str, float | None]]:
+    """Return accuracy, loss and the requested metrics."""
+    figures, device = Figures(run.metrics) if run.metrics else None, device_of(run.plan, run.comm)
+    chunk = chunk_of(run.sampler.largest)
+    accuracy, loss = evaluate(model, run.loss, test, group, device=device, chunk=chunk, figures=figures)
+    return accuracy, loss, figures.found if figures else {}
+
+
+def conclude(run: Run, measured: dict[str, Any], metrics: MetricsLog, member: Member) -> dict[str, Any]:
+    """Adopt the parameters that the workers agree on; return the results of the run on rank 0, and {} elsewhere."""
+    comm = run.comm
+    run.replica.rest()
+    run.worker.finish()
+    agreed = buffer_policy.agree(run.replica.places, replicas(comm), run.plan.buffers)  # type: ignore[arg-type]
+    if run.plan.buffers != "local":
+        run.replica.adopt(agreed)
+    accuracy = run.history[-1]["test_accuracy"] if run.history else None
+    test_metrics = run.history[-1].get("metrics", {}) if run.history else {}
+    if run.options.evaluate == "end" and run.splits.test is not None:
+        model, test = run.replica.answering, run.splits.test
+        accuracy, loss, test_metrics = _test_figures(run, model, test, replicas(comm))
+        test_metrics |= _averaged_figures(run, run.replica.buffers, replicas(comm))
+        last = run.history[-1]
+        last |= {"test_accuracy": accuracy, "test_loss": loss} | ({"metrics": test_metrics} if test_metrics else {})
+        if test_metrics:
+            _log_test_metrics(last, metrics)
+        metrics.event("evaluated", **last)
+        run.tell_of_evaluation(last)
+    measured |= _figures_of_workers(
+        run, measured["step_s"], measured["step_parts_s"].wait, measured["bubble_by_worker"]
+    )
+    values = together(run.model.state_dict(), run.replica.blocks, run.whole, comm)
+    averaged = averaged_model(run, run.replica.buffers)
+    if comm.rank != 0:
+        return {}
+    summary = _kept_summary(run)
+    if summary is None:
+        summary = summarized(run, measured | {"metrics": test_metrics}, accuracy)
+        metrics.summary(summary)  # writes it to the run's folder
+    return {
+        "summary": summary,
+        "history": run.history,
+        "best": run.best,
+        "model": values,
+        "ema": averaged,
+        "allocator": member.allocator,
+        "source": run.splits.source,
+        "unsaved": run.unsaved or folder_lost(run),
+        "found_finished": run.resumed is not None and run.cursor.step == run.resumed["step"],
+    }
+
+
+def summarized(run: Run, measured: dict[str, Any], accuracy: float | None) -> dict[str, Any]:
+    """Return the content of ``summary.json``."""
+    task, cursor = run.task, run.cursor
+    return Measurement(
+        # A run's summaries name its strategy alike, also if a default has changed between two of them.
+        strategy=omit_defaults("strategy", str(run.plan.strategy), parse_defaults(run.options.inherited or {})),
+        model=described(task.model),
+        data=run.splits.name,
+        workers=run.comm.size,
+        transport=run.comm.transport,
+        device=run.plan.device,
+        engine=run.plan.engine,
+        parameters=run.parameters,
+        global_batch=task.batch_size,
+        steps=cursor.step,
+        skipped_steps=run.skipped,
+        epochs=run.sampler.epochs(cursor),
+        seed=task.seed,
+        train_loss=run.history[-1]["train_loss"] if run.history else None,
+        test_accuracy=accuracy,
+        versions=versions(),
+        **measured,
+    ).as_dict()
+
+
+def _kept_summary(run: Run) -> dict[str, Any] | None:
+    """Return the old summary of a finished run that was resumed, because nothing has been measured since."""
+    if run.resumed is None or run.options.out is None or run.cursor.step != run.resumed["step"]:
+        return None
+    saved = read_summary(Path(run.options.out))
+    names = {f.name for f in dataclasses.fields(Measurement)}
+    if saved is None or saved.get("steps") != run.cursor.step or not names - LATER <= saved.keys():
+        return None
+    return {name: saved[name] for name in names & saved.keys()}
+
+
+def _figures_of_workers(run: Run, step_s: Spread, wait_s: float, bubble: list[float]) -> dict[str, Any]:
+    """Return the summary's figures of all workers together. Collective.
+
+    ``peak_memory_B`` is the largest resident set of any worker during the run, without GPU memory. Where workers
+    do not wait for each other in every step, ``step_s`` is that of the slowest, who decides when the run ends.
+    """
+    comm, staleness = run.comm, handover.whole_staleness(run)
+    updates, late = sum(staleness.values()), sum(by * times for by, times in staleness.items())
+    peaks_B = handover.whole_peak_B(run), process_memory.gpu_peak_B(device_of(run.plan, comm))
+    own = [*dataclasses.astuple(step_s), *peaks_B, wait_s, updates, late, max(staleness, default=0), *bubble]
+    gathered = torch.tensor([own] * comm.size, dtype=torch.float64)
+    with comm.counting("consensus"):
+        comm.all_gather(gathered, [(p * len(own), (p + 1) * len(own)) for p in range(comm.size)]).wait()
+    medians, lows, highs, memory_B, gpu_memory_B, waits, all_updates, all_late, latest, *bubbles = gathered.T.tolist()
+    slowest = Spread(*max(zip(medians, lows, highs, strict=True)))
+    return {
+        "step_s": step_s if run.plan.strategy.lockstep else slowest,
+        "peak_memory_B": int(max(memory_B)),
+        "peak_gpu_memory_B": int(max(gpu_memory_B)) if run.plan.device == "cuda" else None,
+        "wait_s_by_worker": waits,
+        "staleness_mean": sum(all_late) / sum(all_updates) if sum(all_updates) else None,
+        "staleness_max": int(max(latest)) if sum(all_updates) else None,
+        "bubble_by_worker": bubbles[0] if bubbles else [],
+        **_schedule_bubbles(run.replica),
+    }
+
+
+def _schedule_bubbles(replica: DataReplica) -> dict[str, Any]:
+    """Return what the bubble would be if all stages cost the same and nothing else cost time."""
+    if replica.pipeline is None:
+        return {}
+    order = replica.pipeline.schedule
+    return {
+        "bubble_of_schedule": schedule.bubble(order),
+        "bubble_of_flush": gpipe.bubble(order.ranks, order.micro_batches),
+    }
+
+
+def versions() -> dict[str, str]:
+    """Return the versions and the system that a run's figures depend on."""
+    return {
+        "manyhands": VERSION,
+        "torch": torch.__version__,
+        "python": platform.python_version(),
+        "system": f"{platform.system()} {platform.machine()}",
+        "free_threaded": str(not getattr(sys, "_is_gil_enabled", lambda: True)()),
+    }

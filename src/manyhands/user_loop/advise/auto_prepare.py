@@ -1,0 +1,66 @@
+"""Does for a script what its two missing lines would: joins, and prepares its models, optimizers and loaders."""
+
+from __future__ import annotations
+
+import contextlib
+import gc
+import weakref
+from collections.abc import Callable, Collection, Iterator
+from typing import Any
+
+from torch import nn
+from torch.optim import Optimizer
+from torch.utils.data import DataLoader
+
+from manyhands._internal.torch_compat import PARAMETER_TABLE
+from manyhands.user_loop import join
+from manyhands.user_loop.advise.stopwatch import loader_name, wrap_method
+from manyhands.user_loop.step.torch_hooks import Backward, around_backward
+
+
+@contextlib.contextmanager
+def added(training_loaders: Collection[str]) -> Iterator[None]:
+    """Prepare the named loaders at their first pass, and optimizers with their models at the next backward pass."""
+    worker = join.join()
+    new_optimizers: list[weakref.ref[Optimizer]] = []
+    divided: weakref.WeakKeyDictionary[Any, Any] = weakref.WeakKeyDictionary()
+
+    def make_optimizer(initialise: Callable[..., None], optimizer: Optimizer, /, *args: Any, **kwargs: Any) -> None:
+        initialise(optimizer, *args, **kwargs)
+        new_optimizers.append(weakref.ref(optimizer))
+
+    def begin_pass(begin: Callable[..., Any], loader: DataLoader[Any]) -> Any:
+        if isinstance(loader, _Inner) or loader_name(loader) not in training_loaders:
+            return begin(loader)
+        if loader not in divided:
+            inner = object.__new__(_Inner)
+            vars(inner).update(vars(loader))
+            divided[loader] = worker.prepare(inner)
+        return iter(divided[loader])
+
+    def backward(_: object, run: Backward) -> None:
+        if new_optimizers:
+            gc.collect()  # all workers must find the same objects
+            optimizers = [optimizer for reference in new_optimizers if (optimizer := reference()) is not None]
+            worker.prepare(*_models_of(optimizers), *optimizers)
+            new_optimizers.clear()
+        run(1.0)
+
+    wrap_method(Optimizer, "__init__", make_optimizer)
+    wrap_method(DataLoader, "__iter__", begin_pass)
+    with around_backward(backward):
+        yield
+
+
+class _Inner(DataLoader[Any]):
+    """The script's loader without the ``__iter__`` of its subclass, which is running already."""
+
+
+def _models_of(optimizers: list[Optimizer]) -> list[nn.Module]:
+    """The outermost modules that have parameters of the optimizers, in the order of these parameters."""
+    parameters = [p for optimizer in optimizers for group in optimizer.param_groups for p in group["params"]]
+    places = {p: k for k, p in enumerate(parameters)}
+    modules = [x for x in gc.get_objects() if nn.Module in type(x).__mro__ and PARAMETER_TABLE in vars(x)]
+    children = {id(child) for module in modules for child in module.children()}
+    roots = [([places[p] for p in m.parameters() if p in places], m) for m in modules if id(m) not in children]
+    return [module for own, module in sorted(roots, key=lambda root: root[0]) if own]

@@ -1,0 +1,39 @@
+"""Predicts the step of p workers on a machine like this one with p cores, from c < p workers that each took 1/p.
+
+Data, forward, backward and update stay as measured. The measured exchange E_c is transfers, whose price T is known,
+and a rest. That rest is constant if it is bookkeeping, and grows about as lg p if it is waiting for the slowest worker:
+
+    low = E_c + T_p − T_c,      high = low + (E_c − T_c) (lg p / lg c − 1),      E_p = (low + high) / 2
+
+Approximation: every exchange is priced as an all-reduce, and memory is assumed to keep up with more cores.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import math
+
+from manyhands.cluster import Cluster
+from manyhands.communication.transports.common.events import Operation
+from manyhands.simulation.costs.exchange import Prices
+from manyhands.simulation.costs.measured_exchange import UNSURE
+from manyhands.user_loop.advise.result import Row
+
+
+def predicted(row: Row, ran_on: int, payload_B: float, machine: Cluster) -> Row:
+    """The row of ``row.workers``, whose shares were measured on only ``ran_on`` workers."""
+    exchange_s = row.parts_s["exchange"]
+    here_s, _ = _transfer(machine, ran_on, payload_B)
+    there_s, spread_s = _transfer(machine, row.workers, payload_B)
+    waiting_s = max(exchange_s - here_s, 0.0) * (math.log(row.workers, max(ran_on, 2)) - 1) / 2
+    parts_s = {**row.parts_s, "exchange": exchange_s + max(there_s - here_s, 0.0) + waiting_s}
+    error_s = math.hypot(row.error_s, spread_s, waiting_s, UNSURE * row.step_s)
+    return dataclasses.replace(row, parts_s=parts_s, error_s=error_s, measured=False)
+
+
+def _transfer(machine: Cluster, workers: int, payload_B: float) -> tuple[float, float]:
+    """The seconds of an all-reduce if the machine had a core for each worker, and their error."""
+    node = dataclasses.replace(machine.node, devices=dataclasses.replace(machine.node.devices, value=workers))
+    prices = Prices(dataclasses.replace(machine, node=node), workers)
+    prices.begin()
+    return prices(Operation("all_reduce", round(payload_B), workers, tuple(range(workers)))), prices.spread_s

@@ -1,0 +1,160 @@
+"""`advise`: chooses the trials of a script, runs them in turn, and makes rows and notes of their times."""
+
+from __future__ import annotations
+
+import os
+import statistics
+from collections.abc import Callable, Iterator, Sequence
+from pathlib import Path
+
+from manyhands.api.common.resolve_plan import machine_facts, priced_machine
+from manyhands.errors import BadInput, ManyhandsError
+from manyhands.plan import Facts
+from manyhands.user_loop.advise.prediction import predicted
+from manyhands.user_loop.advise.result import Advice, Row
+from manyhands.user_loop.advise.stopwatch import Timing
+from manyhands.user_loop.advise.trial import Trial, Trials
+from manyhands.user_loop.dry_run.launch import check_system
+from manyhands.user_loop.run.script import check_script
+from manyhands.user_loop.step_times import PARTS
+
+#: Trials take turns this often, so that the error includes what differs from one start to the next.
+ROUNDS = 2
+#: Predictions are for one machine, and none has more cores.
+MOST_WORKERS = 1024
+
+
+def advise(
+    script: Path,
+    arguments: Sequence[str] = (),
+    *,
+    workers: Sequence[int] | None = None,
+    seconds: float = 4.0,
+    timeout_s: float = 120.0,
+    unprotected: bool = False,
+    progress: Callable[[str], None] = lambda _: None,
+) -> Advice:
+    """Time ``seconds`` of the script's steps as it is, and as many on each number of ``workers``.
+
+    Every start of the script may take ``timeout_s`` on top. If it fails only on several workers, a note says so.
+    ``unprotected`` runs it even where the system cannot guarantee that existing files stay as they are.
+    """
+    facts = machine_facts()
+    _check(workers or (), seconds, timeout_s)
+    check_script(script)
+    check_system("advise", facts, unprotected=unprotected)
+    load = os.getloadavg()[0]
+    command = str(script), *arguments
+    trials = Trials(command, facts, seconds=seconds / ROUNDS, timeout_s=timeout_s, unprotected=unprotected)
+    progress(f"timing {script} as it is")
+    first = trials.run(Trial())
+    others, notes = _trials_for(first, workers, facts)
+    timings: dict[Trial, list[Timing]] = {Trial(): [first]} | {trial: [] for trial in others}
+    turns = list(timings) * ROUNDS
+    for number, trial in enumerate(turns[1:], 2):
+        if trial not in timings:
+            continue
+        name = f"{trial.shares} workers" if trial.shares > 1 else "one thread" if trial.threads else "one process"
+        progress(f"run {number} of {len(turns)}: {name}")
+        try:
+            timing = trials.run(trial)
+            _check_usable(trial, timing)
+            timings[trial].append(timing)
+        except ManyhandsError as e:
+            if trial == Trial():
+                raise
+            del timings[trial]
+            notes.append(f"No row for {name}: {e}")
+    rows = tuple(_row(trial, own, first) for trial, own in timings.items())
+    if load > facts.cores:
+        notes.append(
+            f"The machine was busy (load {load:.1f}), which slows several workers most. Measure when it is idle."
+        )
+    notes += [*_notes_on_times(first, rows, seconds), *_notes_on_files(trials)]
+    strategy = first.strategy or Advice.strategy
+    return Advice(command, first.joined, rows, strategy, tuple(notes), tuple(sorted(trials.discarded)))
+
+
+def usual_workers(cores: int) -> list[int]:
+    """The powers of two up to the first beyond the cores, and the number of cores.
+
+    >>> usual_workers(2), usual_workers(6)
+    ([1, 2, 4], [1, 2, 4, 6, 8])
+    """
+    return sorted({cores, *(2**k for k in range(max(cores, 2).bit_length() + 1))})
+
+
+def _check(workers: Sequence[int], seconds: float, timeout_s: float) -> None:
+    for name, value, example in (("seconds", seconds, 4), ("timeout", timeout_s, 120)):
+        if not value > 0:
+            raise BadInput(f"--{name} {value:g}: a duration is above 0. Use e.g. --{name} {example}.")
+    for count in workers:
+        if not 1 <= count <= MOST_WORKERS:
+            raise BadInput(f"--workers {count}: advise covers 1 to {MOST_WORKERS} workers. Use e.g. --workers 1,2,4.")
+
+
+def _trials_for(first: Timing, workers: Sequence[int] | None, facts: Facts) -> tuple[list[Trial], list[str]]:
+    """The trials beside that of the script as it is, and notes on those that cannot be made."""
+    if first.joined and first.strategy is None:
+        return [], ["No other rows: the script joins, but does not give its optimizer to worker.prepare()."]
+    on_cpu = first.device == "cpu"
+    places = facts.cores if on_cpu else max(facts.gpus, 1)
+    loaders = None if first.joined else tuple(first.loaders)
+    trials, notes = [], []
+    for count in sorted(set(workers or usual_workers(places))):
+        if count > places and not on_cpu:
+            notes.append(f"No row for {count} workers: each needs a GPU, and advise predicts only for cores.")
+        elif count > 1:
+            trials.append(Trial(min(count, places), count, 0, first.device, loaders))
+        elif on_cpu and (first.threads > 1 or not first.joined):  # a small model is fastest on one thread
+            trials.append(Trial(1, 1, 1, first.device, loaders))
+    return trials, notes
+
+
+def _check_usable(trial: Trial, timing: Timing) -> None:
+    if trial != Trial() and timing.strategy is None:
+        raise BadInput("the script calls no backward(), where advise would prepare it. Add the two lines yourself.")
+    if trial.shares > trial.workers and timing.split:
+        raise BadInput("the plan divides the model or its update, which advise can only measure. Use more cores.")
+
+
+def _row(trial: Trial, timings: Sequence[Timing], first: Timing) -> Row:
+    stretches, timing = [stretch for timing in timings for stretch in timing.stretches_s], timings[0]
+    row = Row(
+        workers=trial.shares,
+        threads=timing.threads,
+        parts_s=dict(zip(PARTS, map(statistics.fmean, zip(*stretches, strict=True)), strict=True)),
+        error_s=statistics.stdev(sum(stretch) for stretch in stretches),
+        steps=sum(timing.steps for timing in timings),
+        batches=1.0 if timing.divided or trial.shares == 1 else trial.shares * min(timing.rows / first.rows, 1.0),
+    )
+    if trial.shares == trial.workers:
+        return row
+    return predicted(row, trial.workers, timing.payload_B, priced_machine(None)[0])
+
+
+def _notes_on_times(first: Timing, rows: Sequence[Row], seconds: float) -> Iterator[str]:
+    if not first.joined and len(rows) > 1:
+        yield "Below the first row, mh.join() and worker.prepare() were added; a Trainer needs manyhands.integrations."
+    if not all(row.measured for row in rows):
+        yield "Predicted: for a machine with a core for each worker, from their share of a batch as timed here."
+        yield from (note[0].upper() + note[1:] for note in priced_machine(None)[2])
+    if not first.loaders and not first.divided:
+        yield "The loop reads no DataLoader, so making its batches counts as forward and backward."
+    if any(row.batches != 1 for row in rows):
+        yield "No loader divides the batches, so more workers take more samples; speed-up is of samples a second."
+    if first.evaluating > 0.05:
+        yield f"Left out: steps with an evaluation, which took {first.evaluating:.0%} of the time."
+    if rows[0].steps * rows[0].step_s < seconds / 4:
+        yield f"Only {rows[0].steps} steps were timed in the first row; a longer training gives surer figures."
+    if first.device != "cpu":
+        yield "On a GPU, work counts in the part where the script first waits for it."
+
+
+def _notes_on_files(trials: Trials) -> Iterator[str]:
+    if names := sorted(path.removeprefix(os.getcwd() + os.sep) for path in trials.discarded):
+        more = f" and {len(names) - 3} more" if len(names) > 3 else ""
+        yield f"What the script wrote was discarded: {', '.join(names[:3])}{more}."
+    if trials.refused:
+        yield "The script failed after its steps with 'Permission denied': advise rejects writes it cannot discard."
+    yield "Not held back: what the script sends over the network."

@@ -1,0 +1,98 @@
+"""What `advise` answers: a row for each number of workers, and one sentence on what to change."""
+
+from __future__ import annotations
+
+import dataclasses
+import math
+import shlex
+from dataclasses import dataclass
+from typing import Any
+
+from manyhands.user_loop.step_times import remedy
+
+#: A change is advised only if it is this many times as fast, after its error is taken off.
+WORTHWHILE = 1.1
+
+
+@dataclass(frozen=True)
+class Row:
+    """The mean step on some workers, by its parts."""
+
+    workers: int
+    threads: int
+    parts_s: dict[str, float]
+    error_s: float  # the standard deviation among stretches of steps; of a prediction, also the model's error
+    steps: int  # that were timed
+    measured: bool = True
+    batches: float = 1.0  # the samples of a step, over those of one process
+
+    @property
+    def step_s(self) -> float:
+        """The whole step."""
+        return sum(self.parts_s.values())
+
+    def speedup(self, other: Row) -> tuple[float, float]:
+        """Samples a second over those of ``other``, and the error of that."""
+        ratio = self.batches / other.batches * (other.step_s / self.step_s)
+        error = math.hypot(self.error_s / self.step_s, other.error_s / other.step_s)
+        return ratio, 0.0 if self is other else ratio * error
+
+    def beats(self, other: Row) -> bool:
+        """Whether this is clearly faster than ``other``."""
+        ratio, error = self.speedup(other)
+        return ratio - error >= WORTHWHILE
+
+
+@dataclass(frozen=True)
+class Advice:
+    """The first of ``rows`` is the script as it is, in one process."""
+
+    command: tuple[str, ...]
+    joined: bool  # the script has the two lines
+    rows: tuple[Row, ...]
+    strategy: str = "synchronous"
+    notes: tuple[str, ...] = ()
+    discarded_files: tuple[str, ...] = ()
+
+    @property
+    def best(self) -> Row:
+        """The measured row to use; it has more workers than another only if that is clearly faster."""
+        best = first = self.rows[0]
+        for row in self.rows:
+            if row.measured and row.beats(first) and row.beats(best):
+                best = row
+        return best
+
+    @property
+    def sentence(self) -> str:
+        """What to change."""
+        first, best = self.rows[0], self.best
+        if best is not first:
+            threads = ["--threads", "1"] if best.workers == 1 else []
+            command = shlex.join(["manyhands", "run", "--workers", str(best.workers), *threads, *self.command])
+            action = f"{'use' if self.joined else 'add mh.join() and worker.prepare(), and use'} `{command}`"
+            action = f"Stay with one process, but {action}" if threads else action[0].upper() + action[1:]
+            gain = "as fast" if best.batches == 1 else "the samples a second, if each worker draws other samples"
+            ratio, error = best.speedup(first)
+            return _with_remedy(f"{action}: {ratio:.1f} ± {error:.1f} times {gain}", best)
+        several = [row for row in self.rows if row.measured and row.workers > 1]
+        ratio, error = max(row.speedup(first) for row in self.rows if row.measured)
+        if ratio >= WORTHWHILE and ratio + error >= WORTHWHILE**2:
+            return f"Measure again with more --seconds: the best speed-up, {ratio:.1f} ± {error:.1f}, is unsure."
+        reason = "more workers are not clearly faster here" if several else "more workers were not measured here"
+        if larger := next((row for row in self.rows if row.beats(first)), None):
+            reason += f", though {larger.workers} cores may be {larger.speedup(first)[0]:.1f} times as fast"
+        return _with_remedy(f"Stay with one process: {reason}", first, *several[:1])
+
+    def as_dict(self) -> dict[str, Any]:
+        """The answer as JSON can hold it."""
+        rows = []
+        for row in self.rows:
+            speedup, error = row.speedup(self.rows[0])
+            rows.append({**dataclasses.asdict(row), "step_s": row.step_s, "speedup": speedup, "speedup_error": error})
+        return {**vars(self), "rows": rows, "best_row": self.rows.index(self.best), "advice": self.sentence}
+
+
+def _with_remedy(text: str, *rows: Row) -> str:
+    remedies = [cure for row in rows if (cure := remedy(row.parts_s, row.workers))]
+    return "; ".join([text, *remedies[:1]]) + "."

@@ -1,0 +1,214 @@
+"""Times the steps of a script. A script that has joined fills in the parts itself; others are timed from outside.
+
+A step lasts from one update of the first optimizer to the next. Times are means: a loader's processes deliver in bursts
+and some strategies exchange rarely, which a median would miss. Steps in which the native engine records or checks its
+program are left out, since a long run has few of them.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import statistics
+import threading
+import time
+from collections import Counter
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.optim.optimizer import Optimizer, register_optimizer_step_post_hook, register_optimizer_step_pre_hook
+from torch.utils.data import DataLoader
+
+from manyhands._internal.host import process_memory
+from manyhands._internal.torch_compat import LoaderIterator, tree_leaves
+from manyhands.engines.tape.replay import Replay
+from manyhands.user_loop import join
+from manyhands.user_loop.coordination import coordinator
+from manyhands.user_loop.loading.batch_tracker import is_divided
+from manyhands.user_loop.step_times import StepTimes
+from manyhands.user_loop.worker import LoopWorker
+
+#: A trial's steps are divided into this many stretches, after one more that warms up.
+STRETCHES = 4
+#: One step starts the clock, and each stretch needs another.
+FEWEST_STEPS = STRETCHES + 2
+
+
+@dataclass(frozen=True)
+class Timing:
+    """What worker 0 has seen in one trial."""
+
+    stretches_s: list[list[float]]  # for each stretch, the mean of each of `step_times.PARTS`
+    steps: int  # in the stretches
+    evaluating: float  # the share of the time in steps that also read other loaders, which are left out
+    loaders: list[str]  # those that the script trains on, by `loader_name`
+    rows: int  # of the model's input in a step
+    threads: int
+    device: str
+    joined: bool
+    strategy: str | None = None  # None unless an optimizer is prepared
+    divided: bool = False  # the workers divide each batch
+    split: bool = False  # they divide the model or its update
+    payload_B: float = 0.0  # that a step exchanges
+
+
+def loader_name(loader: DataLoader[Any]) -> str:
+    """A name for the loader that is the same in every run of the script."""
+    length = None
+    with contextlib.suppress(TypeError, NotImplementedError):
+        length = len(loader.dataset)  # type: ignore[arg-type]
+    return f"{type(loader.dataset).__name__} {length} {type(loader.sampler).__name__} {loader.batch_size}"
+
+
+def wrap_method(owner: type, name: str, handle: Callable[..., Any]) -> None:
+    """From now on, the method of all instances is ``handle(method, instance, …)``."""
+    method = getattr(owner, name)
+    setattr(owner, name, lambda *args, **kwargs: handle(method, *args, **kwargs))
+
+
+class Stopwatch(StepTimes):
+    """Times all steps of this process, and calls ``after_step`` at the end of each."""
+
+    def __init__(self, after_step: Callable[[], None]) -> None:
+        super().__init__(kept=None)
+        self.steps = 0
+        self._after_step, self._thread = after_step, threading.get_ident()
+        self._loaders_read: list[set[str]] = [set()]  # in each step
+        self._checked: set[int] = set()  # steps, counted from 0
+        self._loading_s = 0.0
+        self._optimizer: Optimizer | None = None
+        self._worker: LoopWorker | None = None
+        self._open_updates = self._input_rows = 0
+
+    def install(self) -> None:
+        """Hook into torch and `mh.join`, for good."""
+        vars(coordinator)["StepTimes"] = lambda: self
+        wrap_method(DataLoader, "__iter__", self._begin_pass)
+        wrap_method(LoaderIterator, "__next__", self._next_batch)
+        wrap_method(Replay, "run_backward", self._note_check)
+        self._outside_hooks = [
+            register_optimizer_step_pre_hook(self._before_update),
+            register_optimizer_step_post_hook(self._after_update),
+        ]
+        self._input_hook = nn.modules.module.register_module_forward_pre_hook(self._see_input)
+
+    def end_step(self) -> None:
+        if self._worker is None and _is_prepared():
+            self._worker = worker = join.joined()
+            for hook in self._outside_hooks:
+                hook.remove()
+            if worker is not None and worker.plan.allocator == "tuned":
+                process_memory.tune()
+        if not self.steps:
+            self._input_hook.remove()
+        self.data_s, self._loading_s = max(self.data_s, self._loading_s), 0.0  # a prepared loader counts in both
+        super().end_step()
+        self.steps += 1
+        self._loaders_read.append(set())
+        self._after_step()
+
+    @property
+    def has_enough_steps(self) -> bool:
+        """Whether each stretch has a step that is no check; True anyway for a script that hardly has others."""
+        return self.steps - len(self._checked - {0}) >= FEWEST_STEPS or self.steps >= 4 * FEWEST_STEPS
+
+    def timing(self) -> Timing:
+        """The steps so far, which are at least `FEWEST_STEPS`."""
+        steps = list(zip(self._rows, self._loaders_read[1:], strict=False))
+        steady = [step for number, step in enumerate(steps, 1) if number not in self._checked]
+        steps = steady if len(steady) >= STRETCHES else steps
+        steps = steps[len(steps) // (STRETCHES + 1) :]
+        reads = Counter(name for _, names in steps for name in names)
+        # Training loaders are read in most steps, and no other loader is read much more often.
+        training = {name for name, n in reads.items() if n > max(len(steps) / 3, 0.75 * max(reads.values()))}
+        rows = [row for row, names in steps if names <= training]
+        if len(rows) < STRETCHES:
+            rows = [row for row, _ in steps]
+        ends = itertools.pairwise(len(rows) * k // STRETCHES for k in range(STRETCHES + 1))
+        optimizer = self._optimizer if self._worker is None else self._worker.coordinator.learners[0].optimizer
+        assert optimizer is not None
+        return Timing(
+            stretches_s=[[statistics.fmean(part) for part in zip(*rows[lo:hi], strict=True)][1:] for lo, hi in ends],
+            steps=len(rows),
+            evaluating=max(1 - statistics.fmean(r[0] for r in rows) / statistics.fmean(r[0] for r, _ in steps), 0.0),
+            loaders=sorted(training),
+            rows=self._input_rows or 1,
+            threads=torch.get_num_threads(),
+            device=next(p.device.type for group in optimizer.param_groups for p in group["params"]),
+            joined=join.has_joined(),
+            **({} if self._worker is None else _facts_of(self._worker)),
+        )
+
+    def _note_check(self, run_backward: Callable[..., Any], replay: Replay, *args: Any, **kwargs: Any) -> Any:
+        result = run_backward(replay, *args, **kwargs)
+        if replay.was_checked:
+            self._checked.add(self.steps)
+        return result
+
+    def _see_input(self, module: nn.Module, args: Any) -> None:
+        if not torch.compiler.is_compiling() and not self._input_rows and torch.is_grad_enabled():
+            self._input_rows = next((x.size(0) for x in tree_leaves(args) if isinstance(x, Tensor) and x.dim()), 0)
+
+    def _begin_pass(self, begin: Callable[..., Any], loader: DataLoader[Any]) -> Any:
+        iterator = self._loading(begin, loader, name := loader_name(loader))
+        iterator.manyhands_loader = name
+        return iterator
+
+    def _next_batch(self, fetch: Callable[..., Any], iterator: Any) -> Any:
+        return self._loading(fetch, iterator, getattr(iterator, "manyhands_loader", ""))
+
+    def _loading(self, call: Callable[..., Any], owner: Any, name: str) -> Any:
+        if threading.get_ident() != self._thread:  # the loop does not wait for this call
+            return call(owner)
+        self._loaders_read[-1].add(name)
+        before_s, began = self._loading_s, time.perf_counter()
+        try:
+            return call(owner)
+        finally:
+            self._loading_s = before_s + time.perf_counter() - began
+
+    def _before_update(self, optimizer: Optimizer, args: Any, kwargs: Any) -> Any:
+        if _is_prepared() and not self._open_updates:
+            return None
+        self._open_updates += 1
+        if self._open_updates > 1:  # one optimizer calls another
+            return None
+        self._optimizer = self._optimizer or optimizer
+        self.update_s -= time.perf_counter()
+        closure = args[1] if len(args) > 1 else kwargs.get("closure")
+        if not callable(closure):
+            return None
+
+        def untimed(*args: Any, **kwargs: Any) -> Any:
+            began = time.perf_counter()
+            loss = closure(*args, **kwargs)
+            self.update_s -= time.perf_counter() - began
+            return loss
+
+        return ((args[0], untimed, *args[2:]), kwargs) if len(args) > 1 else (args, {**kwargs, "closure": untimed})
+
+    def _after_update(self, optimizer: Optimizer, *_: Any) -> None:
+        outermost, self._open_updates = self._open_updates == 1, max(self._open_updates - 1, 0)
+        if outermost:
+            self.update_s += time.perf_counter()
+            if optimizer is self._optimizer and not _is_prepared():
+                self.end_step()
+
+
+def _is_prepared() -> bool:
+    worker = join.joined()
+    return worker is not None and bool(worker.coordinator.learners)
+
+
+def _facts_of(worker: LoopWorker) -> dict[str, Any]:
+    learners, loaders = worker.coordinator.learners, worker.coordinator.loaders
+    gradients_B = sum(vector.nbytes for learner in learners for vector in learner.gradients.vectors)
+    return {
+        "strategy": worker.plan.strategy.name,
+        "divided": bool(loaders.samples) and not any(is_divided(passes.loader) for passes in loaders),
+        "split": worker.coordinator.split or any(learner.replica.sliced for learner in learners),
+        "payload_B": min(worker.report().sent_B_per_step or gradients_B, gradients_B),
+    }

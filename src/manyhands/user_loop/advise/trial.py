@@ -1,0 +1,85 @@
+"""Runs the script once on some workers, until enough steps are timed."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from manyhands.errors import BadInput, DeadlineExceeded, WorkerFailed
+from manyhands.plan import Facts
+from manyhands.user_loop.advise import trial_worker
+from manyhands.user_loop.advise.stopwatch import FEWEST_STEPS, Timing
+from manyhands.user_loop.dry_run.launch import DryRun, scratch_folder
+
+
+@dataclass(frozen=True)
+class Trial:
+    """``workers`` processes, each with its share of a batch that is divided among ``shares``."""
+
+    workers: int = 1
+    shares: int = 1
+    threads: int = 0  # 0: as `manyhands run` decides
+    device: str = "auto"
+    loaders: tuple[str, ...] | None = None  # to divide, if the two lines are added
+
+
+class Trials:
+    """Runs ``command``, a script and its arguments, for ``seconds`` of steps; it may take ``timeout_s`` longer."""
+
+    def __init__(
+        self, command: Sequence[str], facts: Facts, *, seconds: float, timeout_s: float, unprotected: bool = False
+    ) -> None:
+        self._command, self._facts, self._seconds, self._timeout_s = list(command), facts, seconds, timeout_s
+        self._unprotected = unprotected
+        #: The files that the script has meant to write.
+        self.discarded: set[str] = set()
+        #: Whether a write that the kernel rejected has ended a trial.
+        self.refused = False
+
+    def run(self, trial: Trial) -> Timing:
+        """Time one trial; raises a `ManyhandsError` if the script fails or makes too few steps."""
+        script = self._command[0]
+        news: dict[str, Any] = {"steps": 0}
+
+        def on_report(_: int, report: dict[str, Any]) -> bool:
+            news.update(report)
+            return "stopped" in report
+
+        options = {name: x for name in ("threads", "device") if (x := getattr(trial, name)) != getattr(Trial, name)}
+        loaders = None if trial.loaders is None else list(trial.loaders)
+        deadline_s = self._timeout_s + self._seconds
+        with scratch_folder() as folder:
+            dry_run = DryRun(script, self._facts, scratch=folder, folder=folder, unprotected=self._unprotected)
+            try:
+                dry_run.run(
+                    trial_worker.work,
+                    [self._command, self._seconds, options, trial.shares, loaders],
+                    options={**options, "workers": trial.workers},
+                    on_report=on_report,
+                    deadline_s=deadline_s,
+                    shares_files=loaders is None,  # a script without the two lines expects to be the only writer
+                )
+            except DeadlineExceeded:
+                if "timing" not in news:
+                    steps = _too_few(news["steps"]) if news["steps"] < FEWEST_STEPS else "no further steps."
+                    raise BadInput(
+                        f"{script} was stopped after {deadline_s:g} s with {steps} If it needs longer, raise "
+                        f"--timeout.{dry_run.format_output(0)}"
+                    ) from None
+            except WorkerFailed as e:
+                if not (dry_run.is_denied_write(e) and "timing" in news):
+                    raise dry_run.explain(e) from None
+                self.refused = True
+            if "timing" not in news:
+                raise BadInput(
+                    f"{script} ended with {_too_few(news['steps'])} Give it arguments that make it train longer."
+                    + dry_run.format_output(0)
+                )
+            self.discarded |= dry_run.list_written_files()
+        return Timing(**news["timing"])
+
+
+def _too_few(steps: int) -> str:
+    count = f"only {steps} step{'s' * (steps > 1)}" if steps else "no step"
+    return f"{count}: advise needs {FEWEST_STEPS} calls of a torch optimizer's step() in the script's own process."

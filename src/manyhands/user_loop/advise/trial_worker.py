@@ -1,0 +1,65 @@
+"""One worker of a trial. Its process is killed afterwards, so nothing that it changes in Python is undone."""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import time
+from typing import Any
+
+from manyhands.communication.transports.single import SingleCommunicator
+from manyhands.errors import WorkerFailed
+from manyhands.launch.worker_process import Member
+from manyhands.strategies.parameter_server.server import serving
+from manyhands.user_loop import join, prepare
+from manyhands.user_loop.advise import auto_prepare
+from manyhands.user_loop.advise.stopwatch import FEWEST_STEPS, Stopwatch
+from manyhands.user_loop.loading.batch_tracker import Divider
+from manyhands.user_loop.run.script import execute
+
+
+def work(
+    member: Member,
+    command: list[str],
+    seconds: float,
+    options: dict[str, Any],
+    shares: int,
+    loaders: list[str] | None,
+) -> None:
+    """Run the script; worker 0 reports its first steps, and their `Timing` after ``seconds`` or at the script's end.
+
+    - ``options``: for `mh.join`
+    - ``shares``: batches are divided as for this many workers
+    - ``loaders``: the loaders to divide, if the two lines are to be added
+    """
+    comm = member.comm if member.comm.size > 1 else SingleCommunicator()
+    report = member.report if comm.rank == 0 else lambda _: None
+    end = math.inf
+
+    def after_step() -> None:
+        nonlocal end
+        if watch.steps <= FEWEST_STEPS:
+            report({"steps": watch.steps})
+        if watch.steps == 2:  # the first two may compile
+            end = time.monotonic() + seconds
+        if comm.rank == 0 and watch.has_enough_steps and time.monotonic() > end:
+            end = math.inf
+            report({"timing": vars(watch.timing()), "stopped": True})
+
+    watch = Stopwatch(after_step)
+    watch.install()
+    if shares != comm.size:
+        vars(prepare)["Divider"] = lambda rank, size: Divider(rank, shares if size == comm.size else size)
+    with serving(comm, 0) as group:
+        assert group is not None
+        join.draw_alike(group)
+        with (
+            join.seated(group, {**options, "workers": comm.size, "transport": comm.transport}),
+            contextlib.nullcontext() if loaders is None else auto_prepare.added(loaders),
+        ):
+            try:
+                if status := execute(command[0], command[1:]):
+                    raise WorkerFailed(comm.rank, None, f"it exited with {status!r}")
+            finally:
+                if watch.steps >= FEWEST_STEPS:
+                    report({"timing": vars(watch.timing())})

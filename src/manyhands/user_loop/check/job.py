@@ -1,0 +1,118 @@
+"""What each worker does in a run of `check`. Its process is killed afterwards, so nothing is undone."""
+
+from __future__ import annotations
+
+import itertools
+import logging
+from typing import Any, TypedDict
+
+import numpy as np
+import torch
+from torch import nn
+
+from manyhands.communication.transports.single import SingleCommunicator
+from manyhands.data.loaders import random_state
+from manyhands.engines.tape.follower import Follower
+from manyhands.errors import WorkerFailed
+from manyhands.interfaces import Strategy
+from manyhands.launch.worker_process import Member
+from manyhands.strategies.parameter_server.server import serving
+from manyhands.user_loop import join
+from manyhands.user_loop.check.determinism import Neutralizer
+from manyhands.user_loop.check.draws import Calls, Draws
+from manyhands.user_loop.check.patching import Call, wrap
+from manyhands.user_loop.check.recorder import Recorder, Settings
+from manyhands.user_loop.check.reference import PlainReference
+from manyhands.user_loop.check.trace import Trace
+from manyhands.user_loop.run.script import execute
+from manyhands.user_loop.worker import LoopWorker
+
+
+class Job(TypedDict):
+    """The description of one run."""
+
+    command: list[str]
+    options: dict[str, Any]  # for `mh.join`
+    seed: int
+    is_plain: bool  # `worker.prepare` changes nothing
+    aligns_draws: bool
+    draws: list[Calls]  # of each worker, to be repeated
+    settings: dict[str, Any]  # of the recorder
+
+
+def is_exact(strategy: Strategy) -> bool:
+    """Return whether ``strategy`` is meant to learn what one process would."""
+    return strategy.averages_gradients and strategy.compressed_by == "none"
+
+
+def run_job(member: Member, job: Job) -> None:
+    """Run the script, and report ``warning``s and the ``trace``, or why the run has to start again."""
+    comm = member.comm if member.comm.size > 1 else SingleCommunicator()
+    trace = Trace(updates=[], features={}, draws={}, unaligned=[], batches=0, has_joined=False, keeps_own_buffers=False)
+    settings = Settings(**job["settings"])
+    recorder = Recorder(trace, settings, rank=comm.rank, on_complete=lambda: member.report({"trace": trace}))
+    neutralizer = Neutralizer(trace["features"])
+    draws = Draws(
+        trace, neutralizer, lambda: recorder.backward_passes, aligns=job["aligns_draws"], of_workers=job["draws"]
+    )
+
+    def create_worker(initialize: Call, worker: LoopWorker, /, *args: Any, **kwargs: Any) -> None:
+        initialize(worker, *args, **kwargs)
+        trace["has_joined"] = True
+        if not is_exact(worker.plan.strategy):
+            member.report({"inexact_strategy": str(worker.plan.strategy)})
+
+    def prepare(original: Call, worker: LoopWorker, *objects: Any, **kwargs: Any) -> Any:
+        for model in objects:
+            if isinstance(model, nn.Module):
+                neutralizer.adapt(model)
+        with draws.suspend_for_prepare():
+            result = original(worker, *objects, **kwargs)
+            recorder.add(worker, objects)
+        return result
+
+    if job["options"].get("engine") != "compiled":
+        torch.compiler.set_stance("force_eager")
+    if job["is_plain"]:
+        PlainReference(recorder.count_steps, lambda reason: member.report({"needs_prepare": reason})).install()
+    # A recorded step would bypass the wrappers below. The engine compares such steps with torch by itself.
+    wrap(Follower, "begin", lambda *_: None)
+    wrap(LoopWorker, "__init__", create_worker)
+    wrap(LoopWorker, "prepare", prepare)
+    neutralizer.install()
+    draws.install()
+    recorder.install()
+    logging.getLogger("manyhands").addHandler(_WarningReporter(member))
+    _seed(job["seed"], comm.rank)
+    try:
+        with serving(comm, 0) as group:
+            assert group is not None
+            with join.seated(group, {**job["options"], "workers": comm.size, "transport": comm.transport}):
+                if status := execute(job["command"][0], job["command"][1:]):
+                    raise WorkerFailed(comm.rank, None, f"it exited with {status!r}")
+    except BaseException:
+        member.report({"partial_trace": trace})
+        raise
+    recorder.record_end()
+    member.report({"trace": trace})
+
+
+def _seed(seed: int, rank: int) -> None:
+    """Seed the shared generators alike on all workers. An unseeded generator of NumPy differs by worker, as usual."""
+    count = itertools.count()
+
+    def create_generator(create: Call, seed_given: Any = None, **kwargs: Any) -> Any:
+        seed_given = kwargs.get("seed", seed_given)
+        return create([seed, rank, next(count)] if seed_given is None else seed_given)
+
+    random_state.seed_all(seed)
+    wrap(np.random, "default_rng", create_generator)
+
+
+class _WarningReporter(logging.Handler):
+    def __init__(self, member: Member) -> None:
+        super().__init__(logging.WARNING)
+        self._member = member
+
+    def emit(self, record: logging.LogRecord) -> None:
+        self._member.report({"warning": record.getMessage()})

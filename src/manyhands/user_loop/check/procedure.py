@@ -1,0 +1,397 @@
+"""`check`: runs a script as one process and on several workers, and further runs only if those two differ.
+
+1. one process, as plain PyTorch     2. the workers
+3. if they differ and the script draws random numbers: both again, with the same numbers for each sample
+4. if they still differ: one process with perturbed weights, to measure how much rounding explains
+    5. if nothing points to a cause: the workers with the eager engine
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from manyhands.api.common.resolve_plan import machine_facts
+from manyhands.errors import BadInput, DeadlineExceeded, ManyhandsError, WorkerFailed
+from manyhands.plan import Facts
+from manyhands.user_loop.check import causes, comparison
+from manyhands.user_loop.check.draws import Calls
+from manyhands.user_loop.check.job import Job, is_exact, run_job
+from manyhands.user_loop.check.recorder import Settings
+from manyhands.user_loop.check.trace import END, Trace
+from manyhands.user_loop.check.verdict import Finding, Verdict, format_error
+from manyhands.user_loop.dry_run.launch import DryRun, check_system, scratch_folder
+from manyhands.user_loop.plan import decide
+from manyhands.user_loop.run.script import check_script
+from manyhands.user_loop.step.unprepared import PREPARE
+
+#: Every step is kept in memory, and its weights on disk.
+MAX_STEPS = 10_000
+#: Each worker is a process on this machine.
+MAX_WORKERS = 64
+#: If two runs of one process differ by more than this many times the perturbation, they prove nothing.
+MAX_AMPLIFICATION, MAX_LOW_PRECISION_AMPLIFICATION = 1e4, 1e2
+#: What one activation of a thousand does to a gradient when it changes its sign.
+MAX_FLIP_ERROR = 0.05
+
+#: Differences between workers, which are compared bit for bit.
+_EXACT_KINDS = "replicas", "statistics"
+_SYNCHRONOUS = {"strategy": "synchronous", "compress": None}
+_ONE_PROCESS = {**_SYNCHRONOUS, "workers": 1, "engine": "eager", "mesh": None, "tensor": None, "shard": None}
+
+
+class _TooSlow(BadInput):
+    """A run has passed its deadline, which says nothing about the script."""
+
+
+def check(
+    script: Path,
+    arguments: Sequence[str] = (),
+    options: Mapping[str, Any] | None = None,
+    *,
+    steps: int = 5,
+    seed: int = 0,
+    timeout_s: float = 300.0,
+    unprotected: bool = False,
+    progress: Callable[[str], None] = lambda _: None,
+) -> Verdict:
+    """Compare the first ``steps`` of the script on the workers of ``options``, a plan's fields, with one process.
+
+    Each run may take ``timeout_s``. ``unprotected`` runs the script even where the system cannot guarantee that
+    existing files stay as they are. Raises if the script fails as one process.
+    """
+    facts = machine_facts()
+    options = dict(options or {})
+    if "mesh" not in options:
+        options.setdefault("workers", 2)
+    _check_numbers(workers=options.get("workers", 2), steps=steps, seed=seed, timeout_s=timeout_s)
+    check_script(script)
+    check_system("check", facts, unprotected=unprotected)
+    plan = decide(options, facts)
+    _check_numbers(workers=plan.workers, steps=steps, seed=seed, timeout_s=timeout_s)
+    if not is_exact(plan.strategy):
+        raise BadInput(
+            f"{plan.strategy} is not meant to equal one process: only workers that average their whole gradients in "
+            "every step do. Check the loop without --strategy and --compress; `manyhands study` compares what "
+            "strategies learn."
+        )
+    with scratch_folder() as scratch:
+        runs = _Runs(
+            command=[str(script), *arguments],
+            options=options | {"workers": plan.workers},
+            facts=facts,
+            scratch=scratch,
+            steps=steps,
+            seed=seed,
+            timeout_s=timeout_s,
+            unprotected=unprotected,
+            progress=progress,
+        )
+        return _compare(runs)
+
+
+def _check_numbers(*, workers: int, steps: int, seed: int, timeout_s: float) -> None:
+    for name, value, low, high, example in (
+        ("workers", workers, 2, MAX_WORKERS, 2),
+        ("steps", steps, 1, MAX_STEPS, 5),
+        ("seed", seed, 0, 2**32 - 1, 0),
+    ):
+        if not low <= value <= high:
+            raise BadInput(f"--{name} {value}: check takes {low} to {high:,}. Use e.g. --{name} {example}.")
+    if not timeout_s > 0:
+        raise BadInput(f"--timeout {timeout_s:g}: a duration is above 0. Use e.g. --timeout 300.")
+
+
+@dataclasses.dataclass
+class _Runs:
+    """Starts the runs of one check, and collects what they log."""
+
+    command: list[str]
+    options: dict[str, Any]
+    facts: Facts
+    scratch: Path
+    steps: int
+    seed: int
+    timeout_s: float
+    unprotected: bool
+    progress: Callable[[str], None]
+    warnings: list[str] = dataclasses.field(default_factory=list)
+    notes: list[str] = dataclasses.field(default_factory=list)
+    is_plain: bool = True
+    count: int = 0
+
+    def run_reference(self, *, draws: Sequence[Calls] = (), perturbation: float = 0.0) -> Trace:
+        """Run one process. It continues from another run's weights if it repeats ``draws`` or is perturbed."""
+        options = {name: self.options[name] for name in ("device", "micro_batches") if name in self.options}
+        job = self._describe(options | _ONE_PROCESS, aligns_draws=bool(draws), perturbation=perturbation)
+        job["settings"]["leads"] = not (draws or perturbation)
+        job["draws"] = list(draws)
+        job["is_plain"] = self.is_plain
+        traces, restart = self._run(job)
+        if restart is None:
+            return traces[0]
+        self.is_plain = False
+        self.notes.append(f"The single process was one eager worker instead of plain PyTorch, since {restart}.")
+        return self.run_reference(draws=draws, perturbation=perturbation)
+
+    def run_workers(self, *, aligns_draws: bool = False, leads: bool = False) -> list[Trace]:
+        """Run the workers. They continue from another run's weights after each step, unless this run ``leads``."""
+        job = self._describe(self.options, aligns_draws=aligns_draws, perturbation=0.0)
+        job["settings"]["leads"] = leads
+        traces, restart = self._run(job)
+        if restart is None:
+            return traces
+        self.options |= _SYNCHRONOUS
+        self.warnings.clear()
+        self.notes.append(
+            f"The script asks for {restart}, which is not meant to equal one process. Its loop was checked with "
+            "synchronous instead."
+        )
+        return self.run_workers(aligns_draws=aligns_draws, leads=leads)
+
+    def _describe(self, options: dict[str, Any], *, aligns_draws: bool, perturbation: float) -> Job:
+        weights = self.scratch / ("aligned" if aligns_draws else "weights")
+        weights.mkdir(exist_ok=True)
+        settings = Settings(steps=self.steps, weights_folder=str(weights), leads=False, perturbation=perturbation)
+        return Job(
+            command=self.command,
+            options=options,
+            seed=self.seed,
+            is_plain=False,
+            aligns_draws=aligns_draws,
+            draws=[],
+            settings=dataclasses.asdict(settings),
+        )
+
+    def _run(self, job: Job) -> tuple[list[Trace], str | None]:
+        """Return the trace of each worker, or the reason to start again with other settings."""
+        script, size = self.command[0], job["options"]["workers"]
+        traces: dict[int, Trace] = {}
+        partial: dict[int, Trace] = {}
+        restarts: list[str] = []
+
+        def on_report(rank: int, report: dict[str, Any]) -> bool:
+            ((kind, value),) = report.items()
+            if kind == "trace":
+                traces.setdefault(rank, value)
+            elif kind == "partial_trace":
+                partial[rank] = value
+            elif kind != "warning":
+                restarts.append(value)
+            elif size > 1 and value not in self.warnings:
+                self.warnings.append(value)
+            return bool(restarts) or len(traces) == size
+
+        self.count += 1
+        folder = self.scratch / str(self.count)  # short, since sockets are created below it
+        folder.mkdir()
+        dry_run = DryRun(script, self.facts, scratch=self.scratch, folder=folder, unprotected=self.unprotected)
+        try:
+            dry_run.run(run_job, [job], options=job["options"], on_report=on_report, deadline_s=self.timeout_s)
+        except DeadlineExceeded:
+            where = f"on {size} workers" if size > 1 else "as one process"
+            raise _TooSlow(
+                f"{script} was stopped after {self.timeout_s:g} s {where}, before it had made {self.steps} steps. "
+                f"If it needs longer, raise --timeout.{dry_run.format_output(0)}"
+            ) from None
+        except WorkerFailed as e:
+            traces = partial | traces
+            if not (dry_run.is_denied_write(e) and len(traces) == size and traces[0]["updates"]):
+                raise dry_run.explain(e) from None
+            self.notes.append("The script was compared until a write by compiled code or another program was rejected.")
+        if not restarts and size == 1 and job["settings"]["leads"]:
+            _check_usable(script, traces[0], dry_run.format_output(0))
+        return [traces[rank] for rank in sorted(traces)], next(iter(restarts), None)
+
+
+def _check_usable(script: str, trace: Trace, output: str) -> None:
+    if not comparison.count_steps(trace):
+        raise BadInput(
+            f"{script} ended without a step: check needs a call of an optimizer's step(), or weights that change "
+            f"after a backward pass. Give the script arguments that make it train.{output}"
+        )
+    if not trace["has_joined"]:
+        raise BadInput(
+            f"{script} trains without mh.join(), so there are no workers to compare. Add two lines before the loop: "
+            f"`worker = mh.join()` and {PREPARE}."
+        )
+
+
+class _Pair(NamedTuple):
+    """The runs that are compared, and the workers' draws if the reference has repeated them."""
+
+    reference: Trace
+    workers: list[Trace]
+    draws: Sequence[Calls] = ()
+
+
+def _compare(runs: _Runs) -> Verdict:
+    size = runs.options["workers"]
+    runs.progress(f"running {runs.command[0]} as one process")
+    reference = runs.run_reference()
+    try:
+        runs.progress(f"running it on {size} workers")
+        pair = _Pair(reference, runs.run_workers())
+    except _TooSlow:
+        raise
+    except ManyhandsError as e:
+        pair = _Pair(reference, [])
+        finding: Finding | None = _describe_failure(e)
+    else:
+        pair = _align_draws(runs, pair)
+        finding = _find_fault(runs, pair)
+    reference, workers, draws = pair
+    notes = [*runs.notes, *(() if finding else _list_limits(reference, workers))]
+    return Verdict(
+        command=tuple(runs.command),
+        workers=size,
+        steps=comparison.count_steps(reference),
+        error=None if finding else comparison.measure_overall_error(reference, workers[0]),
+        finding=finding,
+        neutralized=tuple(_list_neutralized(reference, workers, has_aligned=bool(draws))),
+        warnings=tuple(runs.warnings),
+        notes=tuple(dict.fromkeys(notes)),
+    )
+
+
+def _align_draws(runs: _Runs, pair: _Pair) -> _Pair:
+    """Run both again with the same random numbers, if intended randomness could explain their difference."""
+    difference = comparison.find_difference(pair.reference, pair.workers)
+    # Aligning would hide replicas that differ, and workers that each draw a whole batch.
+    if difference is None or not pair.reference["draws"] or difference.kind in _EXACT_KINDS:
+        return pair
+    batches = causes.compare_batches(difference.expected, difference.actual) if difference.actual else "unknown"
+    if batches == "own" or (batches == "unknown" and "loader" not in pair.reference["features"]):
+        return pair
+    runs.progress("running both again, with the same random numbers for each sample")
+    try:
+        workers = runs.run_workers(aligns_draws=True, leads=True)
+        draws = [trace["draws"] for trace in workers]
+        return _Pair(runs.run_reference(draws=draws), workers, draws)
+    except WorkerFailed as e:
+        runs.notes.append(
+            f"The random numbers at {causes.list_sites(pair.reference['draws'])} may explain the difference. With the "
+            f"same numbers in both runs, {e}"
+        )
+        return pair
+
+
+def _find_fault(runs: _Runs, pair: _Pair) -> Finding | None:
+    """Describe the first difference that rounding does not explain, if there is one."""
+    reference, workers, _ = pair
+    difference = comparison.find_difference(reference, workers)
+    if difference is None:
+        return None
+    if difference.kind in _EXACT_KINDS:
+        return causes.explain(causes.Evidence(difference, reference, workers))
+    runs.progress("running one process again, to measure the effect of rounding")
+    is_coarse = "low_precision" in reference["features"]
+    perturbation = comparison.LOW_PRECISION_PERTURBATION if is_coarse else comparison.PERTURBATION
+    perturbed = _run_perturbed(runs, pair, perturbation)
+    noise = comparison.measure_overall_error(reference, perturbed)
+    if noise > perturbation * (MAX_LOW_PRECISION_AMPLIFICATION if is_coarse else MAX_AMPLIFICATION):
+        return Finding(
+            code="not_repeatable",
+            summary=f"Two runs as one process already differ by {format_error(noise)}, so nothing can be compared.",
+            cause="the script uses the clock, os.urandom, torch.seed() or a generator that check cannot seed; or its "
+            "training is unstable, so that rounding changes the result.",
+            fix="Give the script a fixed seed, or a smaller learning rate.",
+        )
+    confirmed = comparison.find_difference(reference, workers, perturbed)
+    is_small = confirmed is not None and confirmed.error < MAX_FLIP_ERROR and not is_coarse
+    if confirmed and is_small and comparison.is_isolated(confirmed, reference, workers, perturbed):
+        # One ReLU of a narrow layer may have changed its sign, and by chance none in the perturbed run.
+        runs.progress("running one process again, with a larger perturbation")
+        perturbed = _run_perturbed(runs, pair, 10 * perturbation)
+        confirmed = comparison.find_difference(reference, workers, perturbed)
+    if confirmed is not None:
+        finding = causes.explain(causes.Evidence(confirmed, reference, workers))
+        if finding.code in causes.GENERAL_CODES and _is_equal_when_eager(runs, pair, perturbed):
+            return dataclasses.replace(
+                finding,
+                code="engine",
+                cause="with --engine eager the runs are equal, so the engine computes this model differently.",
+                fix='Use --engine eager or mh.join(engine="eager"), and report this as a bug in manyhands.',
+            )
+        return finding
+    if difference.tensors and difference.error > 0.01:
+        runs.notes.append(
+            f"The {difference.kind} of {difference.tensors[0]} differs by {format_error(difference.error)}, but "
+            "rounding alone changes it as much in one process."
+        )
+    return None
+
+
+def _run_perturbed(runs: _Runs, pair: _Pair, perturbation: float) -> Trace:
+    try:
+        return runs.run_reference(draws=pair.draws, perturbation=perturbation)
+    except WorkerFailed:  # the script may assert exact values
+        return pair.reference
+
+
+def _is_equal_when_eager(runs: _Runs, pair: _Pair, perturbed: Trace) -> bool:
+    if runs.options.get("engine") == "eager":
+        return False
+    runs.progress("running the workers again, with --engine eager")
+    runs.options["engine"] = "eager"
+    try:
+        workers = runs.run_workers(aligns_draws=bool(pair.draws))
+    except WorkerFailed:
+        return False
+    return comparison.find_difference(pair.reference, workers, perturbed) is None
+
+
+def _describe_failure(error: ManyhandsError) -> Finding:
+    traceback = error.traceback.rstrip() if isinstance(error, WorkerFailed) else ""
+    is_rejection = not isinstance(error, WorkerFailed)
+    return Finding(
+        code="rejected" if is_rejection else "fails",
+        summary="The script runs as one process, but not on several workers.",
+        cause=f"{error}\n{traceback}".rstrip(),
+        fix="Follow that message."
+        if is_rejection
+        else "A worker gets only a part of each batch, so take sizes from the batch itself, as in len(x). Write files "
+        "under `if worker.main:`, and call worker.barrier() before reading them.",
+    )
+
+
+def _list_neutralized(reference: Trace, workers: Sequence[Trace], *, has_aligned: bool) -> Iterator[str]:
+    features = reference["features"]
+    if "dropout" in features:
+        yield "Dropout was off. In training, each worker draws its own masks."
+    if "batch_norm" in features:
+        error = comparison.measure_statistics_error(reference, workers[0]) if workers else 0.0
+        measured = f" (worker 0's running statistics differ by {format_error(error)})" if error else ""
+        yield (
+            "BatchNorm normalized each sample by itself. In training, it uses the statistics of one worker's samples"
+            f"{measured}; nn.SyncBatchNorm uses those of the whole batch."
+        )
+    if "augmentation" in features:
+        yield "The data set drew the same random numbers for a sample in both runs. In training, each worker's differ."
+    if has_aligned:
+        yield (
+            f"The random numbers at {causes.list_sites(reference['draws'])} were the same for a sample in both runs. "
+            "In training, each worker draws its own, and a permutation of a batch mixes only that worker's samples."
+        )
+
+
+def _list_limits(reference: Trace, workers: Sequence[Trace]) -> Iterator[str]:
+    """Yield what an equal result does not show."""
+    steps = comparison.count_steps(reference)
+    updates = [(x, own) for x, own in comparison.match_updates(reference, workers) if x["optimizer"] != END]
+    is_same = all(len(own) > 1 and causes.compare_batches(x, own) == "same" for x, own in updates)
+    if is_same and "partitioned" not in workers[0]["features"]:
+        yield "Every worker computes the whole batch, so more workers gain nothing. Prepare the loader, too."
+    if any(comparison.is_search(update) and update["step"] > 1 for update, _ in updates):
+        yield "A line search magnifies rounding, so after its first step only the workers were compared."
+    gradients = [x["values"] for update, _ in updates for x in update["gradients"].values()]
+    if not all(x.isfinite().all() for x in gradients):
+        yield "Some gradients are not finite, also in one process. Those elements were not compared."
+    elif gradients and not any(x.any() for x in gradients):
+        yield "All gradients are zero, also in one process, so this result shows little."
+    if reference["updates"][-1]["optimizer"] == END:
+        yield "The script ended before the steps were reached, so all of its training was compared."
+    elif steps <= reference["batches"] < MAX_STEPS:
+        yield f"To include the last batch of an epoch and what follows it, use --steps {reference['batches'] + 1}."

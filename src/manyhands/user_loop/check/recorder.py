@@ -1,0 +1,373 @@
+"""Records the updates of a script: its inputs and losses, the gradients, and the weights before and after each step.
+
+The first of two runs saves its weights after each step, and the second continues from them. So every step is compared
+from equal weights, and rounding errors cannot grow from step to step, as they otherwise would under Adam or ReLU.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import zlib
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sized
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.optim.optimizer import Optimizer, register_optimizer_step_post_hook, register_optimizer_step_pre_hook
+from torch.utils.data import BatchSampler, DataLoader
+
+from manyhands._internal.patching import around_call, around_method
+from manyhands.launch.transfer.messages import decode, encode
+from manyhands.plan.partitioning import cut_of
+from manyhands.user_loop.check.determinism import BATCH_NORMS
+from manyhands.user_loop.check.patching import Call, find_line, list_callers, wrap
+from manyhands.user_loop.check.trace import BY_HAND, END, Excerpts, Trace, Update, take_excerpt
+from manyhands.user_loop.worker import LoopWorker
+
+#: An optimizer that steps rarely, such as a GAN's generator, is awaited for this many times the steps.
+MAX_EXTENSION = 4
+_INSTANCE_NORMS = nn.InstanceNorm1d, nn.InstanceNorm2d, nn.InstanceNorm3d
+
+
+@dataclass(frozen=True)
+class Settings:
+    """How a run is recorded."""
+
+    steps: int
+    weights_folder: str
+    leads: bool  # it saves its weights there; otherwise it takes them from there
+    perturbation: float  # the relative size of noise that is added to the weights
+
+
+class Recorder:
+    """Fills ``trace``, and calls ``on_complete`` when it has enough steps."""
+
+    def __init__(self, trace: Trace, settings: Settings, *, rank: int, on_complete: Callable[[], None]) -> None:
+        self.is_complete = False
+        self.backward_passes = 0
+        self._trace = trace
+        self._settings = settings
+        self._rank = rank
+        self._on_complete = on_complete
+        self._hooks = contextlib.ExitStack()
+        self._worker: LoopWorker | None = None
+        self._models: list[nn.Module] = []
+        self._names: dict[Optimizer, str] = {}
+        self._prepared: list[Optimizer] = []
+        self._leaves: dict[str, Tensor] = {}  # of a script that has neither prepared a model nor used an optimizer
+        self._steps: Counter[str] = Counter()
+        self._update = create_update()
+        self._inputs: list[tuple[Tensor, int]] = []  # since the last backward pass: rows and elements
+        self._at_backward: Excerpts | None = None  # the weights at the first backward pass since an update
+        self._open_steps = 0
+        self._is_in_backward = False
+        self._has_whole_gradients = True
+        self._is_split = False
+        self._noise = torch.Generator().manual_seed(0)
+
+    def install(self) -> None:
+        """Hook into torch, permanently."""
+        register_optimizer_step_pre_hook(self._begin_step)
+        register_optimizer_step_post_hook(lambda optimizer, *_: self._end_step(optimizer))
+        wrap(torch.autograd, "backward", self._run_backward)
+        wrap(torch.autograd, "grad", self._run_backward)
+        wrap(Tensor, "register_hook", self._register_hook)
+
+    def count_steps(self, optimizer: Optimizer) -> int:
+        """Return how often ``optimizer`` has stepped."""
+        return self._steps[self._names[optimizer]]
+
+    def add(self, worker: LoopWorker, objects: Iterable[Any]) -> None:
+        """Observe what the script has just prepared."""
+        self._worker = worker
+        self._is_split = cut_of(worker.plan).divides
+        if self._is_split:
+            self._trace["features"]["partitioned"] = ""
+        self._has_whole_gradients = worker.size == 1 or not (self._is_split or worker.plan.shard)
+        self._trace["keeps_own_buffers"] = worker.plan.buffers == "local"
+        for x in objects:
+            if isinstance(x, nn.Module):
+                self._add_model(x)
+            elif isinstance(x, Optimizer) and x not in self._prepared:
+                self._name(x, "")
+                self._prepared.append(x)
+                self._hooks.enter_context(around_method(x, "step", functools.partial(self._run_step, x)))
+            elif isinstance(x, Iterable):
+                self._add_loader(x)
+
+    def record_end(self) -> None:
+        """Record the weights with which the script has ended."""
+        self._detect_update_by_hand()
+        if not (self.is_complete or self._is_split):
+            self._update["before"] = self._read(self._list_parameters())
+            self._append(END)
+
+    # -- what is observed ------------------------------------------------------------------------------------------
+
+    def _add_model(self, model: nn.Module) -> None:
+        if model in self._models:
+            return
+        self._models.append(model)
+        self._hooks.enter_context(around_call(model, self._run_forward))  # a forward hook would change the engine
+        for name, module in model.named_modules():
+            if isinstance(module, nn.Embedding | nn.EmbeddingBag) and module.max_norm is not None:
+                self._trace["features"]["max_norm"] = name or type(module).__name__
+            if isinstance(module, nn.RNNBase | nn.MultiheadAttention) and not module.batch_first:
+                self._trace["features"]["time_first"] = name or type(module).__name__
+        for parameter in model.parameters() if self._settings.perturbation else ():
+            parameter.data.copy_(self._perturb(parameter.data))
+
+    def _add_loader(self, loader: Any) -> None:
+        features = self._trace["features"]
+        features["loader"] = ""
+        if not isinstance(loader, DataLoader) or loader.batch_sampler is None:
+            features["ready_batches"] = ""
+        elif type(loader.batch_sampler) is not BatchSampler:
+            features["batch_sampler"] = type(loader.batch_sampler).__name__
+        if isinstance(loader, Sized):
+            with contextlib.suppress(TypeError, NotImplementedError):  # a stream
+                self._trace["batches"] = max(self._trace["batches"], len(loader))
+
+    def _name(self, optimizer: Optimizer, prefix: str) -> str:
+        if optimizer not in self._names:
+            self._names[optimizer] = _make_unique(prefix + type(optimizer).__name__, self._names.values())
+        return self._names[optimizer]
+
+    def _list_models(self) -> Iterator[tuple[str, nn.Module]]:
+        """Yield each model with the prefix of its tensors' names."""
+        labels: list[str] = []
+        for model in self._models:
+            labels.append(_make_unique(type(model).__name__, labels))
+            yield f"{labels[-1]}'s " if len(labels) > 1 else "", model
+
+    def _list_parameters(self, optimizer: Optimizer | None = None) -> dict[str, Tensor]:
+        names: dict[Tensor, str] = {p: name for name, p in self._leaves.items()}
+        for prefix, model in self._list_models():
+            for name, parameter in model.named_parameters():
+                names.setdefault(parameter, prefix + name)
+        for owner in () if optimizer is None else (optimizer,):
+            for k, tensor in enumerate(_list_trained(owner)):
+                names.setdefault(tensor, f"parameter {k} of {self._names[owner]}")
+        return {name: parameter for parameter, name in names.items()}
+
+    def _list_buffers(self, *, of_norms: bool) -> dict[str, Tensor]:
+        return {
+            prefix + name: buffer
+            for prefix, model in self._list_models()
+            for path, module in model.named_modules()
+            if isinstance(module, (*BATCH_NORMS, *_INSTANCE_NORMS)) == of_norms
+            for name, buffer in module.named_buffers(path, recurse=False)
+        }
+
+    def _gather(self, tensors: Mapping[str, Tensor]) -> Mapping[str, Tensor]:
+        """Return the whole of each tensor; collective if the model is partitioned."""
+        if not self._is_split:
+            return tensors
+        whole = {prefix + name: x for prefix, model in self._list_models() for name, x in model.state_dict().items()}
+        return {name: whole[name] for name in tensors if name in whole}
+
+    def _read(self, tensors: Mapping[str, Tensor]) -> Excerpts:
+        return _take_excerpts(self._gather(tensors))
+
+    # -- forward and backward --------------------------------------------------------------------------------------
+
+    def _run_forward(self, call: Call, /, *args: Any, **kwargs: Any) -> Any:
+        if torch.is_grad_enabled() and not (self.is_complete or self._is_in_backward):
+            if not (self._update["start"] or self._is_split):
+                state = self._read(self._list_parameters() | self._list_buffers(of_norms=False))
+                self._update["start"] = {name: excerpt["checksum"] for name, excerpt in state.items()}
+            for x in (*args, *kwargs.values()):
+                if type(x) is Tensor and x.layout is torch.strided and x.dim() and x.numel():
+                    with contextlib.suppress(RuntimeError):  # under vmap or on the meta device it has no values
+                        self._inputs.append((_summarize_rows(x), x.numel()))
+            if any(torch.is_autocast_enabled(device) for device in ("cpu", "cuda")):
+                self._trace["features"]["low_precision"] = ""
+        return call(*args, **kwargs)
+
+    def _run_backward(self, run: Call, /, *args: Any, **kwargs: Any) -> Any:
+        is_ours = any(name.startswith(("manyhands.engines", "manyhands.operators")) for name in list_callers())
+        if self.is_complete or self._is_in_backward or is_ours:
+            return run(*args, **kwargs)
+        loss = args[0] if args else kwargs.get("tensors", kwargs.get("outputs"))
+        loss = loss[0] if isinstance(loss, list | tuple) and len(loss) == 1 else loss
+        if not (self._models or self._names or self._leaves) and isinstance(loss, Tensor):
+            self._leaves = {f"parameter {k}": leaf for k, leaf in enumerate(_find_leaves(loss))}
+        if not (self._open_steps or self._is_split):
+            self._detect_update_by_hand()
+            if self._at_backward is None:
+                self._at_backward = self._read(self._list_parameters())
+        value = None
+        with contextlib.suppress(RuntimeError):  # under torch.func it has no value
+            value = float(loss.detach()) if isinstance(loss, Tensor) and loss.numel() == 1 else None
+        self._update["losses"].append(value)
+        self._update["line"] = find_line()
+        self._update["inputs"] += [rows for rows, _ in self._inputs]
+        self._update["input_elements"] += sum(elements for _, elements in self._inputs)
+        self._inputs = []
+        self.backward_passes += 1
+        self._is_in_backward = True
+        try:
+            return run(*args, **kwargs)
+        finally:
+            self._is_in_backward = False
+
+    def _register_hook(self, register: Call, /, *args: Any, **kwargs: Any) -> Any:
+        if not any(list_callers()):
+            self._trace["features"]["gradient_hook"] = find_line()
+        return register(*args, **kwargs)
+
+    # -- updates ---------------------------------------------------------------------------------------------------
+
+    def _detect_update_by_hand(self) -> None:
+        """Record an update if weights have changed since a backward pass, though no optimizer has stepped."""
+        if self._at_backward is None or self.is_complete:
+            return
+        before = self._at_backward
+        after = self._read(self._list_parameters())
+        if any(name in before and before[name]["checksum"] != after[name]["checksum"] for name in after):
+            self._update["before"] = before
+            self._update["after"] = after
+            self._append(BY_HAND)
+
+    def _run_step(self, optimizer: Optimizer, step: Call, /, *args: Any, **kwargs: Any) -> Any:
+        """Observe a prepared optimizer as the script sees it: with the exchanges, and also where slices are updated."""
+        assert self._worker is not None
+        steps_before = self._worker.step
+        self._begin_step(optimizer, args, kwargs)
+        try:
+            result = step(*args, **kwargs)
+        except BaseException:
+            self._open_steps = 0
+            raise
+        if self._worker.plan.micro_batches > 1 and self._worker.step == steps_before:
+            self._open_steps -= 1  # this call has only accumulated
+        else:
+            self._end_step(optimizer)
+        return result
+
+    def _begin_step(self, optimizer: Optimizer, args: Any, kwargs: Any) -> None:
+        self._open_steps += 1
+        if self._open_steps > 1 or self.is_complete:  # one optimizer may call another
+            return
+        self._name(optimizer, "unprepared ")
+        self._update["is_prepared"] = optimizer in self._prepared
+        self._update["has_closure"] = any(map(callable, (*args, *kwargs.values())))
+        self._update["options"] = dict(_list_options(optimizer))
+        self._update["before"] = self._read(self._list_parameters(optimizer))
+
+    def _end_step(self, optimizer: Optimizer) -> None:
+        self._open_steps = max(self._open_steps - 1, 0)
+        if self._open_steps or self.is_complete:
+            return
+        name = self._names[optimizer]
+        parameters = self._list_parameters(optimizer)
+        own = set(_list_trained(optimizer))
+        trained = {key: p for key, p in parameters.items() if p in own and p.requires_grad}
+        if self._has_whole_gradients:
+            self._update["gradients"] = _take_excerpts({k: p.grad for k, p in trained.items() if p.grad is not None})
+        self._update["after"] = self._read(parameters)
+        self._align_weights(trained, f"{zlib.crc32(name.encode())}-{self._steps[name]}")
+        self._append(name)
+
+    def _align_weights(self, parameters: Mapping[str, Tensor], key: str) -> None:
+        path = Path(self._settings.weights_folder, key)
+        if self._settings.leads:
+            whole = self._gather(parameters)
+            if self._rank == 0:
+                path.write_bytes(encode({name: x.detach() for name, x in whole.items()}))
+        elif path.exists():
+            saved = {name: self._perturb(x) for name, x in decode(path.read_bytes()).items() if name in parameters}
+            if self._is_split:
+                self._models[0].load_state_dict(saved, strict=False)
+                return
+            for name, values in saved.items():
+                if parameters[name].shape == values.shape:
+                    parameters[name].data.copy_(values)
+
+    def _perturb(self, x: Tensor) -> Tensor:
+        if not (self._settings.perturbation and x.is_floating_point()):
+            return x
+        noise = torch.randn(x.shape, generator=self._noise, device="cpu").to(x.device)
+        return (x * (1 + self._settings.perturbation * noise)).to(x.dtype)
+
+    def _append(self, name: str) -> None:
+        update = self._update
+        self._steps[name] += 1
+        update["optimizer"] = name
+        update["step"] = self._steps[name]
+        update["buffers"] = self._read(self._list_buffers(of_norms=False))
+        update["statistics"] = self._read(self._list_buffers(of_norms=True))
+        if any(x["values"].dtype in (torch.float16, torch.bfloat16) for x in update["after"].values()):
+            self._trace["features"]["low_precision"] = ""
+        self._trace["updates"].append(update)
+        self._update = create_update()
+        self._at_backward = None
+        prepared = [self.count_steps(optimizer) for optimizer in self._prepared]
+        most = max(prepared, default=0) or max(self._steps.values())
+        if name != END and most >= self._settings.steps * (1 if all(prepared) else MAX_EXTENSION):
+            self.is_complete = True
+            self._on_complete()
+
+
+def create_update() -> Update:
+    """Return the record of an update that has not begun."""
+    return Update(
+        optimizer="",
+        step=0,
+        is_prepared=False,
+        has_closure=False,
+        options={},
+        start={},
+        inputs=[],
+        input_elements=0,
+        losses=[],
+        line="",
+        before={},
+        gradients={},
+        after={},
+        buffers={},
+        statistics={},
+    )
+
+
+def _take_excerpts(tensors: Mapping[str, Tensor]) -> Excerpts:
+    return {name: take_excerpt(x) for name, x in tensors.items() if not (nn.parameter.is_lazy(x) or x.is_meta)}
+
+
+def _summarize_rows(x: Tensor) -> Tensor:
+    """Return one number for each row, which padding with zeros does not change, but a change of sign does."""
+    rows = x.detach().cpu().reshape(len(x), -1).real.double()
+    return torch.tensor((rows.abs() + rows / 2).sum(1).tolist(), dtype=torch.float64, device="cpu")
+
+
+def _make_unique(name: str, taken: Iterable[str]) -> str:
+    count = sum(other.partition(" #")[0] == name for other in taken)
+    return f"{name} #{count + 1}" if count else name
+
+
+def _list_trained(optimizer: Optimizer) -> list[Tensor]:
+    return [parameter for group in optimizer.param_groups for parameter in group["params"]]
+
+
+def _list_options(optimizer: Optimizer) -> Iterator[tuple[str, float]]:
+    for k, group in enumerate(optimizer.param_groups):
+        for name, value in group.items():
+            for i, x in enumerate(value if isinstance(value, tuple) else (value,)):
+                if isinstance(x, float | int) or (isinstance(x, Tensor) and x.numel() == 1):
+                    yield name + f"[{i}]" * isinstance(value, tuple) + f" of group {k}" * (k > 0), float(x)
+
+
+def _find_leaves(loss: Tensor) -> list[Tensor]:
+    """Return the tensors that the backward pass of ``loss`` computes gradients for."""
+    nodes: list[Any] = [loss.grad_fn]
+    seen = set(nodes)
+    for node in nodes:  # grows while it is read
+        for child, _ in () if node is None else node.next_functions:
+            if child not in seen:
+                seen.add(child)
+                nodes.append(child)
+    return [node.variable for node in nodes if hasattr(node, "variable")]

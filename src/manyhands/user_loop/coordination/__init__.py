@@ -1,0 +1,1 @@
+"""Keeping the workers of a user's loop consistent with each other."""

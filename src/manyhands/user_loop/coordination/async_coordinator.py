@@ -1,0 +1,235 @@
+"""Coordinates workers that each update by their own gradient, and exchange as their strategy says.
+
+A step has no roll call, which would make workers wait for each other. Each only posts its progress. A worker that
+waits for a meeting reads that, and takes steps without samples until it has caught up; so the strategy never misses it.
+
+From the end of an epoch until the next training forward pass, the model holds the parameters that the workers agree on.
+The loop evaluates and saves those, and training continues from each worker's own.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+
+from torch import Tensor
+
+from manyhands.communication.communicator import NEVER, Bulletin, Communicator
+from manyhands.errors import BadInput, DeadlineExceeded, PeerLost
+from manyhands.interfaces import Partners
+from manyhands.plan import Decided
+from manyhands.user_loop.coordination.coordinator import Coordinator
+from manyhands.user_loop.coordination.replica_checks import fingerprint
+from manyhands.user_loop.loading.batch_tracker import Share
+from manyhands.user_loop.losses.reader import UNWEIGHTED, Loss, Weighing
+from manyhands.user_loop.step.learner import Learner
+from manyhands.user_loop.step.replica import Pause
+from manyhands.user_loop.step.torch_hooks import Backward, BackwardCall
+
+#: A worker that waits sleeps for this part of the time that it has waited so far, and at most this long.
+NAP, LONGEST_NAP_S = 0.05, 0.02
+
+
+@dataclass
+class _Pace:
+    """How far a learner has come."""
+
+    board: Bulletin
+    half_steps: int = 0  # beginnings and ends of steps
+    passes: list[tuple[float, int, int | None]] = field(default_factory=list)  # weight, samples, all workers' samples
+    shown: int | None = None  # the fingerprint of the consensus, while the model holds that
+    own: list[Tensor] = field(default_factory=list)  # this worker's parameters in that time
+
+
+class OwnPace(Coordinator):
+    """The coordinator for strategies that do not join gradients."""
+
+    def __init__(self, plan: Decided, comm: Communicator, reduction: str) -> None:
+        super().__init__(plan, comm, reduction)
+        self._paces: dict[Learner, _Pace] = {}
+        self._arrivals, self._meetings = self._channels.enter_context(comm.bulletin()), 0
+        self._partners = plan.strategy.exchange.partners
+
+    def add(self, learner: Learner) -> None:
+        super().add(learner)
+        self._paces[learner] = _Pace(self._channels.enter_context(self.comm.bulletin()), shown=fingerprint(learner))
+
+    def before_forward(self, learner: Learner) -> None:
+        if learner.paused is Pause.BETWEEN_STEPS and not self.alone:
+            if learner.is_outdated:
+                self.lay_out(learner)
+            began = time.perf_counter()
+            self._begin(learner)
+            self.times.exchange_s += time.perf_counter() - began
+
+    def _backward(self, call: BackwardCall, loss: Loss | None, run: Backward, share: Share | None) -> None:
+        weighing = UNWEIGHTED if loss is None else self.losses.weigh_alone(loss, None if share is None else share.own)
+        weights, rank = weighing.weights, self.comm.rank
+        self._scale_terms(run, weighing, call, loss)(self._factor(weighing))
+        samples, total = (1, None) if share is None else (share.own, share.total)
+        self.has_summed = weights.is_sum
+        weight = 1.0 if weights.is_sum else weights.values[rank]
+        for pace in self._paces.values():
+            pace.passes.append((weight, samples, None if weights.is_sum else total))
+        self._ends_window(weight, sums=weights.is_sum, last=share is not None and share.last)
+
+    def _factor(self, weighing: Weighing) -> float:
+        """Return the factor with which the gradient of this worker's share stands for that of the batch."""
+        weights, shares = weighing.weights, 1 if self.plan.strategy.whole_batch else self.comm.size
+        own = weights.values[self.comm.rank]
+        return own * shares if weights.is_sum else weights.scale * bool(own)
+
+    def _begin_update(self, learner: Learner, local: Sequence[Loss]) -> bool:
+        pace, gradients = self._paces[learner], learner.gradients
+        if learner.paused is Pause.BETWEEN_STEPS:  # no forward pass was seen
+            self._begin(learner)
+        self._use_own(learner)
+        if not pace.passes:  # the loop has set the gradients itself
+            share = self.loaders.train_on_current()
+            pace.passes.append((1.0, 1, None) if share is None else (share.own, share.own, share.total))
+            weighing = self.losses.weigh_alone(self.local.summarize(local), None if share is None else share.own)
+            if weighing.weights.is_sum:
+                gradients.scale(self._factor(weighing))
+        weights, samples, totals = zip(*pace.passes, strict=True)
+        gradients.collect()
+        return self._exchange(learner, sum(weights), sum(samples), None if None in totals else sum(totals))
+
+    def _begin(self, learner: Learner) -> None:
+        self._advance(learner)
+        learner.begin()
+
+    def _exchange(self, learner: Learner, weight: float, samples: int, total: int | None) -> bool:
+        """Give the gradients to the strategy; return whether the loop's optimizer has to update."""
+        self._advance(learner)
+        learner.exchange(weight, samples, total)
+        if updates := learner.paused is Pause.UPDATE and not learner.replica.sliced:
+            learner.gradients.keep_only(learner.gradients.used())
+        return updates
+
+    def _end_update(self, learner: Learner) -> None:
+        self._paces[learner].passes.clear()
+        self._finish(learner)
+
+    def _finish(self, learner: Learner) -> None:
+        if learner.paused is Pause.UPDATE and not learner.replica.sliced:
+            learner.collect_parameters()
+        learner.finish(updates=True)
+        self._count_step(learner)
+
+    def _advance(self, learner: Learner) -> None:
+        pace = self._paces[learner]
+        self._use_own(learner)
+        pace.half_steps += 1
+        pace.board.post(pace.half_steps)
+
+    def _idle_end(self, learner: Learner) -> None:
+        """End a step without samples; gradients that the loop has accumulated stay for its next step."""
+        gradients = learner.gradients
+        accumulated = [None if p.grad is None else p.grad.clone() for p in gradients.parameters]
+        gradients.clear()
+        gradients.collect()
+        if self._exchange(learner, 0.0, 0, 1):
+            learner.plain_step()
+        self._finish(learner)
+        for parameter, grad in zip(gradients.parameters, accumulated, strict=True):
+            parameter.grad = grad
+
+    # -- meetings --------------------------------------------------------------------------------------------------
+
+    def _before_roll_call(self) -> None:
+        comm = self.comm
+        if comm.size == 1 or not self.learners:
+            return
+        if self._partners is Partners.ROUND:  # rounds go on without a worker that waits here
+            self.learners[0].worker.meet()
+            steps = max(row[0] for row in self._roll_call([self.learners[0].steps]))
+            if steps > self.learners[0].steps:
+                self._note_idle_step()
+                self.learners[0].steps, self.trained = int(steps), True
+            return
+        for pace in self._paces.values():
+            pace.board.read()  # so that others see this worker's steps no later than its arrival
+        self._meetings += 1
+        self._arrivals.post(self._meetings)
+        since = time.monotonic()
+        while True:
+            arrivals = self._arrivals.read()
+            if NEVER in arrivals:
+                raise PeerLost(comm.rank, arrivals.index(NEVER), comm.step, "a meeting")
+            if self._catch_up():
+                since = time.monotonic()
+            if min(arrivals) >= self._meetings:
+                return
+            waited_s = time.monotonic() - since
+            if waited_s > comm.timeout_s:
+                late = f"rank {arrivals.index(min(arrivals))}"
+                raise DeadlineExceeded(comm.rank, late, comm.step, waited_s, f"a meeting (it {self._waits_in!s})")
+            time.sleep(min(NAP * waited_s, LONGEST_NAP_S))
+
+    def _catch_up(self) -> bool:
+        """Take the steps that others are ahead by; return whether there were any."""
+        goals = {learner: max(pace.board.read()) for learner, pace in self._paces.items()}
+        moved = False
+        while behind := [learner for learner, goal in goals.items() if self._paces[learner].half_steps < goal < NEVER]:
+            learner, moved = min(behind, key=lambda x: self._paces[x].half_steps), True
+            if learner.paused is Pause.BETWEEN_STEPS:
+                self._begin(learner)
+            else:
+                self._note_idle_step()
+                self._idle_end(learner)
+        return moved
+
+    def end_open_steps(self) -> None:
+        for learner in self.learners:
+            if learner.paused is Pause.GRADIENTS and self._partners is not Partners.ROUND:
+                self._idle_end(learner)
+
+    def agree_now(self, *, at_end: bool = False) -> None:
+        self.trained = any(row[0] for row in self._roll_call([any(p.shown is None for p in self._paces.values())]))
+        super().agree_now(at_end=at_end)
+
+    def _agree_on_parameters(self) -> None:
+        for learner, pace in self._paces.items():
+            self._use_own(learner)
+            flats = [piece.flat for piece in learner.inner.pieces]
+            learner.worker.meet()
+            within_step = [flat.clone() for flat in flats if learner.paused is Pause.GRADIENTS]
+            consensus = learner.worker.consensus()
+            if any(agreed is not flat for agreed, flat in zip(consensus, flats, strict=True)):
+                pace.own = within_step or [flat.clone() for flat in flats]
+                for flat, agreed in zip(flats, consensus, strict=True):
+                    flat.copy_(agreed)
+            pace.shown = fingerprint(learner)
+
+    def use_own_parameters(self) -> None:
+        for learner in self.learners:
+            self._use_own(learner)
+
+    def _use_own(self, learner: Learner) -> None:
+        """Go back to this worker's parameters, unless the loop has loaded or changed those that it was shown."""
+        pace = self._paces[learner]
+        learner.collect_parameters()
+        if pace.shown is None:
+            return
+        if pace.shown == fingerprint(learner):
+            for piece, own in zip(learner.inner.pieces, pace.own, strict=False):
+                piece.flat.copy_(own)
+        elif self._partners in (Partners.SERVERS, Partners.ROUND):
+            raise BadInput(
+                f"The loop has changed parameters under {self.plan.strategy}: parameter servers hold them, and would "
+                "not learn of it. Load weights before worker.prepare(), or with worker.load()."
+            )
+        pace.shown, pace.own = None, []
+
+    def _lay_out(self, learner: Learner) -> None:
+        learner.lay_out()
+        self._paces[learner].shown, self._paces[learner].own = None, []
+
+    def leave(self, *, failed: bool) -> None:
+        if failed:
+            with contextlib.suppress(Exception):  # the error that ended the loop matters more
+                self._arrivals.post(NEVER)
+                self._arrivals.read()
+        super().leave(failed=failed)

@@ -1,0 +1,469 @@
+"""What workers do together when the user's loop calls backward or a step, ends an epoch, or asks them to meet.
+
+Every meeting begins with a roll call. A worker that waits for one thing takes part in what others still have to do,
+without samples of its own. So workers may have different numbers of batches, and worker 0 may evaluate alone.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import logging
+import time
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Sequence
+from typing import Any
+
+from torch import Tensor, nn
+
+from manyhands.communication.communicator import Communicator
+from manyhands.errors import BadInput, OutOfStep
+from manyhands.interfaces import buffers_of
+from manyhands.plan import Decided
+from manyhands.plan.partitioning import cut_of
+from manyhands.strategies.common import buffers as buffer_policy
+from manyhands.strategies.common.step_sync import values_of_all
+from manyhands.training.json_collectives import from_first
+from manyhands.training.run import device_of, replicas
+from manyhands.user_loop.coordination.collective_check import Event, RollCall, who_does_what
+from manyhands.user_loop.coordination.random_streams import RandomStreams
+from manyhands.user_loop.coordination.replica_checks import ReplicaChecks
+from manyhands.user_loop.loading.batch_tracker import Loaders, Passes, Share, is_divided
+from manyhands.user_loop.losses.reader import Loss, LossReader, Weighing, is_scaled
+from manyhands.user_loop.losses.terms import Term
+from manyhands.user_loop.step.gradient_hooks import GradientHooks
+from manyhands.user_loop.step.learner import Learner
+from manyhands.user_loop.step.local_passes import LocalPasses
+from manyhands.user_loop.step.torch_hooks import Backward, BackwardCall
+from manyhands.user_loop.step_times import StepTimes
+
+log = logging.getLogger(__name__)
+
+#: For each worker the arguments of its call; None for a worker that only takes part.
+Calls = list[list[float] | None]
+
+NO_LOADER = (
+    "no prepared loader divides the batches, so a step has the samples of all {0} workers, {0} times those of one "
+    "process. Give the loader to worker.prepare() and loop over the result, unless the script divides the batches"
+)
+IN_PARTS = (
+    "backward() at {} runs on several parts of one batch. Workers average their gradients in each such pass, so a sum "
+    "over the parts comes out too small, and clipping a part sees other workers' samples. Compute one loss for the "
+    "batch, or take the parts' gradients with torch.autograd.grad"
+)
+ZIPPED_SUM = (
+    "the loss at {} has a sum over samples, but every worker has all of a zipped batch of {}. A sum over that one "
+    "counts once for each worker; take its mean instead"
+)
+SECOND_ORDER = (
+    "backward(create_graph=True) at {}: .grad has the whole batch's gradient, but its derivative covers only this "
+    "worker's samples. Average what is computed from it with worker.mean(…)"
+)
+
+
+class Coordinator(ABC):
+    """One worker's side of everything collective in a loop. Creating it is collective."""
+
+    def __init__(self, plan: Decided, comm: Communicator, reduction: str) -> None:
+        self.plan, self.comm, self.replicas = plan, comm, replicas(comm)
+        self.models: list[nn.Module] = []
+        self.learners: list[Learner] = []
+        self.times = StepTimes()
+        self.loaders = Loaders(self, self.times)
+        #: Whether each worker has only a part of the model.
+        self.split = cut_of(plan).divides
+        #: Whether the loop is inside `LoopWorker.accumulate`.
+        self.accumulating = False
+        #: Whether the loop is inside `LoopWorker.first`.
+        self.alone = False
+        #: Whether the loop is inside the step of a prepared optimizer.
+        self.in_step = False
+        #: The number of backward passes that the workers have made together.
+        self.passes = 0
+        #: Whether the loss of the last pass was a sum over samples.
+        self.has_summed = False
+        #: Whether its terms had different weights, so that `whole_loss` is not exact.
+        self.has_mixed_terms = False
+        #: Whether there were steps since workers last agreed.
+        self.trained = False
+        #: The samples of all workers in the first update, if prepared loaders have given them.
+        self.global_batch: int | None = None
+        #: How this worker takes part in an event that only others have called.
+        self.stand_ins: dict[Event, Callable[[int, Calls], object]] = {
+            Event.AGREE: lambda *_: self.agree_now(),
+            Event.ORDER: self._reorder,
+            Event.SHUFFLE: self._shuffle,
+        }
+        #: Called when a backward pass finds prepared models, but no prepared optimizer.
+        self.adopt_models: Callable[[], None] | None = None
+        self.random = RandomStreams(comm, 0 if plan.strategy.whole_batch else self.replicas.rank, device_of(plan, comm))
+        self.losses = LossReader(comm, self.replicas.size, reduction, self.warn_once)
+        self.checks = ReplicaChecks(self.models, self.learners, self.replicas, plan.buffers, self.warn_main)
+        self.local = LocalPasses(self.models, self.learners, self.losses, self.checks)
+        self._hooks = GradientHooks(self.learners, self.warn_once)
+        self._channels = contextlib.ExitStack()
+        self._roll_call = RollCall(comm, self._channels.enter_context(comm.short_rows()))
+        self._in_backward = False
+        self._has_begun = False  # there was a backward pass since an optimizer was prepared
+        self._partial_share: Share | None = None  # the batch of which the last pass had a part
+        self._update_began = (0.0, 0.0)  # the clock, and the time that slices have taken
+        self._window: list[float] = []  # the weights of the micro-batches so far
+        self._passes = 0  # backward passes since the loop last called a step
+        self._warned: set[str] = set()
+        self._waits_in, self._missed_an_epoch = Event.END, False
+
+    # -- the loop's calls ------------------------------------------------------------------------------------------
+
+    def add(self, learner: Learner) -> None:
+        """Add an optimizer. Collective."""
+        self.learners.append(learner)
+        self._has_begun = False
+
+    def remove(self, learner: Learner) -> None:
+        """Remove an optimizer. Collective."""
+        self.learners.remove(learner)
+        learner.close()
+
+    def before_forward(self, learner: Learner) -> None:
+        """A training forward pass is about to use the learner's parameters."""
+        return
+
+    def backward(self, call: BackwardCall, run: Backward, given: Term | None = None) -> None:
+        """The loop has called backward; ``given`` is what the user has declared the loss to be."""
+        if self._in_backward:  # `LoopWorker.backward` has called torch's
+            return run(1.0)
+        began, several = time.perf_counter(), self.comm.size > 1
+        if not self.learners and self.adopt_models is not None and not self.alone and self.local.are_training():
+            self.adopt_models()
+        if not self.learners:
+            self.loaders.train_on_current()  # so that the end of the epoch finds an optimizer that is not prepared
+            return run(1.0)
+        for learner in self.learners:
+            if learner.is_outdated:
+                self.lay_out(learner)
+
+        def timed(factor: float) -> None:
+            started, self._in_backward = time.perf_counter(), True
+            try:
+                self._hooks.run(run, factor)
+            finally:
+                self._in_backward = False
+            self.times.exchange_s -= time.perf_counter() - started
+
+        loss = None  # with one worker and one batch for each update, its weight is 1 in any case
+        if several or self.plan.micro_batches > 1:
+            loss = self.losses.read(self.losses.visit(), call, self.rows(), given)
+            if several and not self.split and self.local.is_local(call, loss, may_be=not self.in_step):
+                return run(1.0)
+        self._count_pass(call)
+        share = self.loaders.train_on_current()
+        if loss is not None and self.replicas.size > 1:
+            self._check_pass(call, loss, share)
+        self._backward(call, loss, timed, share)
+        if call.create_graph:
+            for learner in self.learners:
+                learner.gradients.attach_graphs()
+        self.times.exchange_s += time.perf_counter() - began
+        return None
+
+    def rows(self) -> tuple[int, ...]:
+        """Return the number of rows that each prepared loader has given for the present step."""
+        return tuple([share.hi - share.lo for share in self.loaders.training_shares()])
+
+    def _scale_terms(self, run: Backward, weighing: Weighing, call: BackwardCall | None, loss: Loss | None) -> Backward:
+        """Return ``run`` with the factors of single terms, which only torch's backward pass can apply."""
+        if not weighing.factors:
+            return run
+        if call is not None and loss is not None and call.recorded is not None:
+            root = call.recorded.leave_to_torch("the terms of the loss have different weights among the workers")
+            real = self.losses.read(loss.site, BackwardCall((root,), (None,)), self.rows()).reading
+            nodes = dict(zip(itertools.chain(*loss.reading.nodes), itertools.chain(*real.nodes), strict=True))
+            weighing = weighing._replace(factors=[(nodes[node], factor) for node, factor in weighing.factors])
+        return weighing.scale_terms()(run)
+
+    def _count_pass(self, call: BackwardCall) -> None:
+        self.passes += 1
+        self._passes += 1
+        self._has_begun = True
+        self._resume_training()
+        if self._passes > 1 and self.plan.micro_batches > 1 and not is_scaled(call):
+            raise BadInput(
+                f"micro_batches={self.plan.micro_batches} with two backward passes before optimizer.step(): it "
+                "accumulates for a loop that steps after every batch. Leave it out; a loop that accumulates by itself "
+                "works as it is, and is faster with `with worker.accumulate():`."
+            )
+
+    def _check_pass(self, call: BackwardCall, loss: Loss, share: Share | None) -> None:
+        """Warn of what is not exact on several workers, as far as this worker can see it."""
+        site, terms = loss.site, loss.reading.terms
+        if site.is_due:
+            self._hooks.watch()
+        if call.create_graph:
+            self.warn_main("create_graph", SECOND_ORDER.format(site.line))
+        if terms and terms[0].partial and terms[0].reduction == "mean" and share is not None:
+            is_mean_of_parts = terms[0].factors and not share.total % self.replicas.size
+            if self._passes > 1 and share is self._partial_share and not is_mean_of_parts:
+                self.warn_once("parts", IN_PARTS.format(site.line))
+            self._partial_share = share
+        if site.is_due and (shares := self.loaders.training_shares())[1:]:
+            whole = [share.total for share in shares if share.hi - share.lo == share.total]
+            if whole and any(term.reduction == "sum" and not term.factors for term in terms):
+                self.warn_main(site.line, ZIPPED_SUM.format(site.line, whole[0]))
+        if self._passes > 1 and not self.exchanges_at_once:
+            self.checks.check_without_step(self._passes)
+
+    @property
+    def exchanges_at_once(self) -> bool:
+        """Whether ``.grad`` is the whole batch's gradient after backward, so that any update is right."""
+        return False
+
+    def norm_of(self, gradients: Sequence[Tensor], order: float) -> Sequence[Tensor]:
+        """The loop clips ``gradients``; return tensors whose norm is the one to clip by."""
+        return gradients
+
+    def begin_update(self, learner: Learner) -> bool:
+        """The optimizer is about to update; return whether it should. `end_update` has to follow in either case."""
+        self.losses.end_step(self._passes)
+        self._passes = 0
+        self._resume_training()
+        if self._window:
+            return False
+        began, slices_before_s = time.perf_counter(), learner.inner.update_s
+        updates = self._begin_update(learner, self.local.take())
+        if updates:
+            learner.gradients.attach_graphs()
+        self._update_began = time.perf_counter(), slices_before_s
+        self.times.exchange_s += self._update_began[0] - began
+        return updates
+
+    def end_update(self, learner: Learner) -> None:
+        """The optimizer has updated, or was told not to."""
+        if self._window:
+            return
+        updated, times = time.perf_counter(), self.times
+        began, slices_before_s = self._update_began
+        self._passes = 0
+        self._end_update(learner)
+        slices_s = learner.inner.update_s - slices_before_s
+        times.update_s += updated - began + slices_s
+        times.exchange_s += time.perf_counter() - updated - slices_s
+        if learner is self.learners[0]:
+            times.end_step()
+
+    def count_foreign_update(self, learner: Learner) -> None:
+        """An optimizer that is not prepared has updated the learner's parameters. May be collective."""
+        return
+
+    def complete_gradients(self, learner: Learner) -> None:
+        """An optimizer is about to read the gradients; exchange them if that is due. May be collective."""
+        return
+
+    def whole_loss(self, loss: Any) -> Any:
+        """The loss that belongs to the gradients of the last backward pass, given this worker's. May be collective."""
+        return loss
+
+    @abstractmethod
+    def _backward(self, call: BackwardCall, loss: Loss | None, run: Backward, share: Share | None) -> None: ...
+
+    @abstractmethod
+    def _begin_update(self, learner: Learner, local: Sequence[Loss]) -> bool:
+        """``local`` has the losses whose gradients this worker has computed alone since the last pass or update."""
+
+    @abstractmethod
+    def _end_update(self, learner: Learner) -> None: ...
+
+    def _ends_window(self, weight: float, *, sums: bool, last: bool) -> bool:
+        """Add a micro-batch's gradients to those before it; return whether the next step applies them."""
+        if self.plan.micro_batches == 1:
+            return True
+        gradients = self.learners[0].gradients
+        self._window.append(1.0 if sums else weight)
+        gradients.collect()
+        gradients.hold(self._window[-1])
+        if len(self._window) < self.plan.micro_batches and not last:
+            return False
+        gradients.release(1.0 if sums else sum(self._window))
+        self._window.clear()
+        return True
+
+    def _count_step(self, learner: Learner) -> None:
+        learner.steps += 1
+        self.trained, self.comm.step = True, self.learners[0].steps
+        if learner.steps == 1 and not self.loaders.samples and not self.plan.strategy.whole_batch:
+            if self.replicas.size > 1:
+                self.warn_main("no loader", NO_LOADER.format(self.replicas.size))
+        elif self.global_batch is None and self.loaders.samples:
+            workers, own_batches = self.replicas.size, any(is_divided(p.loader) for p in self.loaders if p.trained)
+            self.global_batch = self.loaders.samples * (workers if own_batches else 1)
+            if self.comm.rank == 0 and self.comm.size * self.plan.micro_batches > 1:
+                among = f"{self.comm.size} worker{'s' * (self.comm.size > 1)}"
+                log.warning("%s on %s; a step has %d samples in all", self.plan.strategy.name, among, self.global_batch)
+
+    # -- meetings --------------------------------------------------------------------------------------------------
+
+    def meet(self, event: Event, index: int = 0, *arguments: float) -> Calls:
+        """Return when all workers are ready for ``event``; until then take part in what they do."""
+        if self.alone:
+            raise BadInput(
+                f"The script {event!s} inside `with worker.first():`, where workers take turns and cannot meet. Move "
+                "that call behind the block."
+            )
+        self._waits_in, self._missed_an_epoch = event, False
+        own = [event, index]
+        while True:
+            self._before_roll_call()
+            rows = self._roll_call([*own, *arguments])
+            first = min(rows)[:2]
+            calls = [row[2:] if row[:2] == first else None for row in rows]
+            if None not in calls:
+                return calls
+            going_first = Event(int(first[0]))
+            if going_first not in self.stand_ins:
+                raise self._out_of_step(rows)
+            if first == own:
+                return calls
+            self._missed_an_epoch |= going_first is Event.SHUFFLE
+            self.stand_ins[going_first](int(first[1]), calls)
+
+    def _before_roll_call(self) -> None:
+        return
+
+    def _out_of_step(self, rows: list[list[float]]) -> OutOfStep:
+        rule = "All workers have to make these calls, equally often and in the same order"
+        if min(rows)[0] <= Event.FORWARD:
+            rule = "Each worker holds a part of the model or its update, so all have to make the same calls"
+        return OutOfStep(
+            f"At step {self.comm.step}, {who_does_what(rows)}. {rule}. Move the call out of `if worker.main:`, and "
+            "decide together with `if worker.any(…):`."
+        )
+
+    def _note_idle_step(self) -> None:
+        """This worker is about to take part in others' training without samples."""
+        where = f"worker {self.comm.rank} {self._waits_in!s} at step {self.comm.step}"
+        if self._missed_an_epoch and self._waits_in > Event.SHUFFLE:
+            raise OutOfStep(
+                f"{where.capitalize()}, but the others train another epoch. All workers have to make that call, and to "
+                "stop together: move it out of `if worker.main:`, and leave a loop by `if worker.any(…): break`."
+            )
+        self.warn_once("idle", f"{where} while others still train; they go on without samples from it")
+
+    def warn_once(self, kind: str, message: str) -> None:
+        """Log a warning, unless one of its kind was logged before."""
+        if kind not in self._warned:
+            self._warned.add(kind)
+            log.warning("%s", message)
+
+    def warn_main(self, kind: str, message: str) -> None:
+        """`warn_once` on worker 0, for what all workers find."""
+        if self.comm.rank == 0:
+            self.warn_once(kind, message)
+
+    def agree(self) -> None:
+        """Give every worker's models the parameters and buffers that all agree on."""
+        self.meet(Event.AGREE)
+        self.agree_now()
+
+    def end_epoch(self) -> None:
+        """`agree` at the end of a pass that was trained on; until the next, workers draw the same random numbers."""
+        calls = self.meet(Event.AGREE, 1, self.random.users_seed())
+        self.agree_now()
+        if self.replicas.size > 1 and None not in calls and len({call[0] for call in calls if call}) == 1:
+            self.random.align()
+
+    def _resume_training(self) -> None:
+        if self.random.are_alike:
+            self.random.separate(self.comm.step or 0)
+
+    def agree_now(self, *, at_end: bool = False) -> None:
+        """`agree` for workers that have just met; ``at_end`` if the script has ended."""
+        with self.comm.counting("consensus"):
+            self.loaders.check_same_order(values_of_all(self.loaders.orders(), self.comm))
+        self.checks.check_unprepared()
+        if not any(learner.steps for learner in self.learners) and self.trained:  # the loop updates by hand
+            self.losses.end_step(1)
+        if self.trained:
+            self._agree_on_parameters()
+        elif self.split or not self.checks.do_statistics_differ(warn=at_end):
+            return
+        self.trained = False
+        for model in self.models if self.replicas.size > 1 and self.plan.buffers != "local" else ():
+            places = buffers_of(model)
+            agreed = buffer_policy.agree(places, self.replicas, self.plan.buffers)  # type: ignore[arg-type]
+            for place, value in zip([b for b in places if b.tensor is not None], agreed, strict=True):
+                place.put(value)
+
+    @abstractmethod
+    def _agree_on_parameters(self) -> None: ...
+
+    def shuffle(self, index: int) -> None:
+        """Agree on the order of the next pass over loader ``index``."""
+        self._shuffle(index, self.meet(Event.SHUFFLE, index, *self.checks.probe()))
+
+    def _shuffle(self, index: int, calls: Calls) -> None:
+        self._before_epoch(calls)
+        self._resume_training()
+        self.loaders[index].next_epoch()
+        self.agree_on_order(self.loaders[index])
+
+    def reorder(self, index: int) -> bool:
+        """Get the order of a pass that other workers may not begin; return False if they cannot be asked."""
+        if self.comm.size == 1:
+            self.agree_on_order(self.loaders[index])
+        elif self.alone or (self.learners and not self.plan.strategy.joins_gradients):
+            return False
+        else:
+            self._reorder(index, self.meet(Event.ORDER, index, *self.checks.probe()))
+        return True
+
+    def _reorder(self, index: int, calls: Calls) -> None:
+        """Renew the order, unless an absent worker has begun a pass with it that the callers may be about to join."""
+        if None not in calls and not self._has_begun:  # the loop may have drawn weights or masks since `prepare`
+            self._before_epoch(calls)
+        passes = self.loaders[index]
+        is_ahead = calls[self.comm.rank] is None and passes.order.in_use
+        with self.comm.counting("control"):
+            keeps_order = None in calls and any(values_of_all(is_ahead, self.comm))
+        if not keeps_order:
+            self.agree_on_order(passes)
+
+    def _before_epoch(self, calls: Calls) -> None:
+        return
+
+    def agree_on_order(self, passes: Passes) -> None:
+        """Let the next pass draw from worker 0's generators as they are now. Collective."""
+        others = [other.order for other in self.loaders if other is not passes]
+        passes.order.renew(from_first(self.comm, passes.order.current()), others)
+
+    def lay_out(self, learner: Learner) -> None:
+        """The learner's optimizer has other parameters to train than before: start its strategy anew."""
+        if self.split or learner.replica.sliced or self.comm.servers is not None:
+            raise BadInput(
+                "An optimizer got more parameters to train after worker.prepare(), or their dtype, device or shape "
+                f"has changed: with {self.plan.strategy} on {self.plan.mesh} and transport={self.plan.transport}, its "
+                "state is divided already. Convert the model first, prepare all parameters as trainable, and freeze "
+                "those that begin later afterwards."
+            )
+        self.meet(Event.PREPARE, 1)
+        self.end_open_steps()
+        self.agree_now()
+        self._lay_out(learner)
+
+    def _lay_out(self, learner: Learner) -> None:
+        learner.lay_out()
+
+    def end_open_steps(self) -> None:
+        """End steps that have begun but that the loop has not finished; for workers that have just met."""
+        return
+
+    def use_own_parameters(self) -> None:
+        """Go back from the parameters that workers agree on to this worker's own, where these differ."""
+        return
+
+    def leave(self, *, failed: bool) -> None:
+        """Free what the coordinator holds."""
+        self._channels.close()
+        self._hooks.close()
+        for learner in self.learners:
+            learner.close()
+        for passes in self.loaders:
+            passes.close()

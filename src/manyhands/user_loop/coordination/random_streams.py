@@ -1,0 +1,60 @@
+"""When the workers of a loop draw the same random numbers, and when each draws its own.
+
+While they train, each needs its own, for dropout and augmentation. Before `LoopWorker.prepare` and between two epochs
+all draw worker 0's, so that ``reset_parameters()``, a random mask or the options of a next trial are those of one
+process. A script that seeds its workers differently keeps their numbers apart.
+"""
+
+from __future__ import annotations
+
+import torch
+
+from manyhands.communication.communicator import Communicator
+from manyhands.data.loaders import random_state
+from manyhands.training.json_collectives import from_first
+from manyhands.training.sampling.sampler import worker_seed
+
+#: Stands for the seed of a script that has set none since it joined.
+NO_SEED = -1
+
+
+def draw_alike(comm: Communicator, device: str = "cpu") -> None:
+    """Give all ranks rank 0's random state, so that they split and shuffle data alike. Collective."""
+    random_state.restore(from_first(comm, random_state.capture(device, own_process=True)), device, own_process=True)
+
+
+class RandomStreams:
+    """The generators of one worker. ``rank`` is that of its replica, or 0 if all replicas have the same samples."""
+
+    def __init__(self, comm: Communicator, rank: int, device: str) -> None:
+        #: Whether an epoch's end has made the generators of all workers the same, and training has not resumed.
+        self.are_alike = False
+        self._comm = comm
+        self._rank = rank
+        self._device = device
+        self._known_seed = torch.initial_seed()
+        self._users_seed = NO_SEED
+
+    def users_seed(self) -> int:
+        """Return the last seed that the script has set, shortened for a roll call."""
+        if (seed := torch.initial_seed()) != self._known_seed:
+            self._users_seed = seed % 2**32
+            self._known_seed = seed
+        return self._users_seed
+
+    def separate(self, step: int) -> None:
+        """Give every replica but the first random numbers of its own."""
+        self.users_seed()
+        if self._rank:
+            random_state.seed_all(worker_seed(int(torch.randint(2**31, ())), self._rank, step))
+        self.adopt(are_alike=False)
+
+    def align(self) -> None:
+        """Give all workers the random state of worker 0. Collective."""
+        draw_alike(self._comm, self._device)
+        self.adopt(are_alike=True)
+
+    def adopt(self, *, are_alike: bool) -> None:
+        """Note that manyhands has set the generators, and not the script."""
+        self._known_seed = torch.initial_seed()
+        self.are_alike = are_alike

@@ -1,0 +1,333 @@
+"""Finds tensors that should be identical on all workers but are not, repairs them, and names the cause.
+
+Replicas are compared after updates 1, 2, 4, 8, …, and at the end of each epoch. In between, each roll call carries a
+checksum of a few elements of every parameter, so that a change such as ``reset_parameters()`` is seen at once. After a
+difference they are compared in every update, until they are found equal.
+"""
+
+from __future__ import annotations
+
+import weakref
+import zlib
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+
+from manyhands.communication.communicator import Communicator
+from manyhands.errors import BadInput
+from manyhands.interfaces import Buffer, Partners, buffers_of, carried, put_down
+from manyhands.strategies.common.buffers import form_of
+from manyhands.strategies.common.step_sync import rows_of_all, values_of_all
+from manyhands.user_loop.step.learner import Learner
+
+#: The elements of each parameter that a probe reads.
+PROBED_ELEMENTS = 4
+#: A loop with so many backward passes and no step is searched for updates by hand, even if it has stepped before.
+MAX_PASSES_PER_STEP = 64
+
+RANDOM = (
+    "From worker.prepare() to the end of an epoch each worker draws other random numbers, so reset_parameters(), "
+    "random pruning and noise differ there; so does what is computed from a worker's own samples, such as len(x)"
+)
+ON_SOME = "Only worker {} has changed it. Load or change weights on all workers, not under `if worker.main:`"
+ON_ALL = f"Each worker has changed it in its own way, outside the prepared optimizer. {RANDOM}"
+BY_GRADIENTS = f"The loop has changed its gradient after backward() in a way that differs between workers. {RANDOM}"
+BY_OPTIMIZER = (
+    "The optimizer's step, or code just before it, gives different results for equal gradients: it draws random "
+    "numbers, which differ between workers while they train, or uses a state or a loss that is only this worker's"
+)
+UNKNOWN = f"It was changed outside the prepared optimizer, on some workers only or differently on each. {RANDOM}"
+
+
+def is_check_step(step: int) -> bool:
+    """Whether ``step`` is one of 1, 2, 4, 8, …"""
+    return not step & (step - 1)
+
+
+@dataclass
+class _Leaf:
+    """A tensor that gets gradients, but belongs to no prepared model or optimizer."""
+
+    tensor: weakref.ref[Tensor]
+    name: str
+    bits: int  # when it was first seen
+
+
+class ReplicaChecks:
+    """One worker's side of the comparisons. Methods are collective unless they say otherwise."""
+
+    def __init__(
+        self,
+        models: Sequence[nn.Module],
+        learners: Sequence[Learner],
+        comm: Communicator,
+        policy: str,
+        warn: Callable[[str, str], None],
+    ) -> None:
+        self._models = models
+        self._learners = learners
+        self._comm = comm
+        self._policy = policy  # for buffers
+        self._warn = warn
+        self._is_active = False  # replicas are meant to be identical after every update
+        self._probed: list[tuple[Any, Any]] = []  # each flat vector on the host, and the indices to read
+        self._probed_names: list[str] = []  # for each byte of a probe
+        self._renormalized: list[nn.Embedding | nn.EmbeddingBag] = []
+        self._after_update = self._latest = b""  # probes
+        self._changed: list[str] | None = None  # by the loop on this worker, when the probes first differed
+        self._suspect_passes = 0
+        self._drifting: set[Learner] = set()  # since their last update that gave equal results
+        self._leaves: dict[int, _Leaf] = {}
+        self._without_step: list[int] = []
+
+    # -- probes ----------------------------------------------------------------------------------------------------
+
+    def watch_parameters(self) -> None:
+        """Start to compare the learners' parameters, as they are laid out now. Local."""
+        self._is_active = True
+        modules = dict.fromkeys(module for learner in self._learners for module in learner.model.modules())
+        tables = (module for module in modules if isinstance(module, nn.Embedding | nn.EmbeddingBag))
+        self._renormalized = [table for table in tables if table.max_norm is not None]
+        skipped = {id(table.weight) for table in self._renormalized}
+        self._probed, self._probed_names = [], []
+        for learner in self._learners:
+            for piece, spans in zip(learner.inner.pieces, learner.inner.spans, strict=True):
+                flat = piece.flat
+                if not flat.is_cpu or flat.element_size() > 8:  # reading a device's memory would wait for its kernels
+                    continue
+                read = [span for span in spans if span.stop > span.start and id(span.parameter) not in skipped]
+                indices = [np.linspace(span.start, span.stop - 1, PROBED_ELEMENTS, dtype=np.int64) for span in read]
+                integers = flat.view(getattr(torch, f"int{8 * flat.element_size()}")).numpy()
+                self._probed.append((integers, np.array(indices, dtype=np.int64).reshape(-1)))
+                self._probed_names += [x.name for x in read for _ in range(PROBED_ELEMENTS * flat.element_size())]
+        self._after_update = self._read_probe()
+
+    def _read_probe(self) -> bytes:
+        return b"".join([flat.take(indices).tobytes() for flat, indices in self._probed])
+
+    def probe(self) -> tuple[int]:
+        """Return a checksum of a few elements of every parameter, for a roll call. Local."""
+        self._latest = self._read_probe()
+        return (zlib.crc32(self._latest),)
+
+    def note_probes(self, probes: Sequence[float]) -> None:
+        """Take the probes of a roll call. Local."""
+        if min(probes) != max(probes):
+            self._suspect_passes += 1
+            if self._changed is None:
+                triples = zip(self._probed_names, self._read_probe(), self._after_update, strict=True)
+                self._changed = list({name for name, now, before in triples if now != before})
+
+    # -- occasions -------------------------------------------------------------------------------------------------
+
+    def after_pass(self) -> None:
+        """A backward pass has ended. A loop that perturbs weights for a pass has until its update to restore them."""
+        if self._renormalized:
+            self._merge_renormalized()
+        if self._suspect_passes > 1 and not any(learner.steps for learner in self._learners):  # it updates by hand
+            self.compare()
+
+    def after_update(self, learner: Learner) -> None:
+        """An optimizer has updated."""
+        if not self._is_active:
+            return
+        if is_check_step(learner.steps):
+            self.check_unprepared()
+        if is_check_step(learner.steps) or self._suspect_passes or learner in self._drifting:
+            self.compare(updated=learner)
+        self._after_update = self._read_probe()
+
+    def before_epoch(self) -> bool:
+        """Repair what the loop has changed between two epochs; return whether anything was compared."""
+        if self._is_active and (self._suspect_passes or next(self._buffers("state"), None) is not None):
+            self.compare()
+            return True
+        return False
+
+    # -- comparisons -----------------------------------------------------------------------------------------------
+
+    def compare(self, updated: Learner | None = None) -> None:
+        """Give all workers the parameters and masks of worker 0 if they differ; ``updated`` has just made a step."""
+        if not self._is_active:
+            return
+        comm = self._comm
+        self._merge_renormalized()
+        for learner in self._learners:
+            learner.collect_parameters()
+        buffers = dict(self._buffers("state"))
+        bits = {name: [form_of(b.tensor), checksum(b.tensor)] for name, b in buffers.items() if b.tensor is not None}
+        with comm.counting("consensus"):
+            reports = values_of_all([[fingerprint(learner) for learner in self._learners], bits], comm)
+            differing = [x for k, x in enumerate(self._learners) if len({report[0][k] for report in reports}) > 1]
+            for learner in differing:
+                message = self._explain(learner, has_updated=learner is updated)
+                copy_parameters(learner)
+                self._warn("parameters", message)
+            for name in _find_differing([report[1] for report in reports]):
+                self._repair(name, buffers[name])
+        self._drifting = (self._drifting - {updated}) | set(differing)
+        self._suspect_passes, self._changed, self._after_update = 0, None, self._read_probe()
+
+    def _explain(self, learner: Learner, *, has_updated: bool) -> str:
+        """Find the first parameter that differs, and the cause."""
+        spans, comm = learner.gradients.spans, self._comm
+        rows = rows_of_all(torch.tensor([checksum(span.parameter) for span in spans]), comm)
+        differs = (rows != rows[0]).any(0)
+        index = int(differs.int().argmax())
+        name, gradient = spans[index].name, learner.gradients.views[index]
+        is_changed = self._changed is not None and name in self._changed
+        gradient_bits = 0 if learner.replica.sliced else checksum(gradient)
+        probed = bytes(
+            byte for byte, owner in zip(self._read_probe(), self._probed_names, strict=True) if owner == name
+        )
+        changed, gradients, probes = rows_of_all(torch.tensor([is_changed, gradient_bits, zlib.crc32(probed)]), comm).T
+        if changed.any():
+            cause = ON_ALL if changed.all() else ON_SOME.format(int(changed.argmax()))
+        elif has_updated and (gradients != gradients[0]).any():
+            cause = BY_GRADIENTS
+        else:  # probed elements were still equal in the last backward pass
+            cause = BY_OPTIMIZER if has_updated and self._changed is None and (probes != probes[0]).any() else UNKNOWN
+        more = f" and {int(differs.sum()) - 1} more" if differs.sum() > 1 else ""
+        return f"the workers' parameters differ at step {comm.step} ({name}{more}), so all take worker 0's. {cause}"
+
+    def _repair(self, name: str, buffer: Buffer) -> None:
+        assert buffer.tensor is not None
+        self._comm.broadcast(shared := carried(buffer.tensor, name)).wait()
+        buffer.put(put_down(shared, buffer.tensor))
+        self._warn(
+            "buffers", f"{name} differs between workers at step {self._comm.step}, so all take worker 0's. {RANDOM}"
+        )
+
+    def _buffers(self, use: str) -> Iterator[tuple[str, Buffer]]:
+        """Yield the dense buffers of one use, with names that are unique among the models."""
+        for k, model in enumerate(self._models if self._policy == "auto" else ()):
+            owner = type(model).__name__ + (f" {k}" if len(self._models) > 1 else "")
+            for buffer in buffers_of(model):
+                x = buffer.tensor
+                if buffer.use == use and x is not None and x.layout is torch.strided and not x.is_quantized:
+                    yield f"{owner}'s {buffer.name}", buffer
+
+    def _merge_renormalized(self) -> None:
+        """Shorten every row of an embedding with ``max_norm`` that any worker has looked up, as one process would."""
+        comm = self._comm
+        for table in self._renormalized:
+            weight = table.weight.data
+            with comm.counting("state"):
+                norms = rows_of_all(weight.double().norm(table.norm_type, dim=1).nan_to_num().cpu(), comm)
+                (rows,) = (norms != norms[0]).any(0).nonzero(as_tuple=True)
+                if len(rows):
+                    is_shortest = (norms[:, rows].argmin(0) == comm.rank).to(weight.device)
+                    comm.all_reduce(shortest := weight[rows] * is_shortest[:, None]).wait()
+                    weight[rows] = shortest
+
+    def do_statistics_differ(self, *, warn: bool) -> bool:
+        """Whether the statistics of normalization layers have changed apart outside training."""
+        if self._comm.size == 1:
+            return False
+        bits = {name: [0, checksum(b.tensor)] for name, b in self._buffers("statistic") if b.tensor is not None}
+        with self._comm.counting("consensus"):
+            names = _find_differing(values_of_all(bits, self._comm))
+        if names and warn:
+            self._warn(
+                "statistics",
+                f"{names[0]} has changed after the last step, by each worker's own samples, as in update_bn or an "
+                "evaluation without model.eval(). Call worker.agree() after that, before the model is used or saved",
+            )
+        return bool(names)
+
+    # -- tensors without a prepared optimizer ----------------------------------------------------------------------
+
+    def watch_leaves(self, leaves: Sequence[Tensor], line: str) -> None:
+        """Remember those of a graph's leaves that are not prepared. Local."""
+        known = {id(p) for model in self._models for p in model.parameters()}
+        known |= {id(p) for learner in self._learners for p in learner.gradients.parameters}
+        self._leaves = {key: leaf for key, leaf in self._leaves.items() if leaf.tensor() is not None}
+        for leaf in leaves:
+            if id(leaf) not in known and id(leaf) not in self._leaves and leaf.layout is torch.strided:
+                name = f"a {type(leaf).__name__} of shape {tuple(leaf.shape)} in the loss at {line}"
+                self._leaves[id(leaf)] = _Leaf(weakref.ref(leaf), name, checksum(leaf))
+
+    def check_unprepared(self) -> None:
+        """Raise if workers have trained parameters of prepared models each for itself; warn of other tensors."""
+        if self._comm.size == 1:
+            return
+        learners = self._learners
+        prepared = {id(p) for learner in learners for p in learner.gradients.parameters}
+        together = not learners or learners[0].strategy.identical  # otherwise averages of the weights differ, too
+        of_models = {
+            f"{type(model).__name__}'s {name}": [0, checksum(p)]
+            for model in self._models
+            for name, p in model.named_parameters()
+            if p.requires_grad and id(p) not in prepared and (together or p.grad is not None)
+        }
+        alive = [
+            (leaf, x) for key, leaf in self._leaves.items() if (x := leaf.tensor()) is not None and key not in prepared
+        ]
+        trained = {leaf.name: [0, bits] for leaf, x in alive if (bits := checksum(x)) != leaf.bits}
+        with self._comm.counting("consensus"):
+            reports = values_of_all([of_models, trained], self._comm)
+        for name in _find_differing([report[0] for report in reports]):
+            raise BadInput(
+                f"{name} differs between workers: no prepared optimizer has it, so each worker has trained it alone. "
+                "Give every optimizer to worker.prepare(), also one that is made later."
+            )
+        for name in _find_differing([report[1] for report in reports]):
+            self._warn(
+                "leaves",
+                f"{name} is trained, but no prepared optimizer has it, so each worker trains its own from its own "
+                "samples. Give every optimizer to worker.prepare(), also one for a tensor outside any module",
+            )
+
+    def check_without_step(self, passes: int) -> None:
+        """Warn if parameters change although no prepared optimizer has stepped in so many passes. Local."""
+        has_stepped = any(learner.steps for learner in self._learners)
+        if not is_check_step(passes) or (has_stepped and passes < MAX_PASSES_PER_STEP):
+            return
+        learners = self._learners
+        if any(x.strategy.exchange.partners is Partners.MEMORY or x.sharded is not None for x in learners):
+            return
+        of_models = (checksum(p) for model in self._models for p in model.parameters())
+        before, self._without_step = (
+            self._without_step,
+            [passes, *(map(fingerprint, learners) if learners else of_models)],
+        )
+        if before[:1] == [passes // 2] and before[1:] != self._without_step[1:]:
+            self._warn(
+                "by hand",
+                "parameters change without a step of a prepared optimizer, by gradients that workers have not "
+                "exchanged, so they train apart. Update with a prepared optimizer; updates by hand need backward() "
+                "and the default strategy",
+            )
+
+
+def _find_differing(reports: Sequence[dict[str, list[Any]]]) -> list[str]:
+    """Return the names that all workers report with the same form, but with different checksums."""
+    shared = [(name, [report[name] for report in reports]) for name in reports[0] if all(name in r for r in reports)]
+    return [name for name, rows in shared if all(row[0] == rows[0][0] for row in rows) and rows != rows[:1] * len(rows)]
+
+
+def copy_parameters(learner: Learner) -> None:
+    """Give all workers the parameters of worker 0. Collective."""
+    learner.collect_parameters()
+    with learner.comm.counting("consensus"):
+        for piece in learner.inner.pieces:
+            learner.comm.broadcast(piece.flat).wait()
+
+
+def fingerprint(learner: Learner) -> int:
+    """Return a number that changes with the bits of the learner's parameters. Local."""
+    return sum(_sum_bits(piece.flat) for piece in learner.inner.pieces)
+
+
+def checksum(x: Tensor) -> int:
+    """Return a number that changes with the values of a tensor and with their order, as in two random masks. Local."""
+    data = x.detach().resolve_conj().cpu().contiguous().reshape(-1)
+    return zlib.crc32(data.view(torch.uint8).numpy().data) if data.numel() else 0
+
+
+def _sum_bits(x: Tensor) -> int:
+    return int(x.reshape(-1).view(torch.int32 if x.element_size() > 2 else torch.int16).sum(dtype=torch.int32))

@@ -1,0 +1,448 @@
+"""Coordinates workers that join their gradients in every step, so that they learn what one process would.
+
+Until gradients are exchanged, the whole gradient is a weighted mean of what the workers hold:
+
+    G = Σ_p a_p G_p,   Σ_p a_p = 1;      a backward pass adds  (c_p / a_p) ∇L_p  to G_p
+
+c_p is the weight of worker p's loss (`losses`), and a_p is its c_p in the first pass, so the factor is usually 1.
+After an exchange all G_p equal G, and further passes may follow.
+
+A plain mean is exchanged at the end of every backward pass, so the loop sees the whole gradient. Compressed, robust and
+sliced exchanges cannot be repeated; they wait until the loop clips by the norm or steps.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import time
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+from itertools import islice
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor
+
+from manyhands.communication.communicator import Communicator
+from manyhands.errors import OutOfStep
+from manyhands.interfaces import is_finite
+from manyhands.plan import Decided
+from manyhands.strategies.common.running_state import RunningState, running_state
+from manyhands.strategies.common.step_sync import rows_of_all, values_of_all
+from manyhands.user_loop.coordination import update_sync
+from manyhands.user_loop.coordination.collective_check import Event
+from manyhands.user_loop.coordination.coordinator import Calls, Coordinator
+from manyhands.user_loop.coordination.replica_checks import is_check_step
+from manyhands.user_loop.loading.batch_tracker import Share
+from manyhands.user_loop.losses.reader import UNWEIGHTED, Loss, Weighing, is_scaled
+from manyhands.user_loop.losses.weights import Doubt, Weights
+from manyhands.user_loop.step import partitioned_model
+from manyhands.user_loop.step.learner import Learner
+from manyhands.user_loop.step.replica import Pause
+from manyhands.user_loop.step.rescaling import RescalingCheck
+from manyhands.user_loop.step.torch_hooks import Backward, BackwardCall
+
+#: Workers without a prepared loader are told that they repeat each other after so many passes with equal losses.
+EQUAL_PASSES = 3
+SAME_WORK = (
+    "all workers compute the same loss and gradient, so further workers add nothing. Give the loader to "
+    "worker.prepare() and loop over the result, or divide each batch by worker.rank"
+)
+
+
+class Pass(NamedTuple):
+    """What the workers of a backward pass report, each before its `Loss.message`; one value for each."""
+
+    samples: Sequence[float]  # NaN if unknown
+    exchanges: Sequence[float]  # it is outside `LoopWorker.accumulate`
+    last: Sequence[float]  # of its loader's batches
+    scaled: Sequence[float]
+    probe: Sequence[float]  # see `ReplicaChecks.probe`
+
+
+class Step(NamedTuple):
+    """What the workers that have called an update report; one value for each."""
+
+    uses_all: Sequence[float]  # every parameter has a gradient
+    options: Sequence[float]  # a checksum
+    clipped_apart: Sequence[float]
+    has_local: Sequence[float]  # it has computed gradients alone since the last pass
+
+
+def _list_columns(calls: Calls, count: int) -> Iterator[tuple[float, ...]]:
+    """Yield each of the first ``count`` arguments, with its values on all workers that have made the call."""
+    return islice(zip(*filter(None, calls), strict=False), count)
+
+
+@dataclass
+class _Progress:
+    """How far a learner's current step has come; the same on all workers."""
+
+    buffers: RunningState | None
+    pending: bool = False  # workers hold different gradients
+    exchanged: bool = False
+    overflowed: bool = False  # a scaled gradient is not finite
+    uneven: bool = False  # some worker has missed a call, so it may not have clipped as the others have
+    used: list[bool] | None = None  # before an exchange that changes the gradients
+    options_differ: bool = False  # in the last update
+    options: contextlib.ExitStack | None = None  # another worker's, during an update
+
+
+class InStep(Coordinator):
+    """The coordinator for strategies that join gradients."""
+
+    def __init__(self, plan: Decided, comm: Communicator, reduction: str) -> None:
+        super().__init__(plan, comm, reduction)
+        strategy = plan.strategy
+        self._whole = comm.size == 1 or (not self.split and strategy.parameters == "own")
+        #: Whether gradients are exchanged at the end of backward.
+        self.at_once = strategy.averages_gradients and strategy.compressed_by == "none" and strategy.parameters == "own"
+        self._progress: dict[Learner, _Progress] = {}
+        self._weights = [1.0] * comm.size  # a_p, up to a common factor
+        self._share = 1.0  # this worker's c_p in the last pass
+        self._rescaling = RescalingCheck(self.learners, self.warn_once)
+        self._all_present = True  # in the last pass
+        self._equal_passes: int | None = 0  # so far; None once that is settled
+        self._missed = [0] * comm.size  # backward passes of each worker, since the last step
+        self._own_steps = [0] * comm.size  # of the uneven steps, those that each worker has called itself
+        self._clipped_apart = False  # the loop clips by a norm that differs between workers
+        if self._whole:
+            self.stand_ins |= {Event.BACKWARD: self._idle_pass, Event.CLIP: self._clip, Event.STEP: self._idle_step}
+
+    @property
+    def exchanges_at_once(self) -> bool:
+        return self.at_once and not self.split
+
+    def add(self, learner: Learner) -> None:
+        super().add(learner)
+        self._watch_replicas()
+        buffers = running_state(lambda: learner.inner.places, self.replicas, self.plan.buffers)
+        self._progress[learner] = _Progress(buffers)
+        if buffers is not None:
+            buffers.begin()
+        if isinstance(learner.optimizer, torch.optim.LBFGS):  # it cannot step without the loop's closure
+            self.stand_ins.pop(Event.BACKWARD, None)
+
+    def remove(self, learner: Learner) -> None:
+        super().remove(learner)
+        del self._progress[learner]
+        self._watch_replicas()
+
+    def _lay_out(self, learner: Learner) -> None:
+        super()._lay_out(learner)
+        self._watch_replicas()
+
+    def _watch_replicas(self) -> None:
+        if not self.split and self.comm.size > 1:
+            self.checks.watch_parameters()
+
+    def before_forward(self, learner: Learner) -> None:
+        progress = self._progress[learner]
+        # The gradients of sharded parameters are out of the loop's reach from here until backward has ended.
+        if not (progress.pending or progress.exchanged) or progress.overflowed:
+            learner.gradients.clear()
+        learner.gradients.collect()
+
+    # -- backward --------------------------------------------------------------------------------------------------
+
+    def _backward(self, call: BackwardCall, loss: Loss | None, run: Backward, share: Share | None) -> None:
+        if loss is None:
+            self._run_pass(run, UNWEIGHTED.weights, Pass([1], [not self.accumulating], [False], [False], [0]))
+            return
+        samples, last = (math.nan, False) if share is None else (share.own, share.last)
+        scaled = not (self.at_once and self._whole) and is_scaled(call)
+        (probe,) = self.checks.probe()
+        calls = self.meet(Event.BACKWARD, 0, samples, not self.accumulating, last, scaled, probe, *loss.message)
+        self._pass(calls, run, loss, call)
+
+    def _idle_pass(self, _: int, calls: Calls) -> None:
+        self._note_idle_step()
+        self._pass(calls, lambda factor: None, None, None)
+
+    def _pass(self, calls: Calls, run: Backward, loss: Loss | None, call: BackwardCall | None) -> None:
+        present = Pass(*_list_columns(calls, 5))
+        self._all_present = None not in calls
+        if not self._all_present:
+            self._level_gradients(calls)
+        self.checks.note_probes(present.probe)
+        samples = [0.0 if not row else None if math.isnan(row[0]) else row[0] for row in calls]
+        weighing = self.losses.weigh(loss, [row and row[5:] for row in calls], samples)
+        if self._equal_passes is not None:
+            self._check_same_work(call, has_loader=None not in samples)
+        run = self._scale_terms(run, weighing, call, loss)
+        self.has_mixed_terms = bool(weighing.factors) and weighing.weights.values[self.comm.rank] != 0
+        self._run_pass(run, weighing.weights, present)
+        if loss is not None and weighing.weights.is_sum and self.exchanges_at_once and self.comm.rank == 0:
+            self._rescaling.after_summed_pass(loss.site, self.rows())
+        self.checks.after_pass()
+
+    def _run_pass(self, run: Backward, weights: Weights, present: Pass) -> None:
+        factor, self.has_summed = self._factor(weights), weights.is_sum
+        exchanges = self.at_once and any(present.exchanges)
+        first = self.learners[0]
+        if exchanges and self._overlaps:
+            return self._exchange(first, lambda: run(factor))
+        if first.sharded is not None:
+            with first.gradients.watching():
+                first.sharded.backward_pass(lambda: run(self._share))
+            reached = [first]
+        else:
+            reached = self._reached_by(lambda: run(factor))
+        complete = self._ends_window(sum(weights.values), sums=weights.is_sum, last=any(present.last))
+        for learner in reached:
+            progress = self._progress[learner]
+            progress.pending, progress.overflowed = True, False
+            if exchanges and complete:
+                self._exchange(learner)
+            else:
+                learner.gradients.collect()
+            if any(present.scaled):
+                self._share_overflow(learner)
+        return None
+
+    def _check_same_work(self, call: BackwardCall | None, *, has_loader: bool) -> None:
+        """Compare the first losses of workers that have no prepared loader."""
+        count, self._equal_passes = (self._equal_passes or 0) + 1, None
+        if has_loader or self.replicas.size == 1:
+            return
+        own = call and [float(root.detach().abs().sum()) for root in call.roots if isinstance(root, Tensor)]
+        with self.comm.counting("control"):
+            if not all(other and other == own for other in values_of_all(own, self.comm)):
+                return
+        if count < EQUAL_PASSES:
+            self._equal_passes = count
+        else:
+            self.warn_main("same work", SAME_WORK)
+
+    @property
+    def _overlaps(self) -> bool:
+        """Whether gradients are sent while backward runs; with several optimizers nobody knows whose it will reach."""
+        plain = self.comm.overlaps and len(self.learners) == 1 and self.plan.micro_batches == 1 and self._whole
+        return plain and self.learners[0].inner.runs > 1 and not self.losses.gathers
+
+    def _factor(self, weights: Weights) -> float:
+        """Choose the a_p of the file's head, and return this worker's c_p / a_p."""
+        rank, size = self.comm.rank, self.comm.size
+        copies, equal = size // self.replicas.size, [1.0] * size
+        self._share = weights.of(rank, copies)
+        pending = [learner for learner, progress in self._progress.items() if progress.pending]
+        # With `mh.gather`, a worker's rows get gradients from the others' losses even if its own counts nothing.
+        gathers = self.losses.gathers
+        if self.plan.micro_batches > 1 or self.learners[0].sharded is not None:
+            self._weights = equal
+        elif not pending:
+            self._weights = equal if gathers or weights.is_sum or not any(weights.values) else weights.values
+        elif gathers or any(new and not old for new, old in zip(weights.values, self._weights, strict=True)):
+            for learner in pending if self._weights != equal else ():
+                learner.gradients.scale(self._weights[rank] * size / sum(self._weights))
+            self._weights = equal
+        return self._share and self._share / (self._weights[rank] * copies / sum(self._weights))
+
+    def _reached_by(self, backward: Callable[[], None]) -> list[Learner]:
+        """Run ``backward``; return the learners whose parameters it has reached on any worker."""
+        for learner in self.learners:
+            if learner.replica.sliced and learner.paused is Pause.UPDATE:  # clipped, and now accumulating further
+                partitioned_model.gather_gradients(learner)
+                learner.finish(updates=False)
+        if len(self.learners) == 1:
+            backward()
+            return self.learners
+        before = [learner.gradients.stamp() for learner in self.learners]
+        backward()
+        changed = self._on_any([x.gradients.stamp() != stamp for x, stamp in zip(self.learners, before, strict=True)])
+        return [learner for learner, is_reached in zip(self.learners, changed, strict=True) if is_reached]
+
+    def _level_gradients(self, calls: Calls) -> None:
+        """Some workers miss this pass, and so the ``zero_grad`` before it: give them another worker's gradients."""
+        if self.losses.gathers:
+            raise OutOfStep(
+                f"At step {self.comm.step}, worker {calls.index(None)} leaves out a backward pass of the others. With "
+                "mh.gather or SyncBatchNorm all workers have to make the same passes: decide with `if worker.any(…):`."
+            )
+        self._missed = [missed + (call is None) for missed, call in zip(self._missed, calls, strict=True)]
+        for learner, progress in self._progress.items():
+            progress.uneven = True
+            if progress.overflowed or not progress.pending:
+                update_sync.copy_gradients(learner, self._leader(calls))
+
+    def _share_overflow(self, learner: Learner) -> None:
+        """If a scaled gradient is not finite on one worker, make it so on all, so that all scalers skip the step."""
+        vectors = learner.gradients.vectors
+        if self._on_any([not all(map(is_finite, vectors))])[0]:
+            self._progress[learner].overflowed = True
+            for vector in vectors:
+                vector.fill_(math.inf)
+
+    def _exchange(self, learner: Learner, backward: Callable[[], None] | None = None) -> None:
+        progress, weight = self._progress[learner], self._weights[self.comm.rank]
+        learner.finish(updates=False)
+        learner.gradients.collect()
+        if not self.at_once:  # error feedback gives a gradient to parameters that have none
+            progress.used = learner.gradients.used()
+        learner.exchange(weight, int(weight > 0), None, backward)
+        progress.pending, progress.exchanged, self.trained = False, True, True
+
+    def _find_used(self, learner: Learner) -> list[bool]:
+        """For each parameter, whether this worker's loop has a gradient for it."""
+        progress = self._progress[learner]
+        used = learner.gradients.used()
+        if progress.used is None or not progress.exchanged or progress.pending or progress.uneven:
+            return used
+        return [before and now for before, now in zip(progress.used, used, strict=True)]
+
+    def _on_any(self, flags: Sequence[bool]) -> list[bool]:
+        with self.comm.counting("control"):
+            result: list[bool] = rows_of_all(torch.tensor(flags, dtype=torch.int64), self.comm).any(0).tolist()
+        return result
+
+    def whole_loss(self, loss: Any) -> Any:
+        if not self._all_present:  # a worker without a pass would not come
+            return loss
+        part = float(loss.detach() if isinstance(loss, Tensor) else loss)
+        total = torch.tensor([part * self._share if self._share else 0.0], dtype=torch.float64)
+        with self.comm.counting("control"):
+            self.replicas.all_reduce(total).wait()
+        return total[0].to(loss.detach()) if isinstance(loss, Tensor) else total.item()
+
+    # -- clipping --------------------------------------------------------------------------------------------------
+
+    def norm_of(self, gradients: Sequence[Tensor], order: float) -> Sequence[Tensor]:
+        began = time.perf_counter()
+        owned = [learner.gradients.owns(gradients) for learner in self.learners]
+        # Gradients of parameters that no optimizer has are not exchanged, so each worker clips by another norm.
+        ours = owned[0] if len(owned) == 1 else list(map(any, zip(*owned, strict=True)))
+        self._clipped_apart |= self._whole and any(ours) and not all(ours)
+        for index, (learner, progress) in enumerate(self._progress.items()):
+            if not any(owned[index]) or self._window or progress.overflowed:
+                continue
+            if not self._whole or self._is_incomplete(learner):
+                own = learner.gradients.views_by_gradient()
+                self._clip(index, self.meet(Event.CLIP, index, self.local.has_losses))
+                gradients = [own.get(id(gradient), gradient) for gradient in gradients]
+                if not self._whole:
+                    gradients = partitioned_model.with_global_norm(learner, gradients, order)
+        self.times.exchange_s += time.perf_counter() - began
+        return gradients
+
+    def _is_incomplete(self, learner: Learner) -> bool:
+        """Whether the learner's gradients may differ between workers: from a pass, or set by the loop itself."""
+        progress, gradients = self._progress[learner], learner.gradients
+        if progress.pending or (self.local.has_losses and (self.at_once or not progress.exchanged)):
+            return True
+        return not progress.exchanged and gradients.are_assigned()
+
+    def complete_gradients(self, learner: Learner) -> None:
+        index = self.learners.index(learner)
+        if self._is_incomplete(learner) and not self._window:
+            self._clip(index, self.meet(Event.CLIP, index, self.local.has_losses))
+
+    def _clip(self, index: int, calls: Calls) -> None:
+        learner, is_present = self.learners[index], calls[self.comm.rank] is not None
+        self._progress[learner].uneven |= None in calls
+        local = self.local.take() if is_present else None
+        self._complete(learner, local, has_local=any(call[0] for call in calls if call is not None))
+
+    def _complete(self, learner: Learner, local: Sequence[Loss] | None, *, has_local: bool) -> None:
+        """Exchange the gradients unless that is done; ``local`` is None on a worker that only takes part."""
+        progress = self._progress[learner]
+        if not (progress.pending or progress.exchanged):  # the loop has set the gradients itself
+            self._weigh_assigned(learner, local)
+        elif not (progress.pending or (has_local and self.at_once)):  # it may have added gradients of its own
+            return
+        self._exchange(learner)
+
+    def _weigh_assigned(self, learner: Learner, local: Sequence[Loss] | None) -> None:
+        share = None if local is None else self.loaders.train_on_current()
+        loss = None if local is None else self.local.summarize(local)
+        own = [0.0, math.nan] if loss is None else [math.nan if share is None else share.own, *loss.message]
+        rows = self._roll_call(own)
+        samples = [None if math.isnan(row[0]) else row[0] for row in rows]
+        weighing = self.losses.weigh(loss, [None if math.isnan(row[1]) else row[1:] for row in rows], samples)
+        self._scale_assigned(learner, weighing, loss)
+
+    def _scale_assigned(self, learner: Learner, weighing: Weighing, loss: Loss | None) -> None:
+        if loss is not None and any(factor for _, factor in weighing.factors):
+            self.losses.report(loss.site.line, Doubt("has terms that count differently, but is not given to backward"))
+        if (factor := self._factor(weighing.weights)) != 1:
+            learner.gradients.scale(factor)
+
+    # -- the update ------------------------------------------------------------------------------------------------
+
+    def _begin_update(self, learner: Learner, local: Sequence[Loss]) -> bool:
+        learner.gradients.collect()
+        self._rescaling.before_update()
+        all_options = self._progress[learner].options_differ or is_check_step(learner.steps + 1)
+        options = update_sync.checksum(learner.optimizer, all_options=all_options)
+        own = (all(self._find_used(learner)), options, self._clipped_apart, bool(local))  # the fields of `Step`
+        return self._open_update(learner, self.meet(Event.STEP, self.learners.index(learner), *own), local)
+
+    def count_foreign_update(self, learner: Learner) -> None:
+        if self._progress[learner].exchanged:  # a second optimizer for other parameters of the learner finds it done
+            self.meet(Event.FOREIGN_STEP, self.learners.index(learner))
+            self.losses.end_step(self._passes)
+            self.local.take()
+            self._passes = 0
+            self._end_update(learner)
+
+    def _idle_step(self, index: int, calls: Calls) -> None:
+        learner = self.learners[index]
+        learner.gradients.collect()
+        if self._open_update(learner, calls, None):
+            was_in_step, self.in_step = self.in_step, True  # an inner optimizer's step belongs to this one
+            try:
+                learner.plain_step()
+            finally:
+                self.in_step = was_in_step
+        self._end_update(learner)
+
+    def _open_update(self, learner: Learner, calls: Calls, local: Sequence[Loss] | None) -> bool:
+        progress = self._progress[learner]
+        present = Step(*_list_columns(calls, 4))
+        self._complete(learner, local, has_local=any(present.has_local))
+        uneven = progress.uneven or None in calls or any(present.clipped_apart)
+        if uneven:
+            update_sync.copy_gradients(learner, self._leader(calls))
+        all_used = not uneven and any(present.uses_all)
+        learner.keep_only([True] * len(learner.gradients.views) if all_used else self._on_any(self._find_used(learner)))
+        progress.options_differ = len(set(present.options)) > 1
+        if progress.options_differ or uneven:
+            leader = self._leader(calls)
+            progress.options = contextlib.ExitStack()
+            changed = progress.options.enter_context(update_sync.options_of(leader, learner))
+            if progress.options_differ:
+                self.warn_main("options", update_sync.describe_options(changed, leader, self.comm))
+            self._own_steps = [n + (call is not None) for n, call in zip(self._own_steps, calls, strict=True)]
+            self._missed = [0] * len(calls)
+        if not self._whole:
+            learner.collect_parameters()
+        return learner.paused is Pause.UPDATE and not learner.replica.sliced
+
+    def _end_update(self, learner: Learner) -> None:
+        progress = self._progress[learner]
+        learner.finish(updates=True)
+        if progress.options is not None:
+            progress.options.close()
+            progress.options = None
+        progress.exchanged = progress.uneven = False
+        if progress.buffers is not None:
+            progress.buffers.join(math.ceil(self._weights[self.comm.rank]))
+        self._count_step(learner)
+        self.checks.after_update(learner)
+        if progress.buffers is not None:
+            progress.buffers.begin()
+
+    def _leader(self, calls: Calls) -> int:
+        """Among the workers that have made a call, the one whose loop has left out least."""
+        ranks = [rank for rank, call in enumerate(calls) if call is not None]
+        return min(ranks, key=lambda rank: (self._missed[rank], -self._own_steps[rank]))
+
+    def _agree_on_parameters(self) -> None:
+        self.checks.compare()
+
+    def _before_epoch(self, calls: Calls) -> None:
+        self.checks.note_probes([call[0] for call in calls if call is not None])
+        if self.checks.before_epoch():
+            for progress in self._progress.values():
+                if progress.buffers is not None:
+                    progress.buffers.begin()  # what the loop has changed is no running state

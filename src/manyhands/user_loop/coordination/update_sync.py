@@ -1,0 +1,69 @@
+"""Gives all workers the same gradients and options for an update when their loops have not done the same."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator, Sequence
+
+import torch
+from torch import Tensor
+
+from manyhands.communication.communicator import Communicator
+from manyhands.strategies.common.step_sync import values_of_all
+from manyhands.training.checkpoints.run_state import hyperparameters
+from manyhands.training.json_collectives import from_first
+from manyhands.user_loop.step.learner import Learner
+
+
+def checksum(optimizer: torch.optim.Optimizer, *, all_options: bool) -> float:
+    """Return a number that differs between workers if their learning rates do, or any of their options. Local."""
+    groups = optimizer.param_groups
+    values = [float(group.get("lr") or 0.0) for group in groups]
+    for group in groups if all_options else ():
+        for key in sorted(group.keys() - {"params"}):
+            parts = group[key] if isinstance(group[key], tuple | list) else [group[key]]
+            values += [part for part in parts if isinstance(part, int | float) and part == part]
+    return float(hash(tuple(values)) % 2**53)  # the hash of numbers is the same in every process
+
+
+def describe_options(changed: Sequence[str], leader: int, comm: Communicator) -> str:
+    """Word the warning about options that differ; ``changed`` are those of this worker. Collective."""
+    with comm.counting("control"):
+        names = sorted({name for names in values_of_all(changed, comm) for name in names})
+    what = "learning rates" if names == ["lr"] else f"optimizer options ({', '.join(names)})"
+    return (
+        f"the workers' {what} differ at step {comm.step}, so all use worker {leader}'s. If a scheduler looks at the "
+        "loss, give it worker.mean(loss). After worker.prepare() each worker draws other random numbers, so draw "
+        "options before it, or from a seeded generator"
+    )
+
+
+def copy_gradients(learner: Learner, leader: int) -> None:
+    """Give all workers the gradients of ``leader``. Collective."""
+    if learner.comm.rank != leader:
+        learner.gradients.clear()
+    learner.gradients.collect()
+    with learner.comm.counting("control"):
+        for vector in learner.gradients.vectors:
+            learner.comm.broadcast(vector, leader).wait()
+
+
+@contextlib.contextmanager
+def options_of(leader: int, learner: Learner) -> Iterator[list[str]]:
+    """Inside, the optimizer has the options of ``leader``'s; afterwards a scheduler finds its own again. Collective.
+
+    Yields the names of the options that have changed.
+    """
+    groups = learner.optimizer.param_groups
+    own = [hyperparameters(group) for group in groups]
+    changed = []
+    for group, before, options in zip(groups, own, from_first(learner.comm, own, first=leader), strict=True):
+        for key in before.keys() & options.keys():
+            if isinstance(before[key], Tensor) or before[key] != options[key]:
+                group[key] = options[key]
+                changed.append((group, key, before[key]))
+    try:
+        yield [key for _, key, _ in changed]
+    finally:
+        for group, key, value in changed:
+            group[key] = value

@@ -1,0 +1,164 @@
+"""Runs a script on workers whose writes are discarded, and kills them when the caller has what it needs.
+
+They are killed rather than interrupted, because scripts save their model in ``finally`` and at ``KeyboardInterrupt``.
+So nothing that a job changes in its process has to be undone.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import multiprocessing
+import os
+import re
+import signal
+import sys
+import tempfile
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from manyhands._internal.registry import import_object
+from manyhands.errors import BadInput, FactoryFailed, WorkerFailed
+from manyhands.launch.worker_group import team
+from manyhands.launch.worker_process import Member
+from manyhands.plan import Facts
+from manyhands.user_loop.dry_run import protection
+from manyhands.user_loop.plan import decide
+
+#: How much of a failed script's output is shown.
+LAST_LINES, LAST_B = 10, 2000
+
+
+class _Done(Exception):
+    """Ends the workers' job."""
+
+
+def check_system(command: str, facts: Facts, *, unprotected: bool) -> None:
+    """Raise `BadInput` if ``manyhands command`` cannot start dry runs here."""
+    if not hasattr(os, "fork"):
+        raise BadInput(f"manyhands {command}: starting worker processes needs Linux or macOS. Use WSL 2.")
+    if (facts.launched or 1) > 1:
+        raise BadInput(f"manyhands {command} under {facts.launcher}: both start workers. Start {command} by itself.")
+    if not unprotected:
+        protection.require_protection(command)
+
+
+@contextlib.contextmanager
+def scratch_folder() -> Iterator[Path]:
+    """Create a temporary folder, and delete it afterwards."""
+    with tempfile.TemporaryDirectory(prefix="dry-run-", ignore_cleanup_errors=True) as name:
+        yield Path(name).resolve()
+
+
+class DryRun:
+    """One run of ``script``. It writes to ``folder``, which is or lies below ``scratch``."""
+
+    def __init__(self, script: str, facts: Facts, *, scratch: Path, folder: Path, unprotected: bool) -> None:
+        self._script = script
+        self._facts = facts
+        self._scratch = scratch
+        self._folder = folder
+        self._unprotected = unprotected
+
+    def run(
+        self,
+        job: Callable[..., None],
+        arguments: Sequence[Any],
+        *,
+        options: Mapping[str, Any],
+        on_report: Callable[[int, Any], bool],
+        deadline_s: float,
+        shares_files: bool = True,
+    ) -> None:
+        """Call ``job(member, *arguments)`` on the workers of a plan's ``options``, until ``on_report`` returns True.
+
+        Without ``shares_files``, each worker sees only its own writes.
+        """
+
+        def receive(rank: int, report: Any) -> None:
+            if on_report(rank, report):
+                raise _Done
+
+        plan = decide(options, self._facts)
+        # A single worker needs a process of its own, too.
+        transport = plan.transport if plan.workers > 1 else "shared" if self._facts.shared_memory else "gloo"
+        with team(transport, plan.workers, threads=plan.threads, timeout_s=plan.timeout_s, allocator="plain") as group:
+            pids = group.pids
+            setup = {
+                "scratch": str(self._scratch),
+                "folder": str(self._folder),
+                "team_folders": protection.list_team_folders(),
+                "shares_files": shares_files,
+                "unprotected": self._unprotected,
+            }
+            call = setup, f"{job.__module__}:{job.__name__}", list(arguments)
+            try:
+                with contextlib.suppress(_Done):
+                    group.run(f"{__name__}:run_protected", *call, report=receive, deadline_s=deadline_s)
+            finally:
+                for pid in pids:
+                    with contextlib.suppress(ProcessLookupError, PermissionError):
+                        os.killpg(pid, signal.SIGKILL)
+
+    def list_written_files(self) -> set[str]:
+        """Return the real paths that the script has meant to write."""
+        files = self._folder / "files-0"
+        return {f"/{path.relative_to(files)}" for path in files.rglob("*") if path.is_file()}
+
+    def format_output(self, rank: int) -> str:
+        """Format the end of what a worker has printed, to follow a message."""
+        lines: list[str] = []
+        with contextlib.suppress(OSError), (self._folder / f"output-{rank}").open("rb") as file:
+            file.seek(max(file.seek(0, os.SEEK_END) - LAST_B, 0))
+            lines = file.read().decode(errors="replace").strip().splitlines()[-LAST_LINES:]
+        return "\n  ".join(["\nIts last output:", *lines]) if lines else ""
+
+    def is_denied_write(self, error: WorkerFailed) -> bool:
+        """Return whether the script has probably failed because the kernel rejected a write."""
+        return "Permission denied" in error.reason + self.format_output(error.rank)
+
+    def explain(self, error: WorkerFailed) -> FactoryFailed:
+        """Convert a worker's failure into one of the script, with its output and without the frames of our hooks."""
+        text = error.reason + self.format_output(error.rank)
+        hint = ""
+        if self.is_denied_write(error):
+            hint = "\nIn this run, compiled code and other programs can write only to $TMPDIR."
+        elif "No such file" in text and any(Path(path).name in text for path in self.list_written_files()):
+            hint = (
+                "\nIn this run, compiled code and other programs do not see the files that the script writes. If it "
+                "downloads or prepares data, run it once by itself first."
+            )
+        hooks = re.escape(str(Path(__file__).parent.parent))
+        traceback = re.sub(rf'  File "{hooks}.(advice|check|dry_run).*\n(    .*\n)*', "", error.traceback)
+        start = max(traceback.find(f'  File "{os.path.abspath(self._script)}"'), 0)
+        return FactoryFailed(self._script, error.reason + hint + self.format_output(error.rank), traceback[start:])
+
+
+def run_protected(member: Member, setup: dict[str, Any], job: str, arguments: list[Any]) -> None:
+    """Protect the user's files from this worker, then call ``job``."""
+    function = import_object(job, kind="job")
+    folder = setup["folder"]
+    _detach(Path(folder, f"output-{member.comm.rank}"))
+    is_enforced = protection.protect_files(
+        scratch=setup["scratch"],
+        files=os.path.join(folder, f"files-{0 if setup['shares_files'] else member.comm.rank}"),
+        temporary=folder,
+        team_folders=setup["team_folders"],
+    )
+    if not (is_enforced or setup["unprotected"]):
+        raise BadInput(
+            "The kernel did not accept the rules that protect existing files, so the script was not started. To run "
+            "it without them, add --unprotected before its name."
+        )
+    function(member, *arguments)
+
+
+def _detach(output: Path) -> None:
+    """Let the script have children, which are killed with it, and send what it prints to ``output``."""
+    os.setpgid(0, 0)
+    multiprocessing.current_process().daemon = False
+    multiprocessing.set_start_method(None, force=True)
+    with output.open("a") as file, open(os.devnull) as nothing:
+        for source, target in ((nothing, 0), (file, 1), (file, 2)):
+            os.dup2(source.fileno(), target)
+    sys.stdout.reconfigure(line_buffering=True)  # type: ignore[union-attr]

@@ -1,0 +1,261 @@
+"""`join`: a script finds the other workers that were started with it."""
+
+from __future__ import annotations
+
+import atexit
+import contextlib
+import dataclasses
+import logging
+import multiprocessing
+import os
+import sys
+import threading
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from manyhands._internal.host import process_memory
+from manyhands.api.common.resolve_plan import machine_facts, with_equal_threads
+from manyhands.communication import transport_named
+from manyhands.communication.communicator import Communicator
+from manyhands.communication.transports.single import SingleCommunicator
+from manyhands.errors import BadInput, OutOfStep, PeerLost, WorkerFailed
+from manyhands.interfaces import Strategy
+from manyhands.plan import Decided, Facts, Plan, server_ranks
+from manyhands.strategies.parameter_server.server import serving
+from manyhands.training.rank_checks.settings import check_same_settings, describe_plan
+from manyhands.training.run import device_of
+from manyhands.user_loop.coordination.random_streams import draw_alike as draw_alike
+from manyhands.user_loop.plan import decide, options_of
+from manyhands.user_loop.run.exit_status import ScriptEnd, reason_of, status_of
+from manyhands.user_loop.worker import LoopWorker
+
+log = logging.getLogger(__name__)
+
+#: After this long, a rank says that it waits for others to join. A launcher does not report one that exits with 0.
+LATE_S = 20.0
+
+
+@dataclass
+class _Process:
+    """What `join` has to know about this process; a script calls it without arguments, so this is global."""
+
+    comm: Communicator | None = None  # of the team that has started the script
+    options: Mapping[str, Any] = field(default_factory=dict)  # that the team was given
+    worker: LoopWorker | None = None
+    on_join: Callable[[], None] | None = None
+    on_failure: Callable[[BaseException], None] | None = None
+    seated: bool = False  # whoever runs the script closes its worker and reports errors
+    failed: bool = False  # an error has closed one of several workers
+    had_servers: bool = False  # ranks of the launcher have served, and so have left the script
+    end: ScriptEnd | None = None
+
+
+_process = _Process()
+
+
+def join(
+    plan: Plan | Strategy | str | None = None,
+    *,
+    out: str | os.PathLike[str] | None = None,
+    reduction: str = "auto",
+    **options: Any,
+) -> LoopWorker:
+    """Join the other workers of this script, to train in its own loop.
+
+        worker = mh.join()
+        model, optimizer, loader = worker.prepare(model, optimizer, loader)
+
+    The script is started by ``manyhands run``, torchrun, mpirun or srun; under plain ``python`` it is the only worker.
+    Call this before the script draws random numbers: from here until `prepare`, all workers draw the same ones.
+
+    - ``plan``: a strategy such as ``"local(every=16)"``, or a `Plan`. ``options`` are further fields of a plan. Options
+      of ``manyhands run`` replace both.
+    - ``out``: the folder for `LoopWorker.note`
+    - ``reduction``: whether the loss is a ``mean`` or a ``sum`` over samples; ``auto`` reads that from its graph
+
+    While a worker is open, a call without arguments returns it.
+    """
+    asked: dict[str, Any] = options_of(plan) if isinstance(plan, Plan) else {} if plan is None else {"strategy": plan}
+    if (worker := joined()) is not None:
+        if asked or options or out is not None or reduction != "auto":
+            raise BadInput("mh.join() with a plan, but this script has joined already. Call worker.close() first.")
+        return worker
+    if reduction not in ("auto", "mean", "sum"):
+        raise BadInput(f"reduction={reduction!r}: it says how the loss joins samples, and is auto, mean or sum.")
+    asked = {**asked, **options, "out": out, **_process.options}
+    out = asked.pop("out")
+    _check_others_can_join()
+    with contextlib.ExitStack() as closing:
+        decided, facts, comm = _connect(asked, closing) if _process.comm is None else _in_team(asked, _process.comm)
+        closing.push(lambda _, error, __: None if error is None else _fail(comm, error))
+        if _process.on_join is not None:
+            _process.on_join()
+        if not _process.seated and comm.size > 1:
+            _watch_the_end()
+        # The script decides where it computes, and engines do not communicate.
+        settings = describe_plan(decided, ignore=("device", "engine")) | {"reduction": reduction}
+        check_same_settings(settings, comm, advice="All workers have to call mh.join() with the same plan.")
+        workers = closing.enter_context(serving(comm, comm.size - decided.workers))
+        if workers is not None:
+            device, folder = device_of(decided, workers), None if out is None else Path(out)
+            draw_alike(workers, device)
+            hooks = contextlib.ExitStack()
+            hooks.enter_context(closing.pop_all())
+            closing.push(hooks)
+            worker = LoopWorker(decided, facts, workers, hooks, device=device, out=folder, reduction=reduction)
+            closing.pop_all()
+    if worker is None:
+        raise SystemExit(0)  # this rank was a parameter server, and the workers are done
+    _process.worker, _process.had_servers = worker, comm.size > worker.size
+    if not _process.seated and comm.size == 1:
+        atexit.unregister(_close_at_exit)
+        atexit.register(_close_at_exit, os.getpid())
+    return worker
+
+
+def joined() -> LoopWorker | None:
+    """This process's worker, if one is open."""
+    return None if _process.worker is None or _process.worker.closed else _process.worker
+
+
+@contextlib.contextmanager
+def seated(
+    comm: Communicator | None,
+    options: Mapping[str, Any] | None = None,
+    *,
+    on_join: Callable[[], None] | None = None,
+    on_failure: Callable[[BaseException], None] | None = None,
+) -> Iterator[None]:
+    """Inside, `join` joins the ranks of ``comm`` (None: a launcher's) with these options; then the worker is closed.
+
+    ``on_join`` is called before `join` waits for the others, and ``on_failure`` with an error that closes the worker.
+    """
+    vars(_process).update(vars(_Process(comm, options or {}, None, on_join, on_failure, seated=True, end=_process.end)))
+    try:
+        with contextlib.ExitStack() as closing:
+            closing.push(lambda *error: None if (worker := joined()) is None else worker.__exit__(*error))
+            yield
+    finally:
+        vars(_process).update(vars(_Process(end=_process.end)))
+
+
+def has_joined() -> bool:
+    """Whether the script has called `join`."""
+    return _process.worker is not None
+
+
+def _check_others_can_join() -> None:
+    if getattr(multiprocessing.current_process(), "_inheriting", False):
+        raise BadInput(
+            "mh.join() in a process that the script has spawned, for instance for a DataLoader: such a process runs "
+            'the script again, and is no worker. Move the call under `if __name__ == "__main__":`.'
+        )
+    if _process.failed:
+        raise BadInput(
+            "mh.join() after an error has closed the worker: the others were told to stop. Catch the error inside "
+            "`with mh.join()`, or start the script again."
+        )
+    if _process.had_servers:
+        raise BadInput(
+            "A second mh.join() after a strategy with servers: their ranks have ended with the first worker. Start "
+            "the script once for each training, or with: manyhands run --strategy STRATEGY SCRIPT"
+        )
+
+
+def _in_team(asked: dict[str, Any], comm: Communicator) -> tuple[Decided, Facts, Communicator]:
+    """The plan for the ranks that `manyhands run` has started."""
+    facts = dataclasses.replace(machine_facts(), launched=None, launcher=None, memory_B=None)
+    workers = _process.options.get("workers", comm.size)
+    for name, started in (("workers", workers), ("transport", comm.transport)):
+        if asked.get(name, started) not in (started, "auto", None):
+            raise BadInput(
+                f"mh.join() asks for {name}={asked[name]}, but the script was started with {started}. Leave it out, or "
+                f"start the script with: manyhands run --{name} {asked[name]} SCRIPT"
+            )
+    plan = decide({"threads": torch.get_num_threads(), **asked, "workers": workers, "transport": comm.transport}, facts)
+    if server_ranks(plan) != (comm.servers or comm).size - workers:
+        raise BadInput(
+            f"{plan.strategy} on {plan.transport} needs ranks as servers, which have to start with the workers. Name "
+            f'the strategy on the command line: manyhands run --strategy "{plan.strategy}" SCRIPT'
+        )
+    torch.set_num_threads(plan.threads)
+    return plan, facts, comm
+
+
+def _connect(asked: dict[str, Any], closing: contextlib.ExitStack) -> tuple[Decided, Facts, Communicator]:
+    """The plan and the communicator of a rank that a launcher has started, or of the only worker."""
+    facts = machine_facts()
+    if (facts.launched or 1) == 1:
+        facts = dataclasses.replace(facts, launched=None, launcher=None)
+        plan = decide(
+            {"threads": torch.get_num_threads(), **({} if "mesh" in asked else {"workers": 1}), **asked}, facts
+        )
+        if plan.workers > 1:
+            raise BadInput(
+                f"mh.join() asks for {plan.workers} workers, but the script runs as a single process. Start it with: "
+                f"manyhands run --workers {plan.workers} SCRIPT"
+            )
+        plan = decide(vars(plan) | {"transport": "auto"}, facts)
+        comm: Communicator = SingleCommunicator()
+    else:
+        plan = decide(asked, facts)
+        message = "manyhands: not all %d ranks have called mh.join() yet; waiting for up to %.0f s (timeout_s)"
+        reminder = threading.Timer(LATE_S, log.warning, (message, facts.launched, plan.timeout_s))
+        reminder.start()
+        try:
+            comm = transport_named(plan.transport).join_launcher(timeout_s=plan.timeout_s)
+        finally:
+            reminder.cancel()
+            reminder.join()
+        closing.callback(comm.close)
+        equal = with_equal_threads(plan, comm)
+        plan = plan if asked.get("threads") else equal
+    if plan.threads != torch.get_num_threads():
+        torch.set_num_threads(plan.threads)
+    if plan.allocator == "tuned":
+        process_memory.tune()
+    return plan, facts, comm
+
+
+def _fail(comm: Communicator, error: BaseException) -> None:
+    """Say why this rank stops, then tell the others: when one of them exits, a launcher kills the rest."""
+    _process.failed = comm.size > 1
+    if _process.on_failure is not None:
+        _process.on_failure(error)
+    elif not _process.seated and comm.size > 1:
+        step = None if _process.worker is None else _process.worker.step
+        cause = error if isinstance(error, PeerLost | OutOfStep) else WorkerFailed(comm.rank, step, reason_of(error))
+        sys.stderr.write(f"manyhands: {cause}\n")
+    comm.fail()
+
+
+def _watch_the_end() -> None:
+    """Leave the launcher's other ranks at exit. A rank that has lost another prints one line, to not bury the cause."""
+
+    def show(kind: type[BaseException], error: BaseException, traceback: Any) -> None:
+        if not (isinstance(error, PeerLost) and (_process.failed or joined())):
+            plain_show(kind, error, traceback)
+
+    if _process.end is None:
+        plain_show, sys.excepthook = sys.excepthook, show
+        _process.end = ScriptEnd(_leave_launcher)
+
+
+def _leave_launcher(error: BaseException | None) -> int | None:
+    """Close the worker when Python ends; return the status of a failure. After an error it waits for nobody."""
+    if (worker := joined()) is not None:
+        try:
+            worker.__exit__(type(error), error, None)
+        except (Exception, KeyboardInterrupt) as e:
+            error = error or e
+    return status_of(error) if _process.failed and error is not None else None
+
+
+def _close_at_exit(pid: int) -> None:
+    """Close the only worker when Python ends."""
+    if (worker := joined()) is not None and pid == os.getpid():
+        worker.close()

@@ -1,0 +1,1 @@
+"""Dividing the batches of the user's loaders among workers."""

@@ -1,0 +1,245 @@
+"""Reads this worker's part of each batch from the user's loader, with the attributes that it has when a pass begins.
+
+a DataLoader with numbered samples    the indices are divided; each sample is read once
+a DataLoader over a stream            every worker reads the stream, and collates its part of each batch
+anything else that yields batches     every worker reads each batch, and keeps its rows
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import inspect
+import zlib
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
+from itertools import chain, islice, repeat
+from typing import Any, Protocol
+
+import numpy as np
+import torch
+from torch.utils.data import (
+    BatchSampler,
+    DataLoader,
+    IterableDataset,
+    RandomSampler,
+    SequentialSampler,
+    TensorDataset,
+    default_collate,
+    get_worker_info,
+)
+
+from manyhands._internal.torch_compat import PERSISTENT_ITERATOR
+from manyhands.data.loaders import random_state
+from manyhands.data.loaders.order import BLOCK
+from manyhands.data.loaders.processes import Begin
+from manyhands.training.sampling.sampler import worker_seed
+from manyhands.user_loop.loading.batch_order import BatchOrder, CommonDraws
+from manyhands.user_loop.loading.batch_shares import Divider, Share, is_divided
+
+Batches = Iterator[tuple[Any, Share]]
+
+
+class ReadingPass(Protocol):
+    """What a reader needs of a `Pass`."""
+
+    is_epoch: bool
+    resumes: bool
+    skips: int
+    checksum: int | None
+    first_indices: list[Any]
+    order: dict[str, Any]
+
+    def begin(self, *, is_random: bool = True, has_base_seed: bool = False) -> CommonDraws:
+        """Get the order of the pass; this sets ``order`` and ``skips``."""
+
+
+class BatchReader:
+    """Opens passes over ``loader``."""
+
+    def __init__(self, loader: Any, divider: Divider, order: BatchOrder) -> None:
+        self._loader = loader
+        self._order = order
+        self._rank = divider.rank
+        self.divider = Divider(0, 1) if is_divided(loader) else divider
+        self._index_batches = _IndexBatches(loader)
+        self._overrides: dict[str, Any] = {PERSISTENT_ITERATOR: None, "in_order": True}
+        self._unread: list[Any] = []  # the batch that `peek` has taken from an iterator
+
+    @property
+    def collates(self) -> bool:
+        """Whether the loader makes its batches from samples, so that they can be divided before that."""
+        return isinstance(self._loader, DataLoader) and self._loader.batch_sampler is not None
+
+    @property
+    def is_stream(self) -> bool:
+        """Whether every worker makes whole batches, and may draw random numbers for each."""
+        if self.collates:
+            return isinstance(self._loader.dataset, IterableDataset)
+        return type(self._loader) not in (list, tuple)
+
+    def open(self, run: ReadingPass, *, restarts: bool = True) -> Batches:
+        """Do what ``iter(loader)`` does. Unless it ``restarts``, continue a loader that is its own iterator."""
+        if self.collates and not self.is_stream:
+            return self._open_indexed(run)
+        return self._iter_stream(run) if self.collates else self._iter_rows(run, restarts)
+
+    def close(self) -> None:
+        """End persistent loader processes."""
+        self._overrides[PERSISTENT_ITERATOR] = None
+        self._index_batches.open = lambda: iter(())
+
+    def peek(self, common: CommonDraws) -> Any:
+        """Return the first batch, whole; the next pass still has it."""
+        if isinstance(self._loader, Iterator) and not inspect.isgeneratorfunction(type(self._loader).__iter__):
+            self._unread = self._unread or [next(common.of(self._loader, 1))]
+            return self._unread[0]
+        with self._order.undo_draws():
+            return next(common.of(self._loader, 1))
+
+    def _iter_rows(self, run: ReadingPass, restarts: bool) -> Batches:
+        loader = self._loader
+        common = run.begin(is_random=self.is_stream or run.is_epoch)
+        if not self.is_stream:
+            listed, positions = self._order.arrange(run.order if run.is_epoch else {})
+            run.checksum = _checksum(positions)
+            batches = iter(listed)
+        elif restarts and not self._unread:
+            batches = common.of(loader, 1)
+        else:
+            batches = chain(self._unread, common.of(iter(loader.__next__, object()), 1))
+            self._unread = []
+        yield from map(self.divider.rows, islice(batches, run.skips, None))
+
+    def _iter_stream(self, run: ReadingPass) -> Batches:
+        loader = self._loader
+        collate = functools.partial(self.divider.collate, loader.collate_fn)
+        view = self._make_view(loader.worker_init_fn, collate_fn=collate)
+        yield from islice(run.begin().of(view, 1), run.skips, None)
+
+    def _open_indexed(self, run: ReadingPass) -> Batches:
+        """Draw when the plain loader would: its base seed in ``iter``, its order then or at the first batch."""
+        loader, sampler = self._loader, self._loader.batch_sampler
+        view = self._make_view(
+            functools.partial(_seed_process, self._rank, loader.worker_init_fn), batch_sampler=self._index_batches
+        )
+        requested: deque[Share] = deque()
+        is_plain = type(loader).__iter__ is DataLoader.__iter__ and not loader.num_workers
+        if is_plain and inspect.isgeneratorfunction(type(sampler).__iter__):
+            indices = self._divide_indices(self._iter_late_indices(run), run, requested)
+            self._index_batches.open = lambda: indices
+            with self._order.undo_draws() if run.resumes else contextlib.nullcontext():
+                batches: Iterator[Any] = iter(view)
+            if tensors := _tensors_of(loader):  # one index a batch, instead of one a sample
+                rows = map(_row_numbers, indices, repeat(len(tensors[0])))
+                batches = ([tensor.index_select(0, own) for tensor in tensors] for own in rows)
+        else:
+            common = run.begin()
+            self._index_batches.open = lambda: self._divide_indices(
+                common.of(sampler, _iter_block_sizes(sampler)), run, requested
+            )
+            with common:
+                batches = iter(view)
+        return ((batch, requested.popleft()) for batch in batches)
+
+    def _iter_late_indices(self, run: ReadingPass) -> Iterator[Any]:
+        sampler = self._loader.batch_sampler
+        is_sequential = type(sampler) is BatchSampler and type(sampler.sampler) is SequentialSampler
+        common = run.begin(is_random=not is_sequential, has_base_seed=True)
+        if is_sequential:
+            yield from sampler
+            return
+        if not run.order.get("has_base_seed"):  # the state is from before iter(loader)
+            with common:
+                torch.empty((), dtype=torch.int64).random_(generator=self._loader.generator)
+        yield from common.of(sampler, _iter_block_sizes(sampler))
+
+    def _divide_indices(self, batches: Iterator[Any], run: ReadingPass, requested: deque[Share]) -> Iterator[Any]:
+        run.first_indices = list(islice(batches, next(_iter_block_sizes(self._loader.batch_sampler))))
+        run.checksum = _checksum([int(n) for batch in run.first_indices[:1] for n in batch if hasattr(n, "__index__")])
+        for batch in islice(chain(run.first_indices, batches), run.skips, None):
+            requested.append(share := self.divider.share(len(batch)))
+            yield batch[share.lo : share.hi]
+
+    def _make_view(self, worker_init_fn: Any, **changes: Any) -> Any:
+        """Return a loader that shares all attributes with the user's, except for those that divide its batches."""
+        loader = self._loader
+        if loader.multiprocessing_context is None:
+            worker_init_fn = Begin(loader.dataset, worker_init_fn)
+        self._overrides.update(changes, worker_init_fn=worker_init_fn)
+        kind: type = type(loader)
+        view: Any = object.__new__(_make_view_class(kind, tuple(self._overrides)))
+        object.__setattr__(view, "__dict__", vars(loader))
+        object.__setattr__(view, "_manyhands_overrides", self._overrides)
+        return view
+
+
+@functools.lru_cache(maxsize=64)
+def _make_view_class(kind: type, names: tuple[str, ...]) -> type:
+    def override(name: str) -> property:
+        return property(
+            lambda view: view._manyhands_overrides[name],
+            lambda view, value: view._manyhands_overrides.update({name: value}),
+        )
+
+    members = {name: override(name) for name in names}
+    return type(kind)(kind.__name__, (kind,), {"__slots__": ("_manyhands_overrides",), **members})
+
+
+class _IndexBatches:
+    """A batch sampler that yields what `open` returns. Persistent loader processes keep it from pass to pass."""
+
+    def __init__(self, loader: DataLoader[Any]) -> None:
+        self._loader = loader
+        self.open: Callable[[], Iterator[Any]] = lambda: iter(())
+
+    def __iter__(self) -> Iterator[Any]:
+        return self.open()
+
+    def __len__(self) -> int:
+        return len(self._loader.batch_sampler)  # type: ignore[arg-type]
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._loader.batch_sampler, name)
+
+
+def _iter_block_sizes(sampler: Any) -> Iterator[int]:
+    """Yield how many batches to draw at a time: many, because switching generators is slow.
+
+    Torch's samplers draw again when they end, which a pass that is left early must not do. So their last batch is drawn
+    only when it is needed. The length of another sampler is not asked for, since computing it may draw numbers.
+    """
+    if type(sampler) is BatchSampler and type(sampler.sampler) is RandomSampler:
+        for left in range(len(sampler) - 1, 0, -BLOCK):
+            yield min(left, BLOCK)
+        yield 1
+    yield from repeat(BLOCK)
+
+
+def _checksum(numbers: list[int]) -> int:
+    return zlib.crc32(repr(numbers).encode())
+
+
+def _row_numbers(indices: Any, rows: int) -> torch.Tensor:
+    """A sampler's indices for ``index_select``, which takes no negative ones."""
+    numbers = np.array(indices, dtype=np.int64)
+    return torch.from_numpy(np.where(numbers < 0, numbers + rows, numbers) if min(indices, default=0) < 0 else numbers)
+
+
+def _tensors_of(loader: DataLoader[Any]) -> Sequence[torch.Tensor]:
+    """The data set's tensors, if a batch is nothing but rows of them."""
+    plain = type(loader) is DataLoader and loader.collate_fn is default_collate
+    if not plain or loader.num_workers or loader.pin_memory or type(loader.dataset) is not TensorDataset:
+        return ()
+    tensors = loader.dataset.tensors
+    return tensors if all(x.is_cpu and x.layout is torch.strided for x in tensors) else ()
+
+
+def _seed_process(rank: int, users: Callable[[int], None] | None, number: int) -> None:
+    """Give a loader's process other random numbers than those of other workers, so that they augment differently."""
+    info = get_worker_info()
+    if rank and info is not None:
+        object.__setattr__(info, "seed", worker_seed(info.seed % 2**32, rank, 0))
+        random_state.seed_all(info.seed)
+    if users is not None:
+        users(number)

@@ -1,0 +1,70 @@
+"""Which samples of a batch each worker gets.
+
+If a batch has too few samples, some workers get a *filler*: other workers' samples, which count for nothing.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import Any, NamedTuple
+
+from torch.utils.data import DistributedSampler
+
+from manyhands.communication.topology import shares
+from manyhands.user_loop.loading.batch_rows import count_plain_rows, count_rows, take_rows
+
+
+class Share(NamedTuple):
+    """A worker's part of a batch of ``total`` samples: it gets ``[lo, hi)``, of which ``own`` are its own."""
+
+    lo: int
+    hi: int
+    own: int
+    total: int
+    last: bool = False  # of the pass; known only where the loader looks ahead
+
+
+@dataclass
+class Divider:
+    """Which samples of a batch worker ``rank`` gets: at least ``fewest``, or a filler."""
+
+    rank: int
+    workers: int
+    fewest: int = 1
+
+    def share(self, total: int) -> Share:
+        """This worker's share of ``total`` samples."""
+        return _share(total, self.rank, self.workers, self.fewest)
+
+    def needs_fillers(self, total: int) -> bool:
+        """Return whether any worker gets a filler for a batch of ``total`` samples."""
+        return max(total // self.fewest, 1) < self.workers
+
+    def collate(self, collate: Callable[[Any], Any], samples: Sequence[Any]) -> tuple[Any, Share]:
+        """This worker's part of ``samples`` as a batch, and its share."""
+        share = self.share(len(samples))
+        return collate(samples[share.lo : share.hi]), share
+
+    def rows(self, batch: Any) -> tuple[Any, Share]:
+        """This worker's rows of a batch, and its share."""
+        if self.workers > 1 and (total := count_plain_rows(batch)) is not None:
+            share = self.share(total)
+            rows = slice(share.lo, share.hi)
+            return type(batch)([tensor[rows] for tensor in batch]), share
+        share = self.share(count_rows(batch, alike=self.workers > 1))
+        return batch if self.workers == 1 else take_rows(batch, slice(share.lo, share.hi), share.total), share
+
+
+@functools.lru_cache(maxsize=256)
+def _share(total: int, rank: int, workers: int, fewest: int) -> Share:
+    busy = min(workers, max(total // fewest, 1))
+    lo, hi = shares(total, busy)[rank % busy]
+    return Share(lo, hi, hi - lo if rank < busy else 0, total)
+
+
+def is_divided(loader: Any) -> bool:
+    """Whether the loader has a `DistributedSampler`, and so yields only this worker's samples already."""
+    samplers = getattr(loader, "sampler", None), getattr(getattr(loader, "batch_sampler", None), "sampler", None)
+    return any(isinstance(sampler, DistributedSampler) and sampler.num_replicas > 1 for sampler in samplers)

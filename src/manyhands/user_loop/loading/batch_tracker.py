@@ -1,0 +1,247 @@
+"""Tracks which batch of which prepared loader the loop has, and so what a backward pass or a sum is about.
+
+Every batch is divided among the workers, so the loop has the batches and steps of a single process.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Iterable, Sequence
+from typing import NamedTuple, Protocol
+
+import torch
+from torch import nn
+
+from manyhands.communication.communicator import Communicator
+from manyhands.errors import OutOfStep
+from manyhands.user_loop.loading.batch_rows import Run
+from manyhands.user_loop.loading.batch_shares import Divider, Share, is_divided
+from manyhands.user_loop.loading.epochs import Pass, Passes
+from manyhands.user_loop.loading.prepared_loader import DividedLoader, divided_loader
+from manyhands.user_loop.step_times import StepTimes
+
+__all__ = [
+    "DividedLoader",
+    "Divider",
+    "Fillers",
+    "Loaders",
+    "Meetings",
+    "Passes",
+    "Share",
+    "divided_loader",
+    "is_divided",
+]
+
+
+class Meetings(Protocol):
+    """What loaders need of the `Coordinator`."""
+
+    comm: Communicator
+    models: list[nn.Module]
+
+    def end_epoch(self) -> None:
+        """Synchronize the models, because a pass that was trained on has ended."""
+
+    def shuffle(self, index: int) -> None:
+        """Get the order of the next epoch of loader ``index``."""
+
+    def reorder(self, index: int) -> bool:
+        """Get the order of a pass that other workers may not begin; return False if they cannot be asked."""
+
+    def warn_once(self, kind: str, message: str) -> None:
+        """Log a warning, unless one of its kind was logged before."""
+
+
+class Fillers(NamedTuple):
+    """How fillers have entered a value that the loop sums over the workers."""
+
+    only: bool  # the value is about fillers alone, so it is left out
+    mixed: bool  # it may add up fillers and this worker's own samples
+
+
+class Loaders(list[Passes]):
+    """All prepared loaders of a worker, and which batch the loop has at the moment."""
+
+    def __init__(self, meetings: Meetings, times: StepTimes) -> None:
+        super().__init__()
+        self.meetings = meetings
+        self.times = times
+        #: The pass that has yielded last.
+        self.newest: Pass | None = None
+        #: The share of the batch that backward passes are about; a trainer that reads ahead sets it.
+        self.training: Share | None = None
+        #: Samples of all workers in the batches that were trained on so far.
+        self.samples = 0
+        self._counted = False  # there was a backward pass since the last batch
+        self._round = 0  # batches between two backward passes have the same round
+        self._running: list[Pass] = []  # in the order of their newest batches
+        self._sources: list[Pass] = []  # that backward passes may be about, in the same order
+        self._evaluations: dict[Passes, Pass] = {}  # the last of each loader since the last epoch began
+        self._thread = threading.get_ident()
+
+    def forget(self, passes: Passes) -> None:
+        """Remove a loader, and drop all references to it."""
+        self.remove(passes)
+        passes.close()
+        self._evaluations.pop(passes, None)
+        self._running = [run for run in self._running if run.passes is not passes]
+        self._sources = [run for run in self._sources if run.passes is not passes]
+        if self.newest is not None and self.newest.passes is passes:
+            self.newest = None
+
+    def reorder(self, passes: Passes) -> bool:
+        """Call `Meetings.reorder`, unless a background thread reads the loader while the loop communicates."""
+        return threading.get_ident() == self._thread and self.meetings.reorder(self.index(passes))
+
+    def has_running_stream(self, other_than: Passes) -> bool:
+        """Return whether a pass over another loader is under way that may draw random numbers for each batch."""
+        return any(run.passes is not other_than and run.passes.reader.is_stream for run in self._running)
+
+    def hand_out(self, run: Pass, share: Share) -> None:
+        """Record that the loop gets a batch."""
+        run.share = share
+        has_grad = torch.is_grad_enabled()
+        if run is not self.newest:
+            self.newest = run
+            self._running = [*(other for other in self._running if other is not run), run]
+        sources = self._sources
+        # A batch without gradients is trained on only if there is no other, as when a frozen encoder reads the loader.
+        if not has_grad and any(other.has_grad and other.running for other in sources):
+            return
+        if not sources or sources[-1] is not run:
+            others = (other for other in sources if other.running and other is not run)
+            sources = self._sources = [*(other for other in others if other.has_grad == has_grad), run]
+        self._round += self._counted
+        self._counted = False
+        run.has_grad = has_grad
+        run.round = self._round
+        self.training = share if len(sources) == 1 else self._choose_share(run)
+
+    def _choose_share(self, newest: Pass) -> Share:
+        """Of zipped batches, weight by the newest. If that has fillers, their workers would lose the others' rows."""
+        if not newest.passes.reader.divider.needs_fillers(newest.share.total):
+            return newest.share
+        return max((run.share for run in self._find_zipped()), key=lambda share: share.total)
+
+    def _find_zipped(self) -> list[Pass]:
+        return [run for run in self._sources if run.round == self._round]
+
+    def end_pass(self, run: Pass) -> None:
+        """Record the end of a pass. After an evaluation within another pass, training is about that one's batch."""
+        self._running = [other for other in self._running if other is not run]
+        if run.trained or run.passes.closed:
+            return
+        self._evaluations[run.passes] = run
+        if run in self._sources and (self._running or (run.exhausted and not run.has_grad)):
+            others = [other for other in self._sources if other is not run]
+            if others or not run.has_grad:
+                self._sources = others
+                self.training = others[-1].share if others else None
+
+    @property
+    def current(self) -> Share | None:
+        """The share of the newest batch of a pass that is still under way."""
+        return self._running[-1].share if self._running else None
+
+    @property
+    def share_for_mean(self) -> Share | None:
+        """The share that weights a mean over the workers: `current`, or among zipped batches the one of the loss."""
+        is_zipped = len(self._sources) > 1 and bool(self._running) and self._running[-1] is self._sources[-1]
+        return self._choose_share(self._sources[-1]) if is_zipped else self.current
+
+    def list_runs(self) -> dict[str, Run]:
+        """Return what gathered rows may be about, by loader: the current batches, or else whole passes."""
+        if self.newest is None:
+            return {}
+        if self.newest.running:
+            shares = [(run.passes, [run.share]) for run in self._running]
+        else:
+            self.newest.summed = len(self.newest.shares)  # a later sum is about another pass
+            shares = [(run.passes, run.shares) for run in (*self._evaluations.values(), *self._sources, self.newest)]
+        runs: dict[str, Run] = {}
+        for passes, of_pass in reversed(shares):
+            if (key := str(self.index(passes))) not in runs:
+                runs[key] = [(share.hi - share.lo, share.own) for share in of_pass]
+        return runs
+
+    def train_on_current(self) -> Share | None:
+        """Record that the loop trains on the batch that it has; return its share, or None if no loader gave it."""
+        for run in self._sources:
+            if not run.trained:
+                run.passes.mark_trained(run)
+                self._evaluations.clear()
+        share = self.training
+        if share is not None:
+            if not self._counted:
+                self.samples += share.total
+                self._counted = True
+                if len(self._sources) > 1:
+                    self._check_zipped(share)
+            if not self._running and self.newest is not None and self.newest.exhausted:
+                self.training = None  # the loop has read ahead, or has batches of its own
+        return share
+
+    def training_shares(self) -> list[Share]:
+        """Return the shares of all batches that the current step may be about, one for each zipped loader."""
+        if self.training is None:
+            return []
+        shares = [run.share for run in self._find_zipped()]
+        return shares if self.training in shares else [self.training]
+
+    def _check_zipped(self, chosen: Share) -> None:
+        """Warn of a batch with fillers beside a larger one. If every worker has all of its rows, its mean is exact."""
+        for run in self._find_zipped():
+            share, divider = run.share, run.passes.reader.divider
+            is_whole = share.hi - share.lo == share.total
+            if not divider.rank and share.total < chosen.total and divider.needs_fillers(share.total) and not is_whole:
+                self.meetings.warn_once(
+                    "zipped",
+                    f"a step has batches of {share.total} and {chosen.total} samples from two loaders. The smaller one "
+                    f"is too small for {divider.workers} workers, so some of its samples count twice. Use "
+                    "drop_last=True or a larger batch, or leave that loader unprepared",
+                )
+
+    def find_fillers(self) -> Fillers:
+        """Return what a sum is about: the batches since the last sum within a pass, and all of them after it."""
+        if self._running:
+            run = self._running[-1]
+            shares = run.shares[run.summed :]
+            run.summed = len(run.shares)
+            if run in self._sources:
+                shares += [other.share for other in self._find_zipped()]
+            return Fillers(only=not run.share.own, mixed=len({bool(share.own) for share in shares}) > 1)
+        if (newest := self.newest) is None:
+            return Fillers(only=False, mixed=False)
+        only = not newest.trained and newest.exhausted and not any(share.own for share in newest.shares)
+        others = [run for run in self._evaluations.values() if run is not newest and run.exhausted and not run.summed]
+        runs = others if only else [newest, *others]
+        return Fillers(only=only, mixed=any(not share.own for run in runs for share in run.shares))
+
+    def identify_evaluation(self) -> int:
+        """Return a number for the loader and order of the newest pass, if that is an evaluation; otherwise 0."""
+        run = self.newest
+        if run is None or run.trained or run.checksum is None or not (run.running or run.exhausted):
+            return 0
+        return 0 if run.passes.reader.divider.workers == 1 else (self.index(run.passes) + 1) << 32 | run.checksum
+
+    def check_same_evaluation(self, of_workers: Iterable[float]) -> None:
+        """Warn if the workers' results of `identify_evaluation` name the same loader with different orders."""
+        evaluations = {int(number) for number in of_workers}
+        if len(evaluations) > 1 and len({number >> 32 for number in evaluations}) == 1:
+            self.meetings.warn_once(
+                "evaluation order",
+                "the workers have read a shuffled loader in different orders, so the result has some samples twice and "
+                "others never. Evaluate with shuffle=False, or call worker.barrier() after a worker has read it alone",
+            )
+
+    def orders(self) -> list[int | None]:
+        """For each loader that is trained on, a checksum of its order."""
+        return [passes.checksum if passes.trained and not is_divided(passes.loader) else None for passes in self]
+
+    def check_same_order(self, of_workers: Sequence[Sequence[int | None]]) -> None:
+        """Raise if the workers' `orders` differ."""
+        if any(len(set(checksums) - {None}) > 1 for checksums in zip(*of_workers, strict=True)):
+            raise OutOfStep(
+                "The workers' loaders yield samples in different orders, so some were used twice and others never. A "
+                "sampler with a random generator of its own needs a fixed seed, e.g. np.random.default_rng(0)."
+            )

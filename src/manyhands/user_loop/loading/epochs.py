@@ -1,0 +1,232 @@
+"""The passes of one worker over one prepared loader: their order, which of them are epochs, and where to resume.
+
+A pass gets its order from worker 0 in one of three ways:
+
+    the epoch after one that was trained on    all workers begin it together (`Meetings.shuffle`)
+    any other pass                             workers that have not begun it answer from wherever they wait, so one
+                                               worker may look into a loader or evaluate alone (`Meetings.reorder`)
+    where workers cannot synchronize           it reuses the last order; without gradients, varied by the step
+"""
+
+from __future__ import annotations
+
+import operator
+import time
+from collections.abc import Generator
+from typing import TYPE_CHECKING, Any
+
+import torch
+
+from manyhands.training.sampling.loader_sampler import with_last
+from manyhands.user_loop.loading import batch_layout
+from manyhands.user_loop.loading.batch_order import BatchOrder, CommonDraws, OrderRequest, vary_state
+from manyhands.user_loop.loading.batch_reader import Batches, BatchReader
+from manyhands.user_loop.loading.batch_shares import Divider, Share
+
+if TYPE_CHECKING:
+    from manyhands.user_loop.loading.batch_tracker import Loaders
+
+#: Of a longer pass, the shares are not kept for `LoopWorker.gather`.
+MAX_SHARES = 1_000_000
+
+
+class Pass:
+    """One iteration over a prepared loader."""
+
+    def __init__(self, passes: Passes, *, is_epoch: bool, resumes: bool) -> None:
+        self.passes = passes
+        #: False for a pass without gradients, until the loop trains on it.
+        self.is_epoch = is_epoch
+        #: Whether it continues the pass of a checkpoint, and how many batches that has done.
+        self.resumes = resumes
+        self.skips = 0
+        #: The random state that it has begun with.
+        self.order: dict[str, Any] = {}
+        #: The sample indices of its first batches, and a checksum of its order.
+        self.first_indices: list[Any] = []
+        self.checksum: int | None = None
+        self.running = self.trained = self.exhausted = False
+        #: The number of batches that the loop has had, their shares, and the newest share.
+        self.position = 0
+        self.shares: list[Share] = []
+        self.share = Share(0, 0, 0, 0)
+        #: Whether the loop has got the newest batch with gradients enabled, and for which backward pass.
+        self.has_grad = False
+        self.round = -1
+        #: The length of `shares` at the last `LoopWorker.sum`.
+        self.summed = 0
+
+    def begin(self, *, is_random: bool = True, has_base_seed: bool = False) -> CommonDraws:
+        """Get the order of the pass; may be collective."""
+        return self.passes.begin(self, is_random=is_random, has_base_seed=has_base_seed)
+
+
+class Passes:
+    """The passes of one worker over the user's ``loader``."""
+
+    def __init__(self, loader: Any, divider: Divider, loaders: Loaders, *, looks_ahead: bool) -> None:
+        self.loader = loader
+        self.order = BatchOrder(loader)
+        self.reader = BatchReader(loader, divider, self.order)
+        self.looks_ahead = looks_ahead
+        self.epoch = 0  # of the current pass, or of the last one if that has ended
+        self.trained = self.ended = self.closed = False
+        self.shares: list[Share] = []  # of the newest pass
+        #: For a loader that is its own iterator, the pass that ``next`` continues.
+        self.cursor: Generator[Any] | None = None
+        self._loaders = loaders
+        self._epoch_pass: Pass | None = None
+        self._resumed_order: dict[str, Any] | None = None
+        self._skips = 0  # batches that were done before a resume
+        self._trains_without_grad = self._has_checked_roles = False
+        self._layout = batch_layout.SequenceCheck(loaders.meetings)
+
+    def open(self, *, restarts: bool = True) -> Generator[Any]:
+        """Return the batches of a new pass; see `BatchReader.open`."""
+        began = time.perf_counter()
+        is_nested = self._epoch_pass is not None and self._epoch_pass.running
+        is_epoch = torch.is_grad_enabled() or (self._trains_without_grad and not is_nested)
+        run = Pass(self, is_epoch=is_epoch, resumes=is_epoch and self._resumed_order is not None and not self.trained)
+        self.order.adopt_seeds()
+        batches = self.reader.open(run, restarts=restarts)
+        self._loaders.times.data_s += time.perf_counter() - began
+        return self._iter_batches(run, batches)
+
+    def begin(self, run: Pass, *, is_random: bool, has_base_seed: bool) -> CommonDraws:
+        """Give ``run`` its order; may be collective."""
+        began = time.perf_counter()
+        if run.resumes and self._resumed_order is not None:
+            run.order = self._resumed_order
+            run.position = run.skips = self._skips
+        else:
+            run.order = self._request_order(run, is_random=is_random, has_base_seed=has_base_seed)
+        if run.is_epoch:
+            self._epoch_pass = run
+            self.ended = False
+        self._loaders.times.data_s -= time.perf_counter() - began  # waiting for other workers is not loading
+        # A loader that has drawn its base seed already loads its samples outside the common draws.
+        return self.order.begin(run.order, self.epoch, is_sampler_only=has_base_seed)
+
+    def _request_order(self, run: Pass, *, is_random: bool, has_base_seed: bool) -> dict[str, Any]:
+        loaders, order = self._loaders, self.order
+        if self.closed:
+            return order.state
+        variation = 0
+        order.request = OrderRequest(has_base_seed, self.reader.is_stream and loaders.has_running_stream(self))
+        try:
+            if run.is_epoch and self.trained:
+                loaders.meetings.shuffle(loaders.index(self))
+            elif is_random and not loaders.reorder(self) and not run.is_epoch:
+                variation = loaders.meetings.comm.step or 0
+        finally:
+            order.request = None
+        order.in_use = True
+        return vary_state(order.state, variation) if variation else order.state
+
+    def _iter_batches(self, run: Pass, batches: Batches) -> Generator[Any]:
+        loaders, times, clock = self._loaders, self._loaders.times, time.perf_counter
+        if self.looks_ahead:
+            batches = ((batch, share._replace(last=last)) for (batch, share), last in with_last(batches))
+        shares = self.shares = run.shares
+        checks_layout = not self.reader.collates and self.reader.divider.workers > 1
+        run.running = True
+        began = clock()
+        try:
+            for batch, share in batches:
+                if len(shares) < MAX_SHARES:
+                    shares.append(share)
+                run.position += 1
+                loaders.hand_out(run, share)
+                times.data_s += clock() - began
+                if checks_layout:
+                    checks_layout = False
+                    with self._layout.watch(batch, share):
+                        yield batch
+                else:
+                    yield batch
+                began = clock()
+            run.exhausted = True
+        finally:
+            run.running = False
+            loaders.end_pass(run)
+        if run is self._epoch_pass:
+            self._end_epoch(run)
+
+    def _end_epoch(self, run: Pass) -> None:
+        self.ended = True
+        self.trained |= bool(run.skips)
+        self._resumed_order = None
+        if self.trained and not self.closed:
+            self._loaders.meetings.end_epoch()
+
+    def mark_trained(self, run: Pass) -> None:
+        """Record that the loop trains on ``run``; so it is an epoch, even if it is read without gradients."""
+        if not run.is_epoch:
+            if self.trained:
+                self.next_epoch()
+            run.is_epoch = True
+            self._epoch_pass = run
+            self.ended = False
+        run.trained = self.trained = True
+        self._trains_without_grad = not run.has_grad
+        divider = self.reader.divider
+        if divider.workers > 1 and divider.rank == 0 and not self._has_checked_roles:
+            self._has_checked_roles = True
+            batch_layout.check_roles(self.loader, run.first_indices, self._loaders.meetings)
+
+    def next_epoch(self) -> None:
+        """Make the next pass another epoch."""
+        self.epoch += 1
+        self.trained = self.ended = False
+        self._epoch_pass = self._resumed_order = None
+        self._skips = 0
+
+    def close(self) -> None:
+        """End persistent loader processes; later passes yield whole batches again."""
+        self.closed = True
+        self.cursor = None
+        self._layout.stop()
+        self.reader.close()
+
+    def first_batch(self) -> Any:
+        """Return a whole batch, without taking it from the next pass."""
+        return self.reader.peek(self.order.begin(self.order.state, self.epoch))
+
+    @property
+    def checksum(self) -> int | None:
+        """A checksum of the current epoch's order."""
+        return None if self._epoch_pass is None else self._epoch_pass.checksum
+
+    @property
+    def is_over(self) -> bool:
+        """Whether the loop has had all batches of `epoch`."""
+        run = self._epoch_pass
+        left_at_the_end = run is not None and not run.running and run.position == operator.length_hint(self.loader, -1)
+        return self.trained and (self.ended or left_at_the_end)
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the place that training has reached; the same on all workers, whatever their number."""
+        run = self._epoch_pass
+        return {
+            "epoch": self.epoch,
+            "position": run.position if run is not None and self.trained else self._skips,
+            "ended": self.is_over,
+            "order": run.order if run is not None else self._resumed_order or self.order.state,
+            "begun": self._resumed_order is not None or (run is not None and run.running),
+            "generators": [generator.get_state() for generator in self.order.generators],
+            "trains_without_grad": self._trains_without_grad,
+        }
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Continue at that place with the next pass. Older checkpoints lack the keys after ``order``."""
+        self.epoch = state["epoch"]
+        self.order.state = state["order"]
+        self.trained = self.ended = state["ended"]
+        self.cursor = self._epoch_pass = None
+        self._skips = 0 if self.ended else state["position"]
+        resumes = not self.ended and (self._skips or state.get("begun", True))
+        self._resumed_order = state["order"] if resumes else None
+        self._trains_without_grad = state.get("trains_without_grad", False)
+        own_states = state.get("generators", state["order"]["own"] if resumes else ())
+        for generator, own_state in zip(self.order.generators, own_states, strict=False):
+            generator.set_state(own_state)

@@ -1,0 +1,279 @@
+"""Connects the user's models, optimizers and loaders to the coordinator: `LoopWorker.prepare`."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import functools
+import itertools
+import logging
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from manyhands._internal.patching import around_call, around_method, replaced
+from manyhands._internal.torch_compat import CALL_OVERRIDE, STEP_UNSCALES, BatchNormBase, call_override, plain_call
+from manyhands.engines.compiled import compile_call
+from manyhands.engines.patches.operators import native_operators
+from manyhands.engines.patches.optimizer_step import native_update
+from manyhands.engines.tape import support
+from manyhands.engines.tape.attachment import follow_model, follow_optimizer
+from manyhands.errors import BadInput
+from manyhands.interfaces import Partners, carried, put_down
+from manyhands.operators.bindings import library
+from manyhands.optim import optimizers
+from manyhands.optim.update_rules import served
+from manyhands.plan import Facts, resolve
+from manyhands.user_loop.coordination.collective_check import Event
+from manyhands.user_loop.coordination.coordinator import Coordinator
+from manyhands.user_loop.coordination.object_check import check_same_objects
+from manyhands.user_loop.loading.batch_tracker import DividedLoader, Divider, Passes, divided_loader
+from manyhands.user_loop.loading.prepared_loader import passes_of
+from manyhands.user_loop.step import optimizer_step, partitioned_model, whole_batch
+from manyhands.user_loop.step.learner import Learner
+from manyhands.user_loop.step.native_steps import NativeSteps
+from manyhands.user_loop.step.unprepared import UnpreparedOptimizers
+
+log = logging.getLogger(__name__)
+
+#: With so many trainings after the first, as in cross-validation, the user is told how to free the earlier ones.
+MAX_TRAININGS = 2
+KEPT_MODELS = (
+    "every prepared model stays in memory and is part of each checkpoint. To free the earlier ones, call "
+    "worker.start_over() before preparing the next training"
+)
+
+
+class Prepared:
+    """The objects that a worker has prepared; closing ``hooks`` leaves them as they were."""
+
+    def __init__(self, coordinator: Coordinator, facts: Facts, hooks: contextlib.ExitStack) -> None:
+        self._coordinator, self._facts, self._hooks = coordinator, facts, hooks
+        self._plan, self._comm = coordinator.plan, coordinator.comm
+        group = coordinator.replicas
+        self._divider = Divider(0, 1) if self._plan.strategy.whole_batch else Divider(group.rank, group.size)
+        self._results: dict[int, tuple[Any, Any]] = {}  # by id: the object, and what the loop gets for it
+        self._plain_mean = coordinator.exchanges_at_once
+        self._trainings = 0  # calls with a model and an optimizer after the first update
+        self._whole_batch = hooks.enter_context(whole_batch.provide(coordinator))
+        #: Watches optimizers that step without being prepared.
+        self.unprepared = hooks.enter_context(UnpreparedOptimizers(coordinator))
+        #: Schedulers, scalers and whatever else is only saved and loaded.
+        self.others: list[Any] = []
+        #: Loaders before this one belong to an earlier training, such as another fold.
+        self.first_loader = 0
+        #: Records and replays the steps, unless the plan has another engine or splits the model.
+        self.native = self._start_native_steps()
+
+    def add(self, objects: Sequence[Any], example: Any) -> list[Any]:
+        """Prepare those of ``objects`` that are new; return what the loop uses in their place. Collective."""
+        unique = {id(x): x for x in objects if x is not None and not isinstance(x, DividedLoader)}
+        new = [x for key, x in unique.items() if key not in self._results]
+        if new:
+            self._add_new(new, example)
+        return [self._results.get(id(x), (x, x))[1] for x in objects]
+
+    def _add_new(self, objects: Sequence[Any], example: Any) -> None:
+        kinds = [_kind(x) for x in objects]
+        self._coordinator.meet(Event.PREPARE)
+        if "optimizer" in kinds:
+            self.unprepared.release_models()
+        check_same_objects(objects, kinds, self._comm, is_later=bool(self._coordinator.learners))
+        if "loader" in kinds and "optimizer" in kinds:
+            self.first_loader = len(self._coordinator.loaders)
+        if "model" in kinds and "optimizer" in kinds and self._comm.step:
+            self._trainings += 1
+            if self._trainings == MAX_TRAININGS:
+                self._coordinator.warn_main("trainings", KEPT_MODELS)
+        adders: dict[str, Callable[[Any], Any]] = {
+            "model": self._add_model,
+            "loader": self._add_loader,
+            "optimizer": functools.partial(self._add_optimizer, example=example),
+            "object": self.others.append,
+        }
+        for kind, add in adders.items():
+            for x in itertools.compress(objects, [k == kind for k in kinds]):
+                result = add(x)
+                self._results[id(x)] = x, x if result is None else result
+        if "optimizer" in kinds:
+            self._coordinator.random.separate(0)
+
+    # -- models ----------------------------------------------------------------------------------------------------
+
+    def _add_model(self, model: nn.Module) -> None:
+        for name, module in model.named_modules():
+            where = f"{type(module).__name__} ({name or 'the model itself'})"
+            if isinstance(module, nn.parallel.DistributedDataParallel) and self._comm.size > 1:
+                raise BadInput(
+                    f"worker.prepare() of a model with {where}, which communicates by itself. Prepare the plain model."
+                )
+            if isinstance(module, nn.SyncBatchNorm) and self._comm.size > 1:
+                if self._whole_batch is None:
+                    raise BadInput(f"worker.prepare() of a model with {where}, but {whole_batch.UNAVAILABLE}")
+                self._hooks.enter_context(self._whole_batch.synchronize(module))
+            elif isinstance(module, BatchNormBase):
+                self._divider.fewest = 2  # one sample has no variance
+        with self._comm.counting("control"):
+            for name, tensor in itertools.chain(model.named_parameters(), model.named_buffers()):
+                if self._comm.size > 1 and tensor.layout is torch.strided:
+                    self._comm.broadcast(first := carried(tensor, name)).wait()
+                    if not torch.equal(value := put_down(first, tensor), tensor):
+                        tensor.data.copy_(value)
+        self._coordinator.models.append(model)
+        self.unprepared.note_model()
+        self._start_engine(model)
+
+    def _start_engine(self, model: nn.Module) -> None:
+        engine, enter = self._plan.engine, self._hooks.enter_context
+        if engine == "compiled":
+            enter(replaced(model, CALL_OVERRIDE, compile_call(plain_call(model))))
+        elif engine != "eager" and call_override(model) is None:
+            enter(native_operators(model))
+            if self.native is not None:
+                enter(follow_model(self.native.follower, model))
+
+    def _start_native_steps(self) -> NativeSteps | None:
+        if self._plan.engine not in ("auto", "native") or self._coordinator.split:
+            return None
+        if obstacle := support.find_obstacle():
+            is_asked_for = self._plan.engine == "native" or library.load() is not None
+            level = logging.WARNING if is_asked_for and self._comm.rank == 0 else logging.DEBUG
+            log.log(level, "engine=%s: torch computes the steps, since %s", self._plan.engine, obstacle)
+            return None
+        native = NativeSteps(self._coordinator)
+        self._hooks.callback(native.follower.close)
+        return native
+
+    # -- loaders ---------------------------------------------------------------------------------------------------
+
+    def _add_loader(self, loader: Any) -> DividedLoader:
+        loaders = self._coordinator.loaders
+        with contextlib.suppress(TypeError, AttributeError):
+            self._coordinator.losses.lengths.append(len(loader.dataset))
+        passes = Passes(loader, self._divider, loaders, looks_ahead=self._plan.micro_batches > 1)
+        self._coordinator.agree_on_order(passes)
+        loaders.append(passes)
+        return divided_loader(passes)
+
+    def forget(self, loader: DividedLoader) -> None:
+        """Undo `add` for a loader."""
+        passes = passes_of(loader)
+        del self._results[id(passes.loader)]
+        self._coordinator.loaders.forget(passes)
+
+    def _example(self) -> Any:
+        """The model's arguments in the first batch of the first loader."""
+        if not self._coordinator.loaders:
+            raise BadInput(
+                "A plan that splits the model calls it once to see its layers, so it needs a batch. Prepare the loader "
+                "together with the model, or give the model's arguments: worker.prepare(…, example=x)."
+            )
+        batch = self._coordinator.loaders[0].first_batch()
+        return batch[0] if isinstance(batch, list | tuple) else batch
+
+    # -- optimizers ------------------------------------------------------------------------------------------------
+
+    def _add_optimizer(self, optimizer: Optimizer, example: Any) -> None:
+        coordinator, enter = self._coordinator, self._hooks.enter_context
+        self.unprepared.note_prepared()
+        parameters = {p for group in optimizer.param_groups for p in group["params"]}
+        models = [model for model in coordinator.models if not parameters.isdisjoint(model.parameters())]
+        self._check_optimizer(optimizer, parameters, models)
+        model = models[0] if len(models) == 1 else nn.ModuleList(models)
+        names = list(model.state_dict())
+        if coordinator.split and example is None:
+            example = self._example()
+        if self._plan.engine in ("auto", "native"):
+            enter(native_update(optimizer))
+        learner = partitioned_model.learner_for(model, optimizer, example, coordinator)
+        coordinator.add(learner)
+        enter(around_method(optimizer, "step", functools.partial(optimizer_step.step, coordinator, learner)))
+        if self.native is not None:
+            enter(follow_optimizer(self.native.follower, optimizer))
+        enter(around_method(optimizer, "add_param_group", functools.partial(self._add_param_group, learner)))
+        # A scaler would leave it to a fused optimizer to unscale and skip, which strategies and idle workers cannot.
+        if self._comm.size > 1 or not self._plain_mean:
+            enter(replaced(optimizer, STEP_UNSCALES, False))
+        if coordinator.split:
+            enter(partitioned_model.as_whole_model(learner, coordinator, names))
+        if coordinator.split or learner.replica.sliced:
+            enter(partitioned_model.as_whole_optimizer(learner, coordinator))
+        if not self._plan.strategy.joins_gradients:
+            for module in model.modules():  # the loop may call any part of the model
+                if not parameters.isdisjoint(module.parameters()):
+                    enter(around_call(module, functools.partial(self._forward, learner, module)))
+
+    def _check_optimizer(self, optimizer: Optimizer, parameters: set[Tensor], models: Sequence[nn.Module]) -> None:
+        coordinator, plan, name = self._coordinator, self._plan, type(optimizer).__name__
+        searches = isinstance(optimizer, torch.optim.LBFGS) and (self._plain_mean or not plan.strategy.joins_gradients)
+        facts = dataclasses.replace(
+            self._facts,
+            elementwise=optimizers.is_elementwise(optimizer),
+            stateless=optimizers.is_stateless(optimizer),
+            served=served(optimizer),
+            optimizer_problem=None if searches else optimizers.gradients_problem(optimizer),
+        )
+        resolve(plan, facts)
+        if coordinator.split and (len(models) != 1 or coordinator.learners):
+            raise BadInput(
+                f"worker.prepare() of {name} with a plan that splits the model: that works for one model with one "
+                "optimizer. Prepare these two together, or use a mesh with only a data axis and shard=0 or 1."
+            )
+        if not coordinator.learners:
+            return
+        if plan.micro_batches > 1:
+            raise BadInput(
+                f"micro_batches={plan.micro_batches} with a second optimizer: it accumulates for a single one. Use "
+                "`with worker.accumulate():`."
+            )
+        if self._comm.servers is not None or plan.strategy.exchange.partners is Partners.ROUND:
+            raise BadInput(
+                f"A second optimizer under {plan.strategy} on {plan.transport}: its servers hold the parameters of a "
+                "single one. Use another strategy, such as synchronous or local."
+            )
+        if not self._plain_mean and any(
+            not parameters.isdisjoint(x.gradients.parameters) for x in coordinator.learners
+        ):
+            raise BadInput(
+                f"worker.prepare() of {name}, whose parameters another optimizer has, too: {plan.strategy} keeps state "
+                "for each parameter once. To change the optimizer, call worker.start_over() and prepare again."
+            )
+
+    def _forward(
+        self, learner: Learner, module: nn.Module, call: Callable[..., Any], /, *args: Any, **kwargs: Any
+    ) -> Any:
+        if module.training and torch.is_grad_enabled():
+            self._coordinator.before_forward(learner)
+        return call(*args, **kwargs)
+
+    def _add_param_group(self, learner: Learner, add: Callable[[Any], None], param_group: Any) -> None:
+        add(param_group)
+        self._coordinator.lay_out(learner)
+
+
+def _kind(x: Any) -> str:
+    if isinstance(x, nn.Module):
+        if any(map(nn.parameter.is_lazy, x.parameters())):
+            raise BadInput(
+                f"worker.prepare() of {type(x).__name__}, whose lazy layers have no parameters yet. Call the model on "
+                "a batch first."
+            )
+        return "model"
+    if isinstance(x, Optimizer):
+        return "optimizer"
+    if isinstance(x, list | tuple) and any(isinstance(item, nn.Module | Optimizer) for item in x[:1]):
+        raise BadInput(
+            "worker.prepare() of a list of models or optimizers: give each by itself, e.g. prepare(*models)."
+        )
+    is_data_set = isinstance(x, torch.utils.data.Dataset)
+    if isinstance(x, Iterable) and not is_data_set and not isinstance(x, str | bytes | dict | Tensor):
+        return "loader"
+    if hasattr(x, "state_dict") and hasattr(x, "load_state_dict"):
+        return "object"
+    raise BadInput(
+        f"worker.prepare() of a {type(x).__name__}: it takes models, optimizers, loaders, and objects with a "
+        f"state_dict() such as schedulers. {'Put it into a DataLoader' if is_data_set else 'Leave it out'}."
+    )

@@ -1,0 +1,1 @@
+"""`manyhands run`: run a script on every worker, with its signals and standard streams."""

@@ -1,0 +1,228 @@
+"""`manyhands run`: every worker of a team runs the user's script, as ``python script.py`` would."""
+
+from __future__ import annotations
+
+import argparse
+import atexit
+import contextlib
+import gc
+import logging
+import os
+import sys
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Any, NoReturn, cast
+
+import numpy as np
+import torch
+
+from manyhands._internal.host.process_memory import Allocator
+from manyhands.api.common.resolve_plan import machine_facts
+from manyhands.communication import transport_named
+from manyhands.errors import BadInput, EscapingFormatter, OutOfStep, PeerLost, WorkerFailed
+from manyhands.launch.failure_reports import own_traceback
+from manyhands.launch.worker_group import Team, team
+from manyhands.launch.worker_process import Member
+from manyhands.plan import Decided, server_ranks
+from manyhands.strategies.parameter_server.server import serving
+from manyhands.user_loop import join
+from manyhands.user_loop.plan import decide
+from manyhands.user_loop.run import interpreter, signals, standard_input
+from manyhands.user_loop.run.exit_status import reason_of, status_of
+from manyhands.user_loop.run.interpreter import check_script as check_script
+from manyhands.user_loop.run.standard_error import HeldLines, filter_stderr
+from manyhands.user_loop.step.torch_hooks import around_backward
+from manyhands.user_loop.step.unprepared import PREPARE
+
+log = logging.getLogger(__name__)
+
+
+def run(script: Path, arguments: Sequence[str], options: Mapping[str, Any], *, all_output: bool = False) -> None:
+    """Run ``script`` on the workers that ``options`` ask for: fields of a `Plan`, and ``out``.
+
+    Unless ``all_output``, other workers than 0 show only their own errors and warnings.
+    The first worker that fails ends all.
+    """
+    check_script(script)
+    facts = machine_facts()
+    if (facts.launched or 1) > 1:
+        raise BadInput(
+            f"manyhands run under {facts.launcher}: both start workers. Give {facts.launcher} the script itself, and "
+            "name the strategy in mh.join()."
+        )
+    plan = decide({name: value for name, value in options.items() if name != "out"}, facts)
+    progress = _Progress()
+    has_processes = not transport_named(plan.transport).in_caller()
+    with (
+        HeldLines() as held_lines,
+        standard_input.serve() if has_processes else contextlib.nullcontext("") as input_address,
+        team_for(plan) as workers,
+        signals.passed_on(workers, plan.workers, lambda: len(progress.joins) == plan.workers),
+    ):
+
+        def report(rank: int, value: Any) -> None:
+            if isinstance(value, dict):
+                held_lines.add(rank, value["line"])
+            else:
+                progress.note(rank, value)
+
+        job = str(script), list(arguments), dict(options), plan.workers, all_output, input_address
+        try:
+            statuses = workers.run(f"{__name__}:work", *job, report=report)
+        except WorkerFailed as e:
+            if progress.first_failure is not None and e.rank in progress.stranded:
+                raise progress.first_failure from None
+            raise
+    if plan.workers > 1 and not progress.joins[0] and statuses[0] is None:  # --help exits with 0
+        log.warning("%s never called mh.join(), so each of %d workers did all of its work", script, plan.workers)
+
+
+class _Progress:
+    """What the launcher knows of the scripts, from the workers' reports."""
+
+    def __init__(self) -> None:
+        #: For each worker whose script has begun, how often it has joined.
+        self.joins: dict[int, int] = {}
+        #: The first error that has closed a worker. Its script may catch it, or clean up for long.
+        self.first_failure: WorkerFailed | None = None
+        #: The workers that have failed only because they lost another.
+        self.stranded: set[int] = set()
+        self._ended: set[int] = set()
+
+    def note(self, rank: int, report: Any) -> None:
+        """Take a report; raises if a worker waits in `join` for one whose script has ended."""
+        match report:
+            case "begins" | "joins":
+                self.joins[rank] = self.joins.get(rank, -1) + 1
+            case "ends":
+                self._ended.add(rank)
+            case "stranded":
+                self.stranded.add(rank)
+            case [step, reason, traceback]:
+                self.first_failure = self.first_failure or WorkerFailed(rank, step, reason, traceback)
+        for left in self._ended:
+            if waiting := [other for other, joins in self.joins.items() if joins > self.joins[left]]:
+                raise OutOfStep(
+                    f"Worker {min(waiting)} calls mh.join(), but worker {left} has ended its script. All workers have "
+                    "to join equally often. Join first, and decide together with `if worker.any(…):`."
+                )
+
+
+def team_for(plan: Decided) -> Team:
+    """Start the plan's workers and servers."""
+    size, allocator = plan.workers + server_ranks(plan), cast(Allocator, plan.allocator)
+    return team(plan.transport, size, threads=plan.threads, timeout_s=plan.timeout_s, allocator=allocator, prints=True)
+
+
+def work(
+    member: Member,
+    script: str,
+    arguments: list[str],
+    options: dict[str, Any],
+    workers: int,
+    all_output: bool,
+    input_address: str,
+) -> int | None:
+    """One rank's job; returns 0 if the script has called ``sys.exit(0)``."""
+    comm, program = member.comm, interpreter.Program(script, arguments)
+    own_process = not transport_named(comm.transport).in_caller()
+    with contextlib.ExitStack() as stack:
+        stack.enter_context(program)
+        until_joined = stack.enter_context(contextlib.ExitStack())
+        if own_process:
+            until_joined.enter_context(around_backward(_reject_backward))
+            sys.stdin = standard_input.open_for(comm.rank, input_address)
+            stack.enter_context(_as_a_script(quiet=comm.rank > 0 and not all_output))
+            if comm.size > 1 and not all_output:
+                stack.enter_context(filter_stderr(comm.rank, lambda line: member.report({"line": line})))
+        else:
+            stack.callback(interpreter.flush_files)
+            stack.callback(atexit.register, program.__enter__)  # for the script's exit handlers, which run after it
+        stack.push(lambda _, error, __: _report_failure(member, error))
+        group = stack.enter_context(serving(comm, comm.size - workers))
+        if group is None:  # a server, whose work is done
+            return None
+
+        def on_failure(error: BaseException) -> None:
+            comm.step = group.step
+            if not isinstance(error, PeerLost):
+                member.report([comm.step, reason_of(error), own_traceback(error)])
+
+        def on_join() -> None:
+            until_joined.close()
+            member.report("joins")
+
+        torch.seed()  # forked workers would otherwise begin every run with the numbers of their server
+        np.random.seed()
+        join.draw_alike(group)
+        with join.seated(group, options, on_join=on_join, on_failure=on_failure):
+            if own_process:
+                signals.listen()
+            member.report("begins")
+            ending = program.run()
+            if isinstance(ending, _WrongArguments):
+                raise BadInput(ending.message)
+            if ending is not None and ending.code:
+                error = WorkerFailed(comm.rank, group.step, reason_of(ending))
+                error.exit_code = status_of(ending)
+                raise error
+            if own_process:
+                interpreter.finish()
+    member.report("ends")
+    status = None if ending is None or ending.code is None else 0
+    del program, ending
+    gc.collect()  # objects of the script may clean up when they are deleted
+    return status
+
+
+def _report_failure(member: Member, error: BaseException | None) -> None:
+    """Tell the launcher and the other workers before the script's exit handlers run, which may take long."""
+    if isinstance(error, PeerLost):
+        member.report("stranded")
+    if error is not None:
+        member.failing(error)
+        member.comm.fail()
+
+
+def execute(script: str, arguments: Sequence[str]) -> int | str | None:
+    """Run ``script`` as the main program; return what it gave to ``sys.exit``."""
+    with interpreter.Program(script, arguments) as program:
+        ending = program.run()
+    if isinstance(ending, _WrongArguments):
+        raise BadInput(ending.message)
+    return None if ending is None else ending.code
+
+
+class _WrongArguments(SystemExit):
+    """The exit of argparse, with its message. All workers have the same, so the launcher prints it, once."""
+
+    def __init__(self, message: str) -> None:
+        super().__init__(2)
+        self.message = message
+
+
+def _refuse_arguments(parser: argparse.ArgumentParser, message: str) -> NoReturn:
+    raise _WrongArguments(f"{parser.prog}: error: {message}\n{parser.format_usage().rstrip()}")
+
+
+@contextlib.contextmanager
+def _as_a_script(*, quiet: bool) -> Iterator[None]:
+    """Set up a worker's own process for a script."""
+    argparse.ArgumentParser.error = _refuse_arguments  # type: ignore[method-assign, assignment]
+    if quiet:
+        with open(os.devnull, "w") as nowhere:
+            os.dup2(nowhere.fileno(), 1)
+    sys.stdout.reconfigure(line_buffering=True)  # type: ignore[union-attr]  # a failure elsewhere kills this process
+    handler, logger = logging.StreamHandler(), logging.getLogger("manyhands")
+    handler.setFormatter(EscapingFormatter("manyhands: %(message)s"))
+    logger.addHandler(handler)
+    logger.propagate = False
+    with interpreter.as_new_process():
+        yield
+
+
+def _reject_backward(*_: object) -> NoReturn:
+    raise BadInput(
+        "The script trains without mh.join(), so every worker would do all of the work. Add two lines before the "
+        f"loop: `worker = mh.join()` and {PREPARE}."
+    )

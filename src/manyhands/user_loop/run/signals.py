@@ -1,0 +1,111 @@
+"""Ctrl-C, Ctrl-Z and SIGTERM under `manyhands run`: each worker's script gets them once, and may save before it ends.
+
+Every worker leads a process group. So the terminal's signals reach only the launcher, which passes them on, and the
+launcher can end the processes that a failed script has started.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import signal
+import sys
+import threading
+import time
+from collections.abc import Callable, Iterator, Sequence
+from types import FrameType
+from typing import Any
+
+from greenlet import getcurrent
+
+from manyhands.launch.groups.base import Team
+
+#: How long scripts may take to end after a signal, as under torchrun; a second signal ends them at once.
+PATIENCE_S = 30.0
+#: Signals within this time count as one: ``timeout`` and ``uv run`` send theirs twice.
+ONCE_S = 0.2
+#: The modules through which a script enters calls that communicate.
+_COLLECTIVE = {
+    f"manyhands.user_loop.{name}"
+    for name in ("worker", "prepare", "coordination.coordinator", "step.partitioned_model", "step.torch_hooks")
+}
+
+
+@contextlib.contextmanager
+def passed_on(team: Team, workers: int, started: Callable[[], bool]) -> Iterator[None]:
+    """The launcher's side. After Ctrl-C or SIGTERM the block raises `KeyboardInterrupt`, however the scripts end."""
+    pids = team.pids[:workers]
+    first_at: float | None = None
+
+    def interrupt(number: int, _: object) -> None:
+        nonlocal first_at
+        if first_at is None and started():
+            first_at = time.monotonic()
+            team.end_within(PATIENCE_S)
+            _send(os.killpg if number == signal.SIGINT else os.kill, pids, number)
+        elif first_at is None or time.monotonic() - first_at > ONCE_S:
+            raise KeyboardInterrupt
+
+    def suspend(number: int, _: object) -> None:
+        _send(os.killpg, pids, number)
+        os.kill(os.getpid(), signal.SIGSTOP)
+        _send(os.killpg, pids, signal.SIGCONT)
+
+    with contextlib.ExitStack() as restoring:
+        if pids and threading.current_thread() is threading.main_thread():
+            for number, handler in {
+                signal.SIGINT: interrupt,
+                signal.SIGTERM: interrupt,
+                signal.SIGTSTP: suspend,
+            }.items():
+                if signal.getsignal(number) is not signal.SIG_IGN:
+                    restoring.callback(signal.signal, number, signal.signal(number, handler))
+        try:
+            yield
+        except BaseException:
+            if pids:  # never on Windows, which has neither name
+                _send(os.killpg, pids, signal.SIGKILL)
+            if first_at is None:
+                raise
+    if first_at is not None:
+        raise KeyboardInterrupt
+
+
+def _send(kill: Callable[[int, int], None], pids: Sequence[int], number: int) -> None:
+    for pid in pids:
+        with contextlib.suppress(ProcessLookupError, PermissionError):
+            kill(pid, number)
+
+
+def listen() -> None:
+    """The worker's side: from now on Ctrl-C raises `KeyboardInterrupt` in its script."""
+    if os.getpgrp() != os.getpid():
+        os.setpgid(0, 0)
+    for number in (signal.SIGTTIN, signal.SIGTTOU):  # they would stop a group that uses the terminal from behind
+        signal.signal(number, signal.SIG_IGN)
+    signal.signal(signal.SIGINT, _interrupt)
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGINT])
+
+
+def collective_caller(frame: FrameType | None) -> FrameType | None:
+    """The frame that has entered the call of ours in which ``frame`` runs; None if it runs in no such call."""
+    caller, parent = None, getcurrent().parent
+    while frame is not None:
+        if frame.f_globals.get("__name__") in _COLLECTIVE:
+            caller = frame.f_back
+        frame = frame.f_back
+        if frame is None and parent is not None:  # a strategy's step has a stack of its own
+            frame, parent = parent.gr_frame, parent.parent
+    return caller
+
+
+def _interrupt(_: int, frame: FrameType | None) -> None:
+    """Raise `KeyboardInterrupt`, but only after an exchange: the script may catch it and call ``worker.save``."""
+
+    def interrupt(*_: Any) -> None:
+        raise KeyboardInterrupt  # which also ends the tracing
+
+    if (caller := collective_caller(frame)) is None:
+        raise KeyboardInterrupt
+    caller.f_trace = interrupt
+    sys.settrace(lambda *_: None)

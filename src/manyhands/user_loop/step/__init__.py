@@ -1,0 +1,1 @@
+"""Intercepting the user's backward pass and optimizer step."""

@@ -1,0 +1,158 @@
+"""Moves the gradients that the user's backward has left in ``.grad`` into the flat vectors that strategies exchange.
+
+The loop keeps its own ``zero_grad``, in any form. A gradient that is not the view into the flat vector is copied there,
+and a parameter without one counts as unused, as it does for torch's optimizers.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import operator
+from collections.abc import Iterator, Sequence
+
+import torch
+from torch import Tensor
+
+from manyhands._internal.torch_compat import tensor_version
+from manyhands.interfaces import Piece
+from manyhands.replica.updates.slice_update import Span
+
+_get_grad = operator.attrgetter("grad")
+
+
+class Gradients:
+    """The gradients of one optimizer's parameters, in the order of ``spans``."""
+
+    def __init__(self, pieces: Sequence[Piece], spans: Sequence[Sequence[Span]]) -> None:
+        self.vectors = [piece.grad for piece in pieces]
+        self.spans = [span for of_piece in spans for span in of_piece]
+        self.parameters = [span.parameter for span in self.spans]
+        self.views: list[Tensor] = [p.grad for p in self.parameters if p.grad is not None]
+        self.index = {id(view): i for i, view in enumerate(self.views)}
+        # `Module.to` and `p.grad.data = …` keep the Python object of a view, but give it other memory.
+        self._homes = [view.data for view in self.views]
+        self._addresses = [view.data_ptr() for view in self.views]
+        self._graphs: dict[int, Tensor] = {}  # the gradients that can be differentiated again
+        self._reached = [False] * len(self.views)
+        self._window: list[Tensor] = []  # the weighted sum over the micro-batches so far
+        self.clear()
+
+    def clear(self) -> None:
+        """Drop all gradients."""
+        for parameter in self.parameters:
+            parameter.grad = None
+
+    def collect(self) -> None:
+        """Make every ``.grad`` the view into its flat vector, with the values that it has; zeros for None."""
+        if list(map(Tensor.data_ptr, self.views)) != self._addresses:
+            self._restore_views()
+        if all(map(operator.is_, map(_get_grad, self.parameters), self.views)):
+            return
+        for i, (parameter, view) in enumerate(zip(self.parameters, self.views, strict=True)):
+            if parameter.grad is not view:
+                self._take(i)
+
+    def _restore_views(self) -> None:
+        for parameter, view, home in zip(self.parameters, self.views, self._homes, strict=True):
+            if view.data_ptr() != home.data_ptr():
+                if parameter.grad is view:
+                    parameter.grad = view.data
+                view.data = home
+
+    def _take(self, i: int) -> None:
+        parameter, view = self.parameters[i], self.views[i]
+        grad = parameter.grad
+        self._reached[i] = grad is not None
+        if self._graphs:
+            self._graphs.pop(i, None)
+        if grad is None:
+            view.zero_()
+        elif grad.is_sparse:
+            view.zero_().add_(grad)
+        elif grad.requires_grad:
+            self._graphs[i] = grad
+            view.copy_(grad.detach())
+        else:
+            view.copy_(grad)
+        parameter.grad = view
+
+    def attach_graphs(self) -> None:
+        """Let the gradients from ``create_graph=True`` be differentiated again; their derivative is this worker's."""
+        for i, grad in self._graphs.items():
+            if self.parameters[i].grad is self.views[i]:
+                with torch.enable_grad():
+                    self.parameters[i].grad = self.views[i] + (grad - grad.detach())
+        self._graphs.clear()
+
+    @contextlib.contextmanager
+    def watching(self) -> Iterator[None]:
+        """Inside, note which parameters backward reaches; for passes that add to gradients which are in place."""
+
+        def note(i: int) -> torch.utils.hooks.RemovableHandle:
+            register = self.parameters[i].register_post_accumulate_grad_hook
+            return register(lambda _: self._reached.__setitem__(i, True))  # type: ignore[no-untyped-call, no-any-return]
+
+        with contextlib.ExitStack() as hooks:
+            for i, parameter in enumerate(self.parameters):
+                if parameter.requires_grad:
+                    hooks.enter_context(note(i))
+            yield
+
+    def note_reached(self, written: Sequence[Tensor]) -> None:
+        """Note the parameters whose gradients a program has written, which `collect` finds in place."""
+        if not all(self._reached):
+            ids = set(map(id, written))
+            self._reached = [old or id(p) in ids for p, old in zip(self.parameters, self._reached, strict=True)]
+
+    def used(self) -> list[bool]:
+        """For each parameter, whether a plain loop would have a gradient for it now. Call `collect` first."""
+        if all(self._reached):
+            return list(self._reached)
+        return [reached or bool(view.any()) for reached, view in zip(self._reached, self.views, strict=True)]
+
+    def keep_only(self, used: Sequence[bool]) -> None:
+        """Set the gradients of all other parameters to None, so that they are not updated."""
+        self._reached = list(used)
+        for parameter, is_used in () if all(used) else zip(self.parameters, used, strict=True):
+            if not is_used:
+                parameter.grad = None
+
+    def owns(self, gradients: Sequence[Tensor]) -> list[bool]:
+        """For each of ``gradients``, whether it is the ``.grad`` of one of the parameters."""
+        if all(map(self.index.__contains__, map(id, gradients))):
+            return [True] * len(gradients)
+        own = self.views_by_gradient()
+        return [id(gradient) in own for gradient in gradients]
+
+    def views_by_gradient(self) -> dict[int, Tensor]:
+        """Map the ``id`` of each present ``.grad`` to the view that `collect` puts in its place."""
+        return {id(p.grad): view for p, view in zip(self.parameters, self.views, strict=True)}
+
+    def are_assigned(self) -> bool:
+        """Whether some ``.grad`` is another tensor than its view."""
+        return any(
+            p.grad is not None and p.grad is not view for p, view in zip(self.parameters, self.views, strict=True)
+        )
+
+    def stamp(self) -> list[tuple[int, int] | None]:
+        """A value that changes when a backward pass reaches any of the parameters."""
+        return [None if (grad := p.grad) is None else (id(grad), tensor_version(grad)) for p in self.parameters]
+
+    def scale(self, factor: float) -> None:
+        """Multiply all gradients; 0 also removes NaN."""
+        self.collect()
+        for vector in self.vectors:
+            vector.mul_(factor) if factor else vector.zero_()
+
+    def hold(self, weight: float) -> None:
+        """Put a micro-batch's gradients aside, where the loop's clipping and ``zero_grad`` do not reach them."""
+        self._window = self._window or [torch.zeros_like(vector) for vector in self.vectors]
+        for held, vector in zip(self._window, self.vectors, strict=True):
+            held.add_(vector, alpha=weight)
+            vector.zero_()
+
+    def release(self, total_weight: float) -> None:
+        """Make the weighted mean of what was put aside the gradients."""
+        for held, vector in zip(self._window, self.vectors, strict=True):
+            torch.div(held, total_weight or 1.0, out=vector)
+            held.zero_()

@@ -1,0 +1,176 @@
+"""One optimizer of the user's loop with its model, and the strategy's unchanged step, which the loop drives.
+
+begin       the step runs until it needs gradients: it may pull parameters, or wait for slower workers
+exchange    it gets the loop's gradients and runs until it would update
+finish      the loop's optimizer has updated, and the step runs to its end: it may average parameters
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Iterator, Sequence
+from typing import cast
+
+import greenlet
+import torch
+from torch import Tensor, nn
+
+from manyhands._internal.torch_compat import tensor_version
+from manyhands.communication.communicator import Communicator
+from manyhands.interfaces import Batch, Partners, Replica, Strategy
+from manyhands.parallelism.cut import MakesReplica
+from manyhands.parallelism.sharded.replica import ShardedReplica
+from manyhands.replica.data_replica import DataReplica
+from manyhands.replica.views import Homes
+from manyhands.user_loop.step.gradients import Gradients
+from manyhands.user_loop.step.replica import NO_LOSS, LoopReplica, Pause, pause
+
+
+class Learner:
+    """An optimizer under a strategy. Creating it is collective."""
+
+    def __init__(
+        self,
+        model: nn.Module,
+        optimizer: torch.optim.Optimizer,
+        make_replica: MakesReplica,
+        strategy: Strategy,
+        comm: Communicator,
+    ) -> None:
+        self.model, self.optimizer, self.strategy, self.comm = model, optimizer, strategy, comm
+        #: The user's ``optimizer.step``, before it was wrapped.
+        self.plain_step: Callable[..., object] = optimizer.step
+        self.steps = 0
+        #: Whether the optimizer is only a placeholder, because the loop has prepared none.
+        self.is_adopted = False
+        self._make_replica = make_replica
+        self._batch = Batch(None, None, 0)
+        self.lay_out()
+
+    def lay_out(self) -> None:
+        """Put the optimizer's parameters into flat vectors and start the strategy on them. Collective."""
+        strategy, comm = self.strategy, self.comm
+        parameters = [p for group in self.optimizer.param_groups for p in group["params"]]
+        self._frozen = [p for p in parameters if not p.requires_grad]
+        earlier = [(p, p.grad) for p in parameters if p.grad is not None]
+        # Workers keep their own copy where they can: the loop may read and write parameters at any time.
+        common = strategy.exchange.partners is Partners.MEMORY
+        with _only_trainable(self.model, parameters), comm.counting("control"):
+            inner = self._make_replica(self.model, self.optimizer, nn.Identity(), comm, common=common, sparse=False)
+        self.inner: DataReplica = inner
+        #: The same, if it gathers parameters and divides gradients within the loop's forward and backward passes.
+        self.sharded = inner if isinstance(inner, ShardedReplica) else None
+        self.gradients = Gradients(inner.pieces, inner.spans)
+        for parameter, grad in earlier:
+            parameter.grad = grad if grad.shape == parameter.shape else None
+        if self.sharded is None:
+            _separate_storages(self.gradients.parameters)
+        self._homes = Homes(self.gradients.parameters)
+        self._addresses = list(map(Tensor.data_ptr, self.gradients.parameters))
+        held_by_several = any(comm.over(piece.replicated_over).size > 1 for piece in inner.pieces)
+        sliced = strategy.parameters == "common" and not common and held_by_several
+        self.replica = LoopReplica(inner, self.gradients, sliced=sliced, agreed=strategy.joins_gradients)
+        with comm.counting("control"):
+            self.worker = strategy.start(cast(Replica, self.replica), comm)
+        self.paused = Pause.BETWEEN_STEPS
+        self._steps = greenlet.greenlet(self._all_steps)
+
+    @property
+    def is_outdated(self) -> bool:
+        """Whether a parameter has become trainable since `lay_out`, or has another dtype, device or shape."""
+        if self._frozen and any(p.requires_grad for p in self._frozen):
+            return True
+        if self.sharded is not None or list(map(Tensor.data_ptr, self.gradients.parameters)) == self._addresses:
+            return False
+        return self._homes.have_changed_form()
+
+    def begin(self) -> None:
+        """Begin a step, unless one waits for gradients already."""
+        if self.paused is Pause.BETWEEN_STEPS:
+            self._resume()
+
+    def exchange(
+        self, weight: float, samples: int, total: int | None, backward: Callable[[], None] | None = None
+    ) -> None:
+        """Give the collected gradients to the strategy; ``backward`` adds to them first, while they are being sent."""
+        self.begin()
+        replica, batch = self.replica, self._batch
+        replica.count, batch.count, batch.total = weight, samples, total
+        announcer = None if replica.ready is None else self.inner.announcing(replica.ready)
+        if backward is not None:
+            if announcer is not None:
+                announcer.last_pass(NO_LOSS, weight)
+            with self.gradients.watching():
+                backward()
+        if announcer is not None:
+            announcer.finish(NO_LOSS, weight)
+        self._resume()
+
+    def finish(self, *, updates: bool) -> None:
+        """Run the rest of a step that waits for its update; ``updates`` is False if the loop has left that out."""
+        if self.paused is Pause.UPDATE:
+            self.replica.updates = updates
+            self._resume()
+
+    def end_passes(self) -> None:
+        """Bring sharded parameters back into reach after a forward pass that no backward pass has followed."""
+        if self.sharded is not None:
+            self.sharded.end_passes()
+
+    def keep_only(self, used: Sequence[bool]) -> None:
+        """Update only these parameters in this step."""
+        self.gradients.keep_only(used)
+        if self.replica.sliced:
+            flags = iter(used)
+            for i, spans in enumerate(self.inner.spans):
+                self.inner.set_used(i, [next(flags) for _ in spans])
+
+    def collect_parameters(self) -> None:
+        """Move values that the loop has assigned to a parameter's ``.data`` back into the flat vectors."""
+        self._homes.bring_back()
+
+    def stamp(self) -> list[object]:
+        """Return a value that changes when parameters or gradients are changed in place, or gradients replaced."""
+        return [*map(tensor_version, self.gradients.parameters), *self.gradients.stamp()]
+
+    def close(self) -> None:
+        """End the strategy's step, and give parameters and gradients memory of their own again."""
+        if self._steps:
+            self._steps.throw()
+        for parameter in self.gradients.parameters:
+            parameter.data = parameter.data.clone()
+            parameter.grad = None if parameter.grad is None else parameter.grad.clone()
+
+    def _resume(self) -> None:
+        if self._steps.dead:  # the last step has raised, and the loop has caught that
+            self._steps = greenlet.greenlet(self._all_steps)
+        self.paused = Pause.BETWEEN_STEPS
+        self.paused = self._steps.switch()
+
+    def _all_steps(self) -> None:
+        while True:
+            self.worker.step(self._batch)
+            pause(Pause.BETWEEN_STEPS)
+
+
+def _separate_storages(parameters: Sequence[Tensor]) -> None:
+    """Give each CPU parameter a storage of its own over the same memory; safetensors rejects parts of a storage."""
+    for parameter in parameters:
+        if parameter.is_cpu and parameter.numel():
+            start, size = int(parameter.storage_offset()), parameter.element_size()
+            storage = parameter.untyped_storage()[start * size : (start + parameter.numel()) * size]
+            parameter.data = parameter.new_empty(0).set_(storage, 0, parameter.shape, parameter.stride())
+
+
+@contextlib.contextmanager
+def _only_trainable(model: nn.Module, parameters: Sequence[nn.Parameter]) -> Iterator[None]:
+    """Inside, the model's other parameters are frozen: another optimizer may have them, so no warning is due."""
+    own = set(parameters)
+    others = [p for p in model.parameters() if p.requires_grad and p not in own]
+    for parameter in others:
+        parameter.requires_grad_(False)
+    try:
+        yield
+    finally:
+        for parameter in others:
+            parameter.requires_grad_(True)

@@ -1,0 +1,73 @@
+"""The native engine in a user's loop: a recorded step's backward pass goes through the coordinator like any other.
+
+The coordinator reads the weight of the loss from the graph of the recorded step, which returns this step's masks and
+factors. The program writes gradients straight into the flat buffers.
+"""
+
+from __future__ import annotations
+
+import logging
+
+import torch
+from torch import Tensor, nn
+
+from manyhands.engines.tape.follower import Follower
+from manyhands.engines.tape.gradients import GradientHomes
+from manyhands.engines.tape.graph import UnreadableValue
+from manyhands.engines.tape.native_pass import NativePass
+from manyhands.user_loop.coordination.coordinator import Coordinator
+from manyhands.user_loop.losses.terms import Term
+from manyhands.user_loop.step.torch_hooks import BackwardCall
+
+log = logging.getLogger(__name__)
+
+
+class NativeSteps:
+    """One worker's follower. Close it with the worker."""
+
+    def __init__(self, coordinator: Coordinator) -> None:
+        self._coordinator = coordinator
+        self._declared: Term | None = None
+        comm, plan = coordinator.comm, coordinator.plan
+        self._level = logging.WARNING if plan.engine == "native" and comm.rank == 0 else logging.DEBUG
+        self.follower = Follower(
+            GradientHomes(self._find_view),
+            run_pass=self._run_pass,
+            keeps_graph=comm.size > 1 or plan.micro_batches > 1,
+            on_reason=self._log_reason,
+        )
+
+    def backward(self, loss: Tensor, declared: Term | None) -> bool:
+        """Run the backward pass of a loss that the user has ``declared``; return False if torch has to."""
+        self._declared = declared
+        try:
+            return self.follower.is_in_step and self.follower.backward(loss)
+        finally:
+            self._declared = None
+
+    def _find_view(self, parameter: nn.Parameter) -> Tensor | None:
+        for learner in self._coordinator.learners:
+            for own, view in zip(learner.gradients.parameters, learner.gradients.views, strict=True):
+                if own is parameter:
+                    return view
+        return None
+
+    def _log_reason(self, reason: str) -> None:
+        log.log(self._level, "engine=%s: torch computes a step, since %s", self._coordinator.plan.engine, reason)
+
+    def _run_pass(self, native: NativePass) -> None:
+        coordinator = self._coordinator
+
+        def run(factor: float) -> None:
+            native.run(factor)
+            for learner in coordinator.learners:
+                learner.gradients.note_reached(native.parameters)
+
+        try:
+            coordinator.backward(BackwardCall((native.root,), (None,), recorded=native), run, self._declared)
+        except UnreadableValue as error:  # while the loss was read, so before any communication
+            loss = native.leave_to_torch(str(error))
+            call = BackwardCall((loss,), (None,))
+            coordinator.backward(
+                call, lambda factor: torch.autograd.backward(loss, call.scale_gradients(factor)), self._declared
+            )

@@ -1,0 +1,118 @@
+"""Runs an optimizer's ``step`` between the exchange of gradients and the rest of the strategy's step."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.optim import Optimizer
+
+from manyhands._internal.torch_compat import mark_stepped
+from manyhands.errors import BadInput
+from manyhands.interfaces import Partners
+from manyhands.user_loop.coordination.coordinator import Coordinator
+from manyhands.user_loop.step.learner import Learner
+
+Closure = Callable[[], Any]
+
+
+def step(coordinator: Coordinator, learner: Learner, method: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    """Call ``method``, the plain ``step`` of the learner's optimizer."""
+    mark_stepped(learner.optimizer)  # or a scheduler warns where servers or slices update
+    closure = args[0] if args else kwargs.get("closure")
+    coordinator.in_step = True
+    try:
+        if not callable(closure):
+            result = method(*args, **kwargs) if coordinator.begin_update(learner) else None
+            coordinator.end_update(learner)
+            return result
+
+        def call_with(replacement: Closure) -> Any:
+            return method(replacement, *args[1:], **kwargs) if args else method(**kwargs | {"closure": replacement})
+
+        if _calls_closure_first(learner.optimizer) or not _updates_itself(coordinator, learner):
+            return _step_after_closure(coordinator, learner, call_with, closure)
+        return _step_with_closure(coordinator, learner, call_with, closure)
+    finally:
+        coordinator.in_step = False
+
+
+def _calls_closure_first(optimizer: Optimizer) -> bool:
+    """Whether the step is one of torch's, which call the closure once and before all else; L-BFGS searches with it."""
+    return type(optimizer).step.__module__.startswith("torch.optim.") and not isinstance(optimizer, torch.optim.LBFGS)
+
+
+def _updates_itself(coordinator: Coordinator, learner: Learner) -> bool:
+    """Whether every step of the loop is an update by the user's own optimizer."""
+    plan = coordinator.plan
+    has_servers = plan.strategy.exchange.partners in (Partners.SERVERS, Partners.ROUND)
+    return plan.micro_batches == 1 and not learner.replica.sliced and not has_servers
+
+
+def _step_with_closure(
+    coordinator: Coordinator, learner: Learner, call_with: Callable[[Closure], Any], closure: Closure
+) -> Any:
+    """Let the optimizer call the closure when and as often as it likes."""
+    has_begun = False
+
+    def evaluate(*args: Any, **kwargs: Any) -> Any:
+        nonlocal has_begun
+        passes = coordinator.passes
+        loss = closure(*args, **kwargs)
+        if coordinator.passes == passes:  # a line search may ask for the loss alone
+            return loss
+        loss = whole_loss(coordinator, learner.optimizer, loss)
+        if has_begun:
+            coordinator.complete_gradients(learner)
+        else:
+            has_begun = True
+            coordinator.begin_update(learner)
+        return loss
+
+    coordinator.complete_gradients(learner)
+    result = call_with(evaluate)
+    if not has_begun:
+        coordinator.begin_update(learner)
+    coordinator.end_update(learner)
+    return result
+
+
+def whole_loss(coordinator: Coordinator, optimizer: Optimizer, loss: Any) -> Any:
+    """Return the whole batch's value of what a closure has returned, so that all workers search alike."""
+    if coordinator.has_mixed_terms and optimizer.param_groups[0].get("line_search_fn"):
+        coordinator.warn_main(
+            "line search",
+            "the closure's loss has terms that combine differently over workers, such as a mean and a sum. Its "
+            "gradient is exact, but the line search sees another value than in one process. Make all terms means over "
+            "the same values, or compute the loss from mh.gather(…)",
+        )
+    is_number = isinstance(loss, float) or (isinstance(loss, Tensor) and loss.numel() == 1)
+    return coordinator.whole_loss(loss) if is_number and coordinator.comm.size > 1 else loss
+
+
+def _step_after_closure(
+    coordinator: Coordinator, learner: Learner, call_with: Callable[[Closure], Any], closure: Closure
+) -> Any:
+    """Call the closure first, since its gradients decide whether the optimizer is called at all."""
+    with torch.enable_grad():
+        result = closure()
+    stamps: list[object] = []
+
+    def replay() -> Any:
+        if stamps != [learner.stamp()] and not _calls_closure_first(learner.optimizer):
+            raise BadInput(
+                f"{type(learner.optimizer).__name__} calls its closure again, or after it has changed weights or "
+                f"gradients. That cannot work with {coordinator.plan.strategy} and micro_batches="
+                f"{coordinator.plan.micro_batches}. Use the default strategy, without micro_batches."
+            )
+        stamps.clear()
+        return result
+
+    if coordinator.begin_update(learner):
+        if not _calls_closure_first(learner.optimizer):
+            stamps.append(learner.stamp())
+        result = call_with(replay)
+    coordinator.end_update(learner)
+    return result

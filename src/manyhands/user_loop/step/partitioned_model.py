@@ -1,0 +1,213 @@
+"""An own loop on workers that each hold a part of the model, or update a slice of it.
+
+The loop's ``state_dict`` and ``load_state_dict`` still see whole tensors, and clipping sees the norm of all parts.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from manyhands._internal.patching import around_call, around_method
+from manyhands._internal.torch_compat import CALL_OVERRIDE
+from manyhands.communication.reduction import slices
+from manyhands.errors import BadInput
+from manyhands.models.multiple_inputs import as_it_was, unpack_inputs
+from manyhands.parallelism.cut import Workload
+from manyhands.plan.partitioning import cut_of
+from manyhands.replica.updates.slice_update import in_memory_order, strides_of
+from manyhands.strategies.common.step_sync import rows_of_all
+from manyhands.training.checkpoints import run_state
+from manyhands.training.checkpoints.whole_model import part, together
+from manyhands.training.json_collectives import from_first
+from manyhands.user_loop.coordination.collective_check import Event
+from manyhands.user_loop.coordination.coordinator import Coordinator
+from manyhands.user_loop.loading.batch_rows import count_rows, take_rows
+from manyhands.user_loop.step.learner import Learner
+
+
+@dataclass
+class _Example:
+    """A data set of the one sample with which a cut is tried."""
+
+    inputs: Any
+
+    def __len__(self) -> int:
+        return 1
+
+    def __getitem__(self, index: int, /) -> tuple[Any, Any]:
+        return self.inputs, None
+
+    def rows(self, indices: Tensor) -> tuple[Any, Any]:
+        return self.inputs, None
+
+
+def learner_for(model: nn.Module, optimizer: torch.optim.Optimizer, example: Any, coordinator: Coordinator) -> Learner:
+    """Divide ``model`` in place as the plan says, and let the optimizer train this worker's part. Collective."""
+    plan, comm = coordinator.plan, coordinator.comm
+    eager = type(plan)(**vars(plan) | {"engine": "eager", "micro_batches": 1})
+    cut, workload = cut_of(eager), Workload(_Example(None), 1, None, nn.Identity(), "sgd")
+    if not cut.divides:
+        return Learner(model, optimizer, cut.divide(model, workload, comm).replica, plan.strategy, comm)
+    inputs = take_rows(example, slice(0, 1), count_rows(example))
+    workload = Workload(_Example(inputs), 1, None, nn.Identity(), "sgd")
+    names = {p: name for name, p in model.named_parameters()}
+    unpack_inputs(model, inputs, None, loss=workload.loss)
+    try:
+        with torch.random.fork_rng(devices=[]):
+            cut = cut_of(type(plan)(**vars(eager) | cut.fit(model, workload, [])))
+            division = cut.divide(model, workload, comm)
+        parts = dict(model.named_parameters())
+        for group in optimizer.param_groups:
+            for i, whole in enumerate(group["params"]):
+                if whole in names and (own := parts[names[whole]]) is not whole:
+                    group["params"][i] = own
+                    for key, value in optimizer.state.pop(whole, {}).items():
+                        cuts = _is_like(value, whole.shape)
+                        optimizer.state[own][key] = part(value, names[whole], division.blocks) if cuts else value
+        return Learner(model, optimizer, division.replica, plan.strategy, comm)
+    except TypeError as e:
+        raise BadInput(
+            f"{cut} calls the model once to see its layers, and that failed: {e}. Give the model's arguments for one "
+            "batch: worker.prepare(…, example=x), with a tuple or dict for several."
+        ) from e
+    finally:
+        as_it_was(model)
+
+
+def _is_like(value: Any, shape: Sequence[int]) -> bool:
+    return isinstance(value, Tensor) and value.dim() > 0 and tuple(value.shape) == tuple(shape)
+
+
+# -- gradients ---------------------------------------------------------------------------------------------------------
+
+
+def gather_gradients(learner: Learner) -> None:
+    """Make gradients whole of which each worker has the mean of its slice. Collective."""
+    learner.gradients.collect()
+    with learner.comm.counting("control"):
+        for piece in learner.inner.pieces:
+            learner.comm.over(piece.replicated_over).all_gather(piece.grad).wait()
+
+
+def with_global_norm(learner: Learner, gradients: Sequence[Tensor], order: float) -> list[Tensor]:
+    """``gradients``, with the learner's replaced by the norm of each worker's part of them. Collective."""
+    comm, inner, asked = learner.comm, learner.inner, set(map(id, gradients))
+    parts = []
+    for piece, spans in zip(inner.pieces, inner.spans, strict=True):
+        holders = comm.over(piece.replicated_over)
+        bounds = slices(piece.grad.numel(), holders.size)[holders.rank]
+        for span in spans:
+            start, stop = span.within(*bounds)
+            if span.name in inner.blocks:  # copied elements count only on the rank that owns them
+                stop = min(stop, span.start + inner.blocks[span.name].own)
+            if start < stop and id(span.parameter.grad) in asked:
+                parts.append(piece.grad[start:stop])
+    own = torch.nn.utils.get_total_norm(parts, order).to("cpu", torch.float64)
+    with comm.counting("control"):
+        norms = rows_of_all(own.reshape(1), comm).flatten().to(inner.pieces[0].grad)
+    return [*(gradient for gradient in gradients if id(gradient) not in learner.gradients.index), norms]
+
+
+# -- whole tensors for the loop ----------------------------------------------------------------------------------------
+
+
+@contextlib.contextmanager
+def as_whole_model(learner: Learner, coordinator: Coordinator, names: Sequence[str]) -> Iterator[None]:
+    """Inside, calls of a split model are checked to be collective, and its ``state_dict`` is the whole model's."""
+    model, inner, comm = learner.model, learner.inner, learner.comm
+
+    def forward(call: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        trains = torch.is_grad_enabled()
+        coordinator.meet(Event.FORWARD, trains)
+        if learner.sharded is None:
+            return call(*args, **kwargs)
+        learner.end_passes()
+        if not trains:
+            return call(*args, **kwargs)
+        coordinator.before_forward(learner)
+        return learner.sharded.forward_pass(lambda: call(*args, **kwargs))
+
+    def gathered(*_: object) -> dict[str, Tensor]:
+        learner.end_passes()
+        own = type(model).state_dict(model)
+        whole: dict[str, Tensor] = from_first(comm, together(own, inner.blocks, names, comm))
+        return whole
+
+    def state_dict(_: object, *, destination: Any = None, prefix: str = "", keep_vars: bool = False) -> Any:
+        coordinator.meet(Event.MODEL_STATE)
+        result = {} if destination is None else destination
+        result.update({prefix + name: value for name, value in gathered().items()})
+        return result
+
+    def load_state_dict(load: Callable[..., Any], state_dict: Mapping[str, Any], *args: Any, **kwargs: Any) -> Any:
+        coordinator.meet(Event.LOAD, 1)
+        learner.end_passes()
+        own = {name: part(value, name, inner.blocks) for name, value in state_dict.items()}
+        return load({k: v for k, v in type(model).state_dict(model).items() if k not in names} | own, *args, **kwargs)
+
+    coordinator.stand_ins[Event.MODEL_STATE] = gathered
+    with (
+        around_call(model, forward),
+        around_method(model, "state_dict", state_dict),
+        around_method(model, "load_state_dict", load_state_dict),
+    ):
+        yield
+    vars(model).update({"state_dict": _refuse_after_close, CALL_OVERRIDE: _refuse_after_close})
+
+
+def _refuse_after_close(*_: object, **__: object) -> None:
+    raise BadInput(
+        "The model is used after its worker has closed, but each worker holds only a part of it. Take "
+        "model.state_dict() before, and load that into a new model."
+    )
+
+
+@contextlib.contextmanager
+def as_whole_optimizer(learner: Learner, coordinator: Coordinator) -> Iterator[None]:
+    """Inside, the ``state_dict`` of an optimizer whose state is divided is what a single process would have."""
+    optimizer, replica, blocks = learner.optimizer, learner.replica, learner.inner.blocks
+    position = {p: i for i, p in enumerate(p for group in optimizer.param_groups for p in group["params"])}
+    spans = {span.name: span for span in learner.gradients.spans}
+
+    def whole_like(name: str) -> Tensor:
+        if name in blocks:
+            return blocks[name].whole_like()
+        return torch.empty_strided(spans[name].parameter.shape, strides_of(spans[name].parameter), device="meta")
+
+    def gathered(index: int, *_: object) -> Any:
+        other = coordinator.learners[index]
+        other.end_passes()
+        return from_first(other.comm, run_state.whole_optimizer_state(other.worker.replica, other.comm))
+
+    def state_dict(plain: Callable[[], Any]) -> Any:
+        index, state = coordinator.learners.index(learner), dict[int, dict[str, Tensor]]()
+        coordinator.meet(Event.OPTIMIZER_STATE, index)
+        for name, key, values in gathered(index):
+            like = whole_like(name)
+            if key != "used":
+                value = values.as_strided(like.shape, like.stride()) if values.dim() else values
+                state.setdefault(position[spans[name].parameter], {})[key] = value.clone()
+        return plain() | {"state": state}
+
+    def load_state_dict(load: Callable[..., None], state_dict: Mapping[str, Any]) -> None:
+        load({**state_dict, "state": {}})
+        whole = [
+            [name, key, in_memory_order(value, whole_like(name)) if value.dim() else value]
+            for name, span in spans.items()
+            for key, value in state_dict["state"].get(position[span.parameter], {}).items()
+            if isinstance(value, Tensor)
+        ]
+        replica.load_optimizer_state(run_state.own_optimizer_state(whole, blocks))
+
+    coordinator.stand_ins[Event.OPTIMIZER_STATE] = gathered
+    with (
+        around_method(optimizer, "state_dict", state_dict),
+        around_method(optimizer, "load_state_dict", load_state_dict),
+    ):
+        yield

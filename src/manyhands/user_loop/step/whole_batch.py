@@ -1,0 +1,80 @@
+"""`mh.gather` and `nn.SyncBatchNorm` in a user's loop. `replica.whole_batch` has the mathematics.
+
+All workers have the weight 1 there: once either is used, a backward pass carries its worker's whole weight itself.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.nn import functional as F
+
+from manyhands._internal.patching import around_call, replaced
+from manyhands.replica import whole_batch
+from manyhands.replica.whole_batch import WholeBatch
+from manyhands.user_loop.coordination.collective_check import Event
+from manyhands.user_loop.coordination.coordinator import Coordinator
+
+UNAVAILABLE = (
+    "these workers do not run whole models together. Use strategy=synchronous with shard=1 at most, or one worker."
+)
+
+
+class LoopBatch(WholeBatch):
+    """The batch that the loop has at the moment."""
+
+    def __init__(self, coordinator: Coordinator) -> None:
+        super().__init__(nn.Module(), coordinator.comm, micro_batches=1, in_step=True)
+        self._coordinator = coordinator
+
+    def gather(self, x: Tensor) -> Tensor:
+        if not torch.is_grad_enabled():  # an evaluation, which a worker may run alone
+            return x
+        self._meet()
+        return super().gather(x[:0] if self._has_filler and x.dim() else x)
+
+    def synchronize(self, norm: nn.SyncBatchNorm) -> contextlib.AbstractContextManager[None]:
+        """Inside, ``norm`` normalizes by the statistics of all workers' samples while it trains."""
+
+        def forward(x: Tensor) -> Tensor:
+            self._meet()
+            if not self._has_filler:
+                return self._normalise(norm, x)
+            nothing = self._normalise(norm, x[:0]).sum()  # backward has to reach the exchange, too
+            return F.batch_norm(x, x.new_zeros(x.shape[1]), x.new_ones(x.shape[1])) + nothing
+
+        def call_module(call: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+            if not norm.training:
+                return call(*args, **kwargs)
+            with replaced(norm, "forward", forward):  # only for now, so that copies of the model stay plain
+                return call(*args, **kwargs)
+
+        return around_call(norm, call_module)
+
+    def _meet(self) -> None:
+        self._coordinator.meet(Event.WHOLE_BATCH)
+        self._coordinator.losses.gathers = True
+
+    @property
+    def _has_filler(self) -> bool:
+        share = self._coordinator.loaders.current
+        return share is not None and not share.own
+
+
+@contextlib.contextmanager
+def provide(coordinator: Coordinator) -> Iterator[LoopBatch | None]:
+    """Inside, `mh.gather` works or says why not. Yields None if `nn.SyncBatchNorm` cannot work."""
+    plan = coordinator.plan
+    if coordinator.comm.size == 1:
+        yield None
+    elif plan.strategy.joins_gradients and not (coordinator.split and plan.shard):
+        batch = LoopBatch(coordinator)
+        with whole_batch.provided_by(batch):
+            yield batch
+    else:
+        with whole_batch.provided_by(UNAVAILABLE):
+            yield None

@@ -1,0 +1,106 @@
+"""Where the time of a step goes in the user's loop: `LoopWorker.report`."""
+
+from __future__ import annotations
+
+import dataclasses
+import statistics
+import time
+from collections import deque
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any
+
+from manyhands.interfaces import Spread
+from manyhands.training.logging.step_timer import WARM_UP
+
+#: The report is about this many of the latest steps.
+KEPT = 10_000
+#: The parts of a step, as reports name them.
+PARTS = ("data", "forward and backward", "exchange", "update")
+
+
+def remedy(parts_s: Mapping[str, float], workers: int) -> str | None:
+    """A clause on how to shorten the longest part beside forward and backward, if that is over a third of the step."""
+    remedies = {
+        "data": "the step waits for its data, so give the DataLoader more num_workers or prepare samples beforehand",
+        "update": "the update takes long, so try the optimizer's fused=True" + " or --shard 1" * (workers > 1),
+    }
+    if workers > 1:
+        remedies["exchange"] = "exchanges take long, so try a larger batch or --strategy 'local(every=16)'"
+    longest = max(remedies, key=parts_s.__getitem__)
+    return remedies[longest] if parts_s[longest] > sum(parts_s.values()) / 3 else None
+
+
+@dataclass(frozen=True)
+class LoopReport:
+    """What a step has cost one worker: the time from one update to the next, and the means of its parts.
+
+    - ``data_s``: waiting for prepared loaders
+    - ``compute_s``: forward, backward, and whatever else the loop does
+    - ``exchange_s``: the strategy's work, with waiting for other workers
+    - ``update_s``: the optimizer
+
+    On a GPU these are the times of the calls, so work is counted where the host first waits for it.
+    """
+
+    strategy: str
+    workers: int
+    transport: str
+    steps: int
+    global_batch: int | None
+    step_s: Spread
+    data_s: float
+    compute_s: float
+    exchange_s: float
+    update_s: float
+    sent_B_per_step: float
+
+    @property
+    def parts_s(self) -> dict[str, float]:
+        """The parts of a step, by their names in the report."""
+        return dict(zip(PARTS, (self.data_s, self.compute_s, self.exchange_s, self.update_s), strict=True))
+
+    @property
+    def advice(self) -> str:
+        """One sentence on what to change."""
+        if clause := remedy(self.parts_s, self.workers):
+            return f"{clause[0].upper()}{clause[1:]}."
+        return "Most of the step is forward and backward, which more workers divide; `manyhands advise` says how well."
+
+    def as_dict(self) -> dict[str, Any]:
+        """The figures as JSON can hold them."""
+        return dataclasses.asdict(self)
+
+    def __str__(self) -> str:
+        head = f"{self.strategy}, {self.workers} worker{'s' * (self.workers > 1)} on {self.transport}"
+        total = sum(self.parts_s.values())
+        if not total:
+            return f"{head}: no step has been timed yet; that takes two calls of optimizer.step()."
+        parts = [f"  {name:21}{s * 1e3:9.3f} ms {s / total:4.0%}" for name, s in self.parts_s.items()]
+        return "\n".join([f"{head}: {self.steps} steps of {total * 1e3:.3f} ms", *parts, self.advice])
+
+
+class StepTimes:
+    """Adds up the parts of the current step, and keeps those of earlier ones."""
+
+    def __init__(self, kept: int | None = KEPT) -> None:
+        self.data_s = self.exchange_s = self.update_s = 0.0
+        self._rows: deque[tuple[float, ...]] = deque(maxlen=kept)
+        self._began: float | None = None
+
+    def end_step(self) -> None:
+        """End a step and begin the next."""
+        now = time.perf_counter()
+        if self._began is not None:
+            step_s = now - self._began
+            compute_s = max(step_s - self.data_s - self.exchange_s - self.update_s, 0.0)
+            self._rows.append((step_s, self.data_s, compute_s, self.exchange_s, self.update_s))
+        self._began, self.data_s, self.exchange_s, self.update_s = now, 0.0, 0.0, 0.0
+
+    def figures(self) -> dict[str, Any]:
+        """The times of a `LoopReport`."""
+        rows = list(self._rows)
+        steps, *parts = zip(*(rows[WARM_UP:] or rows or [(0.0,) * 5]), strict=True)
+        # A median would miss rare exchanges, and the waits for a loader whose processes deliver in bursts.
+        means = zip(("data_s", "compute_s", "exchange_s", "update_s"), map(statistics.fmean, parts), strict=True)
+        return {"step_s": Spread.of(steps), **dict(means)}

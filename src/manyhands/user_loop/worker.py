@@ -1,0 +1,425 @@
+"""`LoopWorker`: what `mh.join` gives to a script with its own training loop."""
+
+from __future__ import annotations
+
+import builtins
+import contextlib
+import functools
+import math
+import os
+import time
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Any, TypeVar, TypeVarTuple, cast, overload
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from manyhands._internal.torch_compat import tree_leaves, tree_map_only
+from manyhands.communication.communicator import Communicator
+from manyhands.engines.patches.clipping import native_clipping
+from manyhands.engines.tape import interception
+from manyhands.errors import BadInput
+from manyhands.launch.transfer.messages import decode, encode
+from manyhands.plan import Decided, Facts
+from manyhands.training.json_collectives import from_first, gather
+from manyhands.training.logging.run_log import MetricsLog
+from manyhands.user_loop import checkpoints
+from manyhands.user_loop.coordination.async_coordinator import OwnPace
+from manyhands.user_loop.coordination.collective_check import Event
+from manyhands.user_loop.coordination.sync_coordinator import InStep
+from manyhands.user_loop.loading.batch_rows import join_rows
+from manyhands.user_loop.loading.batch_tracker import Fillers
+from manyhands.user_loop.losses.terms import Term
+from manyhands.user_loop.prepare import Prepared
+from manyhands.user_loop.step.torch_hooks import (
+    BackwardCall,
+    Grad,
+    around_backward,
+    around_grad,
+    around_norm,
+    before_value_clipping,
+    describe_call,
+)
+from manyhands.user_loop.step.unprepared import whole_batches_for_update_bn
+from manyhands.user_loop.step_times import LoopReport
+
+T = TypeVar("T")
+Ts = TypeVarTuple("Ts")
+
+
+class LoopWorker:
+    """One worker of a script. It closes when the script ends, or at the end of a ``with`` block.
+
+    All workers have to call the methods that are marked *collective*, equally often and in the same order. If they do
+    not, all stop with an error that says who called what.
+    """
+
+    def __init__(
+        self,
+        plan: Decided,
+        facts: Facts,
+        comm: Communicator,
+        closing: contextlib.ExitStack,
+        *,
+        device: str,
+        out: Path | None,
+        reduction: str,
+    ) -> None:
+        #: The plan, with everything decided.
+        self.plan = plan
+        #: This worker's number from 0, and the number of workers.
+        self.rank, self.size = comm.rank, comm.size
+        #: Whether this is worker 0, which should print, log and write files.
+        self.main = comm.rank == 0
+        #: Where this worker's model and batches belong.
+        self.device = torch.device(device)
+        self.closed = False
+        self._comm, self._closing, self._out = comm, closing, out
+        self._facts, self._reduction = facts, reduction
+        self._log: MetricsLog | None = None
+        self._hooks = closing.enter_context(contextlib.ExitStack())
+        self._begin()
+
+    def _begin(self) -> None:
+        plan, comm, closing = self.plan, self._comm, self._hooks
+        comm.mesh, comm.step = plan.mesh, 0
+        self.coordinator = (InStep if plan.strategy.joins_gradients else OwnPace)(plan, comm, self._reduction)
+        self._prepared = Prepared(self.coordinator, self._facts, closing)
+        self._resumed_step: int | None = None
+        self._sent_before_B = self._sent_B()
+        closing.enter_context(around_backward(self.coordinator.backward))
+        if plan.engine in ("auto", "native"):
+            closing.enter_context(native_clipping())
+        closing.enter_context(around_norm(self.coordinator.norm_of))
+        if comm.size > 1 and not self.coordinator.split:
+            closing.enter_context(around_grad(self._run_grad))
+        if comm.size > 1 and self.coordinator.exchanges_at_once:
+            closing.enter_context(before_value_clipping(functools.partial(self.coordinator.norm_of, order=2.0)))
+        if comm.size > 1:
+            closing.enter_context(whole_batches_for_update_bn())
+
+    def _run_grad(self, call: BackwardCall, run: Grad) -> Sequence[Tensor | None]:
+        return self.coordinator.local.run_grad(call, run, self.coordinator.rows())
+
+    @overload
+    def prepare(self, only: T, /, *, example: Any = None) -> T: ...
+
+    @overload
+    def prepare(self, *objects: *Ts, example: Any = None) -> tuple[*Ts]: ...
+
+    def prepare(self, *objects: Any, example: Any = None) -> Any:  # type: ignore[misc]
+        """Connect models, optimizers and loaders to the other workers; return them in the same order. Collective.
+
+        - Models and optimizers come back as themselves, with worker 0's weights.
+        - A loader comes back as one that yields this worker's part of each batch.
+        - Schedulers, scalers and other objects with a ``state_dict`` are not changed; `save` and `load` include them.
+
+        ``example`` is for plans that split the model: its arguments for one batch. By default that is the first entry
+        of the first loader's first batch.
+        """
+        self._check_open("prepare")
+        results = self._prepared.add(objects, example)
+        return results[0] if len(results) == 1 else tuple(results)
+
+    @property
+    def step(self) -> int:
+        """The number of updates by the first optimizer, with those before a `load`."""
+        return self.coordinator.learners[0].steps if self.coordinator.learners else 0
+
+    @property
+    def epoch(self) -> int:
+        """The number of finished passes over the training loader: ``for epoch in range(worker.epoch, 10)``."""
+        loaders = self.coordinator.loaders[self._prepared.first_loader :]
+        return max((passes.epoch + passes.is_over for passes in loaders), default=0)
+
+    def backward(
+        self,
+        loss: Tensor,
+        *,
+        count: float | Tensor | None = None,
+        reduction: str | None = None,
+        retain_graph: bool | None = None,
+    ) -> None:
+        """Call ``loss.backward()`` for a loss of which you say how it combines over workers. Collective.
+
+        - ``count``: the loss is a mean of so many values on this worker, such as ``mask.sum()``
+        - ``reduction``: it is a ``sum`` over samples, or a ``mean`` over them
+
+        Constant factors may be part of the loss. For terms that count differently, call this once for each, with
+        ``retain_graph=True``; a penalty on the parameters is a ``mean``. Without either argument the loss is read from
+        its graph, as for ``loss.backward()``.
+        """
+        self._check_open("backward")
+        if loss.numel() != 1:
+            raise BadInput("worker.backward() takes a loss that is a single number. Reduce it with sum() or mean().")
+        declared, native = _declared_term(count, reduction), self._prepared.native
+        if native is not None and not retain_graph and native.backward(loss, declared):
+            return
+        interception.settle("backward() has arguments")
+        call = describe_call(loss, None, None, create_graph=False)
+
+        def run(factor: float) -> None:
+            torch.autograd.backward(loss, call.scale_gradients(factor)[0], retain_graph)
+
+        self.coordinator.backward(call, run, declared)
+
+    @contextlib.contextmanager
+    def accumulate(self, enabled: bool = True) -> Iterator[None]:
+        """Inside, backward passes do not exchange gradients; the next pass outside, clipping by norm or the step does.
+
+        This only saves time: a loop that accumulates gradients is right without it.
+        """
+        before, self.coordinator.accumulating = self.coordinator.accumulating, enabled
+        try:
+            yield
+        finally:
+            self.coordinator.accumulating = before
+
+    # -- meetings --------------------------------------------------------------------------------------------------
+
+    def barrier(self) -> None:
+        """Wait for all workers. Collective."""
+        self._meet(Event.BARRIER)
+
+    @contextlib.contextmanager
+    def first(self) -> Iterator[None]:
+        """Worker 0 runs the block first, for instance to download data; then the others run it. Collective."""
+        if self.coordinator.alone:
+            yield
+            return
+        if not self.main:
+            self._meet(Event.FIRST)
+        self.coordinator.alone = True
+        try:
+            yield
+        finally:
+            self.coordinator.alone = False
+        if self.main:
+            self._meet(Event.FIRST)
+
+    def any(self, flag: object) -> bool:
+        """Whether ``flag`` is true on any worker: ``if worker.any(loss < 0.1): break``. Collective."""
+        return builtins.any(call[0] for call in self._meet(Event.ANY, bool(flag)))
+
+    def mean(self, x: T) -> T:
+        """The mean of a number or tensor over the workers, without a gradient. Collective.
+
+        Within a pass over a prepared loader, each worker counts by its samples of the current batch.
+        """
+        share = self.coordinator.loaders.share_for_mean
+        return self._reduce(Event.MEAN, x, 1.0 if share is None else float(share.own))
+
+    def sum(self, x: T) -> T:
+        """The sum of a number or tensor over the workers: ``worker.sum(correct) / len(loader.dataset)``. Collective.
+
+        If a batch has fewer samples than there are workers, some get a copy. A value about such copies alone is left
+        out. A count that has added them to other samples cannot be corrected; then this warns, and `gather` is exact.
+        """
+        total = self._reduce(Event.SUM, x, None)
+        self.coordinator.losses.note_total(total)
+        return total
+
+    def _reduce(self, event: Event, x: T, weight: float | None) -> T:
+        loaders, group = self.coordinator.loaders, self.coordinator.replicas
+        fillers = loaders.find_fillers() if weight is None else Fillers(only=False, mixed=False)
+        value = torch.as_tensor(x, dtype=torch.float64).detach().to("cpu", copy=True).contiguous()
+        calls = self._meet(event, value.numel(), fillers.mixed, loaders.identify_evaluation(), fillers.only)
+        if len(sizes := {int(call[0]) for call in calls}) > 1:
+            raise BadInput(f"The script {event!s} with {sorted(sizes)} numbers: all need as many. Use worker.gather().")
+        if self.main:
+            loaders.check_same_evaluation(call[2] for call in calls)
+        if self.main and builtins.any(call[1] for call in calls):
+            self.coordinator.warn_once(
+                "fillers",
+                "worker.sum() after a batch with too few samples for all workers: some got a copy of another's "
+                "samples, so a count over the pass is not exact. Collect one value for each sample and use "
+                "worker.gather(values), which has each sample once, or leave that loader unprepared",
+            )
+        if self.main and loaders.current is None and builtins.any(call[3] for call in calls):
+            self.coordinator.warn_once(
+                "only fillers",
+                "every batch of the last pass had fewer samples than there are workers, so worker.sum() leaves out the "
+                "workers that had only copies, until the next pass. For other sums use sum(worker.gather(value))",
+            )
+        repeats = fillers.only or (self.plan.strategy.whole_batch and group.rank > 0)
+        with group.counting("consensus"):
+            group.all_reduce(value.zero_() if repeats and weight is None else value, weight=weight).wait()
+        result: Any = value.numpy() if isinstance(x, np.ndarray) else value.tolist()
+        if isinstance(x, Tensor):
+            whole = torch.int64 if weight is None else torch.get_default_dtype()
+            result = value.to(x.device, x.dtype if x.is_floating_point() else whole)
+        return cast(T, int(result) if isinstance(x, int) and weight is None else result)
+
+    def gather(self, x: Any) -> Any:
+        """Join the workers' tensors or lists, without gradients; tuples and dicts entry by entry. Collective.
+
+        With one row for each sample of the current batch, or of the whole pass that has just ended, the result has each
+        sample once, in the loader's order. Single values give a list or tensor with one entry a worker.
+        """
+        loaders, group = self.coordinator.loaders, self.coordinator.replicas
+        calls = self._meet(Event.GATHER, loaders.identify_evaluation())
+        if self.main:
+            loaders.check_same_evaluation(call[0] for call in calls)
+        ended = loaders.newest is not None and not loaders.newest.running
+        filler = not ended and loaders.current is not None and not loaders.current.own
+        try:
+            own = [decode(encode(tree_map_only(np.ndarray, torch.tensor, x))), loaders.list_runs(), filler]
+        except TypeError as e:
+            raise BadInput(f"worker.gather() of a {type(x).__name__}: {e}") from None
+        everybody = [own] if self.plan.strategy.whole_batch else from_first(group, gather(group, own))
+        result = join_rows(*zip(*everybody, strict=True))
+        device = next((leaf.device for leaf in tree_leaves(x) if isinstance(leaf, Tensor)), None)
+        return tree_map_only(Tensor, lambda t: t.numpy() if device is None else t.to(device), result)
+
+    def agree(self) -> None:
+        """Give the model the weights and buffers that all workers agree on, to evaluate or save it. Collective.
+
+        The end of a pass over a prepared loader does this by itself. Training continues as it would have without it.
+        """
+        self._check_open("agree")
+        self.coordinator.agree()
+
+    def _meet(self, event: Event, *arguments: float) -> list[list[float]]:
+        self._check_open(event.name.lower())
+        return [call for call in self.coordinator.meet(event, 0, *arguments) if call is not None]
+
+    # -- files and figures -----------------------------------------------------------------------------------------
+
+    def save(self, folder: str | os.PathLike[str], /, *, keep: int | None = 3, **values: Any) -> Path:
+        """Write a checkpoint of all that was prepared, the random states and the strategy's state. Collective.
+
+        ``values`` are saved with it, and `load` returns them. The newest ``keep`` checkpoints stay in the folder (None:
+        all). Gradients are not saved, so call it after a step. Returns the checkpoint's own folder.
+        """
+        self._check_open("save")
+        self._prepared.unprepared.check_saved()
+        return checkpoints.save(
+            self.coordinator,
+            self._prepared.others,
+            Path(folder),
+            values,
+            str(self.device),
+            keep,
+            resumed=bool(self._resumed_step),
+        )
+
+    def load(self, folder: str | os.PathLike[str], *, missing_ok: bool = False) -> dict[str, Any]:
+        """Continue from the newest checkpoint in ``folder``, on any number of workers; return its values. Collective.
+
+        The next pass over a loader begins where the saved one stood. With ``missing_ok``, a folder without a checkpoint
+        changes nothing.
+        """
+        self._check_open("load")
+        self._prepared.unprepared.release_models()
+        others = self._prepared.others
+        values = checkpoints.load(self.coordinator, others, Path(folder), str(self.device), missing_ok=missing_ok)
+        self._resumed_step, self._sent_before_B = self.step or None, self._sent_B()
+        return values
+
+    def note(self, **values: Any) -> None:
+        """Write worker 0's figures of this step to ``metrics.jsonl`` and TensorBoard, in `join`'s folder ``out``."""
+        self._check_open("note")
+        if not self.main:
+            return
+        if self._log is None:
+            if self._out is None:
+                self._out = Path("runs", time.strftime("%Y-%m-%d-%H%M%S"))
+                self.coordinator.warn_once("out", f"notes go to {self._out}; choose a folder with out= (--out)")
+            self._log = self._closing.enter_context(MetricsLog(self._out, resumed_step=self._resumed_step))
+        plain: dict[str, Any] = {
+            name: x.tolist() if isinstance(x, Tensor | np.generic | np.ndarray) else x for name, x in values.items()
+        }
+        self._log.metrics(self.step, plain)
+
+    def report(self) -> LoopReport:
+        """Where this worker's steps have spent their time, and what to change: ``print(worker.report())``."""
+        steps, sent_B = self.step - (self._resumed_step or 0), self._sent_B() - self._sent_before_B
+        return LoopReport(
+            strategy=str(self.plan.strategy),
+            workers=self.size,
+            transport=self.plan.transport,
+            steps=self.step,
+            global_batch=self.coordinator.global_batch,
+            sent_B_per_step=sent_B / max(steps, 1),
+            **self.coordinator.times.figures(),
+        )
+
+    def _sent_B(self) -> int:
+        return sum(self._comm.counters.sent_B(purpose) for purpose in ("step", "cut"))
+
+    # -- the end ---------------------------------------------------------------------------------------------------
+
+    def start_over(self) -> None:
+        """Let go of all that was prepared, with the weights that all agree on, to train something else. Collective."""
+        if self._comm.servers is not None:
+            raise BadInput(
+                f"A second training under {self.plan.strategy} on {self.plan.transport}: its servers hold the "
+                "parameters of a single one. Start the script again, or use a strategy such as synchronous or local."
+            )
+        self._meet(Event.PREPARE)
+        self.coordinator.agree_now()
+        self._comm.barrier()
+        self.coordinator.leave(failed=False)
+        self._hooks.close()
+        self._begin()
+
+    def forget(self, loader: Any) -> None:
+        """Let go of a loader that `prepare` has returned, and so of its data. Collective."""
+        self._meet(Event.PREPARE)
+        self._prepared.forget(loader)
+
+    def until_close(self, context: contextlib.AbstractContextManager[T]) -> T:
+        """Enter ``context``, and leave it when the worker closes; for integrations."""
+        return self._closing.enter_context(context)
+
+    def close(self) -> None:
+        """Wait for the other workers, take the weights that all agree on, and leave. Collective; safe to call twice."""
+        self.__exit__(None, None, None)
+
+    def __enter__(self) -> LoopWorker:
+        return self
+
+    def __exit__(self, kind: Any, error: BaseException | None, traceback: Any) -> None:
+        if self.closed:
+            return
+        self.closed = True
+        if error is not None and not (isinstance(error, SystemExit) and not error.code):
+            self._abandon(error)
+            return
+        try:
+            self.coordinator.alone = False
+            self.coordinator.meet(Event.END)
+            self.coordinator.agree_now(at_end=True)
+            self._comm.barrier()
+        except BaseException as e:
+            self._abandon(e)
+            raise
+        self.coordinator.leave(failed=False)
+        self._closing.close()
+
+    def _abandon(self, error: BaseException) -> None:
+        self.coordinator.leave(failed=True)
+        self._closing.__exit__(type(error), error, error.__traceback__)
+
+    def _check_open(self, verb: str) -> None:
+        if self.closed:
+            raise BadInput(f"worker.{verb}() after the worker was closed. Call mh.join() again.")
+
+
+def _declared_term(count: float | Tensor | None, reduction: str | None) -> Term | None:
+    """Return the term that the arguments of `LoopWorker.backward` declare."""
+    if reduction not in (None, "mean", "sum"):
+        raise BadInput(f"worker.backward(reduction={reduction!r}): a loss is a 'mean' or a 'sum' over samples.")
+    if count is None:
+        return None if reduction is None else Term("sum" if reduction == "sum" else "samples")
+    if reduction == "sum":
+        raise BadInput("worker.backward() with count and reduction='sum': only a mean has a count. Give one of them.")
+    try:
+        size = float(count.detach() if isinstance(count, Tensor) else count)
+    except (TypeError, ValueError, RuntimeError):
+        size = math.nan
+    if not 0 <= size < math.inf:
+        raise BadInput(f"worker.backward(count={count!r}): it is the number of values in the mean, 0 or more.")
+    return Term("mean", size)

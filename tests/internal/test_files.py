@@ -1,0 +1,66 @@
+"""A text file says the same in whatever encoding and with whatever line ends an editor has saved it."""
+
+import codecs
+import os
+from pathlib import Path
+
+import pytest
+
+from manyhands import cluster
+from manyhands._internal import files
+from manyhands.errors import BadInput
+from manyhands.studies.lookup import find
+
+TEXT = 'name = "Grüße"\n[task]\nseed = 1\n'
+
+
+@pytest.mark.parametrize(
+    "raw",
+    [
+        TEXT.encode(),
+        TEXT.encode("utf-8-sig"),
+        TEXT.encode("utf-16"),
+        codecs.BOM_UTF16_BE + TEXT.encode("utf-16-be"),
+        TEXT.encode("utf-16-le"),
+        TEXT.encode("utf-16-be"),
+        TEXT.encode("utf-32"),
+        TEXT.replace("\n", "\r\n").encode(),
+        TEXT.replace("\n", "\r").encode(),
+        TEXT.replace("\n", "\r\n").encode("utf-16"),
+    ],
+    ids=["plain", "mark", "utf-16", "big", "no mark", "big, no mark", "utf-32", "CRLF", "CR", "utf-16 CRLF"],
+)
+def test_every_form_reads_alike(raw: bytes, tmp_path: Path):
+    (tmp_path / "x.toml").write_bytes(raw)
+    assert files.read(tmp_path / "x.toml") == TEXT
+
+
+def test_an_empty_file_is_an_empty_text(tmp_path: Path):
+    (tmp_path / "x").write_bytes(b"")
+    assert files.read(tmp_path / "x") == ""
+
+
+def test_another_encoding_is_named_with_its_line_and_the_cure(tmp_path: Path):
+    (tmp_path / "x.toml").write_bytes(b"\n" + TEXT.encode("latin-1"))
+    with pytest.raises(ValueError, match=r"line 2 has the byte 0xfc\. Save it as UTF-8"):
+        files.read(tmp_path / "x.toml")
+
+
+def test_a_study_that_is_no_text_is_refused_with_the_cause(tmp_path: Path):
+    (tmp_path / "x.toml").write_bytes(b'[study]\nname = "\xe4"\n')
+    with pytest.raises(BadInput, match="line 2 has the byte 0xe4"):
+        find(tmp_path / "x.toml")
+
+
+def test_a_pipe_is_never_replaced(tmp_path):
+    os.mkfifo(pipe := tmp_path / "pipe")
+    with pytest.raises(OSError, match="not a regular file"), files.replacing(pipe):
+        pass
+    assert pipe.is_fifo()
+
+
+def test_a_cluster_is_written_to_the_file_behind_a_link(tmp_path):
+    (link := tmp_path / "link.toml").symlink_to("office.toml")
+    cluster.write(laptop := cluster.load("laptop"), link)
+    assert link.is_symlink()
+    assert cluster.read(tmp_path / "office.toml") == laptop

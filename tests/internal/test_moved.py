@@ -1,0 +1,139 @@
+"""Old import paths give the same objects as the new ones, and old arguments still work."""
+
+import importlib
+import subprocess
+import sys
+
+import pytest
+import torch
+
+from manyhands._internal.moved import MOVED, MovedFinder
+from manyhands._internal.registry import import_object
+from manyhands.interfaces import rows_of
+
+FILES = {
+    "__init__.py": "",
+    "api/__init__.py": "from shop.api.train import train",
+    "api/train.py": "def train(): ...",
+    "api/deep/__init__.py": "",
+    "api/deep/leaf.py": "class Leaf: ...",
+    "tools.py": "def renamed(): ...",
+    "lazy.py": "def __getattr__(name):\n    if name == 'own':\n        return 1\n    raise AttributeError(name)",
+}
+TABLE = {
+    "shop.oldest": "shop.verbs",
+    "shop.verbs": "shop.api",
+    "shop.verbs.helpers": "shop.tools",
+    "shop.verbs.train:helper": "shop.verbs.helpers:renamed",
+    "shop.lazy:Leaf": "shop.api.deep.leaf:Leaf",
+    "shop:train": "shop.api:train",
+}
+
+
+@pytest.fixture
+def shop(tmp_path, monkeypatch):
+    """Import a package whose names have moved as `TABLE` says."""
+    for name, text in FILES.items():
+        file = tmp_path / "shop" / name
+        file.parent.mkdir(parents=True, exist_ok=True)
+        file.write_text(text)
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.setattr(sys, "meta_path", list(sys.meta_path))
+    package = importlib.import_module("shop")
+    MovedFinder(TABLE).install()
+    yield package
+    for name in [name for name in sys.modules if name.partition(".")[0] == "shop"]:
+        del sys.modules[name]
+
+
+@pytest.mark.parametrize("old_first", [True, False])
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [
+        ("shop.verbs", "shop.api"),
+        ("shop.verbs.deep.leaf", "shop.api.deep.leaf"),
+        ("shop.verbs.helpers", "shop.tools"),
+        ("shop.oldest.helpers", "shop.tools"),
+        ("shop.oldest.train", "shop.api.train"),
+    ],
+)
+def test_moved_module_is_the_same_object(shop, old, new, old_first):
+    first, second = map(importlib.import_module, (old, new) if old_first else (new, old))
+    assert first is second
+    assert first.__name__ == first.__spec__.name == new
+
+
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [
+        ("shop.verbs.train:helper", "shop.tools:renamed"),
+        ("shop.api.train:helper", "shop.tools:renamed"),
+        ("shop.lazy:Leaf", "shop.api.deep.leaf:Leaf"),
+        ("shop:train", "shop.api.train:train"),
+    ],
+)
+def test_moved_name_is_the_same_object(shop, old, new):
+    assert import_object(old) is import_object(new)
+
+
+def test_moved_name_is_imported_on_first_use(shop):
+    lazy = importlib.import_module("shop.lazy")
+    assert lazy.own == 1
+    assert not hasattr(lazy, "absent")
+    assert "shop.api" not in sys.modules
+
+
+def test_alias_does_not_replace_a_function_of_the_same_name(shop):
+    module = importlib.import_module("shop.verbs.train")
+    assert shop.api.train is module.train
+
+
+def test_missing_module_is_reported_by_the_name_that_was_imported(shop):
+    with pytest.raises(ModuleNotFoundError, match=r"'shop\.verbs\.absent'"):
+        importlib.import_module("shop.verbs.absent")
+
+
+def test_moved_module_is_still_an_attribute_of_its_package(shop):
+    assert shop.verbs.helpers is importlib.import_module("shop.tools")
+
+
+#: Importing the first starts a fork server's work; the others need an optional package.
+NOT_IMPORTED = ("preload", "manyhands.integrations.", "recurrent_kernels", "transports.mpi.")
+
+
+def test_every_line_of_the_table_resolves():
+    for old, new in MOVED.items():
+        if not any(part in new for part in NOT_IMPORTED):
+            load = import_object if ":" in old else importlib.import_module
+            assert load(old) is load(new), old
+
+
+@pytest.mark.parametrize(
+    "path",
+    [
+        "memory.fitting:fits",
+        "memory.fitting:would_fit",
+        "memory.footprint:footprint",
+        "operations:count",
+        "operators:measure",
+        "operators:price",
+    ],
+)
+def test_imports_of_the_first_manual_work(path):
+    assert import_object(f"manyhands.modelling.{path}") is import_object(f"manyhands.costs.{path}")
+
+
+def test_importing_the_package_loads_no_moved_module():
+    code = "import sys, manyhands; assert not {'torch', 'manyhands.prediction'} & set(sys.modules)"
+    code += "; import manyhands.modelling; assert manyhands.modelling is manyhands.prediction"
+    subprocess.run([sys.executable, "-c", code], check=True, timeout=30)
+
+
+def test_rows_of_takes_its_bounds_by_either_name():
+    x = torch.arange(5)
+    for rows in (rows_of(x, 0, 2), rows_of(x, lo=0, hi=2), rows_of(x, first=0, last=2), rows_of(x, 0, last=2)):
+        assert rows.tolist() == [0, 1]
+    with pytest.raises(TypeError, match="each bound once"):
+        rows_of(x, 0, 2, first=1)
+    with pytest.raises(TypeError, match="each bound once"):
+        rows_of(x, 0)

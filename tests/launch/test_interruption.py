@@ -1,0 +1,151 @@
+"""Ctrl-C and SIGTERM: the first ends a run with a checkpoint from which it goes on exactly, the second at once."""
+
+import contextlib
+import json
+import os
+import signal
+import threading
+import time
+from pathlib import Path
+
+import pytest
+import torch
+from torch import nn
+
+import manyhands as mh
+from manyhands.launch import interruption
+from manyhands.launch.interruption import Halt, halt_together
+from manyhands.training.checkpoints import checkpoint
+from tests.training import factories
+
+HERE = "tests.launch.test_interruption"
+STEP = 3
+
+
+class Signalling(nn.Module):
+    """Sends ``number`` to process ``pid`` in one of its passes, unless the file ``flag`` is there already.
+
+    From then on a pass takes a while, so that the run does not end by itself; ``stuck``: for ever, on one worker.
+    """
+
+    def __init__(self, inputs, classes, *, flag: str, pid: int, number: int, stuck: bool = False) -> None:
+        super().__init__()
+        self.last = factories.dropout(inputs, classes) if not stuck else factories.model(inputs, classes)
+        self.flag, self.pid, self.number, self.stuck = Path(flag), pid, number, stuck
+        self.passes = self.nap_s = 0.0
+
+    def forward(self, x):
+        time.sleep(self.nap_s)
+        if self.training:
+            self.passes += 1
+        if self.passes == STEP and self._first():
+            self.nap_s = 0.01
+            os.kill(self.pid, self.number)
+            time.sleep(60.0 if self.stuck else 0.0)
+        return self.last(x)
+
+    def _first(self) -> bool:
+        """Whether no other worker has sent the signal: a second one ends the run at once."""
+        try:
+            self.flag.touch(exist_ok=False)
+        except FileExistsError:
+            return False
+        return True
+
+
+def train(folder: Path, *, number=signal.SIGINT, stuck=False, steps=100_000, plan=None, **options):
+    said = f"flag={str(folder / 'flag')!r}, pid={os.getpid()}, number={int(number)}, stuck={stuck}"
+    task = mh.Task(
+        model=f"{HERE}:Signalling({said})",
+        data=f"{factories.HERE}:data",
+        optimizer=f"{factories.HERE}:momentum",
+        batch_size=10,
+        steps=steps,
+    )
+    plan = mh.Plan(**{"workers": 2, "threads": 1, "engine": "eager", **(plan or {})})
+    return mh.train(task, plan, evaluate="never", checkpoint="end", progress=False, **options)
+
+
+@pytest.mark.parametrize(
+    ("plan", "number"),
+    [
+        ({"workers": 1}, signal.SIGTERM),
+        ({"transport": "shared"}, signal.SIGINT),
+        pytest.param({"transport": "gloo"}, signal.SIGTERM, marks=pytest.mark.slow),
+        pytest.param({"transport": "shared", "strategy": "local(every=4)"}, signal.SIGTERM, marks=pytest.mark.slow),
+    ],
+    ids=str,
+)
+def test_an_interrupted_run_goes_on_as_if_it_had_not_been(tmp_path, plan, number):
+    before = [signal.getsignal(n) for n in (signal.SIGINT, signal.SIGTERM)]
+    with pytest.raises(KeyboardInterrupt):
+        train(tmp_path, number=number, plan=plan, out=tmp_path / "run")
+    assert [signal.getsignal(n) for n in (signal.SIGINT, signal.SIGTERM)] == before
+    kept = checkpoint.load_newest(tmp_path / "run" / "checkpoints").step
+    assert kept >= STEP
+    last = json.loads((tmp_path / "run" / "events.jsonl").read_text().splitlines()[-1])
+    assert (last["event"], last["step"]) == ("interrupted", kept)
+    gone_on = train(tmp_path, steps=kept + 4, plan=plan, out=tmp_path / "run", resume=True)
+    whole = train(tmp_path, steps=kept + 4, plan=plan)
+    assert all(torch.equal(gone_on.state[name], value) for name, value in whole.state.items())
+
+
+@pytest.mark.parametrize(
+    ("transport", "strategy"),
+    [
+        ("shared", "gossip"),
+        ("threads", "synchronous"),
+        pytest.param("shared", "asynchronous", marks=pytest.mark.slow),
+        pytest.param("gloo", "downpour", marks=pytest.mark.slow),  # beside a server
+        pytest.param("mpi", "synchronous", marks=pytest.mark.slow),
+    ],
+)
+def test_all_workers_keep_one_step(tmp_path, transport, strategy):
+    with pytest.raises(KeyboardInterrupt):
+        train(tmp_path, plan={"transport": transport, "strategy": strategy}, out=tmp_path / "run")
+    kept = checkpoint.load_newest(tmp_path / "run" / "checkpoints")
+    assert kept.state["cursor"][2] == kept.step >= STEP
+
+
+def test_a_run_that_does_not_come_to_its_checkpoint_is_ended_without(tmp_path, monkeypatch):
+    monkeypatch.setattr(interruption, "PATIENCE_S", 0.2)
+    with pytest.raises(KeyboardInterrupt):
+        train(tmp_path, stuck=True, plan={"transport": "shared"}, out=tmp_path / "run")
+    assert not (tmp_path / "run" / "checkpoints").exists()
+
+
+def passed(halt, *signals) -> int:
+    """After how many of ``signals`` the program still ran."""
+    count = 0
+    with contextlib.suppress(KeyboardInterrupt), interruption.halting(halt):
+        for number in signals:
+            signal.raise_signal(number)
+            count += 1
+    return count
+
+
+def test_a_second_signal_ends_at_once():
+    assert passed(lambda: True, signal.SIGINT, signal.SIGTERM, signal.SIGINT) == 1
+
+
+def test_before_the_first_step_there_is_nothing_to_wait_for():
+    assert passed(lambda: halt_together([Halt(), Halt()]), signal.SIGINT) == 0
+
+
+def test_workers_at_different_steps_end_at_the_same():
+    halts, ended = [Halt() for _ in range(4)], [0] * 4
+
+    def work(rank: int) -> None:
+        step = 0
+        while not halts[rank].due(step):
+            step += 1
+            time.sleep(0.0001 * rank)
+        ended[rank] = step
+
+    workers = [threading.Thread(target=work, args=(rank,)) for rank in range(4)]
+    for worker in workers:
+        worker.start()
+    halt_together(halts)
+    for worker in workers:
+        worker.join(20)
+    assert len(set(ended)) == 1

@@ -1,0 +1,64 @@
+"""What starts before it is needed, and what is not loaded because nobody needs it."""
+
+import os
+import subprocess
+import sys
+import time
+
+import pytest
+
+EARLY = """
+from multiprocessing import forkserver
+from manyhands.launch import fork_server
+fork_server.start()
+print(forkserver._forkserver._forkserver_pid)
+"""
+OPTIMIZER = """
+import sys, torch
+from manyhands.models import optimizers
+parameters = [torch.nn.Parameter(torch.ones(3))]
+made = optimizers.build("{}", parameters)
+assert "torch._dynamo" not in sys.modules, "loaded"
+parameters[0].grad = torch.ones(3)
+made.step()
+made.add_param_group({{"params": [torch.nn.Parameter(torch.ones(2))]}})
+assert "torch._dynamo" in sys.modules
+print(float(parameters[0][0].detach()), len(made.param_groups))
+"""
+
+
+def ran(code):
+    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stderr
+    return done.stdout.split()
+
+
+def test_a_fork_server_that_nobody_waits_for_leaves_with_its_launcher():
+    (pid,) = ran(EARLY)
+    until = time.monotonic() + 30
+    while time.monotonic() < until:
+        try:
+            os.kill(int(pid), 0)
+        except ProcessLookupError:
+            return
+        time.sleep(0.01)
+    pytest.fail("it is still there")
+
+
+def test_what_says_that_workers_are_forked_loads_no_torch():
+    """So that the command line can start their server first, and both load torch at the same time."""
+    code = """
+import sys
+from manyhands.communication import transport_named
+forked = [name for name in ("shared", "gloo", "nccl", "mpi") if transport_named(name).forked()]
+assert "torch" not in sys.modules
+print(*forked)
+"""
+    assert ran(code) == ["shared", "gloo", "nccl"]
+
+
+@pytest.mark.parametrize(("optimizer", "value"), [("adagrad(lr=0.5)", 0.5)])
+def test_an_optimizer_is_made_without_the_compiler_and_works_as_ever(optimizer, value):
+    found, groups = ran(OPTIMIZER.format(optimizer))
+    assert float(found) == pytest.approx(value)
+    assert groups == "2"

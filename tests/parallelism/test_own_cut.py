@@ -1,0 +1,64 @@
+"""Ways to divide a model that are defined outside the package, and that a plan names.
+
+One is a class, which may do anything; the other a function, which cuts layers.
+"""
+
+import functools
+from dataclasses import dataclass
+
+import pytest
+import torch
+
+import manyhands as mh
+from manyhands import api
+from manyhands.parallelism.cut import Cut, Division
+from manyhands.parallelism.tensor.modules import cut_modules
+from manyhands.parallelism.tensor.rules import Rule
+from manyhands.replica.data_replica import DataReplica
+
+TASK = mh.Task(model="perceptron(hidden=12)", data="digits", steps=4, batch_size=24, optimizer="sgd(lr=0.1)")
+
+
+@dataclass(frozen=True)
+class OneLayer(Cut):
+    """Of one layer each worker has some outputs, and all workers have the rest of the model."""
+
+    layer: str = "hidden1"
+
+    def divide(self, model, workload, comm):
+        blocks = one_layer(model, comm.over(frozenset({"tensor"})), None, self.layer).blocks
+        return Division(functools.partial(DataReplica, blocks=blocks), blocks)
+
+
+def one_layer(model, group, inputs, layer="output"):
+    return cut_modules(model, {layer: Rule("column", gathered=True)}, group)
+
+
+def plan(mesh="tensor=2", transport="threads", cut="OneLayer(layer=output)"):
+    return mh.Plan(mesh=mesh, tensor=f"{__name__}:{cut}", transport=transport, threads=1)
+
+
+@pytest.mark.parametrize("cut", ["OneLayer(layer=output)", "one_layer"])
+def test_it_trains_as_one_worker_does(cut):
+    alone = mh.train(TASK, mh.Plan(workers=1), progress=False)
+    found = mh.train(TASK, plan("data=2,tensor=2", cut=cut), progress=False)
+    for name, value in alone.model.state_dict().items():
+        torch.testing.assert_close(found.model.state_dict()[name], value, rtol=1e-4, atol=1e-5)  # float32
+
+
+def test_what_it_holds_and_sends_is_told_before_it_runs():
+    first, second = api.outlined(TASK, plan()).parts
+    assert first.holds["output.weight"].numel + second.holds["output.weight"].numel == 10 * 12
+    assert first.holds["hidden1.weight"] is None
+    run = mh.train(TASK, plan(), progress=False, evaluate="never")
+    assert run.summary.sent_B_per_step == first.sent_B + first.cut_B > 0
+
+
+def test_its_step_can_be_predicted():
+    found = mh.predict(TASK, plan(transport="shared"))
+    assert found.step_s > 0
+
+
+def test_a_wrong_option_is_refused_with_the_right_ones():
+    with pytest.raises(mh.errors.UnknownName, match="layer"):
+        api.outlined(TASK, plan(cut="OneLayer(layr=output)"))

@@ -1,0 +1,269 @@
+"""The rule of ``engine=auto``: native for every float32 model, and nothing of the user's is touched."""
+
+import dataclasses
+import logging
+import random
+from types import SimpleNamespace
+
+import numpy as np
+import pytest
+import torch
+from torch import nn
+
+from manyhands import api, cluster
+from manyhands.api.common.resolve_plan import resolved, with_engine
+from manyhands.api.common.user_objects import built
+from manyhands.errors import BadInput
+from manyhands.operators.bindings import library
+from manyhands.plan import Plan
+from manyhands.prediction.auto import engine_choice
+from manyhands.prediction.auto.engine_choice import NO_LIBRARY, Choice
+from manyhands.prediction.context import Given
+from manyhands.prediction.step_time import compute_time
+from manyhands.task import Task
+from manyhands.testing import run_ranks
+from manyhands.user_loop import step_times
+from manyhands.user_loop.advise.stopwatch import Stopwatch
+
+ALIKE, REFUSING = "tests.prediction.fakes:Alike", "tests.prediction.fakes:Refusing"
+SMALL = Task(model="perceptron(hidden=8)", data="digits", epochs=20)
+#: What ``auto`` chooses for `SMALL` on this machine.
+FASTEST = "eager" if library.load() is None else "native"
+
+needs_library = pytest.mark.skipif(library.load() is None, reason="needs the native library")
+
+
+def decided(task: Task, plan: Plan, **options):
+    model, splits = built(task, None)
+    return with_engine(task, resolved(task, plan), model, splits, **options)
+
+
+class Residual(nn.Module):
+    """Adds its input to its layer's output, which no chain does."""
+
+    def __init__(self, layer: nn.Module) -> None:
+        super().__init__()
+        self.layer = layer
+
+    def forward(self, x):
+        return x + self.layer(x)
+
+
+class Reader(nn.Module):
+    """Reads an image row by row."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.rows = nn.GRU(8, 10, batch_first=True)
+
+    def forward(self, x):
+        return self.rows(x[:, 0])[0][:, -1]
+
+
+class Decaying(nn.Linear):
+    """Edits its weights in every call."""
+
+    def forward(self, x):
+        self.weight.data.mul_(0.9)
+        return super().forward(x)
+
+
+def build_perceptron(width: int, *between: nn.Module) -> nn.Module:
+    layers = nn.Linear(64, width), nn.ReLU(), *between, nn.Linear(width, width), nn.ReLU(), nn.Linear(width, 10)
+    return nn.Sequential(nn.Flatten(), *layers)
+
+
+MODELS = {
+    "perceptron": lambda: build_perceptron(16),
+    "layer norm": lambda: build_perceptron(16, nn.LayerNorm(16)),
+    "residual": lambda: nn.Sequential(nn.Flatten(), Residual(nn.Linear(64, 64))),
+    "recurrent": Reader,
+    "user's forward": lambda: nn.Sequential(nn.Flatten(), Decaying(64, 10)),
+}
+
+
+@needs_library
+@pytest.mark.parametrize("model", MODELS)
+def test_auto_is_native_for_any_float32_model(model):
+    assert decided(Task(model=MODELS[model](), data="digits"), Plan(workers=1)).plan.engine == "native"
+
+
+@needs_library
+@pytest.mark.filterwarnings("ignore:.*deprecated")
+def test_auto_is_eager_for_other_dtypes_and_compiled_modules():
+    assert engine_choice.choose(build_perceptron(4).double()) == Choice("eager")
+    assert engine_choice.choose(nn.Sequential(torch.jit.script(build_perceptron(4)))) == Choice("eager")
+
+
+@needs_library
+def test_the_gain_of_a_chain_counts_the_samples_of_one_pass():
+    def find_gain(model, **plan):
+        task = Task(model=model, data="digits", batch_size=1024)
+        return engine_choice.find_chain_gain(task, resolved(task, Plan(threads=1, **plan)).plan, *built(task, None))
+
+    assert 1 < find_gain(build_perceptron(64), workers=1) < find_gain(build_perceptron(64), workers=2, micro_batches=4)
+    assert find_gain(MODELS["residual"](), workers=1) == 1
+
+
+@needs_library
+@pytest.mark.parametrize(("model", "is_chain"), [("residual", False), ("perceptron", True)])
+def test_a_step_from_tables_of_operators_has_the_engines_gain(model, is_chain, monkeypatch):
+    priced = SimpleNamespace(compute_s=1.0, seconds={"update": 0.25}, error_s=0.0, total_s=1.25)
+    monkeypatch.setattr(compute_time, "_nearest_rows", lambda *_: ((), 1, 1))
+    monkeypatch.setattr(compute_time.operators, "price", lambda *_, **__: priced)
+    task = Task(model=MODELS[model](), data="digits")
+    given = Given(task, cluster.load("dgx_a100"), *built(task, None), False, None)
+    eager, native = (
+        compute_time.computing(
+            given, resolved(task, Plan(workers=1, engine=name)).plan, compute="operators", fresh=False
+        )
+        for name in ("eager", "native")
+    )
+    gain = eager.cost.compute_s / native.cost.compute_s
+    assert gain > compute_time.RECORDED_GAIN if is_chain else gain == pytest.approx(compute_time.RECORDED_GAIN)
+    assert (native.cost.update_s, native.spread) == (0.25, compute_time.GAIN_ERROR)
+    assert f"{gain:.1f} times as fast as eager" in native.notes[0]
+
+
+def test_advise_leaves_out_the_steps_that_torch_checks(monkeypatch):
+    now_s = 0.0
+    monkeypatch.setattr(step_times, "time", SimpleNamespace(perf_counter=lambda: now_s))
+    watch = Stopwatch(lambda: None)
+    watch._input_hook = SimpleNamespace(remove=lambda: None)
+    watch._optimizer = torch.optim.SGD(nn.Linear(1, 1).parameters())
+    while not watch.has_enough_steps:
+        is_checked = watch.steps + 1 in (1, 2, 4, 8)
+        watch._note_check(lambda _: None, SimpleNamespace(was_checked=is_checked))
+        now_s += 5.0 if is_checked else 1.0
+        watch.end_step()
+    assert watch.steps == 9
+    assert list(map(sum, watch.timing().stretches_s)) == [1.0] * 4
+
+
+@pytest.mark.parametrize("length", [{"steps": 1}, {}, {"epochs": 1000}])
+def test_auto_does_not_depend_on_the_length_of_the_run(length):
+    assert decided(Task(model=SMALL.model, data="digits", **length), Plan(workers=2)).plan.engine == FASTEST
+
+
+def test_without_a_library_auto_is_eager_and_one_note_names_what_is_missing(monkeypatch, caplog):
+    monkeypatch.setattr(library, "search", lambda: library.Search(reason="it was not compiled"))
+    with caplog.at_level(logging.WARNING):
+        result = api.train(Task(model=SMALL.model, data="digits", steps=2), Plan(workers=1), progress=False)
+    assert result.plan.engine == result.summary.engine == "eager"
+    assert result.notes == (f"{NO_LIBRARY}: it was not compiled",)
+    assert not caplog.records
+
+
+def test_under_a_launcher_all_ranks_get_the_same_engine():
+    assert run_ranks(engine_of_a_rank, 2, on="threads") == [FASTEST, FASTEST]
+
+
+def engine_of_a_rank(comm) -> str:
+    return decided(SMALL, Plan(workers=1), comm=comm).plan.engine
+
+
+class Drawing(torch.nn.Module):
+    """Draws from every generator, counts its calls and keeps statistics."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.layers = torch.nn.Sequential(torch.nn.Flatten(), torch.nn.BatchNorm1d(64), torch.nn.Linear(64, 10))
+        self.calls = 0
+
+    def forward(self, x):
+        self.calls += 1
+        return self.layers(x) + random.random() + float(np.random.rand()) + torch.rand(())
+
+
+def test_the_choice_leaves_the_model_and_all_generators_as_they_were():
+    model = Drawing()
+    task = Task(model=model, data="digits", epochs=20)
+    plan = resolved(task, Plan(workers=1)).plan
+    _, splits = built(task, None)
+    before = {name: x.clone() for name, x in model.state_dict().items()}
+    calls, threads = model.calls, torch.get_num_threads()
+    states = torch.get_rng_state(), random.getstate(), np.random.get_state()[1].copy()
+    engine_choice.choose(model)
+    engine_choice.find_chain_gain(task, plan, model, splits)
+    assert torch.equal(states[0], torch.get_rng_state())
+    assert states[1] == random.getstate()
+    assert (states[2] == np.random.get_state()[1]).all()
+    assert (model.calls, torch.get_num_threads()) == (calls, threads)
+    assert all(torch.equal(before[name], x) for name, x in model.state_dict().items())
+    assert all(p.grad is None for p in model.parameters())
+
+
+@pytest.mark.parametrize("engine", ["auto", pytest.param("native", marks=needs_library)])
+def test_the_choice_and_the_check_leave_weights_that_forward_edits(engine):
+    model = build_perceptron(16, Decaying(16, 16))
+    task = Task(model=model, data="digits")
+    _, splits = built(task, None)
+    before = model[3].weight.clone()
+    with_engine(task, resolved(task, Plan(workers=1, engine=engine)), model, splits)
+    assert torch.equal(model[3].weight, before)
+
+
+@needs_library
+def test_a_stored_native_run_of_a_users_forward_keeps_its_engine(tmp_path):
+    task = Task(model=MODELS["user's forward"](), data="digits")
+    (tmp_path / "plan.toml").write_text('[plan]\nworkers = 1\nengine = "native"\n')
+    assert decided(task, Plan(workers=1), resumed=tmp_path).plan.engine == "native"
+    assert decided(task, Plan(workers=1, engine="native"), resumed=tmp_path).plan.engine == "native"
+
+
+def test_only_graphs_skip_a_users_model_or_loss():
+    plain, own = build_perceptron(4), Reader()
+    assert not engine_choice.skips_user_code("graph", SMALL, plain)
+    assert engine_choice.skips_user_code("graph", SMALL, own)
+    assert engine_choice.skips_user_code("graph", dataclasses.replace(SMALL, loss=lambda y, _: y.sum()), plain)
+    assert not engine_choice.skips_user_code("native", SMALL, own)
+    plain.register_forward_hook(lambda *_: None)
+    assert engine_choice.skips_user_code("graph", SMALL, plain)
+
+
+class Failing(torch.nn.Linear):
+    """Cannot compute."""
+
+    def forward(self, x):
+        raise ValueError("not today")
+
+
+def test_a_model_that_fails_is_left_for_a_worker_to_tell():
+    model = Failing(64, 10)
+    task = Task(model=model, data="digits", epochs=20)
+    _, splits = built(task, None)
+    assert engine_choice.choose(model).engine == FASTEST
+    assert "ValueError: not today" in engine_choice.refusal("tests.prediction.fakes:Calling", task, model, splits)
+
+
+def test_an_engine_that_calls_the_model_to_find_out_leaves_it_as_it_was():
+    model = Drawing()
+    task = Task(model=model, data="digits", epochs=20)
+    _, splits = built(task, None)
+    calls = model.calls
+    assert engine_choice.refusal("tests.prediction.fakes:Calling", task, model, splits) == ""
+    assert model.calls == calls
+
+
+def test_hooks_are_not_called_by_the_choice():
+    model, called = Drawing(), []
+    model.layers[2].register_forward_hook(lambda *_: called.append(1))
+    task = Task(model=model, data="digits", epochs=20)
+    _, splits = built(task, None)
+    called.clear()
+    assert with_engine(task, resolved(task, Plan(workers=1)), model, splits).plan.engine == FASTEST
+    assert not called
+
+
+def test_an_engine_that_was_asked_for_and_refuses_the_model_is_bad_input():
+    with pytest.raises(BadInput, match=r"it computes nothing\. Use engine=auto or eager"):
+        api.train(SMALL, Plan(workers=1, engine=REFUSING))
+
+
+def test_a_run_keeps_its_engine_and_one_of_before_there_were_engines_has_eager(tmp_path):
+    for text, engine in (("", "eager"), (f'engine = "{ALIKE}"', ALIKE), (f'engine = "{REFUSING}"', "eager")):
+        (tmp_path / "plan.toml").write_text(f"[plan]\nworkers = 1\n{text}\n")
+        found = decided(SMALL, Plan(workers=1), resumed=tmp_path)
+        assert found.plan.engine == engine
+        assert any("continues with eager" in note for note in found.notes) == (REFUSING in text)
+    assert decided(SMALL, Plan(workers=1), resumed=tmp_path / "none").plan.engine == FASTEST, "nothing is there yet"

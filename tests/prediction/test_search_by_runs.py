@@ -1,0 +1,296 @@
+"""A search of this machine runs its plans, answers at any moment, and ranks by the time to a result if asked."""
+
+import copy
+import dataclasses
+import json
+import shlex
+import sys
+import time
+from types import SimpleNamespace
+
+import pytest
+import torch
+
+import manyhands as mh
+from manyhands import cli
+from manyhands._internal.host import futex
+from manyhands.api import resolved
+from manyhands.api.common import search_stages, trial_run
+from manyhands.cli import options, searching
+from manyhands.cli.request import requested
+from manyhands.errors import BadInput, NonFiniteLoss, WorkerFailed
+from manyhands.launch.interruption import Terminated
+from manyhands.operators.bindings import library
+from manyhands.prediction.search import costs
+from manyhands.prediction.search.target import Curve, Target
+from manyhands.prediction.step_time.extrapolation import ShortRun
+from tests.prediction.test_search import prediction
+
+TASK = mh.Task(model="perceptron(hidden=16)", data="digits", optimizer="sgd(lr=0.5)")
+FEW = {"meshes": ["data"], "compressors": ["none"], "micro_batches": [1], "strategies": ["synchronous", "local"]}
+EAGER = mh.Plan(engine="eager")
+
+
+@pytest.fixture
+def steps(monkeypatch):
+    """Two cores, on which a run of a plan says that a step takes ``steps.take(plan)``; ``steps.ran`` lists the runs."""
+    steps = SimpleNamespace(take=lambda plan: 1e-3 / plan.workers, ran=[])
+
+    def short_run(given, plan, seconds):
+        step_s = steps.take(plan)
+        steps.ran.append(plan)
+        return ShortRun(prediction(plan, 10 * step_s, 0.0).summary, step_s)
+
+    monkeypatch.setattr(futex, "cores", lambda: 2)
+    monkeypatch.setattr(trial_run, "short_run", short_run)
+    return steps
+
+
+def shape(entry):
+    return entry.plan.workers, entry.plan.threads, entry.plan.engine
+
+
+@pytest.mark.skipif(library.search().library is None, reason="the native library is not compiled")
+@pytest.mark.parametrize("best", [(1, 1, "eager"), (1, 2, "native"), (2, 1, "eager")])
+def test_threads_engines_and_one_worker_are_all_tried(steps, best):
+    steps.take = lambda plan: 1e-3 if (plan.workers, plan.threads, plan.engine) == best else 3e-3
+    found = mh.search(TASK, **FEW)
+    assert {shape(entry) for entry in found.ranked} == {
+        (*crowd, engine) for crowd in ((1, 1), (1, 2), (2, 1)) for engine in ("eager", "native")
+    }
+    assert shape(found.choice) == best
+    assert found.choice.epoch_s == pytest.approx(15e-3)
+    assert (found.notes, found.refused, found.looked_at) == ((), (), 7)
+    if best[0] == 2:
+        assert found.apart[0].plan.engine == "eager"
+
+
+def test_better_answers_are_told_as_they_come(steps, monkeypatch):
+    monkeypatch.setattr(sys.modules[mh.search.__module__], "ANSWER_EVERY_S", 0.0)
+    steps.take, told = lambda plan: 1e-3 * plan.workers * plan.threads**0.5, []
+    found = mh.search(TASK, **FEW, plan=EAGER, on_answer=lambda answer: told.append((len(steps.ran), answer)))
+    assert [(runs, shape(answer.choice)[:2]) for runs, answer in told] == [(1, (2, 1)), (2, (1, 2)), (3, (1, 1))]
+    assert told[-1][1].choice.plan == found.choice.plan
+
+
+def test_without_time_there_is_still_an_answer_and_it_says_what_was_left_out(steps):
+    found = mh.search(TASK, **FEW, plan=EAGER, seconds=1e-9)
+    assert len(steps.ran) == len(found.ranked) == 1
+    assert [each.why for each in found.refused] == ["not looked at"] * 3
+    assert "--seconds" in found.notes[0]
+
+
+def test_runs_that_take_long_still_compare_many_workers_with_one(steps, monkeypatch):
+    clock = SimpleNamespace(monotonic=lambda: time.monotonic() + 17 * len(steps.ran))
+    monkeypatch.setattr(search_stages, "time", clock)
+    steps.take = lambda plan: 1e-3 * plan.workers
+    assert mh.search(TASK, **FEW, plan=EAGER).choice.plan.workers == 1
+    assert [plan.workers for plan in steps.ran] == [2, 1]
+
+
+def test_a_step_that_cannot_be_modelled_leaves_what_was_run(steps, monkeypatch):
+    def profiles(*_, **__):
+        raise WorkerFailed(0, 0, "too many", "")
+
+    monkeypatch.setattr(costs, "profiles", profiles)
+    found = mh.search(TASK, **FEW, workers=[1, 16], plan=EAGER)
+    assert found.choice.plan.workers == 1
+    assert {(each.plan.workers, each.why) for each in found.refused} == {(16, "no price")}
+
+
+def test_a_plan_that_fails_to_learn_stays_refused(steps, monkeypatch):
+    simulate = Curve.simulate
+
+    def diverging(curve, given, entry):
+        if entry.plan.strategy.name == "local":
+            raise NonFiniteLoss(3)
+        return simulate(curve, given, entry)
+
+    monkeypatch.setattr(Curve, "simulate", diverging)
+    steps.take = lambda plan: 1e-3
+    found = mh.search(TASK, **FEW, plan=EAGER, target="loss=2")
+    assert ([each.plan.strategy.name for each in found.refused], found.apart) == (["local"], ())
+
+
+def failing(steps, error, after):
+    def take(plan):
+        if len(steps.ran) == after:
+            raise error
+        return 1e-3
+
+    steps.take = take
+
+
+def test_ctrl_c_keeps_the_best_so_far(steps, capsys):
+    failing(steps, KeyboardInterrupt, after=2)
+    assert cli.main(["search", "--data", "digits", "--engine", "eager", "--json"]) == 130
+    answer = json.loads(capsys.readouterr().out)
+    assert (answer["interrupted"], len(answer["ranked"]), answer["choice"]["workers"]) == (True, 2, 1)
+
+
+@pytest.mark.parametrize(("error", "after"), [(KeyboardInterrupt, 0), (Terminated, 2)])
+def test_sigterm_ends_the_program_and_so_does_ctrl_c_before_any_answer(steps, error, after):
+    failing(steps, error, after)
+    with pytest.raises(error):
+        mh.search(TASK, **FEW, plan=EAGER)
+
+
+def test_a_leader_that_fails_later_is_refused_with_its_reason(steps):
+    def take(plan):
+        if plan.workers == 2 and plan in steps.ran:
+            raise WorkerFailed(1, 3, "out of luck", "")
+        return 1e-3 / plan.workers
+
+    steps.take = take
+    found = mh.search(TASK, **FEW, plan=EAGER)
+    assert found.choice.plan.workers == 1
+    assert [(each.why, "out of luck" in each.reason) for each in found.refused] == [("failed", True)]
+
+
+def test_a_modelled_search_runs_its_best_plans_if_asked(steps):
+    found = mh.search(TASK, **FEW, plan=EAGER, compute="roofline", measure=2)
+    assert [entry.prediction.runs for entry in found.ranked].count(3) == len(set(steps.ran)) == 2
+    assert found.regret is not None
+
+
+def test_the_advised_options_ask_for_the_plan(steps):
+    found = mh.search(TASK, workers=[2], compressors=["none", "top_k"], strategies=["synchronous"], plan=EAGER)
+    assert len(found.ranked + found.apart) >= 6
+    for entry in found.ranked + found.apart:
+        _, asked, _ = requested(options.parse(["train", *shlex.split(searching.options_text(entry.plan))]))
+        decided = resolved(TASK, asked).plan
+        assert decided.strategy == entry.plan.strategy
+        assert (decided.mesh, decided.micro_batches) == (entry.plan.mesh, entry.plan.micro_batches)
+
+
+@pytest.mark.parametrize(
+    "given",
+    [
+        {"transport": "threads"},
+        {"precision": "bfloat16"},
+        {"allocator": "plain"},
+        {"mesh": "pipeline=2", "micro_batches": 1},
+    ],
+)
+def test_the_advised_options_keep_what_train_would_decide_otherwise(given):
+    plan = resolved(TASK, mh.Plan(workers=2, engine="eager", **given)).plan
+    _, asked, _ = requested(options.parse(["train", *shlex.split(searching.options_text(plan))]))
+    assert resolved(TASK, asked).plan == plan
+
+
+@pytest.mark.parametrize(("gpus", "device"), [(0, ""), (1, " --device cpu")])
+def test_the_advised_options_name_the_cpu_only_beside_a_gpu(monkeypatch, gpus, device):
+    plan = resolved(TASK, mh.Plan(workers=1, threads=1, engine="eager", device="cpu")).plan
+    monkeypatch.setattr(torch.cuda, "device_count", lambda: gpus)
+    assert searching.options_text(plan) == f"--workers 1 --threads 1 --engine eager{device}"
+
+
+def test_the_samples_to_a_target_lie_between_two_evaluations():
+    history = [{"samples": n, "test_loss": loss} for n, loss in ((100, None), (200, 1.0), (300, 0.6), (400, 0.2))]
+    assert [Target("test_loss", value, False).samples(history) for value in (2.0, 0.5, 0.1)] == [200, 325, None]
+
+
+def test_with_a_target_a_plan_with_quick_steps_loses_if_it_needs_more_samples(steps):
+    steps.take = lambda plan: 1e-3 if plan.strategy.name == "synchronous" else 0.9e-3
+    lazy = "elastic(alpha=0.01)"  # its centre hardly moves
+    lists = FEW | {"workers": [2], "strategies": ["synchronous", "local", lazy]}
+    found = mh.search(TASK, **lists, plan=EAGER, target="loss=0.8")
+    assert (found.by, found.target) == ("target", "test loss 0.8")
+    assert [(str(entry.plan.strategy), entry.learning) for entry in found.apart] == [(lazy, "missed")]
+    for entry in found.ranked:
+        plan = mh.Plan(strategy=entry.plan.strategy, workers=2, transport="threads", engine="eager")
+        history = mh.train(dataclasses.replace(TASK, steps=60), plan, evaluate=1, progress=False).history
+        needed = next(record["samples"] for record in history if record["test_loss"] <= 0.8)
+        assert entry.samples_to_target == pytest.approx(needed, rel=0.15)
+        assert entry.target_s == pytest.approx(needed / entry.prediction.summary.samples_per_s, rel=0.15)
+    assert len(found.ranked) == 2
+
+
+def test_a_live_model_needs_the_samples_that_the_same_one_from_a_factory_needs(steps):
+    def samples(model):
+        lists = FEW | {"workers": [2]}
+        found = mh.search(dataclasses.replace(TASK, model=model), **lists, plan=EAGER, target="loss=1")
+        return {str(entry.plan.strategy): entry.samples_to_target for entry in found.ranked}
+
+    live = torch.nn.Sequential(torch.nn.Flatten(), torch.nn.Linear(64, 10))
+    untrained = copy.deepcopy(live)
+    assert samples(live) == samples(lambda: copy.deepcopy(untrained))
+    assert torch.equal(live[1].weight, untrained[1].weight)
+
+
+@pytest.mark.parametrize("target", ["f1=0.5", None])
+def test_a_metric_or_the_tasks_own_accuracy_is_a_target(steps, target):
+    found = mh.search(dataclasses.replace(TASK, target_accuracy=0.6), workers=[1], plan=EAGER, target=target)
+    assert found.target == ("f1 0.5" if target else "test accuracy 0.6")
+    assert 100 < found.choice.samples_to_target < 5000
+
+
+@pytest.mark.parametrize("lists", [{"workers": [1]}, FEW | {"workers": [2], "strategies": ["local"]}])
+def test_a_target_that_is_not_reached_is_said_with_how_near_it_came(steps, lists):
+    found = mh.search(dataclasses.replace(TASK, steps=10), **lists, plan=EAGER, target="accuracy=0.999")
+    assert found.by == "epoch"
+    assert "test accuracy 0.999 is not reached (at best 0." in found.notes[0]
+    assert "Give more steps (--steps)" in found.notes[0]
+
+
+def test_plans_that_diverge_are_not_told_to_learn_for_longer(steps):
+    task = dataclasses.replace(TASK, loss="squared_error", optimizer="sgd(lr=1e30)")
+    found = mh.search(task, **FEW | {"workers": [2], "strategies": ["local"]}, plan=EAGER, target="loss=0.1")
+    assert ([each.why for each in found.refused], found.notes) == (["failed"], ())
+
+
+def test_a_users_error_that_counts_as_better_when_higher_is_pointed_out(steps):
+    def error(outputs, targets):
+        return 0.75
+
+    found = mh.search(dataclasses.replace(TASK, metrics=error), **FEW, workers=[1], plan=EAGER, target="error=0.1")
+    assert found.notes == (
+        "error 0.1 is reached after one step (0.75; higher counts as better). Give a harder target, or set "
+        "higher_is_better = False on the metric if lower is better",
+    )
+
+
+def test_a_target_that_no_evaluation_has_is_refused_before_any_run(steps):
+    def error(outputs, targets):
+        return 0.75
+
+    data = torch.randn(20, 4), torch.linspace(-3, 3, 20)[:, None]
+    task = mh.Task(model=torch.nn.Linear(4, 1), data=(data, data), loss="squared_error", metrics=error, batch_size=10)
+    with pytest.raises(BadInput, match=r"target f1 0.9: .* not classes. Use e.g. target loss=0.3"):
+        mh.search(task, workers=[1], target="f1=0.9")
+    with pytest.raises(BadInput, match=r"Did you mean 'error'.*--metrics"):
+        mh.search(task, workers=[1], target="eror=0.1")
+    assert not steps.ran
+
+
+@pytest.mark.slow
+def test_a_cut_model_does_not_take_the_samples_of_as_many_replicas(steps):
+    lists = FEW | {"workers": [2], "strategies": ["local"], "meshes": ["data", "tensor=2"]}
+    found = mh.search(TASK, **lists, plan=EAGER, target="loss=0.8")
+    alone = mh.search(TASK, **FEW, workers=[1], plan=EAGER, target="loss=0.8").choice
+    samples = {entry.plan.mesh["data"]: entry.samples_to_target for entry in found.ranked}
+    assert samples[1] == alone.samples_to_target != samples[2]
+
+
+def test_a_target_needs_a_test_set():
+    task = mh.Task(model=torch.nn.Linear(4, 3), data=(torch.ones(20, 4), torch.arange(20) % 3), batch_size=10)
+    with pytest.raises(BadInput, match="there is no test set"):
+        mh.search(task, workers=[1], target="accuracy=0.9")
+
+
+@pytest.mark.slow
+def test_a_real_search_runs_every_plan_and_leaves_the_model_untrained(monkeypatch):
+    monkeypatch.setattr(trial_run, "MOST_STEPS", 16)
+    monkeypatch.setattr(search_stages.race, "ENOUGH_RUNS", 3)
+    monkeypatch.setattr(search_stages.race, "MOST_RUNS", 3)
+    model = torch.nn.Sequential(torch.nn.Linear(4, 8), torch.nn.ReLU(), torch.nn.Linear(8, 4))
+    data = torch.eye(4).repeat(20, 1), torch.arange(80) % 4
+    before = {name: value.clone() for name, value in model.state_dict().items()}
+    task = mh.Task(model=model, data=(data, data), batch_size=20, optimizer="sgd(lr=0.5)")
+    found = mh.search(task, workers=[1, 2], threads=[1], micro_batches=[1], target="accuracy=1", seconds=1000)
+    assert found.by == "target"
+    assert all(entry.timed is not None for entry in found.ranked + found.apart)
+    learning = {entry.plan.strategy.name: entry.learning for entry in found.ranked + found.apart}
+    assert set(learning) == {"synchronous", "local", "ssp", "gossip"}
+    assert set(learning.values()) <= {"simulated", "missed"}
+    torch.testing.assert_close(dict(model.state_dict()), before, rtol=0, atol=0)

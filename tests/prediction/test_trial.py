@@ -1,0 +1,223 @@
+"""Predictions from short real runs: they are the plan's own steps, leave no trace, and their error bar covers."""
+
+import dataclasses
+
+import numpy as np
+import pytest
+import torch
+from torch.utils.data import DataLoader, TensorDataset
+
+import manyhands as mh
+from manyhands._internal.host import futex
+from manyhands.api.common import resolve_plan, trial_run
+from manyhands.cli import summary
+from manyhands.interfaces import Spread
+from manyhands.launch import environment
+from manyhands.operators.bindings import library
+from manyhands.prediction import calibration
+from manyhands.prediction.step_time.extrapolation import ShortRun, error_of
+from manyhands.training import short_run
+from manyhands.training.logging.step_timer import Cost
+from validation import trials, unseen
+
+TASK = mh.Task(model="perceptron(hidden=8)", data="digits", steps=1000)
+ALONE = mh.Plan(workers=1, threads=1, engine="eager")
+
+
+@pytest.fixture(autouse=True)
+def brief(monkeypatch):
+    monkeypatch.setattr(trial_run, "MOST_STEPS", 8)
+    monkeypatch.setattr(trial_run, "RUNS", 2)
+
+
+def taking(monkeypatch, *steps_s):
+    run = mh.train(dataclasses.replace(TASK, steps=1), ALONE, progress=False).summary
+    runs = [ShortRun(dataclasses.replace(run, step_s=Spread(s, s, s)), 2 * s) for s in steps_s]
+    monkeypatch.setattr(trial_run, "short_runs", lambda *_: runs)
+
+
+def test_the_step_is_the_median_and_the_whole_run_follows_the_mean(monkeypatch):
+    taking(monkeypatch, 1.01, 0.99, 1.0)
+    guess = mh.predict(TASK, ALONE, memory=False)
+    assert (guess.step_s, guess.summary.wall_s, guess.runs, guess.busy, guess.notes) == (1, 2000, 3, False, ())
+    assert guess.summary.train_loss is guess.summary.test_accuracy is None
+
+
+@pytest.mark.skipif(library.load() is None, reason=library.missing())
+def test_a_short_run_leaves_out_the_steps_that_torch_checks(monkeypatch):
+    took, costs = Cost.took, []
+
+    def take_fixed_time(cost, run, _):
+        costs.append(cost)
+        took(cost, run, 0.004 if len(cost.times) + 1 in (1, 2, 4, 8) else 0.001)
+
+    monkeypatch.setattr(Cost, "took", take_fixed_time)
+    model = torch.nn.Sequential(torch.nn.Flatten(), torch.nn.LayerNorm(64), torch.nn.Linear(64, 10))
+    guess = mh.predict(dataclasses.replace(TASK, model=model), mh.Plan(workers=1, threads=1), memory=False)
+    assert (guess.plan.engine, costs[-1].checked) == ("native", {7})
+    assert guess.summary.wall_s == pytest.approx(1000 * 0.001)
+
+
+def test_runs_that_disagree_give_a_range_and_say_so(monkeypatch):
+    taking(monkeypatch, 1.0, 2.0, 1.5, 1.0, 2.0)
+    guess = mh.predict(TASK, ALONE, memory=False)
+    assert guess.range_s[0] < 1 < 2 < guess.range_s[1]
+    assert "too busy" in guess.notes[0]
+    assert " to " in summary.predicted(TASK, guess)[1]
+
+
+@pytest.mark.parametrize("runs", [2, 3, 5])
+def test_nine_in_ten_further_runs_lie_within_the_bar(runs):
+    draws = np.random.default_rng(0).lognormal(sigma=0.2, size=(400, runs + 1)).tolist()
+    within = [abs(np.log(later / np.median(seen))) <= np.log1p(error_of(seen)) for later, *seen in draws]
+    assert 0.9 <= np.mean(within) < 0.99
+
+
+def looks(step_s, period=1, warm_up=5):
+    """The steps at which a run of 0.2 s looks at the clock; ``step_s`` gives the time of a step by its number."""
+    steps = [short_run.FIRST_LOOK]
+    while look := short_run.next_look([step_s(n) for n in range(steps[-1])], warm_up, 0.2, period):
+        steps.append(look)
+    return steps
+
+
+def test_a_run_takes_whole_periods_if_there_is_time():
+    assert [looks(lambda _: 1 / 128, period)[-1] for period in (1, 8, 100, 1000)] == [31, 32, 100, 31]
+
+
+def test_a_run_of_quick_steps_looks_at_the_clock_only_a_few_times():
+    assert looks(lambda _: 2**-14) == [2, 8, 64, 512, 3282]
+
+
+def test_a_run_whose_first_steps_were_quick_by_luck_does_not_go_on_for_long():
+    assert looks(lambda n: 1e-5 if n < 8 else 0.01) == [2, 8, 64]
+
+
+def test_a_run_of_slow_steps_takes_few(monkeypatch):
+    assert looks(lambda _: 5.0, warm_up=2) == [2, 3]
+    monkeypatch.setattr(short_run, "SLOW_S", 0.0)
+    monkeypatch.setattr(short_run, "LONG_S", 0.0)
+    monkeypatch.setattr(trial_run, "RUN_S", 1e-9)
+    seen = []
+
+    def counting(outputs, target):
+        seen.append(len(target))
+        return torch.nn.functional.cross_entropy(outputs, target)
+
+    guess = mh.predict(dataclasses.replace(TASK, loss=counting), ALONE, memory=False)
+    assert seen.count(TASK.batch_size) == 3 * guess.runs
+    assert guess.summary.step_parts_s.compute > 0
+
+
+@pytest.mark.parametrize("by_factory", [False, True])
+def test_the_users_model_and_random_numbers_stay_as_they_were(by_factory):
+    model = torch.nn.Sequential(torch.nn.Linear(4, 3), torch.nn.BatchNorm1d(3))
+    data = torch.randn(20, 4), torch.arange(20) % 3
+    before = {name: value.clone() for name, value in model.state_dict().items()}
+    generators = np.random.get_state()[1].tolist(), torch.get_rng_state().tolist()
+    task = mh.Task(model=(lambda: model) if by_factory else model, data=data, batch_size=10)
+    assert mh.predict(task, ALONE, memory=False).runs
+    torch.testing.assert_close(dict(model.state_dict()), before, rtol=0, atol=0)
+    assert (np.random.get_state()[1].tolist(), torch.get_rng_state().tolist()) == generators
+
+
+class PartlyUsed(torch.nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.used, self.unused = torch.nn.Linear(4, 3), torch.nn.Linear(4, 3)
+
+    def forward(self, x):
+        return self.used(x)
+
+
+@pytest.mark.parametrize("transport", ["threads", "shared"])
+def test_short_runs_leave_the_warnings_to_the_real_run(transport, capfd, caplog):
+    task = mh.Task(model=PartlyUsed(), data=(torch.randn(20, 4), torch.arange(20) % 3), batch_size=10)
+    plan = mh.Plan(workers=2, transport=transport, engine="eager")
+    assert mh.predict(task, plan, memory=False).runs
+    assert "not updated" not in caplog.text + capfd.readouterr().err
+    mh.train(task, ALONE, progress=False)
+    assert caplog.text.count("not updated") == 1
+
+
+def test_a_stream_keeps_its_place_and_a_loss_its_buffers():
+    class Rows(torch.utils.data.IterableDataset):
+        place = 0
+
+        def __iter__(self):
+            while True:
+                self.place += 1
+                yield torch.ones(4), self.place % 3
+
+    class Counting(torch.nn.CrossEntropyLoss):
+        def forward(self, outputs, target):
+            self.seen += len(target) == 10
+            return super().forward(outputs, target)
+
+    rows, loss = Rows(), Counting()
+    loss.register_buffer("seen", torch.zeros(()))
+    assert mh.predict(
+        mh.Task(model=torch.nn.Linear(4, 3), data=rows, loss=loss, batch_size=10, steps=9), ALONE, memory=False
+    ).runs
+    assert (rows.place, loss.seen) == (0, 0)
+
+
+def test_a_run_after_a_prediction_gets_the_same_batches_from_its_loader():
+    def loss(predicts):
+        rows = TensorDataset(torch.arange(80.0).reshape(20, 4) / 80, torch.arange(20) % 3)
+        loader = DataLoader(rows, 5, shuffle=True, generator=torch.Generator().manual_seed(0))
+        task = mh.Task(model=lambda: torch.nn.Linear(4, 3), data=loader, steps=3)
+        if predicts:
+            mh.predict(task, ALONE, memory=False)
+        return mh.train(task, ALONE, progress=False).summary.train_loss
+
+    assert loss(True) == loss(False)
+
+
+def test_a_run_as_short_as_the_warm_up_has_parts():
+    task = dataclasses.replace(TASK, steps=5, schedule="cosine")
+    assert mh.predict(task, ALONE, memory=False).summary.step_parts_s.compute > 0
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "how",
+    [
+        {"workers": 2},
+        {"workers": 2, "strategy": "local(every=4)"},
+        {"workers": 2, "strategy": "gossip"},
+        {"mesh": "pipeline=2"},
+    ],
+    ids=str,
+)
+def test_it_sends_what_a_run_sends(how):
+    task, plan = dataclasses.replace(TASK, steps=8), mh.Plan(**how, engine="eager")
+    guess, run = mh.predict(task, plan), mh.train(task, plan, progress=False).summary
+    assert guess.sources == {"run": 1.0}
+    assert guess.summary.sent_B_per_step == run.sent_B_per_step > 0
+
+
+def test_an_epoch_has_the_steps_of_the_users_loader():
+    loader = DataLoader(TensorDataset(torch.ones(20, 4), torch.arange(20) % 3), 3, sampler=range(10), drop_last=True)
+    run = mh.predict(mh.Task(model=torch.nn.Linear(4, 3), data=loader, epochs=2), ALONE, memory=False).summary
+    assert (run.steps, run.samples_per_s * run.wall_s) == (6, pytest.approx(18))
+
+
+@pytest.mark.slow
+def test_a_plan_that_does_not_fit_is_not_started(monkeypatch):
+    monkeypatch.setattr(environment, "memory_B", lambda: 10**8)
+    assert calibration.look().cluster is None
+    guess = mh.predict(TASK, ALONE)
+    assert guess.runs == 0
+    assert any("out of memory" in note for note in guess.notes)
+
+
+def test_a_machine_that_is_not_calibrated_has_its_own_cores(monkeypatch):
+    monkeypatch.setattr(futex, "cores", lambda: 24)
+    assert resolve_plan.assumed_machine().devices_per_node == 24
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("network", unseen.NETWORKS)
+def test_the_frozen_networks_are_predicted(network):
+    assert mh.predict(trials.task_of(network, 32), ALONE).runs

@@ -1,0 +1,62 @@
+"""With whom a strategy's workers exchange and when is said once; what follows from it is derived, or said otherwise."""
+
+from dataclasses import dataclass
+from typing import ClassVar
+
+import pytest
+
+from manyhands.interfaces import Exchange, Partners, Strategy, Traffic
+
+#: What holds where a strategy says no more than with whom its workers exchange.
+DERIVED = {
+    Exchange(): {"lockstep", "deterministic", "scheduled"},
+    Exchange(every=4): {"deterministic", "scheduled"},
+    Exchange(every=None): {"deterministic", "scheduled"},
+    Exchange(Partners.NEIGHBOURS): {"deterministic", "alike", "scheduled"},
+    Exchange(Partners.SERVERS): {"survives", "bears_stages", "by_itself", "servers_update", "scheduled"},
+    Exchange(Partners.ROUND): {"servers_update", "scheduled"},
+    Exchange(Partners.MEMORY): {"survives", "scheduled"},
+    Exchange(Partners.STAGES): {"lockstep", "deterministic", "updates_within", "scheduled"},
+    Exchange(Partners.NODES): {"lockstep", "updates_within"},
+}
+
+
+@dataclass(frozen=True)
+class Plain(Strategy):
+    name = "plain"
+
+    def traffic(self, numel, size, itemsize=4):
+        return Traffic()
+
+    def start(self, replica, comm):
+        raise NotImplementedError
+
+
+@pytest.mark.parametrize("said", DERIVED, ids=str)
+def test_what_follows_from_an_exchange(said):
+    class Mine(Plain):
+        exchange: ClassVar[Exchange] = said
+
+    assert {name for name in set().union(*DERIVED.values()) if getattr(Mine(), name)} == DERIVED[said]
+
+
+def test_a_strategy_may_say_each_of_them_itself():
+    """As all had to before there was `exchange`, by a class variable or a property."""
+
+    @dataclass(frozen=True)
+    class Old(Plain):
+        deterministic: ClassVar[bool] = False
+        survives: ClassVar[bool] = True
+        bears_cuts = True
+        every: int = 8
+
+        @property
+        def lockstep(self):
+            return self.every == 1
+
+    old = Old()
+    assert not old.deterministic
+    assert not old.lockstep
+    assert Old(every=1).lockstep
+    assert old.survives
+    assert old.bears_cuts

@@ -1,0 +1,161 @@
+"""`advise` and `check` change no existing file, or ask first."""
+
+import contextlib
+import io
+import os
+import sqlite3
+import sys
+import tarfile
+from pathlib import Path
+
+import pytest
+
+from manyhands import cli
+from manyhands.api.common.resolve_plan import machine_facts
+from manyhands.errors import BadInput
+from manyhands.user_loop.dry_run import landlock, protection
+from manyhands.user_loop.dry_run.launch import DryRun, scratch_folder
+from manyhands.user_loop.run.script import execute
+
+COMMANDS = ["advise", "check"]
+
+#: Each of these succeeds, and the script sees its effect.
+PYTHON_WRITES = """
+import bz2, gzip, os, shutil, sqlite3, tarfile, tempfile, numpy, safetensors.torch, torch
+from pathlib import Path
+for folder in (os.environ["TORCH_HOME"], os.path.expanduser("~/.cache"), "../temporary"):
+    torch.save({"a": 1}, f"{folder}/runs/best.pt")
+    assert torch.load(f"{folder}/runs/best.pt", mmap=True) == {"a": 1}
+    shutil.rmtree(f"{folder}/runs")
+    assert not os.path.exists(f"{folder}/runs")
+with tarfile.open("data.tar") as archive:
+    archive.extractall("data", filter="data")
+assert Path("data/a").read_text() == "real"
+for module in (bz2, gzip, tarfile):
+    module.open("a", "w").close()
+torch.jit.save(torch.jit.trace(torch.nn.ReLU(), torch.ones(1)), "a")
+torch.jit.load("a")
+safetensors.torch.save_file({"x": torch.ones(1)}, "a")
+numpy.memmap("b", mode="r+")[:] = 0
+os.truncate("c", 1)
+assert Path("c").read_text() == "r"
+os.chmod("d", 0o600)
+os.utime("d", (0, 0))
+Path("new").touch()
+assert os.path.exists("new")
+os.link("e", "hard")
+Path("hard").write_text("new")
+Path("link").write_text("new")
+links = Path(tempfile.mkdtemp())
+os.symlink(os.getcwd(), links / "project")
+with open(links / "project/f", "a") as file:
+    file.write("!")
+assert Path("f").read_text() == "real!"
+os.remove(links / "project/g")
+os.replace(links / "project/h", links / "h")
+assert not os.path.exists("g") and not os.path.exists("h") and (links / "h").read_text() == "real"
+shutil.rmtree(links)
+tempfile.NamedTemporaryFile(dir=".").close()
+with sqlite3.connect("file:rows.db?mode=rw", uri=True) as database:
+    database.execute("drop table t")
+"""
+#: Each of these fails or does nothing.
+OTHER_WRITES = """
+import contextlib, io, os, subprocess, torch
+for command in (
+    "rm -rf $TORCH_HOME/runs ~/.cache/runs ../temporary/runs", "echo new > a", "echo new >> link", "truncate -s 0 b",
+    "mv c $TMPDIR", "cp train.py d", "ln e $TMPDIR/e && echo new > $TMPDIR/e", "chmod 600 f", "touch -d 2001-01-01 g",
+    "ln -s $PWD/h $TMPDIR/h && echo new > $TMPDIR/h", "mkdir new",
+):
+    subprocess.run(command, shell=True)
+with contextlib.suppress(OSError):
+    io.FileIO("a", "w")
+with contextlib.suppress(RuntimeError):
+    torch.jit.trace(torch.nn.ReLU(), torch.ones(1)).save("a")
+with open("a") as file:
+    os.fchmod(file.fileno(), 0o600)
+subprocess.run("echo new > $TMPDIR/allowed", shell=True, check=True)
+assert len(list(torch.utils.data.DataLoader(torch.ones(4), num_workers=1))) == 4
+"""
+
+
+def run_script(member):
+    assert execute("train.py", []) is None
+
+
+def describe_files(top):
+    states = {path: path.lstat() for path in top.rglob("*")}
+    return {path: (s.st_mode, s.st_mtime_ns, path.is_file() and path.read_bytes()) for path, s in states.items()}
+
+
+@pytest.fixture
+def project(tmp_path, monkeypatch):
+    for name in ("torch/runs/best.pt", "home/.cache/runs/best.pt", "temporary/runs/best.pt"):
+        (tmp_path / name).parent.mkdir(parents=True)
+        (tmp_path / name).write_text("real")
+    monkeypatch.setenv("TORCH_HOME", str(tmp_path / "torch"))
+    monkeypatch.setenv("HOME", str(tmp_path / "home"))
+    (tmp_path / "project").mkdir()
+    monkeypatch.chdir(tmp_path / "project")
+    for name in "abcdefgh":
+        Path(name).write_text("real")
+    os.symlink("e", "link")
+    with tarfile.open("data.tar", "w") as archive:
+        archive.add("a")
+    with contextlib.closing(sqlite3.connect("rows.db")) as database:
+        database.execute("create table t (x)")
+    return tmp_path
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("text", [PYTHON_WRITES, OTHER_WRITES], ids=["python", "other"])
+def test_no_existing_file_changes(project, text):
+    has_landlock = landlock.version() >= landlock.COMPLETE_VERSION
+    if text is OTHER_WRITES and not has_landlock:
+        pytest.skip("needs Landlock")
+    Path("train.py").write_text(text)
+    before = describe_files(project)
+    with scratch_folder() as folder:
+        dry_run = DryRun("train.py", machine_facts(), scratch=folder, folder=folder, unprotected=not has_landlock)
+        dry_run.run(run_script, [], options={"workers": 1}, on_report=lambda *_: False, deadline_s=50)
+    assert describe_files(project) == before
+
+
+class Terminal(io.StringIO):
+    def isatty(self):
+        return True
+
+
+@pytest.mark.parametrize("command", COMMANDS)
+@pytest.mark.parametrize("version", [0, 1, 2])
+@pytest.mark.parametrize(
+    ("flags", "reply", "runs"),
+    [([], None, False), ([], "\n", False), ([], "y\n", True), (["--unprotected"], None, True)],
+)
+def test_without_landlock_the_script_runs_only_with_consent(project, monkeypatch, command, version, flags, reply, runs):
+    def start(*_, **__):
+        raise BadInput("the script was started")
+
+    monkeypatch.setattr(landlock, "version", lambda: version)
+    monkeypatch.setattr(DryRun, "run", start)
+    monkeypatch.setattr(sys, "stdin", io.StringIO("y\n") if reply is None else Terminal(reply))
+    monkeypatch.setattr(sys, "stderr", Terminal())
+    Path("train.py").touch()
+    assert cli.main([command, *flags, "train.py"]) == 2
+    message = sys.stderr.getvalue()
+    assert "could change or delete files" in message.splitlines()[0]
+    assert ("the script was started" in message) == runs
+    assert ("add --unprotected" in message) != runs
+
+
+@pytest.mark.parametrize(
+    ("name", "is_data"),
+    [("model.pt", True), ("data/0", True), ("torch_1_2_0", False), ("sem.mp-abc", False), ("segment.host.0", False)],
+)
+def test_data_in_shared_memory_is_a_gap(tmp_path, monkeypatch, name, is_data):
+    monkeypatch.setattr(landlock, "version", lambda: landlock.COMPLETE_VERSION)
+    monkeypatch.setattr(protection.seccomp, "is_available", lambda: True)
+    monkeypatch.setattr(protection, "SHARED_MEMORY", str(tmp_path))
+    (tmp_path / name).parent.mkdir(exist_ok=True)
+    (tmp_path / name).touch()
+    assert (protection.find_gap() is not None) == is_data

@@ -1,0 +1,128 @@
+"""Workers whose steps are recorded and replayed learn what one plain process learns, however the loss is weighted."""
+
+import functools
+
+import pytest
+import torch
+from torch import nn
+from torch.nn import functional as F
+from torch.optim import SGD
+from torch.utils.data import DataLoader
+
+from manyhands.data.loaders.random_state import seed_all
+from tests.engines.tape.programs import needs_library
+from tests.user_loop.running import assert_all_equal, on_workers, plain, samples, unexpected, warnings_logged, weights
+
+pytestmark = needs_library
+
+#: Float32 rounds at 1e-7, and a loop takes ten steps.
+TOLERANCE = 2e-6
+BATCH, SAMPLES, EPOCHS, STEPS = 13, 60, 2, 10
+
+
+class Residual(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.first, self.norm, self.inner, self.last = (
+            nn.Linear(8, 12),
+            nn.LayerNorm(12),
+            nn.Linear(12, 12),
+            nn.Linear(12, 4),
+        )
+
+    def forward(self, x, skips=False):
+        x = self.first(x)
+        return self.last(x if skips else x + self.inner(self.norm(x)).tanh())
+
+
+def masked(model, x, y, **_):
+    mask = (x[:, 0] > -0.5).float()
+    return (F.cross_entropy(model(x), y, reduction="none") * mask).sum() / mask.sum()
+
+
+def declared(model, x, y, worker, **_):
+    worker.backward(masked(model, x, y), count=(x[:, 0] > -0.5).sum())
+
+
+def residual_of_equation(model, x, y, **_):
+    x = x.clone().requires_grad_()
+    u = model(x)[:, 0]
+    return (torch.autograd.grad(u, x, torch.ones_like(u), create_graph=True)[0][:, 1] - u).square().mean()
+
+
+def by_function(model, x, y, **_):
+    torch.autograd.backward(F.cross_entropy(model(x), y))
+
+
+NATIVE = {
+    "mean": lambda model, x, y, **_: F.cross_entropy(model(x), y),
+    "sum": lambda model, x, y, **_: F.cross_entropy(model(x), y, reduction="sum") * 0.1,
+    "ignored labels": lambda model, x, y, **_: F.cross_entropy(model(x), y, ignore_index=0),
+    "by the length": lambda model, x, y, **_: F.cross_entropy(model(x), y, reduction="sum") / len(x),
+    "annealed": lambda model, x, y, step, **_: F.cross_entropy(model(x), y) * (1 / (step + 1.5)),
+    "unused layers": lambda model, x, y, step, **_: F.cross_entropy(model(x, skips=step % 2), y),
+    **{f.__name__: f for f in (masked, declared, residual_of_equation, by_function)},
+}
+#: Its terms have different weights, which torch applies.
+MIXED = {"mixed": lambda model, x, y, **_: F.cross_entropy(out := model(x), y, ignore_index=0) + out.square().mean()}
+LOSSES = NATIVE | MIXED
+
+
+def train_each(worker, names):
+    results = {}
+    for name in names:
+        seed_all(0)
+        loader, model = DataLoader(samples(SAMPLES), BATCH), Residual()
+        optimizer = SGD(model.parameters(), 0.1, momentum=0.5, weight_decay=0.1)
+        model, optimizer, loader = worker.prepare(model, optimizer, loader)
+        with warnings_logged() as messages:
+            for step, (x, y) in enumerate(batch for _ in range(EPOCHS) for batch in loader):
+                optimizer.zero_grad()
+                if (loss := LOSSES[name](model, x, y, worker=worker, step=step)) is not None:
+                    loss.backward()
+                optimizer.step()
+        worker.agree()
+        native = getattr(getattr(worker, "_prepared", None), "native", None)
+        results[name] = [weights(model), native and native.follower.statistics.native_steps, unexpected(messages)]
+        worker.start_over()
+    return results
+
+
+@functools.cache
+def results_of_workers():
+    return on_workers(train_each, dtype="float32", names=tuple(LOSSES))
+
+
+@pytest.mark.parametrize("name", LOSSES)
+def test_workers_equal_one_process(name):
+    expected, _, _ = plain(train_each, "float32", names=tuple(LOSSES))[name]
+    of_workers, native_steps, messages = zip(*(results[name] for results in results_of_workers()), strict=True)
+    assert_all_equal(of_workers, expected, TOLERANCE)
+    assert messages == ([], [])
+    assert name in MIXED or native_steps == (STEPS, STEPS)
+
+
+def test_the_eager_engine_has_torchs_bits():
+    expected, _, _ = plain(train_each, "float32", names=tuple(LOSSES))["mean"]
+    (results,) = on_workers(train_each, 1, {"engine": "eager"}, dtype="float32", names=("mean",))
+    assert torch.equal(results["mean"][0], expected)
+
+
+@pytest.mark.parametrize(
+    "plan",
+    [
+        {"strategy": "local(every=2)"},
+        {"compress": "top_k(ratio=1.0)"},
+        *(pytest.param(plan, marks=pytest.mark.slow) for plan in ({"shard": 1}, {"micro_batches": 2})),
+        *(pytest.param({"strategy": name}, marks=pytest.mark.slow) for name in ("gossip", "slice_update")),
+    ],
+    ids=str,
+)
+def test_other_plans_learn_what_they_learn_in_torch(plan):
+    names = ("ignored labels", "unused layers")
+    native, eager = (
+        on_workers(train_each, 2, plan | {"engine": e}, dtype="float32", names=names) for e in ("auto", "eager")
+    )
+    for name in names:
+        assert_all_equal([results[name][0] for results in native], eager[0][name][0], TOLERANCE)
+        assert native[0][name][1] == STEPS
