@@ -29,7 +29,7 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, parallelize_module
 from torch.nn import functional as F
 
-from manyhands._internal.host import futex
+from manyhands._internal.host import cpus
 from manyhands._internal.host.process_memory import tune
 from manyhands.launch.worker_group import Team, team
 from manyhands.launch.worker_process import Member
@@ -145,7 +145,7 @@ def measure_row(report: Report, row: Row, probe: measure.PingPong, *, rounds: in
         groups = {
             RIVAL: Group(RANKS, rival_step, row, str(folder / "meeting")),
             ONE: Group(1, one_step, row, 1),
-            ALL: Group(1, one_step, row, futex.cores()),
+            ALL: Group(1, one_step, row, cpus.cores()),
         }
         for group in groups.values():
             stack.callback(group.close)

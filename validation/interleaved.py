@@ -19,7 +19,7 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from manyhands._internal.host import futex
+from manyhands._internal.host import cpus
 from manyhands.cluster import Cluster
 from manyhands.cluster.measured import Curve
 from manyhands.communication.transports.common.events import Operation
@@ -84,7 +84,7 @@ def alternated(
     """
     by_rank = measure(crew, job, turns, tables, list(batches), [list(x) for x in asked], fewest, extra_s=240.0)
     assert plan.workers is not None
-    oversubscribed = plan.workers > futex.cores()
+    oversubscribed = plan.workers > cpus.cores()
     tries = [[Try(each, None, None, oversubscribed) for each in turn] for turn in by_rank[0]["exchanges"]]
     by_turn = [[c for one in turn for c in one.curves(plan.transport, plan.workers)] for turn in tries]
     more: dict[str, Any] = {"plain": bool(by_rank[0]["plain"])}

@@ -42,7 +42,7 @@ import numpy as np
 
 import manyhands as mh
 from manyhands import api
-from manyhands._internal.host import futex
+from manyhands._internal.host import cpus
 from manyhands.cluster import Cluster
 from manyhands.errors import BadInput, ManyhandsError
 from manyhands.launch.worker_group import team
@@ -142,7 +142,7 @@ class Row:
 
 def rows(quick: bool) -> Iterator[Row]:
     """Every configuration; of the quick form a few."""
-    cores = futex.cores()
+    cores = cpus.cores()
     for model, data, batches in MODELS[:1] + MODELS[3:4] if quick else MODELS:
         for batch in batches[:1] if quick else batches:
             for plan in (PLANS + (CUTS if model in CUT_MODELS else ()))[:: 3 if quick else 1]:
@@ -264,7 +264,7 @@ def report(every: Sequence[Row], command: str) -> list[str]:
     floors = sorted(r.floor for r in ran)
     p90 = floors[min(len(floors) - 1, int(0.9 * len(floors)))]
     said = [
-        f"{len(ran)} configurations on {futex.cores()} cores, `{command}`; torch {_torch()}. By how much runs of one "
+        f"{len(ran)} configurations on {cpus.cores()} cores, `{command}`; torch {_torch()}. By how much runs of one "
         f"configuration differ, the noise floor: median {statistics.median(floors):.1%}, mean "
         f"{statistics.fmean(floors):.1%}, 90 % under {p90:.1%}.",
         "",

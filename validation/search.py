@@ -24,7 +24,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 import manyhands as mh
-from manyhands._internal.host import futex
+from manyhands._internal.host import cpus
 from manyhands.api import resolved
 from manyhands.errors import BadInput
 from manyhands.plan import Decided
@@ -65,7 +65,7 @@ def searched(task: mh.Task) -> Answer:
 
 def rivals(task: mh.Task) -> list[Decided]:
     """The plans that a patient user would try."""
-    cores, updates = futex.cores(), ("synchronous", "synchronous(update='replicated')")
+    cores, updates = cpus.cores(), ("synchronous", "synchronous(update='replicated')")
     alone = (mh.Plan(workers=1, threads=threads) for threads in {1, cores})
     together = (mh.Plan(workers=cores, threads=1, strategy=strategy) for strategy in updates)
     plans = itertools.product((*alone, *together), ("eager", "native"))

@@ -8,7 +8,7 @@ import pytest
 import torch
 
 from manyhands import Task, data, testing
-from manyhands._internal.host import futex
+from manyhands._internal.host import cpus
 from manyhands.api.common import loader_processes
 from manyhands.api.common.resolve_plan import machine_facts, with_equal_threads
 from manyhands.launch import environment
@@ -43,19 +43,19 @@ def set_variables(monkeypatch, line):
 def test_threads_on_a_host_of_64_cores(monkeypatch, variables, own_cores, quota, threads):
     set_variables(monkeypatch, variables)
     monkeypatch.setattr(os, "sched_getaffinity", lambda _: range(64), raising=False)
-    monkeypatch.setattr(futex, "cores", lambda: own_cores)
+    monkeypatch.setattr(cpus, "cores", lambda: own_cores)
     monkeypatch.setattr(environment.quota, "own_quota", lambda: quota)
     assert resolve(Plan(device="cpu"), machine_facts()).plan.threads == threads
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(sys.platform != "linux" or futex.cores() < 2, reason="binds a rank to one of several cores")
+@pytest.mark.skipif(sys.platform != "linux" or cpus.cores() < 2, reason="binds a rank to one of several cores")
 def test_a_bound_rank_behind_shell_scripts_sees_the_cores_of_its_launcher(tmp_path):
     (tmp_path / "rank.py").write_text("from manyhands.launch.environment import *; print(host_cores(launched()))")
     bound = ["env", *OPEN_MPI.split(), "taskset", "-c", str(min(os.sched_getaffinity(0)))]
     script = ["sh", "-c", '"$@"; exit', "script"]
     command = [*bound, *script, *script, sys.executable, tmp_path / "rank.py"]
-    assert int(subprocess.check_output(command, timeout=55)) == futex.cores()
+    assert int(subprocess.check_output(command, timeout=55)) == cpus.cores()
 
 
 def test_fetchers_share_the_cores_with_the_workers_of_their_own_host(monkeypatch):

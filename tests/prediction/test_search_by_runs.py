@@ -13,7 +13,7 @@ import torch
 
 import manyhands as mh
 from manyhands import cli
-from manyhands._internal.host import futex
+from manyhands._internal.host import cpus
 from manyhands.api import resolved
 from manyhands.api.common import search_stages, trial_run
 from manyhands.cli import options, searching
@@ -41,7 +41,7 @@ def steps(monkeypatch):
         steps.ran.append(plan)
         return ShortRun(prediction(plan, 10 * step_s, 0.0).summary, step_s)
 
-    monkeypatch.setattr(futex, "cores", lambda: 2)
+    monkeypatch.setattr(cpus, "cores", lambda: 2)
     monkeypatch.setattr(trial_run, "short_run", short_run)
     return steps
 

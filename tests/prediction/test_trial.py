@@ -8,7 +8,7 @@ import torch
 from torch.utils.data import DataLoader, TensorDataset
 
 import manyhands as mh
-from manyhands._internal.host import futex
+from manyhands._internal.host import cpus
 from manyhands.api.common import resolve_plan, trial_run
 from manyhands.cli import summary
 from manyhands.interfaces import Spread
@@ -213,7 +213,7 @@ def test_a_plan_that_does_not_fit_is_not_started(monkeypatch):
 
 
 def test_a_machine_that_is_not_calibrated_has_its_own_cores(monkeypatch):
-    monkeypatch.setattr(futex, "cores", lambda: 24)
+    monkeypatch.setattr(cpus, "cores", lambda: 24)
     assert resolve_plan.assumed_machine().devices_per_node == 24
 
 

@@ -6,7 +6,7 @@ import types
 import pytest
 
 from manyhands import api, studies
-from manyhands._internal.host import futex
+from manyhands._internal.host import cpus
 from manyhands.errors import BadInput
 from manyhands.studies import presets
 from manyhands.studies import result as reporting
@@ -21,7 +21,7 @@ SHORT = ("default", "compare", "scaling", "spectrum", "compression", "xin-ma")
 
 @pytest.fixture(autouse=True)
 def two_cores(monkeypatch):
-    monkeypatch.setattr(futex, "cores", lambda: 2)
+    monkeypatch.setattr(cpus, "cores", lambda: 2)
 
 
 def chosen(of, run_s):
@@ -43,7 +43,7 @@ def test_a_short_form_keeps_its_minute_at_any_speed(name):
 
 @pytest.mark.parametrize("name", SHORT[:4])
 def test_the_first_two_runs_compare_one_process_with_all_cores(name, monkeypatch):
-    monkeypatch.setattr(futex, "cores", lambda: 8)
+    monkeypatch.setattr(cpus, "cores", lambda: 8)
     (_, one), (_, many) = chosen(find(name, workers=8, quick=True), 1000)
     assert (one.plan["workers"], many.plan["workers"], one.task) == (1, 8, many.task)
 

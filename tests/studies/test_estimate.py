@@ -25,7 +25,7 @@ def timed(monkeypatch):
 
     monkeypatch.setattr(estimating, "_timed", timing)
     monkeypatch.setattr(estimating, "_start_s", lambda transport, workers: 3.0)
-    monkeypatch.setattr(estimating.futex, "cores", lambda: 2)
+    monkeypatch.setattr(estimating.cpus, "cores", lambda: 2)
     return asked
 
 

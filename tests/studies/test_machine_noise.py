@@ -9,7 +9,7 @@ import pytest
 import torch
 
 from manyhands import api, studies
-from manyhands._internal.host import futex
+from manyhands._internal.host import cpus
 from manyhands.studies.runner import machine_noise
 from manyhands.studies.runner.machine_noise import FIRST, SLOWEST, Calibration, contention
 from tests.studies.made import measurement, study
@@ -34,16 +34,16 @@ def test_a_loop_takes_some_milliseconds_on_every_core_and_leaves_torch_as_found(
 
 @pytest.mark.parametrize(("quota", "watched"), [(None, 8), (16.0, 8), (2.5, 2), (0.5, 1)])
 def test_a_containers_quota_is_not_exceeded(monkeypatch, quota, watched):
-    monkeypatch.setattr(machine_noise.futex, "cores", lambda: 8)
+    monkeypatch.setattr(machine_noise.cpus, "cores", lambda: 8)
     monkeypatch.setattr(machine_noise, "own_quota", lambda: quota)
     assert machine_noise.watched_cores() == watched
 
 
 @pytest.mark.parametrize(("quota", "cores"), [(None, 8), (16.0, 8), (2.5, 3), (2.0, 2), (0.5, 1)])
 def test_the_cores_of_a_container_are_those_its_quota_pays_for(monkeypatch, quota, cores):
-    monkeypatch.setattr(futex, "affinity", lambda: 8)
-    monkeypatch.setattr(futex, "own_quota", lambda: quota)
-    assert futex.cores() == cores
+    monkeypatch.setattr(cpus, "affinity", lambda: 8)
+    monkeypatch.setattr(cpus, "own_quota", lambda: quota)
+    assert cpus.cores() == cores
 
 
 @pytest.mark.parametrize(("seen", "expected"), [([1.0], 1.0), ([2.0, 1.1], 1.1), ([2.2, 2.0, 3.0, 2.4], 2.0)])

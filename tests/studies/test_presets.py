@@ -4,7 +4,7 @@ import inspect
 
 import pytest
 
-from manyhands._internal.host import futex
+from manyhands._internal.host import cpus
 from manyhands.errors import BadInput
 from manyhands.plan import Facts, resolve, strategy_from
 from manyhands.studies import presets, studies
@@ -16,7 +16,7 @@ PRESETS = [presets.default, presets.quick, presets.compare, presets.scaling, pre
 
 @pytest.fixture
 def on(monkeypatch):
-    return lambda cores: monkeypatch.setattr(futex, "cores", lambda: cores)
+    return lambda cores: monkeypatch.setattr(cpus, "cores", lambda: cores)
 
 
 @pytest.mark.parametrize("cores", [1, 2, *(pytest.param(n, marks=pytest.mark.slow) for n in (4, 8, 64))])

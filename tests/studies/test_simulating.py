@@ -102,7 +102,7 @@ def test_without_a_single_worker_there_is_nothing_to_go_on_from(tmp_path):
 
 def test_nodes_like_this_machine_have_its_cores():
     cluster = simulated_cells.cluster_of("")
-    assert cluster.devices_per_node == simulated_cells.futex.cores()
+    assert cluster.devices_per_node == simulated_cells.cpus.cores()
     assert cluster.link("between").bandwidth_Bps(1) == pytest.approx(1.25e9 * 0.949)
     assert cluster.nodes_for(1024) == -(-1024 // cluster.devices_per_node)
 

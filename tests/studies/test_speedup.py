@@ -8,7 +8,7 @@ import pytest
 
 import manyhands as mh
 from manyhands import studies
-from manyhands._internal.host import futex
+from manyhands._internal.host import cpus
 from manyhands.data.built_in import mnist
 from manyhands.operators.bindings import library
 from manyhands.studies import presets
@@ -20,7 +20,7 @@ BASELINE = "one process (PyTorch)"
 
 @pytest.fixture(autouse=True)
 def two_cores(monkeypatch):
-    monkeypatch.setattr(futex, "cores", lambda: 2)
+    monkeypatch.setattr(cpus, "cores", lambda: 2)
 
 
 @pytest.fixture

@@ -167,7 +167,7 @@ def test_auto_starts_processes_where_steps_would_wait_long(
     item_s: tuple[float, float], steps: int, fetchers: int, monkeypatch: pytest.MonkeyPatch
 ):
     monkeypatch.setattr(fetching, "_item_s", lambda *_: item_s)
-    monkeypatch.setattr("manyhands._internal.host.futex.cores", lambda: 4)
+    monkeypatch.setattr("manyhands._internal.host.cpus.cores", lambda: 4)
     task = mh.Task(model=nn.Linear(3, 2), data=Items(), batch_size=16, steps=steps)
     found = mh.api.resolved(task, mh.Plan(workers=2, transport="shared"))
     assert fetching.with_fetchers(found, task, mh.data.load(Items())).plan.fetchers == fetchers

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from manyhands._internal.host import futex
+from manyhands._internal.host import cpus
 from manyhands.api.common.device_guard import borrowing
 from manyhands.api.common.loader_processes import with_fetchers
 from manyhands.api.common.metric_checks import judged, with_best
@@ -130,7 +130,7 @@ def search(
         recompute=recompute,
     )
     base, by_runs = plan or Plan(), cluster is None and compute is None
-    plans = space.asked(lists, machine, here=local, cores=futex.cores(), most=task.batch_size, base=base, limit=limit)
+    plans = space.asked(lists, machine, here=local, cores=cpus.cores(), most=task.batch_size, base=base, limit=limit)
     facts(task)  # refuses what is wrong with the task itself
     forks = base.transport == AUTO or transport_named(base.transport).forked()
     if by_runs and forks and any(each.workers != 1 for each in plans):

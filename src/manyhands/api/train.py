@@ -11,7 +11,7 @@ from typing import Any
 
 import torch
 
-from manyhands._internal.host import futex
+from manyhands._internal.host import cpus
 from manyhands._internal.number_checks import is_whole
 from manyhands.api.common.add_worker import run_with_joins
 from manyhands.api.common.device_guard import borrowing
@@ -244,7 +244,7 @@ def machine() -> dict[str, Any]:
     import platform
 
     return {
-        "cores": futex.cores(),
+        "cores": cpus.cores(),
         "processor": platform.machine(),
         "system": platform.platform(),
         "python": platform.python_version(),

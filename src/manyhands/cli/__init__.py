@@ -109,7 +109,7 @@ def _dry_run_settings(args: argparse.Namespace) -> dict[str, Any]:
 
 def _start_early(args: argparse.Namespace) -> None:
     """Import torch in the fork server while this process goes on, if worker processes will be forked."""
-    from manyhands._internal.host import futex
+    from manyhands._internal.host import cpus
     from manyhands.communication import transport_named, transports
     from manyhands.launch.groups import fork_server
 
@@ -117,7 +117,7 @@ def _start_early(args: argparse.Namespace) -> None:
     transport = given.get("transport", "auto")
     forked = transport == "auto" or (transport in transports and transport_named(transport).forked())
     will_fork = forked and "config" not in given and "resume" not in given
-    if will_fork and futex.cores() > 1 and given.get("workers") != 1 and environment.launched() is None:
+    if will_fork and cpus.cores() > 1 and given.get("workers") != 1 and environment.launched() is None:
         fork_server.start()
 
 

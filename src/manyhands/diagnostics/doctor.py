@@ -20,7 +20,7 @@ from typing import Any
 
 import torch
 
-from manyhands._internal.host import futex, memory_file
+from manyhands._internal.host import cpus, futex, memory_file
 from manyhands._internal.host.quota import cpu_quota, memory_limit_B, shm_room, usable_memory_B
 from manyhands.communication import transport_named
 from manyhands.communication.transports import default, processes, transports
@@ -162,7 +162,7 @@ def _native() -> Finding:
 
 def _machine() -> Iterator[Finding]:
     yield Finding("system", SYSTEMS.get(sys.platform, sys.platform))
-    cores, all_cores = futex.affinity(), os.cpu_count() or 1
+    cores, all_cores = cpus.affinity(), os.cpu_count() or 1
     rest = f" of {all_cores}" if cores != all_cores else ""
     yield Finding("cores", f"{cores}{rest} for this process ({platform.machine()})")
     quota = cpu_quota()

@@ -12,7 +12,7 @@ import re
 from dataclasses import dataclass
 from pathlib import Path
 
-from manyhands._internal.host import futex, quota
+from manyhands._internal.host import cpus, quota
 
 
 @dataclass(frozen=True)
@@ -62,7 +62,7 @@ def host_cores(rank: Launched) -> int:
     A rank may be bound to a part of them. Slurm says how many it gave; another launcher is an ancestor of this
     process, and may run on all of them.
     """
-    cores = futex.cores()
+    cores = cpus.cores()
     if rank.launcher == "slurm":
         per_task = _count("SLURM_CPUS_PER_TASK")
         cores = per_task * rank.local_size if per_task and rank.local_size else _count("SLURM_CPUS_ON_NODE") or cores

@@ -13,7 +13,7 @@ from __future__ import annotations
 import os
 from typing import Any
 
-from manyhands._internal.host import futex
+from manyhands._internal.host import cpus
 from manyhands._internal.host.process_memory import Allocator
 from manyhands.communication import transport_named
 from manyhands.errors import BadInput
@@ -41,7 +41,7 @@ def team(
     ``prints``: what workers print is the result, so it stays on standard output under ``mpiexec``, too.
     """
     kind = transport_named(transport)
-    threads = threads or max(1, futex.cores() // size)
+    threads = threads or max(1, cpus.cores() // size)
     if kind.alone() and size != 1:
         raise BadInput(
             f"transport {transport} with {size} workers: it has only one worker. Use shared, gloo or threads."

@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
-from manyhands._internal.host import futex
+from manyhands._internal.host import cpus
 from manyhands.data.built_in import mnist
 from manyhands.errors import ManyhandsError
 from manyhands.operators.bindings import library
@@ -61,7 +61,7 @@ def worker_counts(most: int) -> tuple[int, ...]:
 
 def _workers(most: int | None) -> tuple[int, ...]:
     """1, 2, 4 … up to one worker per core; up to 2 on a single core, so that every strategy can run."""
-    return worker_counts(most or max(futex.cores(), 2))
+    return worker_counts(most or max(cpus.cores(), 2))
 
 
 def default(
@@ -90,7 +90,7 @@ def default(
     )
     table = overridden(table, changes)
     seeds = tuple(range(1 if quick else recipe.seeds if recipe else SEEDS))
-    plans = _default_plans(most or min(max(futex.cores(), 2), MAX_DEFAULT_WORKERS), own_model="model" in changes)
+    plans = _default_plans(most or min(max(cpus.cores(), 2), MAX_DEFAULT_WORKERS), own_model="model" in changes)
     grids = []
     for name, plan in plans.items():
         factors: Factors = {f"plan.{key}": (value,) for key, value in plan.items()}
@@ -114,7 +114,7 @@ def default(
 def _default_plans(workers: int, *, own_model: bool) -> dict[str, dict[str, Value]]:
     """Return the default study's plans by name, the baseline first."""
     plans: dict[str, dict[str, Value]] = {
-        "one process (PyTorch)": {"workers": 1, "threads": futex.cores(), "engine": "eager"},
+        "one process (PyTorch)": {"workers": 1, "threads": cpus.cores(), "engine": "eager"},
         "one worker": {"workers": 1},
     }
     if workers == 1:
@@ -155,7 +155,7 @@ def compare(most: int | None = None, *, quick: bool = False, task: Mapping[str, 
     has cores / workers threads. One process runs under one strategy only, as it is plain SGD under all. Each run is
     evaluated about `LOOKS` times. ``quick``: one batch size, one seed and one round.
     """
-    cores, workers = futex.cores(), _few(_workers(most))
+    cores, workers = cpus.cores(), _few(_workers(most))
     table = overridden(
         {"model": "perceptron", "data": "digits", "optimizer": "sgd(lr=0.1)", "epochs": LOOKS}, task or {}
     )

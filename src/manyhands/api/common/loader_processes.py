@@ -6,7 +6,7 @@ import dataclasses
 import os
 import time
 
-from manyhands._internal.host import futex
+from manyhands._internal.host import cpus
 from manyhands.communication import transport_named
 from manyhands.data import Splits
 from manyhands.data.dataset import Collated
@@ -50,7 +50,7 @@ def with_fetchers(
                 "would all move the same position in it. Open it when the first item is read, or use fetchers=0."
             )
         return found
-    cores = (machine or Facts(cores=futex.cores())).cores_per_worker(plan.workers)
+    cores = (machine or Facts(cores=cpus.cores())).cores_per_worker(plan.workers)
     fetchers = _fetchers_for(plan, task, data, cores) if kept is None else kept
     return dataclasses.replace(found, plan=dataclasses.replace(plan, fetchers=fetchers))
 

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 import torch
 
 from manyhands._internal import files
-from manyhands._internal.host import futex
+from manyhands._internal.host import cpus
 from manyhands._internal.number_checks import is_whole, whole
 from manyhands.api.common.loader_processes import with_fetchers
 from manyhands.api.common.user_objects import built, the_users, with_its_batches
@@ -233,7 +233,7 @@ def machine_facts(*, nodes: int | None = None) -> Facts:
     """Return the `facts` that do not depend on a task."""
     started = environment.launched() if nodes is None else None
     return Facts(
-        cores=futex.cores(),
+        cores=cpus.cores(),
         gpus=torch.cuda.device_count() if torch.cuda.is_available() else 0,
         shared_memory=Shared.missing() is None,
         launched=started.size if started else None,
@@ -345,7 +345,7 @@ def assumed_machine() -> Cluster:
     from manyhands.cluster.quantity import Figure
 
     laptop, memory_B = load("laptop"), environment.memory_B()
-    cores = Figure(futex.cores(), "count", "the operating system")
+    cores = Figure(cpus.cores(), "count", "the operating system")
     memory = laptop.node.memory if memory_B is None else Figure(memory_B, "B", "the operating system")
     node = dataclasses.replace(laptop.node, devices=cores, cores=cores, memory=memory)
     return dataclasses.replace(laptop, name="this machine", node=node)

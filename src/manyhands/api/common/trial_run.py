@@ -10,7 +10,7 @@ from collections.abc import Iterator
 
 from torch import nn
 
-from manyhands._internal.host import futex
+from manyhands._internal.host import cpus
 from manyhands.api.common.run_workers import launched_here
 from manyhands.communication import transport_named
 from manyhands.data.loaders import random_state
@@ -36,7 +36,7 @@ LONGEST_S = 20.0
 
 def runs_here(given: Given, plan: Decided) -> bool:
     """Whether the plan is for this machine, and has few enough workers to be started for a prediction."""
-    return given.here and environment.launched() is None and plan.workers <= max(futex.cores(), SIDE_BY_SIDE)
+    return given.here and environment.launched() is None and plan.workers <= max(cpus.cores(), SIDE_BY_SIDE)
 
 
 def short_runs(given: Given, plan: Decided) -> list[ShortRun]:

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from manyhands._internal.files import check_regular
-from manyhands._internal.host import futex
+from manyhands._internal.host import cpus
 from manyhands._internal.host.processor import processor
 from manyhands.cluster import Cluster, read, write
 from manyhands.cluster.file import dumps, parse
@@ -34,7 +34,7 @@ def machine() -> dict[str, Any]:
     memory_B = environment.memory_B()
     return {
         "processor": processor(),
-        "cores": futex.cores(),
+        "cores": cpus.cores(),
         "memory_GB": round((memory_B or 0) / 1e9),
         "kernel": platform.release(),
     }

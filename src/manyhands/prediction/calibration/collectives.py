@@ -13,7 +13,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from manyhands._internal.host import futex
+from manyhands._internal.host import cpus
 from manyhands.cluster.measured import REREAD
 from manyhands.communication.communicator import Communicator
 from manyhands.launch.worker_process import Member
@@ -41,7 +41,7 @@ def job(member: Member, ranks: int, name: str, budget_s: float, most_B: int, few
     The result has ``sizes_B``; for each series ``seconds`` and ``spread``; and ``noise``, the mean spread.
     """
     comm = member.comm
-    torch.set_num_threads(max(1, futex.cores() // ranks))
+    torch.set_num_threads(max(1, cpus.cores() // ranks))
     group = comm if ranks == comm.size else comm.split(int(comm.rank < ranks))
     comm.barrier()  # wait until all have joined: the first to leave closes its connections
     try:

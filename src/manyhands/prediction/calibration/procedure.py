@@ -20,7 +20,7 @@ from typing import Any
 from rich.console import Console
 from rich.progress import BarColumn, Progress, TextColumn, TimeElapsedColumn
 
-from manyhands._internal.host import futex
+from manyhands._internal.host import cpus
 from manyhands.cluster import Cluster
 from manyhands.cluster.measured import Curve, Measured, OperatorTime
 from manyhands.communication import transport_named, transports
@@ -159,7 +159,7 @@ class _Run:
     ) -> None:
         self._began, self._total_s, self._quick = began, whole_s, quick
         self.probe, self._say = Probe(), say
-        self._cores = futex.cores()
+        self._cores = cpus.cores()
         self._load = _load()
         self._operators_s = 0.0 if quick else OPERATORS_S * whole_s / TOTAL_S
         self._repeating_s = AGAIN * (whole_s - self._operators_s)

@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import Any
 
-from manyhands._internal.host import futex
+from manyhands._internal.host import cpus
 from manyhands.cluster.measured import Curve
 from manyhands.communication import transport_named
 from manyhands.communication.communicator import Communicator
@@ -57,7 +57,7 @@ def curves_by(comm: Communicator, operations: Iterable[Operation], compute_s: fl
 
 
 def _curves(measured: Sequence[dict[str, Any]], transport: str, ranks: int) -> tuple[Curve, ...]:
-    oversubscribed = ranks > futex.cores()
+    oversubscribed = ranks > cpus.cores()
     return tuple(
         curve for series in measured for curve in Try(series, None, None, oversubscribed).curves(transport, ranks)
     )

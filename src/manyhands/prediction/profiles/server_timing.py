@@ -21,7 +21,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from manyhands._internal.host import futex
+from manyhands._internal.host import cpus
 from manyhands.cluster.measured import Curve
 from manyhands.communication.communicator import Communicator, Lock
 from manyhands.interfaces import Replica, Strategy
@@ -103,7 +103,7 @@ def curves(by_worker: Sequence[Visited], transport: str, ranks: int) -> tuple[Cu
                 sizes_B=tuple(n_B for n_B, _, _ in knots),
                 seconds=tuple(digits(s) for _, s, _ in knots),
                 spread=tuple(digits(s, 2) for _, _, s in knots),
-                oversubscribed=ranks > futex.cores(),
+                oversubscribed=ranks > cpus.cores(),
             )
         )
     return tuple(fitted)

@@ -28,7 +28,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from manyhands._internal.host import futex
+from manyhands._internal.host import cpus
 from manyhands.cluster.measured import Curve
 from manyhands.communication import transport_named
 from manyhands.communication.communicator import Communicator
@@ -125,7 +125,7 @@ def co_runners(plan: Decided) -> int:
     """
     if plan.mesh["pipeline"] > 1:
         return plan.workers
-    return min(plan.workers, max(futex.cores() // max(plan.threads, 1), 2))
+    return min(plan.workers, max(cpus.cores() // max(plan.threads, 1), 2))
 
 
 # -- in the workers ----------------------------------------------------------------------------------------------------

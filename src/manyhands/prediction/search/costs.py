@@ -22,7 +22,7 @@ from typing import NamedTuple
 
 import torch
 
-from manyhands._internal.host import futex
+from manyhands._internal.host import cpus
 from manyhands.communication import transport_named
 from manyhands.communication.topology import Mesh
 from manyhands.communication.transports import ALONE, between_processes
@@ -192,10 +192,10 @@ class Costs(Room, Pricer):
 
 def _check_measurable(plan: Decided) -> None:
     """Raises `BadInput` if a pipeline has too many stages to measure side by side."""
-    if co_runners(plan) > max(futex.cores(), 2):
+    if co_runners(plan) > max(cpus.cores(), 2):
         raise BadInput(
             f"search with {plan.mesh}: the stages of a pipeline are measured at the same time, and {plan.workers} "
-            f"workers are more than this machine has cores ({futex.cores()}). Search at most workers={futex.cores()} "
+            f"workers are more than this machine has cores ({cpus.cores()}). Search at most workers={cpus.cores()} "
             "with pipelines (--workers)."
         )
 

@@ -26,7 +26,7 @@ from typing import Any
 
 from manyhands import api
 from manyhands._internal.grouping import by_key, group_by
-from manyhands._internal.host import futex
+from manyhands._internal.host import cpus
 from manyhands.communication.transports import ALONE
 from manyhands.errors import BadInput, ManyhandsError
 from manyhands.launch.smoke_job import SUM_RANKS
@@ -193,7 +193,7 @@ def estimate(
         if repeat == todo[0][0]:
             first_round_s = clock
     left_out, n_done = len(todo) - runs, len(all_runs) - len(todo)
-    return DryRun(study, cells, runs, left_out, n_done, clock, first_round_s, futex.cores(), load_average())
+    return DryRun(study, cells, runs, left_out, n_done, clock, first_round_s, cpus.cores(), load_average())
 
 
 def _expected(planned: Planned, timings: _Timings) -> Expected:
@@ -240,7 +240,7 @@ class _Timings:
     def run_s(self, planned: Planned) -> float:
         """Seconds of one run, by the formula at the top of this file."""
         task, plan = planned.decided()
-        timing, workers, cores = self.of(planned), plan.workers, futex.cores()
+        timing, workers, cores = self.of(planned), plan.workers, cpus.cores()
         step_s = timing.step(planned.share())
         if planned.cell.measure == "noise":
             # Workers compute one after the other. The training before it is short and shared by many cells: left out.

@@ -26,7 +26,7 @@ from collections.abc import Callable
 
 import torch
 
-from manyhands._internal.host import futex
+from manyhands._internal.host import cpus
 from manyhands._internal.host.quota import own_quota
 from manyhands.simulation import timing
 
@@ -54,7 +54,7 @@ def watched_cores() -> int:
 
     A quota is rounded down: a part of a core would be stopped now and then, which looks like noise.
     """
-    return max(1, min(futex.cores(), int(own_quota() or futex.cores())))
+    return max(1, min(cpus.cores(), int(own_quota() or cpus.cores())))
 
 
 def loop_s() -> float:

@@ -23,7 +23,7 @@ from pathlib import Path
 from manyhands import api
 from manyhands import data as data_sets
 from manyhands._internal.grouping import all_but, group_by, varying_keys
-from manyhands._internal.host import futex
+from manyhands._internal.host import cpus
 from manyhands._internal.limits import MAX_WORKERS
 from manyhands.cluster import Cluster, Figure, load
 from manyhands.errors import BadInput
@@ -93,7 +93,7 @@ def cluster_of(name: str) -> Cluster:
         return load(name)
     from manyhands.prediction import calibration
 
-    between, calibrated, cores = load(BETWEEN), calibration.cached(), futex.cores()
+    between, calibrated, cores = load(BETWEEN), calibration.cached(), cpus.cores()
     source = "this machine's"
     node_source = between if calibrated is None else calibrated
     outer = dataclasses.replace(between.link("between"), shared_by=Figure(cores, "count", "one port a node"))

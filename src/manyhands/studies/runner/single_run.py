@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any
 
 from manyhands import api
-from manyhands._internal.host import futex
+from manyhands._internal.host import cpus
 from manyhands._internal.host.processor import processor
 from manyhands.communication.transports import ALONE
 from manyhands.data.loading import preload
@@ -65,7 +65,7 @@ def record(study: Study, planned: Planned, repeat: int, work: Callable[[Planned]
         threads=plan.threads if plan else None,
         transport=plan.transport if plan else None,
         engine=plan.engine if plan and plan.engine != AUTO else None,  # auto: no run has decided it
-        cores=futex.cores(),
+        cores=cpus.cores(),
         host=socket.gethostname(),
         processor=processor(),
         started_at=started_at,

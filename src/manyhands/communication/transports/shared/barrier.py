@@ -25,7 +25,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 
-from manyhands._internal.host import futex
+from manyhands._internal.host import cpus, futex
 from manyhands.communication.topology import name_ranks
 from manyhands.communication.transports.shared import calls
 from manyhands.communication.transports.shared.segment import Region, Segment
@@ -64,7 +64,7 @@ class SharedBarrier:
         self._cores = 2 * size * LINE_WORDS  # a rank's core is at this offset + that of its arrival word
         self._release = 3 * size * LINE_WORDS
         self._release_address = region.address + self._release * 8
-        self.spins = size <= futex.cores()
+        self.spins = size <= cpus.cores()
         self._arrived_fence = futex.fence if self.spins else futex.give_way
         self.wait_s = 0.0
         self._passes_without_the_gone = False

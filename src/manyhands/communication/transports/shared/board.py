@@ -16,7 +16,7 @@ import functools
 import time
 from collections.abc import Callable, Sequence
 
-from manyhands._internal.host import futex
+from manyhands._internal.host import cpus, futex
 from manyhands.communication.communicator import NEVER
 from manyhands.communication.counting import Context
 from manyhands.communication.transports.shared.barrier import LINE_WORDS, NAP_S, SPIN_S
@@ -42,7 +42,7 @@ class SharedBoard:
         self._asleep = [(self._size + p) * LINE_WORDS for p in range(self._size)]
         self._release = 2 * self._size * LINE_WORDS
         self._release_address = region.address + self._release * 8
-        self._spins = self._size <= futex.cores()
+        self._spins = self._size <= cpus.cores()
 
     def post(self, value: int) -> None:
         words = self._words

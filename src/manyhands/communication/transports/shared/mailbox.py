@@ -23,7 +23,7 @@ from dataclasses import dataclass, field
 import torch
 from torch import Tensor
 
-from manyhands._internal.host import futex
+from manyhands._internal.host import cpus, futex
 from manyhands.communication.communicator import wrong_length
 from manyhands.communication.transports.shared.barrier import LINE_WORDS, NAP_S, SPIN_S
 from manyhands.communication.transports.shared.segment import Region, Segment
@@ -87,7 +87,7 @@ class Mailbox:
         self._region = region
         self._outgoing: dict[int, deque[Outgoing]] = {}
         self._boxes = [_Box() for _ in range(size)]
-        self._spins = size <= futex.cores()
+        self._spins = size <= cpus.cores()
 
     # -- sending ---------------------------------------------------------------------------------------------------
 

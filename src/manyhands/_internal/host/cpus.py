@@ -1,0 +1,22 @@
+"""The CPUs that this process can use."""
+
+from __future__ import annotations
+
+import math
+import os
+
+from manyhands._internal.host.quota import own_quota
+
+
+def affinity() -> int:
+    """Return the number of cores that the system lets this process run on."""
+    return len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
+
+
+def cores() -> int:
+    """Return the number of cores that this process can keep busy: its affinity, or a container's quota if lower.
+
+    A fraction of a core counts as one: 1.5 cores are enough for two workers that sometimes wait.
+    """
+    quota = own_quota()
+    return affinity() if quota is None else max(1, min(affinity(), math.ceil(quota)))
