@@ -77,11 +77,8 @@ class ManyhandsFabricStrategy(OnWorkers, ParallelStrategy):
             module.load_state_dict(state_dict, strict=strict)
             return
         self.barrier()
-        coordinator.end_open_steps()
-        coordinator.agree_now()
-        coordinator.use_own_parameters()
-        module.load_state_dict(state_dict, strict=strict)
-        coordinator.comm.barrier()
-        for learner in learners:
-            learner.worker.rebase()
-        coordinator.agree_now()
+        with coordinator.local_state():
+            module.load_state_dict(state_dict, strict=strict)
+            coordinator.comm.barrier()
+            for learner in learners:
+                learner.worker.rebase()

@@ -11,7 +11,7 @@ import itertools
 import logging
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 from torch import Tensor, nn
@@ -450,6 +450,19 @@ class Coordinator(ABC):
 
     def _lay_out(self, learner: Learner) -> None:
         learner.lay_out()
+
+    @contextlib.contextmanager
+    def local_state(self) -> Iterator[None]:
+        """Expose this worker's local training state, between two steps, to save or replace it. Collective.
+
+        Call it right after `meet`. Inside, no step is open and the models hold this worker's parameters; afterwards
+        they hold the consensus. An exception skips that last collective, which other workers may never reach.
+        """
+        self.end_open_steps()
+        self.agree_now()
+        self.use_own_parameters()
+        yield
+        self.agree_now()
 
     def end_open_steps(self) -> None:
         """End steps that have begun but that the loop has not finished; for workers that have just met."""
