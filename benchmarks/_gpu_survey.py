@@ -14,8 +14,8 @@ import torch
 from _gpu_page import Page, ratio
 from torch import nn
 
+from manyhands._internal.timing import threads
 from manyhands.operators.gpu import recurrent
-from manyhands.simulation.timing import threads
 
 
 def passes(module: nn.Module, forward: Callable[[], torch.Tensor], *, cudnn: bool = True) -> None:

@@ -22,7 +22,7 @@ from torch.nn import functional as F
 import manyhands as mh
 from manyhands import data
 from manyhands._internal.host import process_memory
-from manyhands.operators.tuning.benchmark import seconds_of
+from manyhands._internal.timing import time_call
 
 TORCH, LAST, RULE, MEASURED = "torch", "torch, channels last", "replace(model)", "replace(model, inputs)"
 
@@ -141,7 +141,7 @@ def deadline(report: Report, source: str, deadline_s: float = 5e-3) -> None:
     times = {setting: [] for setting in (ours, *((model, n) for n in (1, 4, 8, 12, 16, 20, 24, 32, 48)))}
     for _ in range(10):
         for (network, n), seconds in times.items():
-            seconds += [seconds_of(lambda: network(x[:n])) for _ in range(21)][1:]  # noqa: B023
+            seconds += [time_call(lambda: network(x[:n])) for _ in range(21)][1:]  # noqa: B023
     rates = {setting: setting[1] / statistics.median(seconds) for setting, seconds in times.items()}
     # Torch's setting need only be in time at the median.
     torchs = max((rate for (m, n), rate in rates.items() if m is model and n / rate <= deadline_s), default=0)

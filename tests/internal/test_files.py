@@ -64,3 +64,29 @@ def test_a_cluster_is_written_to_the_file_behind_a_link(tmp_path):
     cluster.write(laptop := cluster.load("laptop"), link)
     assert link.is_symlink()
     assert cluster.read(tmp_path / "office.toml") == laptop
+
+
+def test_a_new_file_is_synced_before_it_replaces_the_old_one(tmp_path, monkeypatch):
+    path = tmp_path / "file"
+    path.write_text("old")
+    synced = []
+    monkeypatch.setattr(os, "fsync", lambda descriptor: synced.append((os.fstat(descriptor).st_size, path.read_text())))
+    with files.replacing(path) as file:
+        file.write("newer")
+    assert synced == [(5, "old")]
+    assert path.read_text() == "newer"
+    assert list(tmp_path.iterdir()) == [path]
+
+
+def test_an_interrupted_write_leaves_only_the_old_file(tmp_path):
+    path = tmp_path / "file"
+    path.write_text("old")
+
+    def write_half(new_path):
+        new_path.write_text("ne")
+        raise KeyboardInterrupt
+
+    with pytest.raises(KeyboardInterrupt), files.atomic_path(path) as new_path:
+        write_half(new_path)
+    assert path.read_text() == "old"
+    assert list(tmp_path.iterdir()) == [path]

@@ -3,14 +3,13 @@
 import pytest
 
 from manyhands.operators.tuning import benchmark, deadline
-from manyhands.operators.tuning import cache as stored
 from manyhands.operators.tuning.knapsack import Cost
 
 
 @pytest.fixture
 def cache(tmp_path, monkeypatch):
-    monkeypatch.setattr(stored, "cache", lambda name: tmp_path / name)
-    monkeypatch.setattr(benchmark, "TURNS", 1)
+    monkeypatch.setattr("manyhands._internal.cache.get_cache_root", lambda: tmp_path)
+    monkeypatch.setattr(benchmark, "MAX_ROUNDS", 1)
     monkeypatch.setattr(deadline, "CONFIRMING_RUNS", 50)
     return tmp_path / "operators"
 

@@ -9,10 +9,10 @@ import torch
 from hypothesis import strategies as st
 from torch.nn.utils.rnn import PackedSequence, pack_padded_sequence
 
+from manyhands._internal.timing import threads as threads
 from manyhands.operators.bindings import library
 from manyhands.operators.recurrence import fused
 from manyhands.operators.recurrence.modules import GRU, LSTM, RNN
-from manyhands.simulation.timing import threads as threads
 
 KINDS = {"lstm": LSTM, "gru": GRU, "tanh": RNN, "relu": RNN}
 native = pytest.mark.skipif(library.load() is None, reason="the native library is not compiled")

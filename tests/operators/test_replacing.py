@@ -9,6 +9,7 @@ from torch import nn
 from torch.nn.utils import prune
 
 import manyhands as mh
+from manyhands._internal import timing
 from manyhands._internal.torch_compat import call_override
 from manyhands.engines.chain.lowering import lower
 from manyhands.engines.chain.single_operators import use_operators
@@ -19,7 +20,6 @@ from manyhands.operators import linear
 from manyhands.operators.bindings import library
 from manyhands.operators.common.layer_calls import LayerCall
 from manyhands.operators.operator import Operator
-from manyhands.simulation import timing
 from tests.operators.models import Residual, RowReader, images
 from tests.user_loop.running import count_native_nodes
 

@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 from torch import nn
 
 import manyhands as mh
+from manyhands._internal import timing
 from manyhands.cli import main
 from manyhands.cluster.quantity import quantity
 from manyhands.errors import BadInput
@@ -176,7 +177,7 @@ def timed_model(costs, monkeypatch):
     """A model whose batch takes 1 s, and for each sample the dictated times of its layers."""
     model, x = three()
     model.register_forward_hook(lambda m, _, y: 1 + len(y) * sum(costs[getattr(k, "algorithm", "torch")][0] for k in m))
-    monkeypatch.setattr(benchmark, "seconds_of", lambda work: work())
+    monkeypatch.setattr(timing, "time_call", lambda work: work())
     return model, x
 
 
@@ -204,7 +205,7 @@ def test_a_deadline_that_cannot_be_met_says_what_is_missing(timed_model, seconds
 
 def test_a_setting_that_was_in_time_by_luck_is_not_taken(timed_model, monkeypatch):
     calls, (model, x) = itertools.count(), timed_model
-    monkeypatch.setattr(benchmark, "seconds_of", lambda work: work() * (1 if next(calls) < 3 * deadline.RUNS else 1.5))
+    monkeypatch.setattr(timing, "time_call", lambda work: work() * (1 if next(calls) < 3 * deadline.RUNS else 1.5))
     assert mh.operators.meet_deadline(model, x[:4], deadline=25).best.batch_size == 2
 
 

@@ -1,6 +1,7 @@
 """Calibration: knots go where a curve bends, time counts from the last arrival, noise widens, files go stale."""
 
 import dataclasses
+import hashlib
 import itertools
 import json
 import math
@@ -8,6 +9,7 @@ import os
 import signal
 import subprocess
 import sys
+import time
 
 import numpy as np
 import pytest
@@ -290,13 +292,15 @@ def test_an_unwritable_cache_is_told_before_anything(home):
 def test_every_pattern_of_common_memory_gives_its_curves(on):
     with team(on, 3, threads=1, timeout_s=20) as crew:
         for name in patterns.patterns_of(shares_memory=True, one_sided=False, ranks=2):
+            start = time.perf_counter()
             first, *others = measure(crew, collectives.job, 2, name, 0.02, 4096, True)
-            assert others == [None, None] or others[1] is None
+            job_s = time.perf_counter() - start
+            assert others == [None, None]
             wanted = [s for s in patterns.PATTERNS[name].series if s != patterns.OWN_READ]
             assert list(first["series"]) == wanted
             for series in first["series"].values():
                 assert len(series["seconds"]) == len(series["spread"]) == len(first["sizes_B"]) >= 1
-                assert all(0 <= s < 10 for s in series["seconds"])
+                assert all(0 <= s < job_s for s in series["seconds"])  # a round lies within the job
             sizes = first["sizes_B"]
             assert sizes == [0] if name == "barrier" else {64, 4096} <= set(sizes)
 
@@ -314,7 +318,6 @@ def test_two_processes_pass_a_cache_line():
     with probe.Probe() as found:
         seconds = [found.seconds() for _ in range(2)]
     assert all(s is None or 1e-9 < s < probe.SLOWEST_S for s in seconds)
-    assert found.seen_s == [s for s in seconds if s]
 
 
 def test_a_probe_whose_process_is_killed_says_nothing_more():
@@ -322,7 +325,6 @@ def test_a_probe_whose_process_is_killed_says_nothing_more():
         os.kill(found._team.pids[1], signal.SIGKILL)
         assert found.seconds() is None
         assert found.seconds() is None
-    assert found.seen_s == []
 
 
 def test_a_calibration_on_threads_is_a_cluster_file_that_reads_back(tmp_path, monkeypatch):
@@ -369,3 +371,11 @@ def test_a_quick_calibration_from_the_command_line(tmp_path):
     assert {c["transport"] for c in said["curves"]} >= {"shared", "threads", "gloo"}
     assert cluster.measured.curve("shared", "all_reduce", 2) is not None
     assert "shared, 2 ranks: all_reduce" in done.stderr
+
+
+def test_the_file_name_of_a_calibration_is_that_of_earlier_versions(home, monkeypatch):
+    monkeypatch.setattr(cache, "machine", lambda: {"processor": "AMD EPYC", "cores": 2})
+    monkeypatch.setattr(cache, "processor", lambda: "AMD EPYC")
+    monkeypatch.setattr(cache, "versions", lambda: {"torch": "2.13.0"})
+    digest = hashlib.sha256(b"[('cores', 2), ('processor', 'AMD EPYC'), ('torch', '2.13.0')]").hexdigest()
+    assert cache.place() == home / ".cache" / "manyhands" / "calibration" / f"amd-epyc-{digest[:12]}.toml"

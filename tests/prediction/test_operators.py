@@ -10,6 +10,7 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
+from manyhands._internal import timing
 from manyhands.cluster import load
 from manyhands.cluster.measured import OperatorTime
 from manyhands.errors import BadInput
@@ -24,7 +25,6 @@ from manyhands.prediction.operator_tables.interpolation import inverse_distance,
 from manyhands.prediction.operator_tables.nearest import Table, key, options_text
 from manyhands.prediction.operator_tables.networks import NETWORKS, OPTIMIZERS, Network, cells
 from manyhands.prediction.step_time import compute_time
-from manyhands.simulation import timing
 from manyhands.simulation.costs.compute import StepCost
 from manyhands.simulation.faults.stragglers import Delays
 
@@ -264,13 +264,6 @@ def test_a_step_on_a_slower_machine_takes_so_many_times_as_long():
     assert slow.compute(5.0) == 4.5
 
 
-def test_a_slot_is_as_slow_as_its_neighbours_together_and_a_stray_pulse_counts_for_nothing():
-    slow = [2.0] * 10 + [3.0] * 11
-    assert collection.slowdown_by_slot(slow) == pytest.approx([2 / 3] * 10 + [1.0] * 11)
-    assert collection.slowdown_by_slot([1.0, 1.0, 1.0, 9.0, 1.0, 1.0]) == [1.0] * 6
-    assert collection.slowdown_by_slot([4.0]) == [1.0]
-
-
 def test_what_a_slot_of_a_slow_machine_took_is_told_as_it_would_have_been():
     running = collection._Running(cells([SMALL])[0], 0.0)
     for slot in (0, 1):
@@ -316,5 +309,5 @@ def test_only_computing_is_slower_on_a_slower_machine_and_fetching_is_as_measure
 
 @pytest.mark.slow
 def test_two_workers_gauge_this_machine():
-    found = host_slowdown.slower(tuple(replace(x, co_runners=2) for x in gauges(lambda n: 1.0)), 1, 2)
-    assert 0 < found < 1  # nothing here takes a second
+    found = host_slowdown.slower(tuple(replace(x, co_runners=2) for x in gauges(lambda n: 1000.0)), 1, 2)
+    assert 0 < found < 1  # the baseline is longer than the test may take; a failed measurement gives 1

@@ -182,14 +182,13 @@ def test_ranks_are_joined_step_by_step():
 
 
 def test_a_profile_is_kept_and_read_again(tmp_path, monkeypatch):
-    monkeypatch.setattr(cache, "cache", lambda name: tmp_path / name)
-    monkeypatch.setattr(cache, "_HERE", {})
+    monkeypatch.setattr("manyhands._internal.cache.get_cache_root", lambda: tmp_path)
     given = Given(TASK, HERE, *api.built(TASK, None), here=True)
     plan = api.resolved(TASK, mh.Plan(workers=2)).plan
     exchanges = [["all_reduce", 40, 2, [0, 1], None, None, False, purpose, 1.0] for purpose in ("step", "cut")]
     found = profile(exchanges=exchanges, actions=[["F", 0, 1e-3]], hops=[[0, 64]])
     cache.store(given, plan, found)
-    cache._HERE.clear()
+    cache.PROFILES.clear_memory()
     again = cache.load(given, plan)
     assert isinstance(again, Profile)
     assert np.array_equal(again.factors, found.factors)
@@ -368,7 +367,7 @@ def test_what_cannot_be_predicted_is_refused():
 
 
 def test_a_real_step_is_predicted(tmp_path, monkeypatch):
-    monkeypatch.setattr(cache, "cache", lambda name: tmp_path / name)
+    monkeypatch.setattr("manyhands._internal.cache.get_cache_root", lambda: tmp_path)
     monkeypatch.setattr(profiles, "SECONDS", 0.02)
     plan = mh.Plan(workers=2, transport="shared", threads=1)
     found = api.predict(TASK, plan, HERE, fresh=True)
@@ -396,7 +395,7 @@ def test_a_real_step_is_predicted(tmp_path, monkeypatch):
     ids=str,
 )
 def test_every_kind_of_plan_is_predicted(plan, tmp_path, monkeypatch):
-    monkeypatch.setattr(cache, "cache", lambda name: tmp_path / name)
+    monkeypatch.setattr("manyhands._internal.cache.get_cache_root", lambda: tmp_path)
     task = mh.Task(model="perceptron(hidden=32)", data="digits", batch_size=64, steps=200)
     found = api.predict(task, mh.Plan(transport="shared", threads=1, **plan), HERE)
     assert found.step_s > 0
@@ -485,7 +484,7 @@ def test_what_a_mirror_takes_in_an_action_is_not_the_actions(monkeypatch):
 
 @pytest.mark.parametrize("strategy", [pytest.param("synchronous", marks=pytest.mark.slow), "pipedream"])
 def test_an_update_is_a_pipedreams_own_and_counted_once(strategy, tmp_path, monkeypatch):
-    monkeypatch.setattr(cache, "cache", lambda name: tmp_path / name)
+    monkeypatch.setattr("manyhands._internal.cache.get_cache_root", lambda: tmp_path)
     task = mh.Task(model="perceptron(hidden=32)", data="digits", batch_size=64)
     plan = mh.Plan(mesh="pipeline=2", strategy=strategy, micro_batches=4, transport="shared", threads=1)
     found = []

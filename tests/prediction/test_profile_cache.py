@@ -47,8 +47,7 @@ def make_key(task=TASK, plan=None, cluster="wan", data=None):
 
 @pytest.fixture(autouse=True)
 def empty_cache(tmp_path, monkeypatch):
-    monkeypatch.setattr(cache, "cache", lambda name: tmp_path / name)
-    monkeypatch.setattr(cache, "_HERE", {})
+    monkeypatch.setattr("manyhands._internal.cache.get_cache_root", lambda: tmp_path)
 
 
 def test_cached_equals_fresh_after_another_cluster(monkeypatch):
@@ -59,7 +58,7 @@ def test_cached_equals_fresh_after_another_cluster(monkeypatch):
     )
     plan = mh.Plan(mesh="tensor=2")
     slow = mh.predict(TASK, plan, make_cluster(1), memory=False)
-    cache._HERE.clear()
+    cache.PROFILES.clear_memory()
     cached = mh.predict(TASK, plan, make_cluster(10), memory=False)
     assert len(calls) == 1
     assert cached.step_s == mh.predict(TASK, plan, make_cluster(10), memory=False, fresh=True).step_s
@@ -102,7 +101,7 @@ def test_a_faster_link_is_faster_for_every_partition(model, plan, monkeypatch):
         return mh.predict(task, mh.Plan(threads=1, **plan), cluster, memory=False).step_s
 
     first_s = predict_s(1)
-    cache._HERE.clear()
+    cache.PROFILES.clear_memory()
     monkeypatch.setattr(step_profile, "_measure", lambda *_: pytest.fail("the cached profile serves every cluster"))
     steps_s = [predict_s(speed) for speed in (1, 10, 100)]
     assert steps_s[0] == first_s
@@ -169,7 +168,7 @@ def test_an_entry_that_includes_a_clusters_cost_is_not_read(tmp_path):
     given = Given(TASK, load("wan"), *api.built(TASK, None), here=False)
     plan = api.resolved(TASK, mh.Plan(workers=2)).plan
     cache.store(given, plan, step_profile.join_records([make_record()]))
-    cache._HERE.clear()
+    cache.PROFILES.clear_memory()
     assert cache.load(given, plan) is not None
     (file,) = (tmp_path / "profiles").iterdir()
     file.write_text(json.dumps(json.loads(file.read_text()) | {"cut_s": 0.25}))
@@ -180,7 +179,7 @@ def test_an_entry_that_includes_a_clusters_cost_is_not_read(tmp_path):
 
 def test_the_memory_of_data_is_cached_by_what_was_loaded(monkeypatch):
     names = []
-    monkeypatch.setattr(process, "_figures", lambda name, *_: names.append(name) or {"kept_B": 1, "peak_B": 1})
+    monkeypatch.setattr(process, "_load_or_measure", lambda _, name, *args, **kwargs: names.append(name))
     for found in ("digits", "synthetic", "digits"):
         process.loaded("auto", None, fingerprint_data(load_data(found)))
     assert names[0] == names[2] != names[1]

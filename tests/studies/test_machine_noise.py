@@ -4,11 +4,13 @@ import dataclasses
 import itertools
 import os
 import threading
+from types import SimpleNamespace
 
 import pytest
 import torch
 
 from manyhands import api, studies
+from manyhands._internal import timing
 from manyhands._internal.host import cpus
 from manyhands.studies.runner import machine_noise
 from manyhands.studies.runner.machine_noise import FIRST, SLOWEST, Calibration, contention
@@ -17,7 +19,11 @@ from tests.studies.made import measurement, study
 pytestmark = pytest.mark.usefixtures("undrawn")
 
 
-def test_a_loop_takes_some_milliseconds_on_every_core_and_leaves_torch_as_found(monkeypatch):
+def test_the_loop_runs_on_every_core_and_restores_the_thread_count(monkeypatch):
+    clock = threading.local()  # each thread's clock advances by 1 s for each reading
+    monkeypatch.setattr(
+        timing, "time", SimpleNamespace(perf_counter=lambda: next(vars(clock).setdefault("ticks", itertools.count())))
+    )
     began = []
     start = threading.Thread.start
     monkeypatch.setattr(threading.Thread, "start", lambda self: (began.append(self), start(self))[1])
@@ -28,7 +34,7 @@ def test_a_loop_takes_some_milliseconds_on_every_core_and_leaves_torch_as_found(
         assert torch.get_num_threads() == 3
     finally:
         torch.set_num_threads(before)
-    assert 1e-4 < seconds < 5  # 4 ms on an idle core; a test's machine may be anything but idle
+    assert seconds == pytest.approx(1.0)
     assert len(began) == machine_noise.watched_cores()
 
 

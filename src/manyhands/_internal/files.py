@@ -1,4 +1,4 @@
-"""Text files: reading any encoding that editors save, parsing within limits, and writing atomically."""
+"""Files: reading text in any encoding that editors save, parsing within limits, and writing atomically."""
 
 from __future__ import annotations
 
@@ -102,19 +102,25 @@ def check_regular(path: Path) -> None:
 
 
 @contextlib.contextmanager
-def replacing(path: Path) -> Iterator[TextIO]:
-    """Open a text file that replaces ``path`` at the end; an exception inside leaves the old file.
+def atomic_path(path: Path) -> Iterator[Path]:
+    """Yield a temporary path to write to, whose file replaces ``path`` at the end; an exception leaves the old file.
 
-    The new file is written beside the old one, forced to disk and renamed. It takes the place of a link, so
+    The new file lies beside the old one, and is forced to disk and renamed. It takes the place of a link, so
     resolve a path that a user has named, such as ``/dev/stdout``.
     """
     check_regular(path)
     new_path = path.with_name(f".{path.name}-{uuid.uuid4().hex[:8]}")
     try:
-        with open(new_path, "w", encoding="utf-8") as file:
-            yield file
-            file.flush()
+        yield new_path
+        with open(new_path, "r+b") as file:  # Windows syncs only a file that is open for writing
             os.fsync(file.fileno())
         new_path.replace(path)
     finally:
         new_path.unlink(missing_ok=True)
+
+
+@contextlib.contextmanager
+def replacing(path: Path) -> Iterator[TextIO]:
+    """Open a UTF-8 text file that replaces ``path`` at the end; see `atomic_path`."""
+    with atomic_path(path) as new_path, open(new_path, "w", encoding="utf-8") as file:
+        yield file

@@ -9,6 +9,7 @@ values, so that it covers the true median in at most 1 − 2^(1−n) of cases: 5
 
 from __future__ import annotations
 
+import functools
 import math
 import statistics
 from collections.abc import Callable, Iterable, Sequence
@@ -143,6 +144,7 @@ def student_mean(sample: Sequence[float], probability: float = 0.975) -> Estimat
     return Estimate(mean, mean - half, mean + half)
 
 
+@functools.cache
 def student_t(freedom: int, probability: float = 0.975) -> float:
     """The quantile of Student's t with ``freedom`` degrees, for ``probability`` from 0.5 to below 1.
 

@@ -11,6 +11,7 @@ import torch
 
 from manyhands._internal.host import process_memory
 from manyhands._internal.number_checks import is_positive, is_whole
+from manyhands._internal.timing import threads
 from manyhands.cluster import Cluster
 from manyhands.communication.transports import SIMULATED
 from manyhands.data import Splits
@@ -28,7 +29,6 @@ from manyhands.simulation.result import Outcome
 from manyhands.simulation.sized import large
 from manyhands.simulation.sized import run as sizes
 from manyhands.simulation.spans import Spans
-from manyhands.simulation.timing import threads
 from manyhands.task import Task, described
 from manyhands.training.summary import versions
 

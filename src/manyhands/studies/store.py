@@ -22,7 +22,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Literal, TypeVar, get_type_hints
 
-from manyhands._internal.files import parse_json
+from manyhands._internal.files import parse_json, replacing
 from manyhands._internal.host.folder_lock import FolderLock
 from manyhands.errors import BadInput, ManyhandsError
 from manyhands.interfaces import Measurement, Spread, StepParts
@@ -370,10 +370,9 @@ def _columns(db: sqlite3.Connection, path: Path) -> set[str]:
 
 def write(folder: Path, name: str, text: str) -> None:
     """Write a file of the study's folder atomically."""
-    fresh = folder / f".{name}-new"
     try:
-        fresh.write_text(text, encoding="utf-8")
-        fresh.replace(folder / name)
+        with replacing(folder / name) as file:
+            file.write(text)
     except OSError as e:
         raise lost(folder, e) from e
 

@@ -1,7 +1,8 @@
-"""The CPUs that this process can use."""
+"""The CPUs that this process can use, and their load."""
 
 from __future__ import annotations
 
+import contextlib
 import math
 import os
 
@@ -20,3 +21,10 @@ def cores() -> int:
     """
     quota = own_quota()
     return affinity() if quota is None else max(1, min(affinity(), math.ceil(quota)))
+
+
+def load_average() -> float:
+    """Return the machine's load in the last minute; 0 if the system does not report it."""
+    with contextlib.suppress(OSError, AttributeError):
+        return os.getloadavg()[0]
+    return 0.0

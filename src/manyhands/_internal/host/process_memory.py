@@ -19,8 +19,6 @@ from typing import Literal
 
 import torch
 
-from manyhands._internal.host import heap
-
 Allocator = Literal["tuned", "plain"]
 
 _M_TRIM_THRESHOLD, _M_TOP_PAD, _M_MMAP_THRESHOLD, _M_MMAP_MAX = -1, -2, -3, -4
@@ -46,8 +44,9 @@ def tune() -> bool:
 
 
 def give_back() -> None:
-    """Return free memory to the kernel once: training does not need what it took to build the model."""
-    heap.trim()
+    """Return the heap's free memory to the kernel, e.g. what it took to build a model."""
+    if sys.platform == "linux" and hasattr(libc := ctypes.CDLL(None), "malloc_trim"):
+        libc.malloc_trim(0)
 
 
 def forget_peak() -> None:
@@ -63,12 +62,24 @@ def gpu_peak_B(device: str) -> int:
     return 0 if device == "cpu" else torch.cuda.max_memory_allocated(device)
 
 
-def peak_B() -> int:
-    """Return the largest resident set since `forget_peak`, or since the process began if that is unknown."""
+def _read_status_B(field: str) -> int | None:
+    """Return a size from Linux's status file of this process; None if it is not there."""
     with contextlib.suppress(OSError, ValueError, IndexError):
         for line in (_PROCESS / "status").read_text(encoding="ascii").splitlines():
-            if line.startswith("VmHWM:"):
+            if line.startswith(f"{field}:"):
                 return int(line.split()[1]) * 1024
+    return None
+
+
+def resident_B() -> int:
+    """Return the resident bytes of this process; 0 if the system does not report them."""
+    return _read_status_B("VmRSS") or 0
+
+
+def peak_B() -> int:
+    """Return the largest resident set since `forget_peak`, or since the process began if that is unknown."""
+    if (high_water_B := _read_status_B("VmHWM")) is not None:
+        return high_water_B
     if sys.platform == "win32":
         # PROCESS_MEMORY_COUNTERS on 64 bits: two 32-bit fields, PeakWorkingSetSize and seven other sizes.
         counters, this_process = (ctypes.c_uint64 * 9)(), ctypes.c_void_p(-1)

@@ -12,6 +12,7 @@ from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
 
+from manyhands._internal.cache import get_cache_root
 from manyhands._internal.number_checks import whole
 from manyhands._internal.registry import Reference
 from manyhands.data import pixels
@@ -19,7 +20,7 @@ from manyhands.data.built_in import fashion_mnist
 from manyhands.data.dataset import Splits
 from manyhands.data.files.download import fetch
 from manyhands.data.files.idx import IdxFile, find_files
-from manyhands.data.files.paths import cache, find_folder, search_path
+from manyhands.data.files.paths import find_folder, search_path
 from manyhands.errors import BadInput, DamagedFile
 
 log = logging.getLogger(__name__)
@@ -87,7 +88,8 @@ def at_hand(folder: Path | None = None) -> Path | None:
 
 
 def _download(folder: Path | None) -> Path:
-    place, reason = cache("mnist"), ""
+    place = get_cache_root() / "mnist"
+    reason = ""
     for mirror in MIRRORS:
         try:
             for file in FILES:

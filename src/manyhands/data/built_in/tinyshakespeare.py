@@ -15,10 +15,11 @@ from pathlib import Path
 import numpy as np
 import torch
 
+from manyhands._internal.cache import get_cache_root
 from manyhands._internal.registry import Reference
 from manyhands.data.dataset import Splits
 from manyhands.data.files.download import fetch
-from manyhands.data.files.paths import cache, find_folder, search_path
+from manyhands.data.files.paths import find_folder, search_path
 from manyhands.data.text import split
 from manyhands.errors import BadInput, DamagedFile
 
@@ -74,7 +75,8 @@ def _check(text: bytes, *, where: str) -> bytes:
 
 
 def _download(folder: Path | None) -> Path:
-    place, reason = cache(NAME), ""
+    place = get_cache_root() / NAME
+    reason = ""
     for url in MIRRORS:
         try:
             log.info("fetching %s", url)

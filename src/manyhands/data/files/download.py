@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import contextlib
 import http.client
-import tempfile
 import time
 import urllib.request
 from collections.abc import Callable
 from pathlib import Path
 from typing import IO, Any
+
+from manyhands._internal.files import atomic_path
 
 _CHUNK = 1 << 18
 
@@ -56,7 +57,5 @@ def fetch(
     content = b"".join(parts)
     check(content)
     to.parent.mkdir(parents=True, exist_ok=True)
-    with tempfile.TemporaryDirectory(dir=to.parent, prefix=f".{to.name}.") as folder:
-        temporary = Path(folder) / to.name
-        temporary.write_bytes(content)
-        temporary.replace(to)
+    with atomic_path(to) as new_path:
+        new_path.write_bytes(content)

@@ -11,18 +11,14 @@ import os
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
+from manyhands._internal.cache import get_cache_root
 from manyhands.errors import BadInput
-
-
-def cache(name: str) -> Path:
-    """The folder for downloads of data set ``name``."""
-    return Path.home() / ".cache" / "manyhands" / name
 
 
 def search_path(name: str, folder: Path | None = None) -> Iterator[Path]:
     """Folders that may have the files, in the order of search."""
     stated = os.environ.get("MANYHANDS_DATA")
-    for root in (folder, Path(stated) if stated else None, cache(name).parent):
+    for root in (folder, Path(stated) if stated else None, get_cache_root()):
         if root is not None:
             candidates = list(dict.fromkeys((root, root / name, *_folders_called(root, name))))
             yield from candidates

@@ -8,7 +8,7 @@ from time import perf_counter as clock
 import torch
 from torch import Tensor
 
-from manyhands._internal.host import heap
+from manyhands._internal.host import process_memory
 from manyhands._internal.torch_compat import gradient_hooks
 from manyhands.engines.tape import check
 from manyhands.engines.tape.arena import Arena
@@ -92,7 +92,7 @@ class Replay:
     def run_forward(self) -> None:
         """Run all that precedes backward."""
         if self.recording.program.arena_B > MAX_IDLE_ARENA_B and not self.uses:
-            heap.trim()
+            process_memory.give_back()
         began = clock()
         self.tape.run_parts(len(self.recording.program.parts) - 1)
         self._forward_s = clock() - began
@@ -147,7 +147,7 @@ class Replay:
             self._torch_s = min(self._torch_s, clock() - began)
             tape.rewind_program()
         if is_large:
-            heap.trim()
+            process_memory.give_back()
         return outcome
 
     def _compare(self, expected: check.Outcome) -> None:

@@ -1,17 +1,15 @@
-"""Measures the algorithms of one call of a layer. They take turns, so that a change of the host's speed hits all."""
+"""Measures the algorithms of one call of a layer. They alternate, so that a change of the host's speed hits all."""
 
 from __future__ import annotations
 
 import functools
 import itertools
 import logging
-import math
-import statistics
-import time
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable
 
 import torch
 
+from manyhands._internal import timing
 from manyhands._internal.torch_compat import record_allocations_B
 from manyhands.operators.common.layer_calls import LayerCall
 from manyhands.operators.operator import TORCH
@@ -19,10 +17,8 @@ from manyhands.operators.tuning.knapsack import Cost
 
 log = logging.getLogger(__name__)
 
-#: Turns of each algorithm. After `FEWEST`, one that takes `HOPELESS` times as long as the fastest gets no more.
-TURNS, FEWEST, HOPELESS = 9, 2, 2.0
-#: A turn repeats a short call for about this long.
-TURN_S = 1e-3
+#: The most rounds in which an algorithm is timed.
+MAX_ROUNDS = 9
 #: An algorithm that needs more is not tried: it could exhaust the memory, and it is far from any cache.
 MOST_WORKSPACE_B = 2e9
 
@@ -38,31 +34,9 @@ def measure(call: LayerCall) -> dict[str, Cost]:
                 workspaces[name] = workspace_B
             else:
                 log.warning("%s is not used for %s: its results differ from torch's", name, call.operator)
-        seconds = by_turns({name: functools.partial(call.run, name) for name in workspaces}, call.operator.approximate)
+        candidates = {name: functools.partial(call.run, name) for name in workspaces}
+        seconds = timing.time_candidates(candidates, rounds=MAX_ROUNDS, optional=call.operator.approximate)
     return {name: Cost(seconds[name], workspaces[name]) for name in workspaces}
-
-
-def by_turns(candidates: Mapping[str, Callable[[], object]], approximate: Collection[str] = ()) -> dict[str, float]:
-    """The median seconds of each candidate. Those that are ``approximate`` do not end the turns of others."""
-    repeats = dict.fromkeys(candidates, 1)
-    times: dict[str, list[float]] = {name: [] for name in candidates}
-    names = list(candidates)
-    for turn in range(1, TURNS + 1):
-        for name in names if turn % 2 else names[::-1]:
-            times[name].append(seconds_of(candidates[name], repeats[name]))
-            repeats[name] = math.ceil(TURN_S / min(times[name]))
-        if turn >= FEWEST:
-            fastest_s = min(min(times[name]) for name in names if name not in approximate)
-            names = [name for name in names if min(times[name]) < HOPELESS * fastest_s]
-    return {name: statistics.median_low(seconds) for name, seconds in times.items()}
-
-
-def seconds_of(work: Callable[[], object], repeats: int = 1) -> float:
-    """The mean time of ``work``."""
-    began = time.perf_counter()
-    for _ in range(repeats):
-        work()
-    return (time.perf_counter() - began) / repeats
 
 
 def temporary_B(work: Callable[[], object]) -> int:

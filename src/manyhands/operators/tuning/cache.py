@@ -3,29 +3,28 @@
 There is one JSON file for each machine and call. It maps versions to their costs, the newest last:
 
     {"torch 2.13.0, manyhands 0.1.0 (avx2 1f3a9c2e)": {"torch": [seconds, workspace_B], "direct": […]}}
-
-A file that cannot be read or written only means that the call is measured again.
 """
 
 from __future__ import annotations
 
-import contextlib
 import functools
 import hashlib
-import json
 from collections.abc import Mapping
 from pathlib import Path
+from typing import Any
 
 import torch
 
-from manyhands._internal import files
+from manyhands._internal.cache import Cache
 from manyhands._internal.host.processor import cache_B, processor
 from manyhands._internal.number_checks import is_positive, is_whole
-from manyhands.data.files.paths import cache
 from manyhands.operators.bindings import library
 from manyhands.operators.operator import TORCH
 from manyhands.operators.tuning.knapsack import Cost
 from manyhands.version import VERSION
+
+#: The costs of a call's algorithms, by `versions`.
+History = dict[str, dict[str, Cost]]
 
 
 @functools.cache
@@ -37,30 +36,30 @@ def versions() -> str:
     return f"torch {torch.__version__}, manyhands {VERSION} ({build})"
 
 
-def load(key: str) -> dict[str, dict[str, Cost]]:
-    """The costs of a call under all versions that have measured it here, the newest last."""
-    try:
-        table = files.parse_json(files.read(_file(key)))
-        history = {version: {name: Cost(*cost) for name, cost in costs.items()} for version, costs in table.items()}
-    except (OSError, ValueError, TypeError, AttributeError):
-        return {}
-    return {version: costs for version, costs in history.items() if _is_sound(costs)}
+def load(key: str) -> History:
+    """Return the costs of a call under all versions that have measured it here, the newest last."""
+    return _CACHE.load(_add_machine(key)) or {}
 
 
 def store(key: str, costs: Mapping[str, Cost]) -> None:
-    """Keep the costs of a call under today's versions."""
+    """Store the costs of a call under the current versions."""
     others = {version: earlier for version, earlier in load(key).items() if version != versions()}
-    with contextlib.suppress(OSError):
-        _file(key).parent.mkdir(parents=True, exist_ok=True)
-        with files.replacing(_file(key)) as file:
-            json.dump({**others, versions(): costs}, file)
+    _CACHE.store(_add_machine(key), {**others, versions(): dict(costs)})
 
 
-def _is_sound(costs: Mapping[str, Cost]) -> bool:
+def _add_machine(key: str) -> str:
+    # Virtual machines give one name to several generations of a processor.
+    machine = processor(), cache_B(), torch.backends.cpu.get_cpu_capability()
+    return repr((machine, key))
+
+
+def _decode(table: Any) -> History:
+    history = {version: {name: Cost(*cost) for name, cost in costs.items()} for version, costs in table.items()}
+    return {version: costs for version, costs in history.items() if _is_valid(costs)}
+
+
+def _is_valid(costs: Mapping[str, Cost]) -> bool:
     return TORCH in costs and all(is_positive(c.seconds) and is_whole(c.workspace_B, 0) for c in costs.values())
 
 
-def _file(key: str) -> Path:
-    # Virtual machines give one name to several generations of a processor.
-    machine = processor(), cache_B(), torch.backends.cpu.get_cpu_capability()
-    return cache("operators") / f"{hashlib.sha256(repr((machine, key)).encode()).hexdigest()[:32]}.json"
+_CACHE = Cache[History]("operators", encode=dict, decode=_decode)

@@ -23,6 +23,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from manyhands._internal import timing
 from manyhands._internal.number_checks import is_positive
 from manyhands._internal.registry import Reference
 from manyhands._internal.torch_compat import tree_leaves, tree_map_only
@@ -30,7 +31,6 @@ from manyhands.cluster.quantity import quantity
 from manyhands.errors import BadInput
 from manyhands.operators.common.class_swap import check_model, restore, set_algorithms
 from manyhands.operators.common.layer_calls import working_copy
-from manyhands.operators.tuning import benchmark
 from manyhands.operators.tuning.selection import Measurements, TooLittleWorkspace, Tuning, limit_of
 
 #: The part of all batches that must be in time.
@@ -202,7 +202,7 @@ class _Trials:
         model(*inputs)  # the first call rounds the weights
         times: list[float] = []
         for run in range(1, runs + 1):
-            times.append(benchmark.seconds_of(lambda: model(*inputs)))
+            times.append(timing.time_call(lambda: model(*inputs)))
             if (run == FEWEST_RUNS and min(times) > 2 * deadline_s) or (run >= RUNS and sum(times) > CONFIRMING_S):
                 break
         p95_s = sorted(times)[math.ceil(IN_TIME * len(times)) - 1]

@@ -3,11 +3,13 @@
 The user's cache has one file for each machine and set of versions. A machine is identified by its processor, cores,
 memory and kernel, not by its name: containers change their names, and similar nodes of a cluster that share a home can
 share a calibration.
+
+Unlike an entry of a `Cache`, a calibration is a cluster file that takes minutes to measure and that users may edit, so
+a file that cannot be read or written is reported.
 """
 
 from __future__ import annotations
 
-import hashlib
 import os
 import platform
 import re
@@ -15,12 +17,12 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from manyhands._internal.cache import get_cache_root, hash_key
 from manyhands._internal.files import check_regular
 from manyhands._internal.host import cpus
 from manyhands._internal.host.processor import processor
 from manyhands.cluster import Cluster, read, write
 from manyhands.cluster.file import dumps, parse
-from manyhands.data.files.paths import cache
 from manyhands.errors import BadInput, ManyhandsError
 from manyhands.launch import environment
 from manyhands.training.summary import versions
@@ -44,12 +46,12 @@ def key() -> str:
     """The file name for this machine and these versions."""
     text = repr(sorted({**machine(), **versions()}.items()))
     name = re.sub(r"[^a-z0-9]+", "-", processor().lower()).strip("-")[:40] or "host"
-    return f"{name}-{hashlib.sha256(text.encode()).hexdigest()[:12]}"
+    return f"{name}-{hash_key(text, digits=12)}"
 
 
 def place() -> Path:
     """The cache file for this machine and these versions, whether or not it exists."""
-    return cache("calibration") / f"{key()}.toml"
+    return get_cache_root() / "calibration" / f"{key()}.toml"
 
 
 def stale(cluster: Cluster) -> str | None:

@@ -24,6 +24,7 @@ import numpy as np
 import torch
 
 from manyhands._internal.host.processor import processor
+from manyhands._internal.timing import repeated
 from manyhands.cluster import Cluster, Device, Figure, Link, Node
 from manyhands.cluster.measured import Curve, Measured
 from manyhands.communication.transports import measurable
@@ -34,7 +35,6 @@ from manyhands.launch.worker_process import Member
 from manyhands.prediction.calibration.retries import WIDEST, digits
 from manyhands.prediction.calibration.timestamps import median_and_spread
 from manyhands.prediction.profiles.measure import measure
-from manyhands.simulation.timing import repeated
 
 #: Floats in a vector of the triad: three vectors are 192 MB, more than the last-level cache of most machines.
 TRIAD = 16 * 2**20

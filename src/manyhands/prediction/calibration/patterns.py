@@ -18,6 +18,7 @@ from time import perf_counter as clock
 import torch
 from torch import Tensor
 
+from manyhands._internal import timing
 from manyhands.cluster.measured import COMMON_GATHER, REREAD, WOKEN
 from manyhands.communication.communicator import Communicator
 from manyhands.prediction.calibration import timestamps
@@ -58,9 +59,7 @@ def computing(seconds: float = 0.0) -> Computing:
     factor, product = torch.full((_WORK, _WORK), 0.5), torch.empty(_WORK, _WORK)
 
     def compute() -> None:
-        deadline = clock() + min(seconds, LONGEST_S)
-        torch.mm(factor, factor, out=product)
-        while clock() < deadline:
+        for _ in timing.repeat_for(min(seconds, LONGEST_S)):
             torch.mm(factor, factor, out=product)
 
     return compute

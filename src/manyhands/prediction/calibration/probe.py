@@ -37,8 +37,6 @@ class Probe:
 
     def __init__(self) -> None:
         self._team: Team | None = None
-        #: All results, in order.
-        self.seen_s: list[float] = []
 
     def __enter__(self) -> Probe:
         if Shared.missing() is None:
@@ -59,14 +57,14 @@ class Probe:
             self._team.close()
             self._team = None
             return None
-        if way_s:
-            self.seen_s.append(way_s)
         return way_s or None
 
 
 def flipped(before_s: float | None, after_s: float | None) -> bool:
     """Whether the host's state changed between two probes."""
-    return bool(before_s and after_s) and abs(math.log(before_s / after_s)) > math.log(FLIP)  # type: ignore[operator]
+    if not before_s or not after_s:
+        return False
+    return max(before_s / after_s, after_s / before_s) > FLIP
 
 
 def ping_pong(member: Member) -> float:

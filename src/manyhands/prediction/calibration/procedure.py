@@ -10,7 +10,6 @@ import contextlib
 import dataclasses
 import datetime
 import os
-import statistics
 import time
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
@@ -21,6 +20,7 @@ from rich.console import Console
 from rich.progress import BarColumn, Progress, TextColumn, TimeElapsedColumn
 
 from manyhands._internal.host import cpus
+from manyhands._internal.timing import HostSpeed
 from manyhands.cluster import Cluster
 from manyhands.cluster.measured import Curve, Measured, OperatorTime
 from manyhands.communication import transport_named, transports
@@ -158,9 +158,11 @@ class _Run:
         self, began: float, whole_s: float, quick: bool, notes: Sequence[str], say: Callable[[str], None]
     ) -> None:
         self._began, self._total_s, self._quick = began, whole_s, quick
-        self.probe, self._say = Probe(), say
+        self._say = say
+        self.probe = Probe()
+        self._speed = HostSpeed(self.probe.seconds)
         self._cores = cpus.cores()
-        self._load = _load()
+        self._load = cpus.load_average()
         self._operators_s = 0.0 if quick else OPERATORS_S * whole_s / TOTAL_S
         self._repeating_s = AGAIN * (whole_s - self._operators_s)
         self._notes = list(notes)
@@ -182,15 +184,15 @@ class _Run:
     def host(self) -> Host:
         """The host's own figures, measured by a team with one process per core."""
         with team(between_processes(), self._cores, threads=1, timeout_s=TIMEOUT_S) as crew:
-            before = self.probe.seconds()
+            before = self._speed.measure()
             figures = host_in(crew, quick=self._quick, say=self._say)
-            after = self.probe.seconds()
+            after = self._speed.measure()
             if flipped(before, after) and self._repeating_s > 0:
                 began = self._elapsed_s
                 figures = host_in(crew, quick=self._quick, say=self._say)
                 self._repeating_s -= self._elapsed_s - began
                 self._repeats += 1
-        self._last_s = self.probe.seconds()
+        self._last_s = self._speed.measure()
         return figures
 
     # -- transports ----------------------------------------------------------------------------------------------------
@@ -242,7 +244,7 @@ class _Run:
         while True:
             before, began = self._last_s, self._elapsed_s
             by_rank = measure(crew, collectives.job, ranks, pattern, budget_s, most_B, self._quick, extra_s=budget_s)
-            self._last_s = self.probe.seconds()
+            self._last_s = self._speed.measure()
             tries.append(Try(by_rank[0], before, self._last_s, ranks > self._cores))
             if len(tries) > 1:
                 self._repeating_s -= self._elapsed_s - began
@@ -285,19 +287,16 @@ class _Run:
 
     def measured(self, host: Host, curves: Sequence[Curve], operators: tuple[OperatorTime, ...]) -> Measured:
         """The whole measurement, with notes for its reader."""
-        probes_s = self.probe.seen_s
         table: dict[str, Any] = {**cache.machine(), **host.table(), "allocator": "tuned"}
         table |= {
             "load_before": round(self._load, 2),
-            "load_after": round(_load(), 2),
+            "load_after": round(cpus.load_average(), 2),
             "repeated_blocks": self._repeats,
         }
-        if probes_s:
-            usual_s = statistics.median(probes_s)
-            table["probe_us"] = {
-                name: round(value * 1e6, 3)
-                for name, value in (("least", min(probes_s)), ("median", usual_s), ("most", max(probes_s)))
-            }
+        if self._speed.readings_s:
+            usual_s = self._speed.median_s
+            probes_s = {"least": self._speed.fastest_s, "median": usual_s, "most": max(self._speed.readings_s)}
+            table["probe_us"] = {name: round(seconds * 1e6, 3) for name, seconds in probes_s.items()}
             elsewhere = [c for c in curves if any(flipped(usual_s, p) for p in c.probe_s)]
             if elsewhere:
                 self._notes.append(
@@ -318,12 +317,6 @@ class _Run:
             self._notes.append("quick calibration: few sizes, two ranks, no table of operators")
         when = datetime.datetime.now(datetime.UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
         return Measured(when=when, curves=tuple(curves), operators=operators, host=table, notes=tuple(self._notes))
-
-
-def _load() -> float:
-    with contextlib.suppress(OSError, AttributeError):
-        return os.getloadavg()[0]
-    return 0.0
 
 
 def _summary(curve: Curve) -> str:

@@ -10,29 +10,26 @@ Results are kept in the user's cache, by versions.
 
 from __future__ import annotations
 
-import contextlib
 import dataclasses
 import gc
-import json
 import platform
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 import torch
 from torch import nn
 from torch.nn import functional as F
 
 from manyhands import data as data_sets
-from manyhands._internal import files
+from manyhands._internal.cache import Cache
 from manyhands._internal.host import process_memory
 from manyhands._internal.host.processor import processor
 from manyhands._internal.torch_compat import CPU_FLASH_ATTENTION, MATH_ATTENTION
 from manyhands.communication import transport_named
 from manyhands.communication.topology import Mesh
 from manyhands.communication.transports import between_processes
-from manyhands.data.files.paths import cache
 from manyhands.launch.worker_group import team
 from manyhands.launch.worker_process import Member
 from manyhands.plan import Decided
@@ -87,13 +84,9 @@ class Loaded:
     peak_B: int
 
 
-def resident_B() -> int:
-    """The resident bytes of this process now; 0 if the system does not report them."""
-    with contextlib.suppress(OSError, ValueError, IndexError):
-        for line in Path("/proc/self/status").read_text(encoding="ascii").splitlines():
-            if line.startswith("VmRSS:"):
-                return int(line.split()[1]) * 1024
-    return 0
+_Result = TypeVar("_Result", Process, Loaded)
+_PROCESSES = Cache[Process]("memory", encode=dataclasses.asdict, decode=lambda x: Process(**x), in_memory=True)
+_DATA_SETS = Cache[Loaded]("memory", encode=dataclasses.asdict, decode=lambda x: Loaded(**x), in_memory=True)
 
 
 def process(transport: str, workers: int) -> Process:
@@ -101,37 +94,36 @@ def process(transport: str, workers: int) -> Process:
     kind = transport_named(transport)
     if kind.in_caller():  # workers run in this process
         measured = process(between_processes(), 1)
-        return Process(resident_B(), measured.kernels_B, resident_B())
+        resident_B = process_memory.resident_B()
+        return Process(resident_B, measured.kernels_B, resident_B)
     size = 1 if kind.shares_memory else min(workers, 2)
-    return Process(**_figures(f"process {transport} {size}", transport, size, idle))
+    return _load_or_measure(_PROCESSES, f"process {transport} {size}", idle, transport=transport, size=size)
 
 
 def loaded(data: str, folder: str | None, fingerprint: str) -> Loaded:
     """The memory of a data set that is described by text, loaded by a worker; ``fingerprint`` tells what it loads."""
     where = "" if folder is None else str(Path(folder))
-    return Loaded(**_figures(f"data {data} {fingerprint}", between_processes(), 1, load, data, where))
+    name = f"data {data} {fingerprint}"
+    return _load_or_measure(_DATA_SETS, name, load, arguments=(data, where), transport=between_processes(), size=1)
 
 
-_RESULTS: dict[tuple[Path, str], dict[str, Any]] = {}
-
-
-def _figures(name: str, transport: str, size: int, job: Callable[..., Any], *arguments: Any) -> dict[str, Any]:
-    """The figures ``name`` from the cache; if they are not there, a new team measures them with ``job``."""
-    path = cache("memory") / "figures.json"
+def _load_or_measure(
+    cache: Cache[_Result],
+    name: str,
+    job: Callable[..., Any],
+    *,
+    arguments: tuple[str, ...] = (),
+    transport: str,
+    size: int,
+) -> _Result:
+    """Return the entry ``name`` of ``cache``; if it is missing, ``size`` new workers measure it with ``job``."""
     key = f"{name} | 5, {', '.join(versions().values())}, {platform.release()}, {processor()}"
-    if (path, key) not in _RESULTS:
-        file_content: Any = None
-        with contextlib.suppress(OSError, ValueError):
-            file_content = files.parse_json(files.read(path))
-        figures: dict[str, Any] = file_content if isinstance(file_content, dict) else {}
-        if not isinstance(figures.get(key), dict):
-            with team(transport, size, threads=1) as crew:
-                figures[key] = measure(crew, job, *arguments, extra_s=LOADING_S)[0]
-            with contextlib.suppress(OSError):  # a cache that cannot be written is no reason to fail
-                path.parent.mkdir(parents=True, exist_ok=True)
-                path.write_text(json.dumps(figures, indent=1), encoding="utf-8")
-        _RESULTS[path, key] = figures[key]
-    return _RESULTS[path, key]
+    result = cache.load(key)
+    if result is None:
+        with team(transport, size, threads=1) as workers:
+            result = cache.decode(measure(workers, job, *arguments, extra_s=LOADING_S)[0])
+        cache.store(key, result)
+    return result
 
 
 # -- in a worker -------------------------------------------------------------------------------------------------------
@@ -179,7 +171,7 @@ def load(member: Member, data: str, folder: str) -> dict[str, Any]:
 def _settled_B() -> int:
     gc.collect()
     process_memory.give_back()
-    return resident_B()
+    return process_memory.resident_B()
 
 
 def _run_backward(model: nn.Module, x: torch.Tensor) -> None:

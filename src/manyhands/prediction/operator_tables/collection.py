@@ -21,6 +21,7 @@ from typing import Any
 
 import torch
 
+from manyhands._internal import timing
 from manyhands.cluster.measured import OperatorTime
 from manyhands.communication.transports import between_processes
 from manyhands.errors import BadInput
@@ -139,12 +140,13 @@ def work(member: Member, budget_s: float, rounds: int, networks: list[dict[str, 
     torch.manual_seed(0)
     all_cells = cells([Network(**x) for x in networks])
     trainings: list[_Running] = []
-    pulse, pulses = host_slowdown.Training(host_slowdown.GAUGES[0]), list[float]()
+    gauge = host_slowdown.Training(host_slowdown.GAUGES[0])
+    speed = timing.HostSpeed(lambda: host_slowdown.burst(gauge, 0.0))
     for slot in range(rounds * len(all_cells)):
         cell_index = slot % len(all_cells)
         if cell_index == len(trainings):
             trainings.append(_Running(all_cells[cell_index], excess))
-        pulses.append(host_slowdown.burst(pulse, 0.0))
+        speed.measure()
         left_s = began + budget_s * (slot + 1) / (rounds * len(all_cells)) - time.perf_counter()
         out_of_time = slot > 0 and time.perf_counter() - began > budget_s
         slot_s = torch.tensor([-1.0 if out_of_time else max(left_s, 0.0)], dtype=torch.float64)
@@ -152,14 +154,8 @@ def work(member: Member, budget_s: float, rounds: int, networks: list[dict[str, 
         if slot_s.item() < 0:
             break
         trainings[cell_index].run_for(slot_s.item(), slot)
-    slower = slowdown_by_slot(pulses)
+    slower = speed.compute_slowdowns(window=NEIGHBOURS)
     return [x.record(slower) for x in trainings if x.stamped]
-
-
-def slowdown_by_slot(pulses: Sequence[float]) -> list[float]:
-    """For each slot, how much slower the machine was than in the median slot, smoothed over neighbouring slots."""
-    median_s, reach = statistics.median(pulses), NEIGHBOURS // 2
-    return [statistics.median(pulses[max(i - reach, 0) : i + reach + 1]) / median_s for i in range(len(pulses))]
 
 
 class _Running(host_slowdown.Training):
@@ -182,9 +178,7 @@ class _Running(host_slowdown.Training):
 
     def run_for(self, seconds: float, slot: int) -> None:
         """Run steps without and with stamps in turn."""
-        end, steps = time.perf_counter() + seconds, 0
-        while steps < LEAST_STEPS or time.perf_counter() < end:
-            steps += 1
+        for _ in timing.repeat_for(seconds, min_runs=LEAST_STEPS):
             self._gradient_times.append((slot, self.compute()))
             self._update_times.append((slot, self.update()))
             stamps = Stamps()

@@ -9,14 +9,13 @@ the phase ``gauge``: the same bursts of the same networks, measured in the same 
 from __future__ import annotations
 
 import functools
-import math
 import statistics
-import time
 from collections.abc import Sequence
 
 import torch
 from torch import Tensor
 
+from manyhands._internal import timing
 from manyhands.cluster.measured import OperatorTime
 from manyhands.communication.transports import between_processes
 from manyhands.communication.transports.single import SingleCommunicator
@@ -73,16 +72,15 @@ class Training:
         """Compute the gradients of the next batch."""
         batch = self._batches[self._steps_done % DATA]
         self._steps_done += 1
-        began = time.perf_counter()
-        self._replica.gradients(batch)
-        return time.perf_counter() - began
+        return timing.time_call(lambda: self._replica.gradients(batch))
 
     def update(self) -> float:
         """Update the parameters."""
-        began = time.perf_counter()
+        return timing.time_call(self._apply_updates)
+
+    def _apply_updates(self) -> None:
         for piece in self._replica.pieces:
             self._replica.apply(piece, 0, piece.flat.numel())
-        return time.perf_counter() - began
 
 
 def row(cell: Cell, seconds: float, spread: float, *, threads: int, co_runners: int) -> OperatorTime:
@@ -95,9 +93,7 @@ def row(cell: Cell, seconds: float, spread: float, *, threads: int, co_runners: 
 
 def burst(training: Training, seconds: float) -> float:
     """The median seconds of a step's gradients, over consecutive steps for ``seconds``."""
-    deadline, times_s = time.perf_counter() + seconds, list[float]()
-    while len(times_s) < LEAST_STEPS or time.perf_counter() < deadline:
-        times_s.append(training.compute())
+    times_s = [training.compute() for _ in timing.repeat_for(seconds, min_runs=LEAST_STEPS)]
     return statistics.median(times_s[1:])
 
 
@@ -119,10 +115,8 @@ class Gauge:
 
     def slower(self, seconds: float) -> float:
         """Now / then, measured for ``seconds``; 1 without gauges."""
-        if not self._gauges:
-            return 1.0
-        each_s = seconds / len(self._gauges)
-        return math.exp(statistics.fmean(math.log(burst(x, each_s) / then_s) for x, then_s in self._gauges))
+        times_s = [burst(training, seconds / len(self._gauges)) for training, _ in self._gauges]
+        return timing.compute_slowdown(times_s, [baseline_s for _, baseline_s in self._gauges])
 
 
 def _key_of(cell: Cell) -> tuple[str, str]:

@@ -6,26 +6,21 @@ a task with live objects is kept only as long as this process lives.
 
 from __future__ import annotations
 
-import contextlib
 import dataclasses
-import hashlib
 import itertools
 import json
-import time
 import weakref
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from pathlib import Path
 from typing import Any
 
 import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from manyhands._internal import files
+from manyhands._internal.cache import Cache
 from manyhands.cluster.measured import Curve
 from manyhands.communication.transports.common.events import Operation
-from manyhands.data.files.paths import cache
 from manyhands.operators.bindings import library
 from manyhands.plan import Decided
 from manyhands.plan.partitioning import cut_of
@@ -79,26 +74,14 @@ class Profile:
         return next((n for boundary, n in self.hops if boundary == 0), 0)
 
 
-_HERE: dict[str, Profile] = {}
-
-
 def load(given: Given, plan: Decided) -> Profile | None:
-    """The profile of ``plan`` from the last day, or None."""
-    key = _key(given, plan)
-    profile = _HERE.get(key) or _read(key)
-    return profile if profile is not None and time.time() - profile.when < FRESH_S else None
+    """Return the profile of ``plan`` from the last day, or None."""
+    return PROFILES.load(_key(given, plan))
 
 
 def store(given: Given, plan: Decided, profile: Profile) -> None:
-    """Store ``profile``. If the cache cannot be written, the step is measured again next time."""
-    key = _key(given, plan)
-    _HERE[key] = profile
-    if _lasting(given.task, plan):
-        table = dataclasses.asdict(profile) | {"factors": profile.factors.tolist()}
-        with contextlib.suppress(OSError):
-            _file(key).parent.mkdir(parents=True, exist_ok=True)
-            with files.replacing(_file(key)) as file:
-                json.dump(table, file)
+    """Store ``profile``; that of a task with live objects or a user's code only in this process."""
+    PROFILES.store(_key(given, plan), profile, on_disk=_lasting(given.task, plan))
 
 
 def operation(fields: Sequence[Any]) -> Operation:
@@ -107,7 +90,7 @@ def operation(fields: Sequence[Any]) -> Operation:
 
 
 def _key(given: Given, plan: Decided) -> str:
-    """Hash everything that a profile depends on; live objects count by their `number`."""
+    """Describe everything that a profile depends on; live objects count by their `number`."""
     task = {name: value for name, value in vars(given.task).items() if name not in _NOT_IN_A_STEP}
     task |= {name: f"<{number(task[name])}>" for name in _PARTS if not isinstance(task[name], str | None)}
     schedule = cut_of(plan).schedule  # the plan may only name the file that holds it
@@ -123,7 +106,7 @@ def _key(given: Given, plan: Decided) -> str:
         machine(),  # several machines may share a home folder
         torch.cuda.get_device_name() if plan.device == "cuda" else None,
     ]
-    return hashlib.sha256(json.dumps(key_parts, default=str, sort_keys=True).encode()).hexdigest()[:32]
+    return json.dumps(key_parts, default=str, sort_keys=True)
 
 
 #: For each `id`: a function that returns the object while it lives, and its number. (Another object may get the same
@@ -152,17 +135,17 @@ def _lasting(task: Task, plan: Decided) -> bool:
     return all(x is None or (isinstance(x, str) and ":" not in x) for x in parts)
 
 
-def _read(key: str) -> Profile | None:
-    try:
-        table = files.parse_json(files.read(_file(key)))
-        fields: dict[str, Any] = {"factors": np.array(table["factors"])}
-        for name in ("exchanges", "cut_exchanges"):
-            fields[name] = tuple((operation(values), float(times)) for values, times in table[name])
-        fields |= {name: tuple(map(tuple, table[name])) for name in ("actions", "hops")}
-        fields["curves"] = tuple(_curve(curve) for curve in table["curves"])
-        return Profile(**table | fields)
-    except (OSError, ValueError, TypeError, LookupError, AttributeError):
-        return None
+def _encode(profile: Profile) -> dict[str, Any]:
+    return dataclasses.asdict(profile) | {"factors": profile.factors.tolist()}
+
+
+def _decode(table: Any) -> Profile:
+    fields: dict[str, Any] = {"factors": np.array(table["factors"])}
+    for name in ("exchanges", "cut_exchanges"):
+        fields[name] = tuple((operation(values), float(times)) for values, times in table[name])
+    fields |= {name: tuple(map(tuple, table[name])) for name in ("actions", "hops")}
+    fields["curves"] = tuple(_curve(curve) for curve in table["curves"])
+    return Profile(**table | fields)
 
 
 def _curve(table: dict[str, Any]) -> Curve:
@@ -170,5 +153,6 @@ def _curve(table: dict[str, Any]) -> Curve:
     return Curve(**fields)
 
 
-def _file(key: str) -> Path:
-    return cache("profiles") / f"{key}.json"
+PROFILES = Cache(
+    "profiles", encode=_encode, decode=_decode, expiry=lambda profile: profile.when + FRESH_S, in_memory=True
+)

@@ -15,14 +15,15 @@ import math
 import statistics
 from collections.abc import Sequence
 
+from manyhands._internal.statistics import student_t
 from manyhands.interfaces import Measurement
 from manyhands.plan import Decided
 from manyhands.prediction.context import Given
 from manyhands.prediction.step_time.step import Prediction
 
-#: Student's t for 95 % on both sides, for 2, 3, … runs. The bar is to cover 90 %, but runs that follow each other are
-#: more alike than a later one.
-STUDENT = (12.71, 4.30, 3.18, 2.78, 2.57, 2.45, 2.36, 2.31, 2.26)
+#: Student's t is taken for 95 % on both sides, with at most this many degrees of freedom. The bar is to cover 90 %,
+#: but runs that follow each other are more alike than a later one.
+MAX_DEGREES_OF_FREEDOM = 9
 #: The error that remains if all runs agree: a machine's speed drifts, and a long run is warmer than a short one.
 FLOOR = 0.05
 #: Beyond this error one figure would mislead, so the answer is a range.
@@ -43,7 +44,7 @@ def error_of(times_s: Sequence[float]) -> float:
     if runs == 1:
         return BUSY
     spread = statistics.stdev(map(math.log, times_s)) * math.sqrt(1 + 1 / runs)
-    return math.expm1(math.hypot(STUDENT[min(runs - 2, len(STUDENT) - 1)] * spread, FLOOR))
+    return math.expm1(math.hypot(student_t(min(runs - 1, MAX_DEGREES_OF_FREEDOM)) * spread, FLOOR))
 
 
 def extrapolated(given: Given, plan: Decided, runs: Sequence[ShortRun], mean_s: float = 0.0) -> Prediction:

@@ -27,13 +27,13 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
+from manyhands._internal.timing import repeated, threads
 from manyhands.communication.compression.common.layout import Layout, Shape
 from manyhands.communication.compression.common.meter import FIRST
 from manyhands.communication.compression.common.one_shot import OneShot
 from manyhands.communication.compression.common.size_only import sample, takes_sums
 from manyhands.communication.compression.compressor import Compressor
 from manyhands.simulation.sized.folded import FoldedCommunicator
-from manyhands.simulation.timing import repeated, threads
 
 SIDE = 512
 #: Most values of the measured vector, and seconds for one figure.
@@ -125,5 +125,5 @@ def part_of(layout: Layout) -> Layout:
 def _median_s(work: Callable[[Tensor], object], values: Tensor, budget_s: float = BUDGET_S) -> float:
     """Median processor seconds of ``work`` on a copy of ``values``."""
     x = values.clone()
-    times = repeated(work, budget_s, prepare=lambda: x.copy_(values), fewest=2, most=49, clock=time.thread_time)
+    times = repeated(work, budget_s, prepare=lambda: x.copy_(values), min_runs=2, max_runs=49, clock=time.thread_time)
     return statistics.median(times)

@@ -6,8 +6,8 @@
 Each is the worse of the values before and after the run. Contention is 1 on a free core of any speed and 2 on a core
 shared with one busy process. A virtual machine can halve its speed without any contention; this only widens the
 intervals of ratios (`contenders.ratio`). A run with contention beyond `BOUND` or disturbance beyond `SLOWEST` is
-repeated once, and marked as noisy if that was no better: see `manyhands.studies.runner.single_run`. The quickest loop is kept
-in the study's folder, so that a continued study compares with the same one.
+repeated once, and marked as noisy if that was no better: see `manyhands.studies.runner.single_run`. The quickest loop
+is kept in the study's folder, so that a continued study compares with the same one.
 
 The loop misses other work that begins and ends within a run.
 
@@ -17,6 +17,7 @@ Cost: two loops of some 20 ms a run on an idle machine, as those after a quiet r
 from __future__ import annotations
 
 import contextlib
+import functools
 import math
 import os
 import statistics
@@ -26,9 +27,9 @@ from collections.abc import Callable
 
 import torch
 
+from manyhands._internal import timing
 from manyhands._internal.host import cpus
 from manyhands._internal.host.quota import own_quota
-from manyhands.simulation import timing
 
 #: A run beyond this contention is disturbed: halfway between a free core and a shared one.
 BOUND = 1.5
@@ -42,11 +43,6 @@ SIZE, PRODUCTS = 256, 10
 STRETCHES = 5
 #: Loops at the start of a study, so that the first run has a quick one to compare with.
 FIRST = 5
-
-
-def load_average() -> float:
-    """The machine's load in the last minute; 0 if the system does not tell."""
-    return os.getloadavg()[0] if hasattr(os, "getloadavg") else 0.0
 
 
 def watched_cores() -> int:
@@ -85,15 +81,11 @@ def _loops() -> list[tuple[float, float]]:
             with contextlib.suppress(OSError):
                 os.sched_setaffinity(0, {allowed[core]})
         torch.set_num_threads(1)  # a new thread does not inherit this: its products would use all cores
-        product, stretches = torch.empty_like(factor), []
-        torch.mm(factor, factor, out=product)
+        multiply = functools.partial(torch.mm, factor, factor, out=torch.empty_like(factor))
+        multiply()
         ready.wait()
         processor_began = time.thread_time()
-        for _ in range(STRETCHES):
-            began = time.perf_counter()
-            for _ in range(PRODUCTS):
-                torch.mm(factor, factor, out=product)
-            stretches.append(time.perf_counter() - began)
+        stretches = [PRODUCTS * timing.time_call(multiply, PRODUCTS) for _ in range(STRETCHES)]
         processor_s = time.thread_time() - processor_began
         results[core] = statistics.median(stretches), sum(stretches) / processor_s if processor_s else 1.0
 
@@ -110,16 +102,21 @@ class Calibration:
     """Keeps the study's quickest loop and the last one; ``quickest_s`` is the quickest of an earlier start."""
 
     def __init__(self, loop: Callable[[], float] | None = None, *, quickest_s: float | None = None) -> None:
-        self._loop = loop or loop_s
-        self.last_s = min(self._loop() for _ in range(FIRST))
-        self.quickest_s = self.last_s if quickest_s is None else min(self.last_s, quickest_s)
+        self._speed = timing.HostSpeed(loop or loop_s)
+        self._earlier_quickest_s = math.inf if quickest_s is None else quickest_s
+        self.last_s = min(self._speed.measure() for _ in range(FIRST))
         self._last_contention = math.inf
         self.contention = 1.0  # of the run that ended last
+
+    @property
+    def quickest_s(self) -> float:
+        """The study's quickest loop so far."""
+        return min(self._speed.fastest_s, self._earlier_quickest_s)
 
     def begins(self) -> None:
         """Call before a run. The last loop is reused unless it was disturbed, as the disturbance may be over."""
         if self.last_s > BOUND * self.quickest_s:
-            self.last_s = self._loop()
+            self.last_s = self._speed.measure()
         if self._last_contention > BOUND:
             self._last_contention = contention()
 
@@ -127,6 +124,6 @@ class Calibration:
         """Call after a run; returns its disturbance, by the slower of the loops before and after it."""
         after = contention()
         self.contention, self._last_contention = max(self._last_contention, after), after
-        before, self.last_s = self.last_s, self._loop()
-        self.quickest_s = min(self.quickest_s, self.last_s)
+        before = self.last_s
+        self.last_s = self._speed.measure()
         return max(before, self.last_s) / self.quickest_s

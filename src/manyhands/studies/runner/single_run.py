@@ -29,7 +29,7 @@ from manyhands.studies.analysis.primary_metric import directions
 from manyhands.studies.grid import Study
 from manyhands.studies.runner import gradient_noise
 from manyhands.studies.runner.budget import Budget, OutOfTime
-from manyhands.studies.runner.machine_noise import BOUND, SLOWEST, Calibration, load_average
+from manyhands.studies.runner.machine_noise import BOUND, SLOWEST, Calibration
 from manyhands.studies.runner.resolved_cells import Planned
 from manyhands.studies.store import Row, lost
 
@@ -45,7 +45,7 @@ Outcome = tuple[Plan, dict[str, Any]]
 
 def record(study: Study, planned: Planned, repeat: int, work: Callable[[Planned], Outcome]) -> Row:
     """Do ``work`` for a cell and return its row: done, refused for bad input, or failed for any other error."""
-    started_at, load, began = datetime.now(UTC).isoformat(timespec="seconds"), load_average(), time.monotonic()
+    started_at, load, began = datetime.now(UTC).isoformat(timespec="seconds"), cpus.load_average(), time.monotonic()
     plan: Plan | None = planned.plan
     try:
         plan, measured = work(planned)
