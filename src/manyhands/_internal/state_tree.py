@@ -9,12 +9,17 @@ JSON has no tuples, no infinities, and only text as keys; each of those becomes 
 ambiguous. Every tensor, a 0-dim one too, goes to the flat dict; numbers stay numbers. Subclasses of dict, list, tuple
 and numbers, and NumPy scalars, are stored as plain values. Anything else is refused with its path; pickle is never
 used.
+
+Messages between processes may also hold records: dataclasses and named tuples from a table that the caller passes. They
+are written as ``{"$record": [class name, fields]}``. Files hold none, so that classes can be renamed.
 """
 
 from __future__ import annotations
 
+import dataclasses
 import math
 from collections.abc import Mapping
+from types import MappingProxyType
 from typing import Any
 
 import numpy as np
@@ -24,18 +29,19 @@ from manyhands.errors import BadInput
 
 #: A name that safetensors reserves.
 RESERVED = "__metadata__"
+_NO_RECORDS: Mapping[str, type] = MappingProxyType({})
 
 
-def encode(state: Any) -> tuple[Any, dict[str, Tensor]]:
+def encode(state: Any, records: Mapping[str, type] = _NO_RECORDS) -> tuple[Any, dict[str, Tensor]]:
     """Return a structure for ``json.dumps(…, allow_nan=False)``, and the tensors by path."""
     tensors: dict[str, Tensor] = {}
     try:
-        return _encode(state, (), tensors), tensors
+        return _encode(state, (), tensors, records), tensors
     except RecursionError:
         raise BadInput("The state to store contains itself, or is nested hundreds of levels deep.") from None
 
 
-def _encode(value: Any, path: tuple[str, ...], tensors: dict[str, Tensor]) -> Any:
+def _encode(value: Any, path: tuple[str, ...], tensors: dict[str, Tensor], records: Mapping[str, type]) -> Any:
     if isinstance(value, Tensor):
         key = "/".join(path).encode("utf-8", "backslashreplace").decode()
         while key in tensors or key == RESERVED:  # {"a/b": x, "a": {"b": y}}
@@ -50,13 +56,17 @@ def _encode(value: Any, path: tuple[str, ...], tensors: dict[str, Tensor]) -> An
         return int(value)
     if isinstance(value, float):
         return float(value) if math.isfinite(value) else {"$float": repr(float(value))}
+    if records.get(name := type(value).__name__) is type(value):
+        names = value._fields if hasattr(value, "_fields") else [field.name for field in dataclasses.fields(value)]
+        return {"$record": [name, {key: _encode(getattr(value, key), (*path, key), tensors, records) for key in names}]}
     if isinstance(value, list | tuple):
-        items = [_encode(item, (*path, str(i)), tensors) for i, item in enumerate(value)]
+        items = [_encode(item, (*path, str(i)), tensors, records) for i, item in enumerate(value)]
         return {"$tuple": items} if isinstance(value, tuple) else items
     if isinstance(value, Mapping):
         if all(isinstance(key, str) and not key.startswith("$") for key in value):
-            return {key: _encode(item, (*path, key), tensors) for key, item in value.items()}
-        return {"$dict": [[_key(key, path), _encode(item, (*path, str(key)), tensors)] for key, item in value.items()]}
+            return {key: _encode(item, (*path, key), tensors, records) for key, item in value.items()}
+        pairs = [[_key(key, path), _encode(item, (*path, str(key)), tensors, records)] for key, item in value.items()]
+        return {"$dict": pairs}
     kind = f"{type(value).__module__}.{type(value).__qualname__}"
     raise BadInput(
         f"State {'/'.join(path) or 'given'} is a {kind}: a checkpoint or a message between workers can hold only "
@@ -70,10 +80,10 @@ def _key(key: Any, path: tuple[str, ...]) -> Any:
     raise BadInput(f"State {'/'.join(path) or 'given'} has the key {key!r}: keys are text, whole numbers or None.")
 
 
-def decode(structure: Any, tensors: Mapping[str, Tensor]) -> Any:
+def decode(structure: Any, tensors: Mapping[str, Tensor], records: Mapping[str, type] = _NO_RECORDS) -> Any:
     """Return what `encode` was given; a structure that it never wrote raises KeyError, TypeError or ValueError."""
     if isinstance(structure, list):
-        return [decode(item, tensors) for item in structure]
+        return [decode(item, tensors, records) for item in structure]
     if not isinstance(structure, dict):
         return structure
     match structure:
@@ -82,7 +92,9 @@ def decode(structure: Any, tensors: Mapping[str, Tensor]) -> Any:
         case {"$float": text}:
             return float(text)
         case {"$tuple": items}:
-            return tuple(decode(item, tensors) for item in items)
+            return tuple(decode(item, tensors, records) for item in items)
+        case {"$record": [name, fields]}:
+            return records[name](**decode(fields, tensors, records))
         case {"$dict": pairs}:
-            return {key: decode(item, tensors) for key, item in pairs}
-    return {key: decode(item, tensors) for key, item in structure.items()}
+            return {key: decode(item, tensors, records) for key, item in pairs}
+    return {key: decode(item, tensors, records) for key, item in structure.items()}

@@ -17,6 +17,7 @@ import socket
 import sys
 import time
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -29,7 +30,7 @@ from manyhands._internal.number_checks import is_positive, whole
 from manyhands.communication.transports.torch_distributed.rendezvous import arrivals
 from manyhands.errors import BadInput, InvalidPlan, WorkerFailed
 from manyhands.interfaces import Strategy
-from manyhands.launch.failure_reports import failure, raise_cause
+from manyhands.launch.failure_reports import FailureReport, describe_failure, raise_cause
 from manyhands.plan import strategy_from
 from manyhands.user_loop import join
 from manyhands.user_loop.run import script
@@ -131,9 +132,9 @@ def _variables(rank: int, places: Sequence[tuple[str, str, list[str]]], host: st
 
 def _answers(calls: Sequence[Any], is_missed: Callable[[int], bool] = lambda rank: False) -> list[Any]:
     """Wait for one call of each rank, and return their results; raise the first cause if any fails."""
-    pending, results, failures = list(calls), dict[int, Any](), list[dict[str, Any]]()
+    pending, results, failures = list(calls), dict[int, Any](), list[FailureReport]()
     deadline = float("inf")
-    while pending and time.monotonic() < deadline and all(report["peer_lost"] for report in failures):
+    while pending and time.monotonic() < deadline and all(report.peer_lost for report in failures):
         ready, pending = ray.wait(pending, timeout=1.0)
         for rank in map(calls.index, ready):
             kind, value = _answer(rank, calls[rank])
@@ -155,10 +156,10 @@ def _answer(rank: int, call: Any) -> Any:
     try:
         return ray.get(call)
     except ray.exceptions.RayError as e:
-        kind, report = failure(rank, None, getattr(e, "cause", None) or e)
+        report = describe_failure(rank, None, getattr(e, "cause", None) or e)
         if isinstance(e, ray.exceptions.RayActorError):
-            report["reason"] = "its process was killed, could not start, or has lost its node"
-        return kind, report | {"traceback": str(e)}
+            report = replace(report, reason="its process was killed, could not start, or has lost its node")
+        return "failed", replace(report, traceback=str(e))
 
 
 class _Rank:
@@ -205,9 +206,9 @@ class _Rank:
             if isinstance(e, InvalidPlan) and "under torchrun" in str(e):
                 text = str(e).replace("under torchrun", "on Ray")
                 e.args = (f"{text} The ranks are counted from run(…, workers=, strategy=).",)
-            kind, report = failure(self._rank, step, e)
-            report["peer_lost"] |= isinstance(e, dist.DistNetworkError)  # the store has died with rank 0
-            return kind, report
+            report = describe_failure(self._rank, step, e)
+            store_is_lost = isinstance(e, dist.DistNetworkError)  # it has died with rank 0
+            return "failed", replace(report, peer_lost=report.peer_lost or store_is_lost)
         finally:
             atexit._run_exitfuncs()  # loggers write their last lines there, and this process ends by a kill
             gc.collect()  # closes the files that a script has left open

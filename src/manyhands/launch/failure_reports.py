@@ -10,11 +10,13 @@ import contextlib
 import signal
 import traceback
 from collections.abc import Sequence
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
 from manyhands import errors
 from manyhands.errors import ManyhandsError, PeerLost, WorkerFailed
+from manyhands.launch.transfer.messages import message_type
 
 #: Files of ours that only pass on calls of a user's code.
 _FORWARDING_FILES = (
@@ -31,20 +33,31 @@ _FORWARDING_FILES = (
 )
 
 
-def failure(rank: int, step: int | None, error: BaseException) -> list[Any]:
-    """Return an exception as a message: whether a peer caused it, what it says, and its traceback."""
-    return [
-        "failed",
-        {
-            "rank": rank,
-            "step": step,
-            "peer_lost": isinstance(error, PeerLost),
-            "reason": f"{type(error).__name__}: {error}" if not isinstance(error, ManyhandsError) else str(error),
-            "kind": family(error),
-            "details": error.details() if isinstance(error, ManyhandsError) else {},
-            "traceback": own_traceback(error),
-        },
-    ]
+@message_type
+@dataclass(frozen=True, kw_only=True)
+class FailureReport:
+    """How a worker has failed or died."""
+
+    rank: int
+    step: int | None
+    reason: str
+    peer_lost: bool = False  # the worker failed only because another one did
+    kind: str | None = None  # the class in `errors`, if the exception is one of ours
+    details: dict[str, Any] = field(default_factory=dict)  # the attributes of that exception
+    traceback: str = ""
+
+
+def describe_failure(rank: int, step: int | None, error: BaseException) -> FailureReport:
+    """Return an exception in a form that can be sent to another process."""
+    return FailureReport(
+        rank=rank,
+        step=step,
+        reason=str(error) if isinstance(error, ManyhandsError) else f"{type(error).__name__}: {error}",
+        peer_lost=isinstance(error, PeerLost),
+        kind=family(error),
+        details=error.details() if isinstance(error, ManyhandsError) else {},
+        traceback=own_traceback(error),
+    )
 
 
 def own_traceback(error: BaseException) -> str:
@@ -64,19 +77,19 @@ def ended(exitcode: int) -> str:
     return f"exited with status {exitcode}"
 
 
-def raise_cause(failures: Sequence[dict[str, Any]]) -> None:
+def raise_cause(failures: Sequence[FailureReport]) -> None:
     """Raise the first cause: a rank's own error rather than its peers' complaints about it."""
-    own = [f for f in failures if not f["peer_lost"]]
+    own = [f for f in failures if not f.peer_lost]
     cause = (own or list(failures))[0]
-    step = cause["step"]
+    step = cause.step
     if step is None:
         # A killed worker cannot say where it was; its peers can.
-        step = next((f["step"] for f in failures if f["step"] is not None), None)
-    if cause["kind"] is not None and not cause["peer_lost"]:
-        error = rebuilt(cause["kind"], cause["reason"])
-        error.__dict__.update(cause["details"])
+        step = next((f.step for f in failures if f.step is not None), None)
+    if cause.kind is not None and not cause.peer_lost:
+        error = rebuilt(cause.kind, cause.reason)
+        error.__dict__.update(cause.details)
         raise error
-    raise WorkerFailed(cause["rank"], step, cause["reason"], cause["traceback"])
+    raise WorkerFailed(cause.rank, step, cause.reason, cause.traceback)
 
 
 def family(error: BaseException) -> str | None:

@@ -47,9 +47,12 @@ def team(
             f"transport {transport} with {size} workers: it has only one worker. Use shared, gloo or threads."
         )
     if kind.in_caller():
-        return InProcessTeam(kind, size, allocator, threads, timeout_s, live)
+        return InProcessTeam(kind, size, allocator=allocator, threads=threads, timeout_s=timeout_s, live=live)
     if (missing := kind.unstartable()) is not None:
         raise BadInput(f"transport {transport}: {missing.reason}. {missing.cure}.")
     folder = os.getcwd()
-    setups = [Setup(transport, r, size, threads, timeout_s, allocator, folder=folder) for r in range(size)]
+    setups = [
+        Setup(transport, rank, size, threads=threads, timeout_s=timeout_s, allocator=allocator, folder=folder)
+        for rank in range(size)
+    ]
     return ForkserverTeam(setups, live) if kind.forked() else MpiTeam(setups, live, prints=prints)

@@ -1,7 +1,7 @@
 """A worker process: it joins the group, does the launcher's jobs, reports how they end, and never outlives it.
 
 It is started by `team` through multiprocessing's forkserver, or by ``mpiexec``, which runs `mpi_rank` as a program. A
-job is ``module:function`` with arguments that can be sent as text and tensors; the function is called as
+job is ``module:function`` with arguments that can be sent as `messages`; the function is called as
 ``function(member, *arguments)``.
 """
 
@@ -17,7 +17,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from multiprocessing.connection import Client, Connection
 from pathlib import Path
 from typing import Any
@@ -27,17 +27,23 @@ from manyhands._internal.registry import import_object
 from manyhands.communication import transport_named
 from manyhands.communication.communicator import Communicator
 from manyhands.communication.transport import Seat
-from manyhands.launch.failure_reports import failure
+from manyhands.launch.failure_reports import describe_failure
 from manyhands.launch.interruption import Halt
-from manyhands.launch.transfer.messages import decode, encode
+from manyhands.launch.protocol import (
+    HALT,
+    PAUSE,
+    JobFailed,
+    JobReport,
+    JobResult,
+    StartJob,
+    StepBegun,
+    WorkerHello,
+    WorkerReady,
+)
+from manyhands.launch.transfer.messages import decode, encode, message_type
 
 #: Exit status of a worker whose launcher is gone.
 ABANDONED = 71
-#: A message that begins with this is for `Halt`: alone it asks, followed by a step it settles. Other messages begin
-#: with a length.
-HALT = b"halt"
-#: Followed by a step, it settles a halt after which another team continues the run.
-PAUSE = b"pause"
 
 
 @dataclass
@@ -53,6 +59,7 @@ class Member:
     failing: Callable[[BaseException], None] = field(default=lambda _: None)
 
 
+@message_type
 @dataclass(frozen=True)
 class Setup:
     """What a worker needs before it can join; plain values only."""
@@ -78,20 +85,20 @@ class LauncherLine:
     def __init__(self, connection: Connection, team_folder: str) -> None:
         self.halt = Halt()
         self._connection, self._team_folder = connection, team_folder
-        self._jobs: queue.SimpleQueue[bytes | None] = queue.SimpleQueue()
+        self._inbox: queue.SimpleQueue[bytes | None] = queue.SimpleQueue()
         self._sending = threading.Lock()  # a long message goes out in parts
         self._closed = False
         os.register_at_fork(after_in_child=connection.close)  # a child would hide this process's death
         threading.Thread(target=self._read, daemon=True, name="launcher-watch").start()
 
-    def next_job(self) -> Any:
-        """Return the next message that is a job; None if the launcher is gone."""
-        message = self._jobs.get()
+    def receive(self) -> Any:
+        """Return the next message that is not about halting; None if the launcher is gone."""
+        message = self._inbox.get()
         return None if message is None else decode(message)
 
-    def send(self, *message: Any) -> None:
+    def send(self, message: object) -> None:
         """Send a message to the launcher; raises OSError if it is gone."""
-        data = encode(list(message))
+        data = encode(message)
         with self._sending:
             self._connection.send_bytes(data)
 
@@ -105,16 +112,16 @@ class LauncherLine:
             while True:
                 message = self._connection.recv_bytes()
                 if message == HALT:
-                    self.send("begun", self.halt.ask())
+                    self.send(StepBegun(self.halt.ask()))
                 elif message.startswith(HALT):
                     self.halt.settle(int(message.removeprefix(HALT)))
                 elif message.startswith(PAUSE):
                     self.halt.settle(int(message.removeprefix(PAUSE)), pauses=True)
                 else:
-                    self._jobs.put(message)
+                    self._inbox.put(message)
         if self._closed:
             return
-        self._jobs.put(None)
+        self._inbox.put(None)
         # A worker that was told to end closes by itself within a moment.
         time.sleep(1.0)
         if self._team_folder:
@@ -136,19 +143,18 @@ def serve(setup: Setup, connection: Connection, memory_fd: int = -1, live: Any =
         torch.set_num_threads(setup.threads)
         seat = Seat(setup.rank, setup.size, setup.timeout_s, setup.team_folder, memory_fd)
         comm = transport_named(setup.transport).join(seat)
-        member = Member(comm, live, lambda value: line.send("report", value), allocator, line.halt)
-        member.failing = lambda error: line.send("failing", failure(setup.rank, member.comm.step, error)[1])
-        line.send("ready")
+        member = Member(comm, live, allocator=allocator, halt=line.halt)
+        member.report = lambda value: line.send(JobReport(value))
+        member.failing = lambda error: line.send(
+            JobFailed(describe_failure(setup.rank, member.comm.step, error), is_final=False)
+        )
+        line.send(WorkerReady())
     except BaseException as e:
         with contextlib.suppress(OSError):
-            line.send(*failure(setup.rank, None, e))
+            line.send(JobFailed(describe_failure(setup.rank, None, e)))
         raise SystemExit(1) from None
     mark: int | None = None
-    while True:
-        job = line.next_job()
-        if job is None or job[0] == "end":
-            break
-        _, path, arguments = job
+    while isinstance(job := line.receive(), StartJob):
         comm.step = None
         try:
             # The previous job's memory is released now, when all workers are here. At that job's end the first to be
@@ -157,11 +163,15 @@ def serve(setup: Setup, connection: Connection, memory_fd: int = -1, live: Any =
                 mark = comm.mark()
             else:
                 comm.release(mark)
-            line.send("result", import_object(path, kind="job")(member, *arguments))
+            function = import_object(job.function, kind="job")
+            arguments = line.receive()
+            if arguments is None:  # the launcher is gone
+                break
+            line.send(JobResult(function(member, *arguments)))
         except BaseException as e:
             comm.fail()
             with contextlib.suppress(OSError):  # a launcher that has gone needs no report
-                line.send(*failure(setup.rank, comm.step, e))
+                line.send(JobFailed(describe_failure(setup.rank, comm.step, e)))
             break
     comm.close()
     line.close()
@@ -189,7 +199,6 @@ def main(folder: str) -> None:
     path = Path(folder)
     rank, size = MPI.COMM_WORLD.rank, MPI.COMM_WORLD.size
     connection = Client(str(path / "socket"), "AF_UNIX", authkey=(path / "key").read_bytes())
-    connection.send_bytes(encode(["hello", rank, os.getpid()]))
-    values = decode((path / "setup").read_bytes())
-    setup = Setup(**{**values, "rank": rank, "size": size})
-    serve(setup, connection)
+    connection.send_bytes(encode(WorkerHello(rank, os.getpid())))
+    setup: Setup = decode((path / "setup").read_bytes())
+    serve(replace(setup, rank=rank, size=size), connection)

@@ -21,7 +21,7 @@ _TAG = 7001
 def gather(comm: Communicator, value: Any) -> list[Any] | None:
     """Return every rank's ``value`` in rank order on rank 0, None elsewhere. Collective, counted as ``consensus``.
 
-    Values are numbers, text, lists, tuples, dicts and tensors.
+    Values are numbers, text, lists, tuples, dicts, tensors and instances of a `message_type`.
     """
     if comm.size == 1:
         return [value]

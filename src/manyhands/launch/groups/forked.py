@@ -73,7 +73,7 @@ class ForkserverTeam(ProcessTeam):
                 finally:
                     worker_end.close()
             try:
-                self._collect("ready", None, START_S)
+                self._collect(deadline_s=START_S)
             except WorkerFailed as e:
                 if self._needs_main and not e.traceback:  # it died while it ran the main script
                     raise BadInput(f"{e}. {_MAIN_ADVICE}") from None

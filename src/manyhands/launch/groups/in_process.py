@@ -20,7 +20,7 @@ class InProcessTeam(Team):
     """One worker that is this very process, or workers that are threads of it."""
 
     def __init__(
-        self, transport: type[Transport], size: int, allocator: Allocator, threads: int, timeout_s: float, live: Any
+        self, transport: type[Transport], size: int, *, allocator: Allocator, threads: int, timeout_s: float, live: Any
     ) -> None:
         super().__init__(transport.name, size)
         self._kind, self._timeout_s = transport, timeout_s
@@ -50,7 +50,8 @@ class InProcessTeam(Team):
         def work(comm: Communicator) -> Any:
             send = (lambda value: report(comm.rank, value)) if report else (lambda _: None)
             allocator = "tuned" if tuned else "plain"
-            return function(Member(comm, self._live, send, allocator, self._halts[comm.rank]), *arguments)
+            member = Member(comm, self._live, report=send, allocator=allocator, halt=self._halts[comm.rank])
+            return function(member, *arguments)
 
         world = self._kind.world(self.size, timeout_s=self._timeout_s)
         threads_before = torch.get_num_threads()

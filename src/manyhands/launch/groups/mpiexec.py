@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import os
 import secrets
 import signal
@@ -18,6 +19,7 @@ from manyhands.communication.rendezvous_folder import TeamFolder
 from manyhands.communication.transports.mpi.launcher import ANOTHER_MPI, mpiexec, variables
 from manyhands.errors import BadInput, WorkerFailed
 from manyhands.launch.groups.process_group import START_S, ProcessTeam
+from manyhands.launch.protocol import WorkerHello
 from manyhands.launch.transfer.messages import decode, encode
 from manyhands.launch.worker_process import Setup
 
@@ -39,8 +41,7 @@ class MpiTeam(ProcessTeam):
         key = secrets.token_bytes(32)
         (folder / "key").touch(mode=0o600)
         (folder / "key").write_bytes(key)
-        setup = setups[0]
-        (folder / "setup").write_bytes(encode({**setup.__dict__, "rank": 0, "team_folder": str(folder)}))
+        (folder / "setup").write_bytes(encode(dataclasses.replace(setups[0], team_folder=str(folder))))
         try:
             with Listener(str(folder / "socket"), "AF_UNIX", backlog=len(setups), authkey=key) as listener:
                 self._process = subprocess.Popen(
@@ -51,7 +52,7 @@ class MpiTeam(ProcessTeam):
                     start_new_session=True,
                 )
                 is_one_group = self._accept(listener)
-            self._collect("ready", None, START_S)
+            self._collect(deadline_s=START_S)
         except BaseException:
             self.abandon()
             raise
@@ -80,10 +81,12 @@ class MpiTeam(ProcessTeam):
                 connection = listener.accept()
             except TimeoutError:
                 continue
-            _, rank, pid = decode(connection.recv_bytes())
+            hello: WorkerHello = decode(connection.recv_bytes())
+            rank = hello.rank
             if rank in by_rank:  # each takes itself for rank 0
                 rank, is_one_group = len(by_rank), False
-            by_rank[rank], self._pids[rank] = connection, pid
+            by_rank[rank] = connection
+            self._pids[rank] = hello.pid
         self._connections = [by_rank[r] for r in range(self.size)]
         return is_one_group
 

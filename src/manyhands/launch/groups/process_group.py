@@ -13,11 +13,21 @@ from typing import Any
 
 from manyhands import errors
 from manyhands.errors import BadInput
-from manyhands.launch.failure_reports import raise_cause
+from manyhands.launch.failure_reports import FailureReport, raise_cause
 from manyhands.launch.groups.base import Report, Team
 from manyhands.launch.interruption import NEVER, agreed
+from manyhands.launch.protocol import (
+    HALT,
+    PAUSE,
+    EndWorker,
+    JobFailed,
+    JobReport,
+    JobResult,
+    StartJob,
+    StepBegun,
+    WorkerReady,
+)
 from manyhands.launch.transfer.messages import decode, encode
-from manyhands.launch.worker_process import HALT, PAUSE
 
 log = logging.getLogger(__name__)
 
@@ -85,37 +95,39 @@ class ProcessTeam(Team):
         """Send the job to all workers and collect their results."""
         if self._closed:
             raise BadInput("this team is closed; make a new one.")
-        message = encode(["job", job, list(arguments)])
+        messages = [encode(StartJob(job)), encode(arguments)]
         try:
             for connection in self._connections:
                 with contextlib.suppress(BrokenPipeError, ConnectionResetError):
-                    connection.send_bytes(message)
-            return self._collect("result", report, deadline_s, may_lose=may_lose)
+                    for message in messages:
+                        connection.send_bytes(message)
+            return self._collect(report=report, deadline_s=deadline_s, may_lose=may_lose)
         except BaseException:
             self.abandon()
             raise
 
     def _collect(
-        self, wanted: str, report: Report | None, deadline_s: float | None, *, may_lose: Collection[int] = ()
+        self, *, deadline_s: float | None, report: Report | None = None, may_lose: Collection[int] = ()
     ) -> list[Any]:
+        """Wait until every worker is ready after its start, or has finished its job; return the results by rank."""
         # One selector for the whole job: on Linux it lists connections in the order in which they became ready. When a
         # worker is killed, mpiexec kills the others at once, and only that order tells which was first.
         with selectors.DefaultSelector() as selector:
             for rank, connection in enumerate(self._connections):
                 selector.register(connection, selectors.EVENT_READ, rank)
-            return self._receive(selector, wanted, report, deadline_s, may_lose)
+            return self._receive(selector, report=report, deadline_s=deadline_s, may_lose=may_lose)
 
     def _receive(
         self,
         selector: selectors.BaseSelector,
-        wanted: str,
+        *,
         report: Report | None,
         deadline_s: float | None,
         may_lose: Collection[int],
     ) -> list[Any]:
         results: dict[int, Any] = {}
-        failures: list[dict[str, Any]] = []
-        survived: list[dict[str, Any]] = []  # deaths after which the others go on
+        failures: list[FailureReport] = []
+        survived: list[FailureReport] = []  # deaths after which the others go on
         ended: set[int] = set()
         end = time.monotonic() + deadline_s if deadline_s is not None else None
         self.end_pause()
@@ -133,29 +145,31 @@ class ProcessTeam(Team):
             ready = [key.data for key, _ in selector.select(POLL_S)]
             for rank in ready:
                 try:
-                    kind, *rest = decode(self._connections[rank].recv_bytes())
+                    message = decode(self._connections[rank].recv_bytes())
                 except (EOFError, ConnectionResetError):
                     ended.add(rank)
-                    self._handle_death(rank, rank in may_lose, survived, failures)
+                    self._handle_death(rank, may_be_lost=rank in may_lose, survived=survived, failures=failures)
                     continue
-                if kind == wanted:
-                    results[rank] = rest[0] if rest else None
-                elif kind == "failed":
-                    failures.append(rest[0])
-                    ended.add(rank)
-                    self._fail(rank)
-                elif kind == "failing":
-                    failures.append(rest[0])
-                elif kind == "begun" and self._begun is not None:
-                    self._begun[rank] = rest[0]
-                elif kind == "report" and report is not None:
-                    report(rank, rest[0])
+                match message:
+                    case WorkerReady():
+                        results[rank] = None
+                    case JobResult(value):
+                        results[rank] = value
+                    case JobFailed(failure, is_final):
+                        failures.append(failure)
+                        if is_final:
+                            ended.add(rank)
+                            self._fail(rank)
+                    case StepBegun(step) if self._begun is not None:
+                        self._begun[rank] = step
+                    case JobReport(value) if report is not None:
+                        report(rank, value)
             for rank in range(self.size):
                 if rank not in results and rank not in ended and rank not in ready:
                     ending = self._alive(rank)
                     if ending is not None and not self._connections[rank].poll(0):
                         ended.add(rank)
-                        self._handle_death(rank, rank in may_lose, survived, failures)
+                        self._handle_death(rank, may_be_lost=rank in may_lose, survived=survived, failures=failures)
             if self._begun and not self._settled and len(self._begun.keys() | results.keys() | ended) == self.size:
                 self._settle(agreed(self._begun.values()), some_are_done=bool(results))
             now = time.monotonic()
@@ -191,38 +205,29 @@ class ProcessTeam(Team):
                 connection.send_bytes(message)
 
     def _handle_death(
-        self, rank: int, may_be_lost: bool, survived: list[dict[str, Any]], failures: list[dict[str, Any]]
+        self, rank: int, *, may_be_lost: bool, survived: list[FailureReport], failures: list[FailureReport]
     ) -> None:
         death = self._death_report(rank)
         if may_be_lost and self._lose(rank):
-            log.warning("worker %d is lost (%s); the others continue", rank, death["reason"])
+            log.warning("worker %d is lost (%s); the others continue", rank, death.reason)
             survived.append(death)
             self.lost.add(rank)
         else:
             failures.append(death)
             self._fail(rank)
 
-    def _death_report(self, rank: int) -> dict[str, Any]:
+    def _death_report(self, rank: int) -> FailureReport:
         ending = None
         for _ in range(50):
             if (ending := self._alive(rank)) is not None:
                 break
             time.sleep(0.01)
-        return {
-            "rank": rank,
-            "step": self._step_of(rank),
-            "peer_lost": False,
-            "reason": f"its process {ending or 'closed its connection'}",
-            "kind": None,
-            "details": {},
-            "traceback": "",
-        }
+        reason = f"its process {ending or 'closed its connection'}"
+        return FailureReport(rank=rank, step=self._step_of(rank), reason=reason)
 
     def dismiss(self) -> None:
         if not self._closed:
-            for connection in self._connections:
-                with contextlib.suppress(OSError):
-                    connection.send_bytes(encode(["end"]))
+            self._send_to_all(encode(EndWorker()))
 
     def close(self) -> None:
         """Ask the workers to end, then make sure that they do."""

@@ -2,14 +2,15 @@
 
     message = length of header (8 bytes) | header (JSON) | tensors, one after the other
 
-A value can be whatever a checkpoint can hold (`state_tree`); anything else is refused.
+A value can be whatever a checkpoint can hold (`state_tree`), or an instance of a `message_type`. Anything else is
+rejected. Decoding imports nothing, so the receiver must have imported the module of such a type.
 """
 
 from __future__ import annotations
 
 import json
 import math
-from typing import Any
+from typing import Any, TypeVar
 
 import torch
 from torch import Tensor
@@ -17,11 +18,24 @@ from torch import Tensor
 from manyhands._internal import state_tree
 from manyhands.errors import BadInput
 
+T = TypeVar("T", bound=type)
+
+_MESSAGE_TYPES: dict[str, type] = {}
+
+
+def message_type(cls: T) -> T:
+    """Register a dataclass or named tuple, so that its instances keep their type when they are sent."""
+    known = _MESSAGE_TYPES.get(cls.__name__, cls)
+    if known.__module__ != cls.__module__:
+        raise TypeError(f"{known.__module__} already defines a message type named {cls.__name__}")
+    _MESSAGE_TYPES[cls.__name__] = cls
+    return cls
+
 
 def encode(value: Any) -> bytes:
     """Return ``value`` as bytes; raises TypeError for what cannot be sent."""
     try:
-        structure, tensors = state_tree.encode(value)
+        structure, tensors = state_tree.encode(value, _MESSAGE_TYPES)
     except BadInput as e:  # the job is wrong, not the user's request
         raise TypeError(str(e)) from None
     places, bodies, at = {}, [], 0
@@ -39,7 +53,8 @@ def decode(data: bytes) -> Any:
     n = int.from_bytes(data[:8], "little")
     structure, places = json.loads(data[8 : 8 + n])
     body = memoryview(data)[8 + n :]
-    return state_tree.decode(structure, {name: _tensor(body, *place) for name, place in places.items()})
+    tensors = {name: _tensor(body, *place) for name, place in places.items()}
+    return state_tree.decode(structure, tensors, _MESSAGE_TYPES)
 
 
 def _tensor(body: memoryview, name: str, shape: list[int], at: int) -> Tensor:
