@@ -95,7 +95,7 @@ def peak(member: Member, tasks: list[dict[str, Any]], plan: dict[str, Any]) -> d
         before_B = _resident()
         run = prepare(member, from_table(Task, task, "[task]"), from_table(Decided, plan, "[plan]"), Options())
         built_B = process_memory.peak_B()
-        shares = run.sampler.batches(run.cursor, epochs=1)
+        shares = run.sampler.batches(run.progress.cursor, epochs=1)
         for _ in range(2):
             share = next(shares)
             inputs, target = run.splits.train.rows(share.indices)
@@ -103,7 +103,7 @@ def peak(member: Member, tasks: list[dict[str, Any]], plan: dict[str, Any]) -> d
         found = {
             "built_B": built_B - before_B,
             "peak_B": process_memory.peak_B() - before_B,
-            "parameters": run.parameters,
+            "parameters": run.setup.parameters,
         }
         del run
         member.comm.barrier()

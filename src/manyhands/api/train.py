@@ -34,7 +34,9 @@ from manyhands.training.callbacks import check as check_callbacks
 from manyhands.training.checkpoints import migrations
 from manyhands.training.checkpoints.checkpoint import CheckpointNotWritten, check_model_storable
 from manyhands.training.evaluation.best import Best
+from manyhands.training.job import TrainRequest
 from manyhands.training.logging import trackers
+from manyhands.training.results import RunOutcome
 from manyhands.training.run import Options
 from manyhands.training.sampling import batchnorm_min_batch
 from manyhands.training.setup import signature
@@ -120,8 +122,8 @@ def train(
     patience    the run ends after this many evaluations without a better ``keep_best`` (default: ``test_loss``)
     callbacks   objects with ``on_step``, ``on_evaluate`` or ``on_checkpoint``, called with a
                 `training.callbacks.Moment` in worker 0's process; one that returns True ends the run
-    log         trackers that record the run: ``tensorboard``, ``wandb``, ``mlflow`` (`training.logging.trackers`) or ``none``;
-                by default TensorBoard, if it is installed
+    log         trackers that record the run: ``tensorboard``, ``wandb``, ``mlflow`` (`training.logging.trackers`)
+                or ``none``; by default TensorBoard, if it is installed
     trace       a file for Perfetto that shows what each worker did when (`training.logging.trace_recorder`)
 
     Raises
@@ -175,42 +177,43 @@ def train(
     run_options: dict[str, Any] = {"evaluate": evaluate, "checkpoint": checkpoint, "keep": keep}
     optional = {"keep_best": keep_best, "patience": patience, "log": tracker_names}
     run_options |= {name: value for name, value in optional.items() if value is not None}
-    options = dataclasses.asdict(
-        Options(
-            out=None if folder is None else str(folder),
-            resume=resume,
-            data_dir=None if data_dir is None else os.fspath(data_dir),
-            **run_options,
-            judge=judged_figure,
-            progress=progress,
-            described="" if folder is None else _plan_file(decision, run_options, inherited),
-            inherited=format_defaults(inherited),
-            data=signature(splits),
-            trace=None if trace is None else os.path.abspath(trace),
-            warned=bool(warning),
-        )
+    options = Options(
+        out=None if folder is None else str(folder),
+        resume=resume,
+        data_dir=None if data_dir is None else os.fspath(data_dir),
+        **run_options,
+        judge=judged_figure,
+        progress=progress,
+        described="" if folder is None else _plan_file(decision, run_options, inherited),
+        inherited=format_defaults(inherited),
+        data=signature(splits),
+        trace=None if trace is None else os.path.abspath(trace),
+        warned=bool(warning),
     )
     logged_notes = [note for note in decision.notes if not (under_launcher and note in decision.partition_notes)]
     log_notes(logged_notes)
+
+    def plan_file() -> str:
+        return _plan_file(decision, run_options, inherited)
+
     if not under_launcher:
         with holding(folder, resume, trace):
-            outcome = run_with_joins(decision, options, callbacks, lambda: _plan_file(decision, run_options, inherited))
+            outcome = run_with_joins(decision, options, callbacks=callbacks, plan_file=plan_file)
             return _result(decision, folder, outcome)
 
-    def compare(comm: Communicator) -> None:
-        adopt_outputs(options, comm)
-        check_same_request(decision, options, callbacks, comm)
+    def compare(comm: Communicator) -> Options:
+        adopted = adopt_outputs(options, comm)
+        check_same_request(decision, adopted, callbacks, comm)
+        return adopted
 
-    def settle(comm: Communicator) -> Decided:
+    def settle(comm: Communicator, adopted: Options) -> tuple[Decided, Options]:
         """Decide what the launcher's ranks have to try together."""
         decision.complete(comm)
         log_notes([note for note in decision.notes if note not in logged_notes])
-        if folder is not None:
-            options["described"] = _plan_file(decision, run_options, inherited)
-        return decision.plan
+        return decision.plan, adopted if folder is None else dataclasses.replace(adopted, described=plan_file())
 
-    outcome = joined(task, decision.plan, options, compare=compare, settle=settle, callbacks=callbacks)
-    return _result(decision, folder, outcome)
+    request = TrainRequest(task, decision.plan, callbacks)
+    return _result(decision, folder, joined(request, options, compare=compare, settle=settle))
 
 
 def _check_evaluation(evaluate: str | int, task: Task) -> None:
@@ -252,20 +255,25 @@ def machine() -> dict[str, Any]:
     }
 
 
-def _result(decision: Decision, folder: Path | None, outcome: dict[str, Any]) -> Result:
+def _result(decision: Decision, folder: Path | None, outcome: RunOutcome | None) -> Result:
     plan, notes, model = decision.plan, decision.notes, decision.model
-    if not outcome:
-        return Result(None, plan, None, [], folder, notes)
-    summary = Measurement.from_dict(outcome["summary"])
-    values = outcome["model"]
-    load_state(model, values)
+    if outcome is None:  # under a launcher, on a rank other than 0
+        return Result(model=None, plan=plan, summary=None, history=[], out=folder, notes=notes)
+    summary = Measurement.from_dict(outcome.summary)
+    load_state(model, outcome.model)
     as_it_was(model)
-    result = Result(model, plan, summary, outcome["history"], folder, notes, values)
-    if outcome["best"] is not None:
-        result = dataclasses.replace(result, best=Best(*outcome["best"]))
-    if outcome["ema"] is not None:
-        result = dataclasses.replace(result, ema=outcome["ema"])
-    if outcome["found_finished"]:
+    result = Result(
+        model=model,
+        plan=plan,
+        summary=summary,
+        history=outcome.history,
+        out=folder,
+        notes=notes,
+        state=outcome.model,
+        best=outcome.best,
+        ema=outcome.ema,
+    )
+    if outcome.was_complete:
         log.warning(
             "the run in %s was already complete (step %d), so nothing was done. To continue it, give more epochs= "
             "(--epochs) or steps= (--steps)%s",
@@ -273,8 +281,8 @@ def _result(decision: Decision, folder: Path | None, outcome: dict[str, Any]) ->
             summary.steps,
             "" if result.best is None else " or patience= (--patience)",
         )
-    if outcome["untraced"]:
-        log.warning("the run has no trace: %s", outcome["untraced"])
-    if outcome["unsaved"]:
-        raise LastCheckpointNotWritten(outcome["unsaved"], result)
+    if outcome.trace_error:
+        log.warning("the run has no trace: %s", outcome.trace_error)
+    if outcome.checkpoint_error:
+        raise LastCheckpointNotWritten(outcome.checkpoint_error, result)
     return result

@@ -1,6 +1,6 @@
 """Training: a decided plan on real workers.
 
-loop           the training loop, which every worker runs; `preparation` comes before it, `conclusion` after it
+job            what every worker runs: `setup`, the training `loop`, then `summary`; it returns `results`
 run            the state of a run under way; `best` finds its best evaluation
 handover       passes a run to a larger team when a worker joins
 short_run      ends a run that only times its steps; `quiet` silences its warnings

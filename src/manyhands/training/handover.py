@@ -21,17 +21,18 @@ from manyhands.launch.worker_process import Member
 from manyhands.training.json_collectives import from_first, gather
 from manyhands.training.logging.run_log import MetricsLog
 from manyhands.training.logging.step_timer import STEP_TIMES, Cost
+from manyhands.training.results import TAKEN_OVER, Handover, JoinRejected, WorkerTotals
 from manyhands.training.run import Run
 
-#: What worker 0 reports when a team has stopped training, and when the next has taken the run over.
-PAUSED, TAKEN_OVER = "paused", "taken over"
 
+def hand_over(run: Run, cost: Cost, member: Member, metrics: MetricsLog) -> Handover | JoinRejected | None:
+    """Hand the run over, after a checkpoint. Collective.
 
-def hand_over(run: Run, cost: Cost, member: Member, metrics: MetricsLog) -> dict[str, Any] | None:
-    """After a checkpoint: return this worker's result, or None if the team has to go on. Collective."""
+    Return `JoinRejected` on all ranks if the workers have to continue; otherwise the `Handover` on rank 0.
+    """
     obstacle, callbacks = "", None
     if run.comm.rank == 0:
-        obstacle = run.unsaved or ("the run is about to end." if run.finished else "")
+        obstacle = run.checkpoints.write_error or ("the run is about to end." if run.finished else "")
         try:
             callbacks = object_migration.pack(run.callbacks, _live_parts(run))
             object_migration.unpack(callbacks, _live_parts(run))
@@ -41,13 +42,13 @@ def hand_over(run: Run, cost: Cost, member: Member, metrics: MetricsLog) -> dict
                 "locks and the like out of their state, with __getstate__."
             )
     member.halt.settle(NEVER)  # on all workers, before the launcher hears a refusal and may ask again
-    figures = gather(run.comm, _figures(run, whole_cost(run, cost)))
+    totals = gather(run.comm, _measure_totals(run, whole_cost(run, cost)))
     if obstacle := from_first(run.comm, obstacle):
-        metrics.event("join_refused", step=run.cursor.step, reason=obstacle)
+        metrics.event("join_refused", step=run.progress.cursor.step, reason=obstacle)
         if run.comm.rank == 0:
-            member.report({"refused": obstacle})
-        return None
-    return {"handover": {"step": run.cursor.step, "workers": figures, "callbacks": callbacks}} if figures else {}
+            member.report(JoinRejected(obstacle))
+        return JoinRejected(obstacle)
+    return None if totals is None else Handover(step=run.progress.cursor.step, workers=totals, callbacks=callbacks)
 
 
 def take_over(run: Run, member: Member, metrics: MetricsLog) -> None:
@@ -55,69 +56,75 @@ def take_over(run: Run, member: Member, metrics: MetricsLog) -> None:
     handover = run.options.handover
     if handover is None or run.comm.rank != 0:
         return
-    run.callbacks = object_migration.unpack(handover["callbacks"], _live_parts(run))
-    grown = run.comm.size > len(handover["workers"])
-    metrics.event("worker_joined" if grown else "join_failed", step=run.cursor.step, workers=run.comm.size)
+    run.callbacks = object_migration.unpack(handover.callbacks, _live_parts(run))
+    grown = run.comm.size > len(handover.workers)
+    metrics.event("worker_joined" if grown else "join_failed", step=run.progress.cursor.step, workers=run.comm.size)
     member.report(TAKEN_OVER)
 
 
 def whole_cost(run: Run, cost: Cost) -> Cost:
     """Return ``cost`` as if this process had also taken the steps of its predecessors."""
-    earlier = _earlier(run)
-    if not earlier:
+    earlier = _get_earlier_totals(run)
+    if earlier is None:
         return cost
     warm_up, later = cost.times[: cost.parts_from], cost.times[cost.parts_from :]
     return dataclasses.replace(
         cost,
-        first_step=earlier["first_step"],
-        began=earlier["began"],  # the processes of a host share this clock
-        trained_before_s=cost.trained_before_s - earlier["trained_s"],
-        sent_before_B=cost.sent_before_B - earlier["sent_B"],
-        parts_before=tuple(x - spent for x, spent in zip(cost.parts_before, earlier["parts_s"], strict=True)),
-        parts_from=cost.parts_from + earlier["warm_up"],
-        times=[*warm_up, *earlier["times"].tolist(), *later][:STEP_TIMES],
-        seen=cost.seen + earlier["seen"],
-        moved_B=cost.moved_B + earlier["moved_B"],
-        compressed_before=cost.compressed_before - Meter(*earlier["compression"]),
+        first_step=earlier.first_step,
+        began=earlier.began,  # the processes of a host share this clock
+        trained_before_s=cost.trained_before_s - earlier.trained_s,
+        sent_before_B=cost.sent_before_B - earlier.sent_B,
+        parts_before=tuple(x - spent for x, spent in zip(cost.parts_before, earlier.parts_s, strict=True)),
+        parts_from=cost.parts_from + earlier.warm_up,
+        times=[*warm_up, *earlier.times.tolist(), *later][:STEP_TIMES],
+        seen=cost.seen + earlier.seen,
+        moved_B=cost.moved_B + earlier.moved_B,
+        compressed_before=cost.compressed_before - Meter(**earlier.compression),
     )
 
 
 def whole_staleness(run: Run) -> Counter[int]:
     """Return `Worker.staleness` of this worker and its predecessors."""
-    return Counter(run.worker.staleness) + Counter(dict(_earlier(run).get("staleness", ())))
+    earlier = _get_earlier_totals(run)
+    return Counter(run.worker.staleness) + Counter({} if earlier is None else earlier.staleness)
 
 
 def whole_peak_B(run: Run) -> int:
     """Return the largest resident set of this worker and its predecessors."""
-    return max(process_memory.peak_B(), int(_earlier(run).get("peak_B", 0)))
+    earlier = _get_earlier_totals(run)
+    return max(process_memory.peak_B(), 0 if earlier is None else earlier.peak_B)
 
 
-def _earlier(run: Run) -> dict[str, Any]:
-    """Return the `_figures` of this worker's predecessor; empty if it has none."""
-    workers = [] if run.options.handover is None else run.options.handover["workers"]
-    rank = run.ranks[run.comm.rank]
-    return workers[rank] if rank < len(workers) else {}
+def _get_earlier_totals(run: Run) -> WorkerTotals | None:
+    """Return the totals of this worker's predecessor, if it has one."""
+    workers = [] if run.options.handover is None else run.options.handover.workers
+    rank = run.membership.ranks[run.comm.rank]
+    return workers[rank] if rank < len(workers) else None
 
 
-def _figures(run: Run, cost: Cost) -> dict[str, Any]:
+def _measure_totals(run: Run, cost: Cost) -> WorkerTotals:
     now = Cost.begun(run)
-    return {
-        "first_step": cost.first_step,
-        "began": cost.began,
-        "trained_s": now.trained_before_s - cost.trained_before_s,
-        "sent_B": now.sent_before_B - cost.sent_before_B,
-        "parts_s": [x - before for x, before in zip(now.parts_before, cost.parts_before, strict=True)],
-        "warm_up": cost.parts_from,
-        "times": torch.tensor(cost.times if run.comm.rank == 0 else [], dtype=torch.float64),
-        "seen": cost.seen,
-        "moved_B": cost.moved_B,
-        "compression": dataclasses.astuple(now.compressed_before - cost.compressed_before),
-        "staleness": [(int(by), times) for by, times in whole_staleness(run).items()],
-        "peak_B": whole_peak_B(run),
-    }
+    return WorkerTotals(
+        first_step=cost.first_step,
+        began=cost.began,
+        trained_s=now.trained_before_s - cost.trained_before_s,
+        sent_B=now.sent_before_B - cost.sent_before_B,
+        parts_s=[x - before for x, before in zip(now.parts_before, cost.parts_before, strict=True)],
+        warm_up=cost.parts_from,
+        times=torch.tensor(cost.times if run.comm.rank == 0 else [], dtype=torch.float64),
+        seen=cost.seen,
+        moved_B=cost.moved_B,
+        compression=dataclasses.asdict(now.compressed_before - cost.compressed_before),
+        staleness={int(by): times for by, times in whole_staleness(run).items()},
+        peak_B=whole_peak_B(run),
+    )
 
 
 def _live_parts(run: Run) -> dict[str, Any]:
     """Return the objects that a callback may share with the run, by name."""
-    tensors_and_modules = [*run.model.named_modules(), *run.model.named_parameters(), *run.model.named_buffers()]
+    tensors_and_modules = [
+        *run.setup.model.named_modules(),
+        *run.setup.model.named_parameters(),
+        *run.setup.model.named_buffers(),
+    ]
     return vars(run.task) | {f"model.{name}": part for name, part in tensors_and_modules}

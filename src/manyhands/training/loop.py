@@ -1,6 +1,6 @@
-"""The training loop that every worker runs: build, step, evaluate, checkpoint, and report the cost.
+"""The training loop that every worker runs: fetch a batch, take a step, then do what is due.
 
-It depends on no particular strategy, transport or cut, only on `Worker.step` and `Worker.meet`.
+It depends on no particular strategy, transport or partitioning, only on `Worker.step` and `Worker.meet`.
 """
 
 from __future__ import annotations
@@ -9,94 +9,46 @@ import contextlib
 import dataclasses
 import math
 import time
-from collections.abc import Iterator
 from contextlib import AbstractContextManager
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 
 from manyhands._internal.torch_compat import mark_stepped
-from manyhands.communication import transport_named
-from manyhands.engines.native import end_native
 from manyhands.errors import NonFiniteLoss
 from manyhands.interfaces import Batch, Kept
 from manyhands.launch.worker_process import Member
-from manyhands.plan import Decided
-from manyhands.replica.precision import matrix_products_in
 from manyhands.strategies.common.running_state import running_state
-from manyhands.strategies.parameter_server.server import serving
-from manyhands.task import Task, from_table
 from manyhands.training import handover
-from manyhands.training.callbacks import ASK_EVERY, Callbacks
-from manyhands.training.checkpoints.save_and_resume import keep_plan, newest, newest_finite, save
+from manyhands.training.callbacks import ASK_EVERY
+from manyhands.training.checkpoints.save_and_resume import newest, newest_finite, save
 from manyhands.training.gpu.deferred_losses import backlog_of
 from manyhands.training.logging.progress import Progress
-from manyhands.training.logging.quiet import without_warnings
-from manyhands.training.logging.run_log import MetricsLog, Sink
+from manyhands.training.logging.run_log import MetricsLog
 from manyhands.training.logging.step_log import StepLog
 from manyhands.training.logging.step_timer import Cost
 from manyhands.training.logging.trace_recorder import Recorder
-from manyhands.training.logging.trackers import trackers
 from manyhands.training.nonfinite import blame_text, blamed, may_skip, skip, suspects
-from manyhands.training.run import Options, Run, replicas
-from manyhands.training.sampling.auto_shares import balanced
-from manyhands.training.sampling.batches import fed
-from manyhands.training.sampling.sampler import Cursor, Share
-from manyhands.training.setup import prepare, sampler_of, total_steps
+from manyhands.training.results import HALTED, PAUSED, Handover, JoinRejected, RunOutcome
+from manyhands.training.run import Membership, Options, Run, replicas
+from manyhands.training.sampling.auto_shares import Step, balanced
+from manyhands.training.sampling.batches import Fed, fed
+from manyhands.training.sampling.sampler import Share
+from manyhands.training.setup import sampler_of, total_steps
 from manyhands.training.short_run import Stopwatch
 from manyhands.training.summary import conclude, record
 
 _UNTRACED = contextlib.nullcontext()
 
 
-def work(member: Member, options: dict[str, Any], tables: dict[str, Any] | None) -> dict[str, Any]:
-    """Run the job. ``member.live`` holds (task, plan, callbacks); under mpiexec, ``tables`` has task and plan."""
-    task, plan, *callbacks = (
-        member.live
-        if tables is None
-        else (from_table(Task, tables["task"], "[task]"), from_table(Decided, tables["plan"], "[plan]"))
-    )
-    asked = Options(**options)
-    quiet = contextlib.nullcontext() if asked.short_s is None else without_warnings()
-    with quiet, serving(member.comm, member.comm.size - plan.workers) as comm:
-        if comm is None:  # a server, whose work is done
-            return {}
-        member = dataclasses.replace(member, comm=comm)
-        run = prepare(member, task, plan, asked)
-        if transport_named(comm.transport).alone():  # in the launcher's process, which has built such a model, too
-            member.report(run.model)
-        if callbacks:
-            lockstep = plan.strategy.lockstep
-            run.callbacks = Callbacks(callbacks[0], run.options.out, rank=comm.rank, lockstep=lockstep)
-        if not (run.options.resume and run.finished):
-            keep_plan(run)
-        try:
-            with logged(run) as metrics, matrix_products_in(plan.precision):
-                handover.take_over(run, member, metrics)
-                return Loop(run, metrics, member).train()
-        finally:
-            end_native(run.model)  # it may be the user's own
+class DueWork(NamedTuple):
+    """What follows a step. Workers synchronize first, also if all that is due is to ask the callbacks."""
 
-
-@contextlib.contextmanager
-def logged(run: Run) -> Iterator[MetricsLog]:
-    """The run's log on rank 0; it is closed at the end, after an event if the run failed."""
-    folder, rank = Path(run.options.out or "."), run.comm.rank if run.options.out is not None else 1
-    resumed = run.cursor.step if run.options.resume else None
-    log, sinks = run.options.log, list[Sink]()
-    if log and rank == 0:
-        about = {"task": run.task.as_table(), "plan": run.plan.as_table()}
-        sinks = trackers(log, folder, resumed=run.options.resume, about=about)
-    board = log is None or "tensorboard" in log
-    with MetricsLog(folder, rank=rank, resumed_step=resumed, tensorboard=board, more=sinks) as metrics:
-        if run.resumed is not None and run.options.handover is None:
-            metrics.event("resumed", **run.resumed)
-        try:
-            yield metrics
-        except BaseException as error:
-            metrics.event("failed", step=run.comm.step, error=type(error).__name__, message=str(error))
-            raise
+    evaluation: bool
+    checkpoint: bool
+    time_limit: bool  # compare the training time with `Task.seconds`
+    stopwatch: bool  # decide whether a short run has timed enough steps
 
 
 class Loop:
@@ -104,230 +56,287 @@ class Loop:
 
     def __init__(self, run: Run, metrics: MetricsLog, member: Member, *, reads_late: bool = True) -> None:
         """``reads_late``: a GPU's losses may wait in a `Backlog`."""
-        self._run, self._metrics, self._member = run, metrics, member
+        self._run = run
+        self._metrics = metrics
+        self._member = member
         policy = run.plan.buffers if run.plan.strategy.identical else "local"
-        self._state = running_state(lambda: run.replica.places, replicas(run.comm), policy)
+        self._running_state = running_state(lambda: run.replica.places, replicas(run.comm), policy)
         self._recorder = None if run.options.trace is None else Recorder.of(run)
         self._cost = Cost.begun(run)
+        self._stopwatch = Stopwatch(run, self._cost)
         self._backlog = backlog_of(run, metrics, self._cost) if reads_late else None
         self._failed = None if self._backlog is None else self._backlog.failed
-        self._good = Kept() if self._backlog is None else self._backlog.buffers  # as they were before the current step
-        self._good.take(run.replica.places)
+        self._buffers_before_step = Kept() if self._backlog is None else self._backlog.buffers
+        self._buffers_before_step.take(run.replica.places)
         self._log = StepLog(run, metrics, self._cost)
-        self._saved_step = run.cursor.step if run.options.resume else -1
-        self._recorded_step = run.cursor.step
-        self._handed_over: dict[str, Any] | None = None
+        self._saved_step = run.progress.cursor.step if run.options.resume else None
+        self._recorded_step = run.progress.cursor.step
+        self._is_handed_over = False
+        self._handover: Handover | None = None  # on rank 0 only
 
-    def train(self) -> dict[str, Any]:
-        """Train until the task's length is reached; return what the launcher makes a `Result` of."""
-        run, cost = self._run, self._cost
+    def train(self) -> RunOutcome | Handover | None:
+        """Train until the run ends or is handed over; return the result on rank 0. An interrupted run has none."""
         try:
-            if not self._all_steps():
-                return self._halt() if self._handed_over is None else self._handed_over
-            cost = handover.whole_cost(run, cost)
-            if run.cursor.step not in (self._recorded_step, cost.first_step):
-                began = time.perf_counter()
-                with cost.aside(run):
-                    self._meet()
-                run.trained_s += time.perf_counter() - began  # others were still training
-            measured = cost.measured(run, time.perf_counter() - cost.began)
+            if not self._run_steps():
+                if not self._is_handed_over:
+                    self._save_interrupted()
+                return self._handover
+            cost = handover.whole_cost(self._run, self._cost)
+            measured = self._measure_steps(cost)
         except NonFiniteLoss as e:
-            raise self._stop(e) from None
-        if self._recorded_step != run.cursor.step:  # a run that ends within an epoch, or between two evaluations
-            self._record(run.cursor.epoch, cut_short=True)
-        if self._saved_step != run.cursor.step:
-            self._save()
-        untraced = "" if self._recorder is None else self._recorder.write(run, Path(run.options.trace or ""))
-        outcome = conclude(run, measured, self._metrics, self._member)
-        return outcome and outcome | {"untraced": untraced, "mean_step_s": cost.mean_s}
+            raise self._stop_at_nonfinite(e) from None
+        return self._finish(measured, mean_step_s=cost.mean_s)
+
+    def _run_steps(self) -> bool:
+        """Take the remaining steps; return False if the launcher has stopped them."""
+        run, halt = self._run, self._member.halt
+        step = balanced(self._step, run, self._metrics, self._synchronize)
+        with contextlib.closing(fed(run)) as batches, self._open_progress_bar() as bar:
+            for batch in batches:
+                if halt.due(batch.share.before.step) and self._stop_for_launcher(bar):
+                    return False
+                due = self._find_due_work(batch.share)
+                self._train_on(batch, step, bar, synchronize=due is not None)
+                if due is not None and (reason := self._do_due_work(batch.share, due)):
+                    self._metrics.event("ended_early", step=run.progress.cursor.step, why=reason)
+                    break
+            self._read_backlog(bar)
+        return True
+
+    def _open_progress_bar(self) -> Progress:
+        run = self._run
+        rank = run.comm.rank if run.options.progress else 1  # only rank 0 shows it
+        steps = total_steps(run.task, run.sampler)
+        return Progress(steps, epochs=run.task.length["epochs"], first_step=self._cost.first_step, rank=rank)
+
+    # -- one step ------------------------------------------------------------------------------------------------------
+
+    def _train_on(self, batch: Fed, step: Step, bar: Progress, *, synchronize: bool) -> None:
+        """Take a step, advance weight average and schedule, and count it. A synchronization is part of its time."""
+        run, comm = self._run, self._member.comm
+        share, inputs, target, began = batch
+        comm.step = share.before.step
+        moved_before_B = comm.counters.moved_B
+        loss = step(share, inputs, target, began)
+        if synchronize:
+            self._synchronize()
+        if run.setup.average is not None and not run.worker.stands_still and loss is not None:
+            run.setup.average.step(run.comm, self._failed)
+        if run.schedule is not None:
+            advance(run.schedule)
+        self._cost.moved_B += comm.counters.moved_B - moved_before_B
+        self._count_step(share, loss, bar, step_s=time.perf_counter() - began)
+        if self._backlog is not None and (synchronize or self._backlog.due or self._recorder is not None):
+            self._read_backlog(bar)
 
     def take(self, share: Share, inputs: Any, target: Any, began: float, progress: Progress) -> None:
-        """Take one step with its book-keeping, for a caller who fetches the samples and measures the time."""
+        """Take one step and count it, for a caller that fetches the samples and profiles the step."""
         self._run.comm.step = share.before.step
         loss = self._step(share, inputs, target, began)
         if self._run.schedule is not None:
             advance(self._run.schedule)
-        self._count(share, loss, time.perf_counter() - began, progress)
-
-    def _all_steps(self) -> bool:
-        """Take the remaining steps; False if the launcher has interrupted them."""
-        run, cost, comm = self._run, self._cost, self._run.comm
-        length, rank = total_steps(run.task, run.sampler), comm.rank if run.options.progress else 1
-        step, stopwatch = balanced(self._step, run, self._metrics, self._meet), Stopwatch(run, cost)
-        with (
-            contextlib.closing(fed(run)) as steps,
-            Progress(length, epochs=run.task.length["epochs"], first_step=cost.first_step, rank=rank) as progress,
-        ):
-            for share, inputs, target, began in steps:
-                if self._member.halt.due(share.before.step):
-                    self._catch_up(progress)
-                    if not self._member.halt.pauses or self._pause():
-                        return False
-                comm.step, moved_before = share.before.step, comm.counters.moved_B
-                at_end = share.after.epoch != share.before.epoch
-                record_due = _record_is_due(run.options.evaluate, share.after, at_end=at_end)
-                checkpoint_due = _checkpoint_is_due(run.options.checkpoint, share.after, at_end=at_end)
-                together = record_due or checkpoint_due
-                loss = step(share, inputs, target, began)
-                timed = share.after.step == stopwatch.due
-                looks_at_clock = timed or _time_check_is_due(run, share.after)
-                meets = together or looks_at_clock or run.callbacks.meet_at(share.after.step)
-                if meets:
-                    self._meet()
-                if run.average is not None and not run.worker.stands_still and loss is not None:
-                    run.average.step(run.comm, self._failed)
-                if run.schedule is not None:
-                    advance(run.schedule)
-                cost.moved_B += comm.counters.moved_B - moved_before
-                self._count(share, loss, time.perf_counter() - began, progress)
-                if self._backlog is not None and (meets or self._backlog.due or self._recorder is not None):
-                    self._catch_up(progress)
-                reason = self._look(share, record_due=record_due, checkpoint_due=checkpoint_due) if together else ""
-                reason = reason or ("seconds" if _out_of_time(run) or (timed and stopwatch.ends()) else "")
-                if reason or run.callbacks.end(run.comm, run.cursor.step, together=together):
-                    self._metrics.event("ended_early", step=run.cursor.step, why=reason or "callback")
-                    break
-            self._catch_up(progress)
-        return True
+        self._count_step(share, loss, progress, step_s=time.perf_counter() - began)
 
     def _step(self, share: Share, inputs: Any, target: Any, began: float) -> torch.Tensor | None:
-        """Take one step; return this worker's loss, or None if the step was skipped."""
-        run, count, fetched = self._run, len(share.indices), time.perf_counter()
-        run.fetch_s += fetched - began
+        """Run the strategy's step; return this worker's loss, or None if the step was skipped."""
+        run = self._run
+        count = len(share.indices)
+        fetched = time.perf_counter()
+        run.timing.fetch_s += fetched - began
         if self._recorder is not None:
             self._recorder.add("fetch", "fetch", began, fetched)
         if run.replica.places and not run.worker.stands_still:
-            self._good.take(run.replica.places)
-        if self._state is not None:
-            self._state.begin()
+            self._buffers_before_step.take(run.replica.places)
+        if self._running_state is not None:
+            self._running_state.begin()
         try:
-            with self._traced_as("strategy"):
+            with self._trace("strategy"):
                 loss = run.worker.step(Batch(inputs, target, count, share.global_count))
         except NonFiniteLoss as e:
-            self._follow()  # the workers may have met, and lost some of them
+            self._drop_lost_workers()  # the workers may have synchronized within the step
             samples = blamed(run, share, suspects(share, inputs, target)) if e.rank is None else []
             if not may_skip(run, e):
                 e.samples = blame_text(samples)
                 raise
-            self._good.put_back()
+            self._buffers_before_step.put_back()
             skip(run, share.before.step, samples, self._metrics)
             return None
-        if self._state is not None:
-            self._state.join(count)
+        if self._running_state is not None:
+            self._running_state.join(count)
         if self._backlog is None:
-            run.skipped_in_a_row = 0
+            run.progress.skipped_in_a_row = 0
         else:
             self._backlog.add(share, inputs, target)
         return loss
 
-    def _count(self, share: Share, loss: torch.Tensor | None, step_s: float, progress: Progress) -> None:
-        """Add a finished step to the run's figures; with a backlog, its loss follows when that is read."""
+    def _count_step(self, share: Share, loss: torch.Tensor | None, bar: Progress, *, step_s: float) -> None:
+        """Add a finished step to the run's progress and timing; with a backlog, its loss follows when that is read."""
         run, cost = self._run, self._cost
-        run.trained_s += step_s
+        run.timing.trained_s += step_s
         cost.took(run, step_s)
-        run.cursor = share.after
+        run.progress.cursor = share.after
         cost.seen += share.global_count
         if self._backlog is not None:
             return
         value, counted = math.nan, 0.0
         if loss is not None:
             value, counted = float(loss), run.counted(share)
-            run.since.add(value, counted)
-        self._tell(share, value, counted, step_s, progress)
+            run.progress.since.add(value, counted)
+        self._report_step(share, bar, loss=value, counted=counted, step_s=step_s)
 
-    def _catch_up(self, progress: Progress) -> None:
+    def _read_backlog(self, bar: Progress) -> None:
         """Read the backlog, if there is one. Collective; raises `NonFiniteLoss` as `Backlog.read` does."""
         if self._backlog is not None:
-            with self._traced_as("compute"):
+            with self._trace("compute"):
                 last = self._backlog.read()
             if last is not None:
-                self._tell(*last, progress)
+                self._report_step(last.share, bar, loss=last.loss, counted=last.counted, step_s=last.step_s)
 
-    def _tell(self, share: Share, loss: float, counted: float, step_s: float, progress: Progress) -> None:
-        """Tell progress bar, log and callbacks of the newest step."""
-        run, epoch = self._run, share.before.epoch
-        progress.update(run.cursor.step, epoch, self._cost.seen, loss)
-        loss_of_all = self._log.add(loss, counted, share, step_s=step_s)
+    def _report_step(self, share: Share, bar: Progress, *, loss: float, counted: float, step_s: float) -> None:
+        """Report the newest step to progress bar, log and callbacks."""
+        run = self._run
+        step, epoch = run.progress.cursor.step, share.before.epoch
+        bar.update(step, epoch, self._cost.seen, loss)
+        batch_loss = self._log.add(loss, counted, share, step_s=step_s)
         if run.callbacks:
-            run.callbacks.tell("on_step", step=run.cursor.step, epoch=epoch, loss=loss_of_all, lr=run.lr)
+            run.callbacks.tell("on_step", step=step, epoch=epoch, loss=batch_loss, lr=run.lr)
 
-    def _look(self, share: Share, *, record_due: bool, checkpoint_due: bool) -> str:
-        """Evaluate and save after a step; return why the run ends here, or an empty text."""
-        run, step, reason, better = self._run, share.after.step, "", False
-        if record_due:
+    # -- what is due after a step --------------------------------------------------------------------------------------
+
+    def _find_due_work(self, share: Share) -> DueWork | None:
+        """Return what is due after the step of ``share``, the same on all ranks; None if nothing is."""
+        run, step = self._run, share.after.step
+        evaluate, save_at = run.options.evaluate, run.options.checkpoint
+        ends_epoch = share.after.epoch != share.before.epoch
+        # Every epoch has a record of its training loss, also if the test set is evaluated only at the end or never.
+        evaluation = ends_epoch if isinstance(evaluate, str) else step % evaluate == 0
+        checkpoint = (ends_epoch and save_at == "epoch") if isinstance(save_at, str) else step % save_at == 0
+        time_limit = run.task.seconds is not None and step % ASK_EVERY == 0
+        stopwatch = step == self._stopwatch.due
+        if not (evaluation or checkpoint or time_limit or stopwatch or run.callbacks.meet_at(step)):
+            return None
+        return DueWork(evaluation=evaluation, checkpoint=checkpoint, time_limit=time_limit, stopwatch=stopwatch)
+
+    def _do_due_work(self, share: Share, due: DueWork) -> str | None:
+        """Evaluate, save and check the time, as far as it is due; return why the run ends here, if it does."""
+        run, step = self._run, share.after.step
+        reason = None
+        is_best = False
+        if due.evaluation:
             self._record(share.before.epoch)
-            reason = "target_accuracy" if run.reached_target else "patience" if run.out_of_patience else ""
-            better = run.options.keep_best is not None and run.best is not None and run.best.step == step
-        if checkpoint_due or better:
+            reason = "target_accuracy" if run.reached_target else "patience" if run.out_of_patience else None
+            is_best = run.options.keep_best is not None and run.best is not None and run.best.step == step
+        if due.checkpoint or is_best:
             if run.at_full_length and self._recorded_step != step:  # the last checkpoint needs a record
-                self._record(run.cursor.epoch, cut_short=True)
+                self._record(run.progress.cursor.epoch, cut_short=True)
             self._save()
-        return reason
+        if reason is not None:
+            return reason
+        if (due.time_limit and _is_out_of_time(run)) or (due.stopwatch and self._stopwatch.ends()):
+            return "seconds"
+        if run.callbacks.end(run.comm, step, together=due.evaluation or due.checkpoint):
+            return "callback"
+        return None
 
     def _record(self, epoch: int, *, cut_short: bool = False) -> None:
-        with self._cost.aside(self._run), self._traced_as("evaluate"):
+        with self._cost.aside(self._run), self._trace("evaluate"):
             record(self._run, epoch, self._metrics, cut_short=cut_short)
-        self._recorded_step = self._run.cursor.step
+        self._recorded_step = self._run.progress.cursor.step
 
     def _save(self) -> None:
-        with self._cost.aside(self._run), self._traced_as("checkpoint"):
-            save(self._run, self._run.cursor, self._metrics)
-        self._saved_step = self._run.cursor.step
+        with self._cost.aside(self._run), self._trace("checkpoint"):
+            save(self._run, self._run.progress.cursor, self._metrics)
+        self._saved_step = self._run.progress.cursor.step
 
-    def _traced_as(self, kind: str) -> AbstractContextManager[None]:
+    def _trace(self, kind: str) -> AbstractContextManager[None]:
         return _UNTRACED if self._recorder is None else self._recorder.during(kind)
 
-    def _meet(self) -> None:
-        """Let all workers meet; raises `NonFiniteLoss` as `Worker.meet` does."""
+    def _synchronize(self) -> None:
+        """Synchronize all workers; raises `NonFiniteLoss` as `Worker.meet` does."""
         self._run.worker.meet()
-        self._follow()
+        self._drop_lost_workers()
 
-    def _follow(self) -> None:
-        """Update the run if workers were lost when they last met.
+    def _drop_lost_workers(self) -> None:
+        """Update the run if workers were lost at the last synchronization.
 
         From the next step on, the remaining workers divide the whole batch. What a lost worker has learned since the
-        previous meeting is lost.
+        previous synchronization is lost.
         """
         run = self._run
-        if run.met is run.worker.comm:
+        if run.membership.comm is run.worker.comm:
             return
-        ranks_before, run.ranks, run.met, run.comm = run.ranks, run.worker.ranks, run.worker.comm, run.worker.comm
-        strategy, fewest, proportions = run.plan.strategy, run.sampler.fewest, run.sampler.proportions
+        before, left = run.membership.ranks, run.worker.ranks
+        run.comm = run.worker.comm
+        run.membership = Membership(left, run.comm)
         run.replica.regroup(run.comm)
-        run.sampler = sampler_of(run.task, run.splits, strategy, run.comm, processes=run.fetchers, fewest=fewest)
-        if proportions is not None:
-            run.sampler.proportions = proportions.among([ranks_before.index(rank) for rank in run.ranks])
-        lost = [rank for rank in ranks_before if rank not in run.ranks]
-        self._metrics.event("workers_lost", step=run.comm.step, ranks=lost, left=run.ranks)
+        previous = run.sampler
+        run.sampler = sampler_of(
+            run.task, run.splits, run.plan.strategy, run.comm, processes=run.setup.fetchers, fewest=previous.fewest
+        )
+        if previous.proportions is not None:
+            run.sampler.proportions = previous.proportions.among([before.index(rank) for rank in left])
+        lost = [rank for rank in before if rank not in left]
+        self._metrics.event("workers_lost", step=run.comm.step, ranks=lost, left=left)
 
-    def _pause(self) -> bool:
-        """Save the run and hand it over to a larger team; False if this one has to go on. Collective."""
-        self._member.report(handover.PAUSED)
-        with self._cost.aside(self._run):
-            self._meet()
-        self._save()
-        self._handed_over = handover.hand_over(self._run, self._cost, self._member, self._metrics)
-        return self._handed_over is not None
+    # -- how a run ends ------------------------------------------------------------------------------------------------
 
-    def _halt(self) -> dict[str, Any]:
-        """Save the state that the workers have reached, because they are about to be ended; collective."""
-        self._member.report("halted")
-        if self._run.cursor.step not in (0, self._saved_step):
-            self._meet()
+    def _measure_steps(self, cost: Cost) -> dict[str, Any]:
+        """Wait for all workers to finish their steps; return the summary's measurements of them. Collective."""
+        run = self._run
+        if run.progress.cursor.step not in (self._recorded_step, cost.first_step):
+            began = time.perf_counter()
+            with cost.aside(run):
+                self._synchronize()
+            run.timing.trained_s += time.perf_counter() - began  # others were still training
+        return cost.measured(run, time.perf_counter() - cost.began)
+
+    def _finish(self, measured: dict[str, Any], *, mean_step_s: float) -> RunOutcome | None:
+        """Write the last record, the last checkpoint and the trace; return the outcome on rank 0. Collective."""
+        run = self._run
+        cursor = run.progress.cursor
+        if self._recorded_step != cursor.step:  # the run ends within an epoch, or between two evaluations
+            self._record(cursor.epoch, cut_short=True)
+        if self._saved_step != cursor.step:
             self._save()
-        self._metrics.event("interrupted", step=self._run.cursor.step)
-        return {}
+        trace_error = "" if self._recorder is None else self._recorder.write(run, Path(run.options.trace or ""))
+        return conclude(run, measured, self._metrics, mean_step_s=mean_step_s, trace_error=trace_error)
 
-    def _stop(self, e: NonFiniteLoss) -> NonFiniteLoss:
+    def _stop_for_launcher(self, bar: Progress) -> bool:
+        """Prepare to stop as the launcher has asked; return False if it wants a handover that is impossible."""
+        self._read_backlog(bar)
+        if not self._member.halt.pauses:
+            return True
+        self._member.report(PAUSED)
+        with self._cost.aside(self._run):
+            self._synchronize()
+        self._save()
+        result = handover.hand_over(self._run, self._cost, self._member, self._metrics)
+        if isinstance(result, JoinRejected):
+            return False
+        self._is_handed_over = True
+        self._handover = result
+        return True
+
+    def _save_interrupted(self) -> None:
+        """Save the state that the workers have reached, because they are about to be ended. Collective."""
+        self._member.report(HALTED)
+        step = self._run.progress.cursor.step
+        if step not in (0, self._saved_step):
+            self._synchronize()
+            self._save()
+        self._metrics.event("interrupted", step=step)
+
+    def _stop_at_nonfinite(self, e: NonFiniteLoss) -> NonFiniteLoss:
         """Save the last good state, and return the error to raise. Collective."""
         run = self._run
-        self._follow()  # workers may also meet within a step
-        self._good.put_back()  # the forward pass has put the bad batch into running statistics
-        spoilt = _parameters_are_spoilt(run)
-        if not spoilt and self._saved_step != run.cursor.step:
+        self._drop_lost_workers()  # workers may also synchronize within a step
+        self._buffers_before_step.put_back()  # the forward pass has put the bad batch into running statistics
+        spoilt = _has_nonfinite_parameters(run)
+        if not spoilt and self._saved_step != run.progress.cursor.step:
             self._save()  # ends with a barrier, so the newest is the same for every rank
         kept = newest_finite(run) if spoilt else newest(run)
-        step, steadier = run.cursor.step if e.rank is None else e.step, run.plan.strategy.steadier
+        step = run.progress.cursor.step if e.rank is None else e.step
+        steadier = run.plan.strategy.steadier
         return NonFiniteLoss(
             step, kept or "", what=e.what, spoilt=spoilt, rank=e.rank, steadier=steadier, samples=e.samples
         )
@@ -340,33 +349,25 @@ def advance(schedule: Any) -> None:
     schedule.step()
 
 
-def _record_is_due(evaluate: str | int, cursor: Cursor, *, at_end: bool) -> bool:
-    return at_end if isinstance(evaluate, str) else cursor.step % evaluate == 0
-
-
-def _checkpoint_is_due(when: str | int, cursor: Cursor, *, at_end: bool) -> bool:
-    """Whether a checkpoint is due before the end of the run, where there always is one."""
-    return at_end and when == "epoch" if isinstance(when, str) else cursor.step % when == 0
-
-
-def _time_check_is_due(run: Run, cursor: Cursor) -> bool:
-    return run.task.seconds is not None and cursor.step % ASK_EVERY == 0
-
-
-def _out_of_time(run: Run) -> bool:
-    """Whether time is up by rank 0's clock; asked every `ASK_EVERY` steps, so that all end at the same step."""
-    if not _time_check_is_due(run, run.cursor):
-        return False
+def _is_out_of_time(run: Run) -> bool:
+    """Return whether time is up by rank 0's clock, so that all ranks end at the same step. Collective."""
     assert run.task.seconds is not None
-    over = torch.tensor([float(run.trained_s >= run.task.seconds)])
+    over = torch.tensor([float(run.timing.trained_s >= run.task.seconds)])
     with run.comm.counting("control"):
         run.comm.broadcast(over).wait()
     return bool(over.item())
 
 
-def _parameters_are_spoilt(run: Run) -> bool:
-    """Whether parameters of some worker's consensus are NaN or infinite. Collective."""
+def _has_nonfinite_parameters(run: Run) -> bool:
+    """Return whether parameters of some worker's consensus are NaN or infinite. Collective."""
     bad = torch.tensor([float(not all(bool(p.isfinite().all()) for p in run.worker.consensus()))])
     with run.comm.counting("consensus"):
         run.comm.all_reduce(bad).wait()
     return bool(bad.item())
+
+
+def work(member: Member, options: dict[str, Any], tables: None) -> None:
+    """Call `run_job` with a pair of task and plan in ``member.live``."""
+    from manyhands.training.job import TrainRequest, run_job
+
+    run_job(dataclasses.replace(member, live=TrainRequest(*member.live)), Options(**options))

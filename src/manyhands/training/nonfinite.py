@@ -34,27 +34,27 @@ def suspects(share: Share, inputs: Any, target: Any) -> Tensor | None:
 
 def blamed(run: Run, share: Share, bad: Tensor | None) -> list[int]:
     """Return the numbers of all workers' `suspects`. Collective."""
-    bad_samples = torch.full((run.comm.size, NAMED), -1, dtype=torch.int64)
+    # Each rank fills its own row, so the sum holds all of them. Sample numbers are shifted by one: zero is a free slot.
+    slots = torch.zeros((run.comm.size, NAMED), dtype=torch.int64)
     if bad is not None:
         own = share.indices[bad.cpu()][:NAMED]
-        bad_samples[run.comm.rank, : len(own)] = own
-    bad_samples += 1
+        slots[run.comm.rank, : len(own)] = own + 1
     with run.comm.counting("control"):
-        run.comm.all_reduce(bad_samples).wait()
-    return sorted(int(n) - 1 for n in bad_samples.flatten() if n > 0)
+        run.comm.all_reduce(slots).wait()
+    return sorted(int(slot) - 1 for slot in slots.flatten() if slot > 0)
 
 
 def may_skip(run: Run, e: NonFiniteLoss) -> bool:
     """Whether the run continues without this step. All workers agree, as they are in step."""
     strategy = run.plan.strategy
     together = strategy.lockstep and e.rank is None
-    return run.task.nonfinite == "skip" and together and run.skipped_in_a_row < MOST
+    return run.task.nonfinite == "skip" and together and run.progress.skipped_in_a_row < MOST
 
 
 def skip(run: Run, step: int, samples: list[int], metrics: MetricsLog) -> None:
     """Count a skipped step; no worker has applied an update."""
-    run.skipped += 1
-    run.skipped_in_a_row += 1
+    run.progress.skipped += 1
+    run.progress.skipped_in_a_row += 1
     metrics.event("skipped", step=step, samples=samples)
     if run.comm.rank == 0:
         log.warning("step %s is skipped: its loss is not finite%s", step, blame_text(samples))

@@ -50,7 +50,7 @@ with importing():
     import manyhands.launch.groups.forked
     import manyhands.parallelism.data_parallel
     import manyhands.strategies.synchronous
-    import manyhands.training.loop  # noqa: F401
+    import manyhands.training.job  # noqa: F401
 
 if SERVES:  # a process that forks should have no other thread
     _imported.set()

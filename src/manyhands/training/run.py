@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, Final, NamedTuple
 
 import torch
 
@@ -13,6 +13,7 @@ from manyhands.communication.gpus import take_gpu
 from manyhands.data import Splits
 from manyhands.interfaces import Worker
 from manyhands.launch import environment
+from manyhands.launch.transfer.messages import message_type
 from manyhands.models.loss_terms import Terms
 from manyhands.plan import Decided
 from manyhands.replica.data_replica import DataReplica
@@ -21,12 +22,14 @@ from manyhands.training.callbacks import Callbacks, evaluated
 from manyhands.training.checkpoints.compatibility import Signature
 from manyhands.training.evaluation.best import Best, best_of
 from manyhands.training.evaluation.weight_average import Average
+from manyhands.training.results import Handover
 from manyhands.training.sampling.sampler import START, Cursor, Sampler, Share
 
 
-@dataclass(frozen=True)
+@message_type
+@dataclass(frozen=True, kw_only=True)
 class Options:
-    """How a run is evaluated, saved and shown; plain values that are sent to workers."""
+    """How a run is evaluated, saved and shown. It is sent to the workers."""
 
     out: str | None = None
     resume: bool = False
@@ -46,7 +49,7 @@ class Options:
     first_steps: int | None = None  # take this many steps instead of the task's, with the task's schedule
     short_s: float | None = None  # end when steps have been timed for this long (`training.short_run`)
     warned: bool = False  # the launcher has warned that there is no accuracy to reach
-    handover: dict[str, Any] | None = None  # from the previous team, if a worker has joined (`training.handover`)
+    handover: Handover | None = None  # from the previous team, if a worker has joined (`training.handover`)
 
 
 @dataclass
@@ -77,39 +80,85 @@ class Since:
         return [*self.so_far(), {name: list(pair) for name, pair in self.terms.sums.items()}]
 
 
-@dataclass
-class Run:
-    """The state of a run on one rank."""
+@dataclass(frozen=True, kw_only=True)
+class RunSetup:
+    """What is built once, before the first step, to train and evaluate the model."""
 
-    task: Task
-    plan: Decided
-    options: Options
-    comm: Communicator
-    splits: Splits
-    model: torch.nn.Module
+    model: torch.nn.Module  # this rank's part of it
     loss: Any
-    replica: DataReplica
-    worker: Worker
-    schedule: Any
-    sampler: Sampler
+    metrics: Mapping[str, Any]  # of the test set, by name
+    average: Average | None  # of the weights
+    shapes: dict[str, Signature]  # of the user's whole ``state_dict``
+    parameters: int  # elements of the user's whole model
+    fetchers: int  # processes that fetch samples for this worker
+
+
+@dataclass(kw_only=True)
+class RunProgress:
+    """How far training has come; a checkpoint stores it."""
+
     since: Since
-    ranks: list[int]  # the remaining workers, by their numbers at the start
-    met: Communicator  # the group that the worker meets, as of the last meeting
-    whole: dict[str, Signature]  # shapes of the user's whole ``state_dict``
-    parameters: int  # elements of the user's model
-    metrics: Mapping[str, Any] = field(default_factory=dict)  # of the test set, by name
     cursor: Cursor = START
     history: list[dict[str, Any]] = field(default_factory=list)
-    fetchers: int = 0  # processes that fetch samples for this worker
-    fetch_s: float = 0.0  # how long its steps have waited for samples so far
-    trained_s: float = 0.0  # in steps of the whole run, without evaluations and checkpoints
     cut_short: bool = False  # the newest record was made because the run ended, not because it was due
-    resumed: dict[str, Any] | None = None  # which checkpoint was loaded, and which damaged ones were skipped
-    average: Average | None = None  # of the weights
-    callbacks: Callbacks = field(default_factory=Callbacks.none)
     skipped: int = 0  # steps whose loss was not finite
-    skipped_in_a_row: int = 0
-    unsaved: str = ""  # why the newest checkpoint could not be written; on rank 0 only
+    skipped_in_a_row: int = 0  # not stored
+
+
+@dataclass(kw_only=True)
+class RunTiming:
+    """Where this rank's time has gone."""
+
+    trained_s: float = 0.0  # in steps of the whole run, without evaluations and checkpoints
+    fetch_s: float = 0.0  # waiting for samples, in this process's steps
+
+
+class ResumePoint(NamedTuple):
+    """The checkpoint from which a run was resumed."""
+
+    step: int
+    path: str
+    skipped: list[str]  # why newer ones are damaged
+
+
+@dataclass(kw_only=True)
+class CheckpointStatus:
+    """What has become of this process's attempts to load and write checkpoints."""
+
+    resumed: ResumePoint | None = None
+    write_error: str = ""  # why the newest checkpoint could not be written; on rank 0 only
+
+
+class Membership(NamedTuple):
+    """The workers that were left at the last synchronization."""
+
+    ranks: list[int]  # by their numbers at the start
+    comm: Communicator  # the strategy's group
+
+
+@dataclass(kw_only=True)
+class Run:
+    """A run on one rank: what was requested, the objects that take the steps, and records of its state by role."""
+
+    task: Final[Task]
+    plan: Final[Decided]
+    options: Final[Options]
+
+    splits: Final[Splits]
+    replica: Final[DataReplica]
+    schedule: Final[Any]
+    worker: Worker  # wrapped in a guard on a GPU
+    callbacks: Callbacks = field(default_factory=Callbacks.none)
+
+    # These three are replaced when a worker is lost.
+    comm: Communicator
+    sampler: Sampler
+    membership: Membership
+
+    setup: Final[RunSetup]
+    progress: Final[RunProgress]
+    timing: Final[RunTiming] = field(default_factory=RunTiming)
+    checkpoints: Final[CheckpointStatus] = field(default_factory=CheckpointStatus)
 
     @property
     def lr(self) -> float | None:
@@ -119,7 +168,7 @@ class Run:
 
     def counted(self, share: Share) -> float:
         """Return the weight that the loss of the step just taken has in `since`."""
-        return len(share.indices) if self.since.sums else self.replica.count
+        return len(share.indices) if self.progress.since.sums else self.replica.count
 
     def tell_of_evaluation(self, record: Mapping[str, Any]) -> None:
         """Tell callbacks the results of an evaluation."""
@@ -131,33 +180,44 @@ class Run:
     def at_full_length(self) -> bool:
         """Whether all epochs or steps are done."""
         epochs, steps = self.task.length["epochs"], self.task.length["steps"]
-        return (epochs is not None and self.cursor.epoch >= epochs) or (steps is not None and self.cursor.step >= steps)
+        cursor = self.progress.cursor
+        return (epochs is not None and cursor.epoch >= epochs) or (steps is not None and cursor.step >= steps)
 
     @property
     def finished(self) -> bool:
         """Whether nothing is left to do. Between a resume and the first step it is the same on every rank."""
         seconds = self.task.seconds
-        out_of_time = seconds is not None and self.trained_s >= seconds
+        out_of_time = seconds is not None and self.timing.trained_s >= seconds
         return self.at_full_length or out_of_time or self.reached_target or self.out_of_patience
+
+    @property
+    def is_at_resume_point(self) -> bool:
+        """Whether the run was resumed and has taken no step since."""
+        resumed = self.checkpoints.resumed
+        return resumed is not None and self.progress.cursor.step == resumed.step
 
     @property
     def reached_target(self) -> bool:
         """Whether the newest accuracy has reached the target. All ranks have the same accuracy, so they agree."""
         target = self.task.target_accuracy
-        accuracy = self.history[-1]["test_accuracy"] if self.history else None
+        accuracy = self.progress.history[-1]["test_accuracy"] if self.progress.history else None
         return target is not None and accuracy is not None and accuracy >= target
 
     @property
     def best(self) -> Best | None:
         """The best evaluation so far."""
-        return None if self.options.judge is None else best_of(self.history, self.options.judge, self.metrics)
+        return (
+            None
+            if self.options.judge is None
+            else best_of(self.progress.history, self.options.judge, self.setup.metrics)
+        )
 
     @property
     def best_due(self) -> Best | None:
         """The best evaluation that was due: a resume drops one that was made only because the run ended."""
-        if not self.cut_short or self.options.judge is None:
+        if not self.progress.cut_short or self.options.judge is None:
             return self.best
-        return best_of(self.history[:-1], self.options.judge, self.metrics)
+        return best_of(self.progress.history[:-1], self.options.judge, self.setup.metrics)
 
     @property
     def out_of_patience(self) -> bool:

@@ -36,7 +36,7 @@ from manyhands.training.checkpoints.save_and_resume import resume
 from manyhands.training.evaluation.weight_average import Average
 from manyhands.training.json_collectives import from_first
 from manyhands.training.partitioning import divide
-from manyhands.training.run import Options, Run, Since, device_of, replicas
+from manyhands.training.run import Membership, Options, Run, RunProgress, RunSetup, Since, device_of, replicas
 from manyhands.training.sampling import batchnorm_min_batch
 from manyhands.training.sampling.loader_sampler import LoaderSampler
 from manyhands.training.sampling.proportions import Proportions
@@ -100,31 +100,31 @@ def prepare(member: Member, task: Task, plan: Decided, options: Options) -> Run:
         worker = strategy.start(replica, replicas(comm) if strategy.bears_stages else comm)
     replica.terms.keeps = True
     since = Since(sums=losses.reduction(loss) == "sum", terms=replica.terms)
-    ranks = list(range(comm.size))
-    run = Run(
-        task,
-        plan,
-        options,
-        comm,
-        splits,
-        model,
-        loss,
-        replica,
-        worker,
-        schedule,
-        sampler,
-        since,
-        ranks,
-        worker.comm,
-        shapes,
-        parameters,
+    setup = RunSetup(
+        model=model,
+        loss=loss,
         metrics=metrics.build(task.metrics),
+        average=None if task.ema is None else Average(replica, comm, task.ema, identical=strategy.identical),
+        shapes=shapes,
+        parameters=parameters,
         fetchers=fetchers if can_fetch(splits.train) or isinstance(splits.train, Stream) else 0,
     )
-    if task.ema is not None:
-        run.average = Average(replica, comm, task.ema, identical=strategy.identical)
     if options.first_steps is not None:
-        run.task = dataclasses.replace(task, epochs=None, steps=options.first_steps)
+        task = dataclasses.replace(task, epochs=None, steps=options.first_steps)
+    run = Run(
+        task=task,
+        plan=plan,
+        options=options,
+        splits=splits,
+        replica=replica,
+        schedule=schedule,
+        worker=worker,
+        comm=comm,
+        sampler=sampler,
+        membership=Membership(list(range(comm.size)), worker.comm),
+        setup=setup,
+        progress=RunProgress(since=since),
+    )
     if options.resume:
         resume(run)
     return run

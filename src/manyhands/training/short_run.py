@@ -62,6 +62,6 @@ class Stopwatch:
         with cost.aside(run), run.comm.counting("control"):
             run.comm.broadcast(agreed).wait()
         self.due, warm_up = agreed.tolist()
-        if warm_up != cost.warm_up and run.cursor.step != run.task.steps:
+        if warm_up != cost.warm_up and run.progress.cursor.step != run.task.steps:
             cost.end_warm_up(run)
         return not self.due

@@ -16,7 +16,6 @@ from manyhands._internal.host import process_memory
 from manyhands.communication.communicator import Communicator
 from manyhands.data import Dataset
 from manyhands.interfaces import Measurement, Spread
-from manyhands.launch.worker_process import Member
 from manyhands.models.loss_terms import Terms, added
 from manyhands.parallelism.pipeline.scheduling import gpipe, schedule
 from manyhands.plan.defaults import omit_defaults, parse_defaults
@@ -31,6 +30,7 @@ from manyhands.training.evaluation.evaluator import NO_CLASSES, chunk_of, evalua
 from manyhands.training.evaluation.metric_sums import Figures
 from manyhands.training.json_collectives import from_first, gather
 from manyhands.training.logging.run_log import MetricsLog, read_summary
+from manyhands.training.results import RunOutcome
 from manyhands.training.run import Run, device_of, replicas
 from manyhands.version import VERSION
 
@@ -46,17 +46,19 @@ def record(run: Run, epoch: int, metrics: MetricsLog, *, cut_short: bool = False
     ``train_s`` is measured by rank 0's clock, without evaluations and checkpoints. ``cut_short``: the run ends here,
     before a record was due; if it is resumed, the mean continues with the samples counted so far.
     """
-    cursor, comm = run.cursor, run.comm
+    cursor, comm = run.progress.cursor, run.comm
     run.replica.rest()
-    total = torch.tensor([*run.since.so_far(), float(bool(run.since.terms.sums))], dtype=torch.float64)
+    since = run.progress.since
+    sums = torch.tensor([*since.so_far(), float(bool(since.terms.sums))], dtype=torch.float64)
     with comm.counting("consensus"):
-        comm.all_reduce(total).wait()
-    terms = _means_of_terms(run) if total[2] else {}
-    run.cut_short = cut_short
+        comm.all_reduce(sums).wait()
+    total, samples, ranks_with_terms = sums.tolist()
+    terms = _means_of_terms(run) if ranks_with_terms else {}
+    run.progress.cut_short = cut_short
     if not cut_short:
-        run.since.begin()
+        since.begin()
     accuracy = test_loss = None
-    test_metrics: dict[str, float | None] = dict.fromkeys(run.metrics)
+    test_metrics: dict[str, float | None] = dict.fromkeys(run.setup.metrics)
     if run.splits.test is not None and run.options.evaluate not in ("end", "never"):
         parameters = run.worker.consensus()
         group = replicas(comm)
@@ -68,14 +70,14 @@ def record(run: Run, epoch: int, metrics: MetricsLog, *, cut_short: bool = False
         if run.options.judge is not None:  # rank 0's exact values, so that all ranks end at the same step
             accuracy, test_loss, test_metrics = from_first(comm, [accuracy, test_loss, test_metrics])
         target = run.task.target_accuracy
-        if target is not None and accuracy is None and not (run.history or run.options.warned or comm.rank):
+        if target is not None and accuracy is None and not (run.progress.history or run.options.warned or comm.rank):
             log.warning("%s", never_reached(target, NO_CLASSES))
     entry: dict[str, Any] = {
         "epoch": epoch,
         "step": cursor.step,
         "samples": run.sampler.seen(cursor),
-        "train_s": run.trained_s,
-        "train_loss": float(total[0] / total[1]) if total[1] else None,
+        "train_s": run.timing.trained_s,
+        "train_loss": total / samples if samples else None,
         "test_accuracy": accuracy,
         "test_loss": test_loss,
     }
@@ -86,7 +88,7 @@ def record(run: Run, epoch: int, metrics: MetricsLog, *, cut_short: bool = False
     if test_metrics:
         entry["metrics"] = test_metrics
         _log_test_metrics(entry, metrics)
-    run.history.append(entry)
+    run.progress.history.append(entry)
     metrics.event("record" if cursor.position else "epoch", **entry)
     if run.options.evaluate not in ("end", "never"):
         run.tell_of_evaluation(entry)
@@ -103,16 +105,16 @@ def _log_test_metrics(record: dict[str, Any], metrics: MetricsLog) -> None:
 
 def _averaged_figures(run: Run, buffers: Sequence[torch.Tensor], group: Communicator) -> dict[str, float | None]:
     """Return the same figures for averaged weights, if there are any: ``accuracy_ema``, ``loss_ema`` … Collective."""
-    if run.average is None or run.loss is None or run.splits.test is None:
+    if run.setup.average is None or run.setup.loss is None or run.splits.test is None:
         return {}
-    with run.average.shown(run.comm, buffers):
+    with run.setup.average.shown(run.comm, buffers):
         accuracy, loss, test_metrics = _test_figures(run, run.replica.answering, run.splits.test, group)
     return {f"{name}{EMA}": value for name, value in {**test_metrics, "accuracy": accuracy, "loss": loss}.items()}
 
 
 def _means_of_terms(run: Run) -> dict[str, float]:
     """Return the mean of each named term of the loss, over all samples since the last record. Collective."""
-    everybody, terms = gather(run.comm, run.since.state()[2]), Terms()
+    everybody, terms = gather(run.comm, run.progress.since.terms.sums), Terms()
     terms.sums = added(everybody or [])
     means: dict[str, float] = from_first(run.comm, terms.means())
     return means
@@ -122,27 +124,29 @@ def _test_figures(
     run: Run, model: torch.nn.Module, test: Dataset, group: Communicator
 ) -> tuple[float | None, float | None, dict[str, float | None]]:
     """Return accuracy, loss and the requested metrics."""
-    figures, device = Figures(run.metrics) if run.metrics else None, device_of(run.plan, run.comm)
+    figures, device = Figures(run.setup.metrics) if run.setup.metrics else None, device_of(run.plan, run.comm)
     chunk = chunk_of(run.sampler.largest)
-    accuracy, loss = evaluate(model, run.loss, test, group, device=device, chunk=chunk, figures=figures)
+    accuracy, loss = evaluate(model, run.setup.loss, test, group, device=device, chunk=chunk, figures=figures)
     return accuracy, loss, figures.found if figures else {}
 
 
-def conclude(run: Run, measured: dict[str, Any], metrics: MetricsLog, member: Member) -> dict[str, Any]:
-    """Adopt the parameters that the workers agree on; return the results of the run on rank 0, and {} elsewhere."""
+def conclude(
+    run: Run, measured: dict[str, Any], metrics: MetricsLog, *, mean_step_s: float, trace_error: str
+) -> RunOutcome | None:
+    """Adopt the consensus parameters; return the run's outcome on rank 0, and None elsewhere. Collective."""
     comm = run.comm
     run.replica.rest()
     run.worker.finish()
     agreed = buffer_policy.agree(run.replica.places, replicas(comm), run.plan.buffers)  # type: ignore[arg-type]
     if run.plan.buffers != "local":
         run.replica.adopt(agreed)
-    accuracy = run.history[-1]["test_accuracy"] if run.history else None
-    test_metrics = run.history[-1].get("metrics", {}) if run.history else {}
+    accuracy = run.progress.history[-1]["test_accuracy"] if run.progress.history else None
+    test_metrics = run.progress.history[-1].get("metrics", {}) if run.progress.history else {}
     if run.options.evaluate == "end" and run.splits.test is not None:
         model, test = run.replica.answering, run.splits.test
         accuracy, loss, test_metrics = _test_figures(run, model, test, replicas(comm))
         test_metrics |= _averaged_figures(run, run.replica.buffers, replicas(comm))
-        last = run.history[-1]
+        last = run.progress.history[-1]
         last |= {"test_accuracy": accuracy, "test_loss": loss} | ({"metrics": test_metrics} if test_metrics else {})
         if test_metrics:
             _log_test_metrics(last, metrics)
@@ -151,30 +155,30 @@ def conclude(run: Run, measured: dict[str, Any], metrics: MetricsLog, member: Me
     measured |= _figures_of_workers(
         run, measured["step_s"], measured["step_parts_s"].wait, measured["bubble_by_worker"]
     )
-    values = together(run.model.state_dict(), run.replica.blocks, run.whole, comm)
+    values = together(run.setup.model.state_dict(), run.replica.blocks, run.setup.shapes, comm)
     averaged = averaged_model(run, run.replica.buffers)
-    if comm.rank != 0:
-        return {}
+    if values is None:  # not rank 0
+        return None
     summary = _kept_summary(run)
     if summary is None:
         summary = summarized(run, measured | {"metrics": test_metrics}, accuracy)
         metrics.summary(summary)  # writes it to the run's folder
-    return {
-        "summary": summary,
-        "history": run.history,
-        "best": run.best,
-        "model": values,
-        "ema": averaged,
-        "allocator": member.allocator,
-        "source": run.splits.source,
-        "unsaved": run.unsaved or folder_lost(run),
-        "found_finished": run.resumed is not None and run.cursor.step == run.resumed["step"],
-    }
+    return RunOutcome(
+        summary=summary,
+        history=run.progress.history,
+        best=run.best,
+        model=values,
+        ema=averaged,
+        mean_step_s=mean_step_s,
+        was_complete=run.is_at_resume_point,
+        checkpoint_error=run.checkpoints.write_error or folder_lost(run),
+        trace_error=trace_error,
+    )
 
 
 def summarized(run: Run, measured: dict[str, Any], accuracy: float | None) -> dict[str, Any]:
     """Return the content of ``summary.json``."""
-    task, cursor = run.task, run.cursor
+    task, cursor = run.task, run.progress.cursor
     return Measurement(
         # A run's summaries name its strategy alike, also if a default has changed between two of them.
         strategy=omit_defaults("strategy", str(run.plan.strategy), parse_defaults(run.options.inherited or {})),
@@ -184,13 +188,13 @@ def summarized(run: Run, measured: dict[str, Any], accuracy: float | None) -> di
         transport=run.comm.transport,
         device=run.plan.device,
         engine=run.plan.engine,
-        parameters=run.parameters,
+        parameters=run.setup.parameters,
         global_batch=task.batch_size,
         steps=cursor.step,
-        skipped_steps=run.skipped,
+        skipped_steps=run.progress.skipped,
         epochs=run.sampler.epochs(cursor),
         seed=task.seed,
-        train_loss=run.history[-1]["train_loss"] if run.history else None,
+        train_loss=run.progress.history[-1]["train_loss"] if run.progress.history else None,
         test_accuracy=accuracy,
         versions=versions(),
         **measured,
@@ -199,11 +203,11 @@ def summarized(run: Run, measured: dict[str, Any], accuracy: float | None) -> di
 
 def _kept_summary(run: Run) -> dict[str, Any] | None:
     """Return the old summary of a finished run that was resumed, because nothing has been measured since."""
-    if run.resumed is None or run.options.out is None or run.cursor.step != run.resumed["step"]:
+    if run.options.out is None or not run.is_at_resume_point:
         return None
     saved = read_summary(Path(run.options.out))
     names = {f.name for f in dataclasses.fields(Measurement)}
-    if saved is None or saved.get("steps") != run.cursor.step or not names - LATER <= saved.keys():
+    if saved is None or saved.get("steps") != run.progress.cursor.step or not names - LATER <= saved.keys():
         return None
     return {name: saved[name] for name in names & saved.keys()}
 

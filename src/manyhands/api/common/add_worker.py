@@ -7,6 +7,7 @@ team cannot start, one of the old size does.
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import time
 from collections.abc import Callable, Sequence
@@ -14,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from manyhands.api.common.resolve_plan import Decision, log, resolved
-from manyhands.api.common.run_workers import launched_here
+from manyhands.api.common.run_workers import launch_run
 from manyhands.communication import transport_named
 from manyhands.data.stream import Stream
 from manyhands.errors import BadInput, ManyhandsError
@@ -23,35 +24,39 @@ from manyhands.launch.groups.base import Team
 from manyhands.plan import Decided, Plan
 from manyhands.plan.partitioning import cut_of
 from manyhands.plan.shares import check_for_stream, proportions
-from manyhands.training.handover import PAUSED, TAKEN_OVER
+from manyhands.training.job import TrainRequest
 from manyhands.training.partitioning import rehearsed
+from manyhands.training.results import PAUSED, TAKEN_OVER, Handover, JoinRejected, RunOutcome
+from manyhands.training.run import Options
 from manyhands.training.sampling import batchnorm_min_batch
 
 RESUME = "End the run with Ctrl-C, and continue it with --resume --workers N."
 
 
 def run_with_joins(
-    decision: Decision, options: dict[str, Any], callbacks: Sequence[Any], plan_file: Callable[[], str]
-) -> dict[str, Any]:
-    """`launched_here`, by a new team whenever a worker joins; ``decision`` then has the plan of the last team."""
-    task, model = decision.task, decision.model
-    if options["out"] is None:
-        return launched_here(task, decision.plan, options, model, callbacks)
-    reason = refusal(decision.plan, traced=options["trace"] is not None)
-    with open_inbox(Path(options["out"]), reason) as inbox:
-        growth = Growth(decision, inbox)
+    decision: Decision, options: Options, *, callbacks: Sequence[Any], plan_file: Callable[[], str]
+) -> RunOutcome:
+    """Launch the run, and again on a new worker group whenever a worker joins; ``decision`` then has the last plan."""
+    with contextlib.ExitStack() as stack:
+        growth = None
+        if options.out is not None:
+            reason = refusal(decision.plan, traced=options.trace is not None)
+            inbox = stack.enter_context(open_inbox(Path(options.out), reason))
+            growth = None if reason else Growth(decision, inbox)
         while True:
+            request = TrainRequest(decision.task, decision.plan, callbacks)
             try:
-                outcome = launched_here(task, decision.plan, options, model, callbacks, None if reason else growth)
+                result = launch_run(request, options, decision.model, supervisor=growth)
             except (ManyhandsError, OSError) as e:
-                if not growth.fall_back(e):
+                if growth is None or not growth.fall_back(e):
                     raise
             else:
-                if "handover" not in outcome:
-                    return outcome
-                growth.grow(outcome["handover"])
-                options = options | {"resume": True, "handover": outcome["handover"]}
-            options["described"] = plan_file()
+                if not isinstance(result, Handover):
+                    return result
+                assert growth is not None
+                growth.grow(result)
+                options = dataclasses.replace(options, resume=True, handover=result)
+            options = dataclasses.replace(options, described=plan_file())
 
 
 def refusal(plan: Decided, *, traced: bool) -> str:
@@ -95,8 +100,8 @@ class Growth:
 
     def hear(self, workers: Team, value: object) -> None:
         """Act on what worker 0 reports."""
-        if isinstance(value, dict):
-            self._inbox.answer(**value)
+        if isinstance(value, JoinRejected):
+            self._inbox.answer(refused=value.reason)
             workers.end_pause()
         elif value == PAUSED:
             self._paused_at = time.monotonic()
@@ -105,10 +110,10 @@ class Growth:
             log.warning("a worker has joined at step %d; there are %d now", step, size)
             self._inbox.answer(workers=size, step=step, pause_s=time.monotonic() - self._paused_at)
 
-    def grow(self, handover: dict[str, Any]) -> None:
+    def grow(self, handover: Handover) -> None:
         """Decide the plan for one worker more than have handed the run over."""
-        self._starting_at = handover["step"]
-        self._decide(len(handover["workers"]) + 1)
+        self._starting_at = handover.step
+        self._decide(len(handover.workers) + 1)
 
     def fall_back(self, error: Exception) -> bool:
         """Return to the old number of workers if ``error`` has kept a larger team from starting; else return False."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from typing import Any
 
 from torch import nn
@@ -30,6 +30,7 @@ from manyhands.training.rank_checks.settings import (
     describe_plan,
     describe_spec,
 )
+from manyhands.training.run import Options
 
 #: Options of a run that decide when ranks synchronize. The others concern one host, or only what rank 0 writes.
 _COMMON_OPTIONS = ("resume", "evaluate", "checkpoint", "keep_best", "patience")
@@ -46,20 +47,18 @@ _DATA_ADVICE = (
 )
 
 
-def adopt_outputs(options: dict[str, Any], comm: Communicator) -> None:
-    """Fill in the output paths that only rank 0 was given. Collective."""
-    for name, path in from_first(comm, {name: options[name] for name in _OUTPUTS}).items():
-        options[name] = options[name] or path
+def adopt_outputs(options: Options, comm: Communicator) -> Options:
+    """Return ``options`` with the output paths that only rank 0 was given. Collective."""
+    paths = from_first(comm, {name: getattr(options, name) for name in _OUTPUTS})
+    return dataclasses.replace(options, **{name: getattr(options, name) or path for name, path in paths.items()})
 
 
-def check_same_request(
-    decision: Decision, options: Mapping[str, Any], callbacks: Sequence[Any], comm: Communicator
-) -> None:
+def check_same_request(decision: Decision, options: Options, callbacks: Sequence[Any], comm: Communicator) -> None:
     """Raise `BadInput` on all ranks, with the differences, unless they are about to train the same. Collective."""
     settings = _describe_task(decision.task, decision.model) | describe_plan(decision.request)
     settings |= _describe_fetchers(decision.request)
-    settings |= {name: str(options[name]) for name in _COMMON_OPTIONS}
-    settings |= {name: "given" for name in _OUTPUTS if options[name] is not None}
+    settings |= {name: str(getattr(options, name)) for name in _COMMON_OPTIONS}
+    settings |= {name: "given" for name in _OUTPUTS if getattr(options, name) is not None}
     settings["methods of callbacks"] = ", ".join(callback_objects.check(callbacks)) or "none"
     settings |= _describe_data(decision.task, decision.splits) | describe_model("model", decision.model)
     check_same_settings(settings, comm, advice=_SETTINGS_ADVICE)

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import itertools
 import os
 import threading
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, Protocol
 
@@ -23,11 +24,12 @@ from manyhands.launch.worker_group import Team, team
 from manyhands.launch.worker_process import Member
 from manyhands.plan import Decided, server_ranks
 from manyhands.task import Task
+from manyhands.training.job import TRAIN_JOB, RequestTables, TrainRequest, run_job
 from manyhands.training.json_collectives import first_decides
 from manyhands.training.logging.trace import check_writable
-from manyhands.training.loop import work
+from manyhands.training.results import HALTED, Handover, RunOutcome
+from manyhands.training.run import Options
 
-JOB = "manyhands.training.loop:work"
 #: Signals within this time count as one: when a launcher is interrupted in a terminal, its ranks get the terminal's
 #: signal and the launcher's.
 LAUNCHERS_S = 1.0
@@ -45,22 +47,26 @@ class Supervisor(Protocol):
         """Act on what worker 0 reports."""
 
 
-def launched_here(
-    task: Task,
-    plan: Decided,
-    options: dict[str, Any],
-    model: torch.nn.Module,
-    callbacks: Sequence[Any] = (),
-    supervisor: Supervisor | None = None,
-) -> dict[str, Any]:
-    """Start workers here, run the task, stop them, and return worker 0's report. ``model`` will hold the result."""
+def launched_here(task: Task, plan: Decided, options: dict[str, Any], model: nn.Module) -> dict[str, Any]:
+    """Call `launch_run` with options and outcome as dicts."""
+    return vars(launch_run(TrainRequest(task, plan), Options(**options), model))
+
+
+def launch_run(
+    request: TrainRequest, options: Options, model: nn.Module, *, supervisor: Supervisor | None = None
+) -> RunOutcome | Handover:
+    """Start workers here, train, stop them, and return worker 0's result. ``model`` will hold the trained weights.
+
+    The result is a `Handover` only if the ``supervisor`` has paused the workers.
+    """
+    task, plan = request.task, request.plan
     tables = None
     if not transport_named(plan.transport).takes_objects():
-        tables = {"task": task.as_table(), "plan": plan.as_table()}
+        tables = RequestTables(task=task.as_table(), plan=plan.as_table())
         parts = [
             k
             for k in ("model", "data", "optimizer", "loss", "schedule", "metrics")
-            if str(tables["task"].get(k, "")).startswith("<")
+            if str(tables.task.get(k, "")).startswith("<")
         ]
         if parts:
             raise BadInput(
@@ -75,7 +81,7 @@ def launched_here(
             threads=plan.threads,
             timeout_s=plan.timeout_s,
             allocator=plan.allocator,  # type: ignore[arg-type]
-            live=None if tables else (task, plan, callbacks),
+            live=request if tables is None else None,
         ) as workers,
     ):
         # Worker 0 writes the folder. If the model is split, a worker may be the only one that holds its part.
@@ -90,7 +96,7 @@ def launched_here(
         def hear(rank: int, value: object) -> None:
             if isinstance(value, torch.nn.Module):
                 spare.release(value)
-            elif value == "halted":
+            elif value == HALTED:
                 halted.add(rank)
                 if len(halted | workers.lost) == plan.workers:
                     arrived()
@@ -99,8 +105,10 @@ def launched_here(
 
         try:
             # A run without a folder has nothing to save, and ends at once.
-            with contextlib.nullcontext(bool) if options["out"] is None else halting(workers.halt) as arrived:
-                outcome: dict[str, Any] = workers.run(JOB, options, tables, report=hear, may_lose=may_lose)[0]
+            with contextlib.nullcontext(bool) if options.out is None else halting(workers.halt) as arrived:
+                outcome: RunOutcome | Handover = workers.run(
+                    TRAIN_JOB, options, tables, report=hear, may_lose=may_lose
+                )[0]
         except WorkerFailed as e:
             if e.rank >= plan.workers:
                 e.args = (f"server {e.rank - plan.workers} (rank {e.rank}) failed: {e.reason}",)
@@ -111,38 +119,40 @@ def launched_here(
 
 
 def joined(
-    task: Task,
-    plan: Decided,
-    options: dict[str, Any],
+    request: TrainRequest,
+    options: Options,
     *,
-    compare: Callable[[Communicator], None],
-    settle: Callable[[Communicator], Decided],
-    callbacks: Sequence[Any] = (),
-) -> dict[str, Any]:
-    """Run this rank's part of a launched run, by the plan that ``settle`` decides together with the other ranks.
+    compare: Callable[[Communicator], Options],
+    settle: Callable[[Communicator, Options], tuple[Decided, Options]],
+) -> RunOutcome | None:
+    """Run this rank's part of a launched run; return the outcome on rank 0.
 
-    ``compare`` comes before any exchange that depends on the request, and rejects ranks whose requests differ.
+    ``compare`` comes before any exchange that depends on the request. It rejects ranks whose requests differ, and
+    completes the options. ``settle`` then decides the final plan and options together with the other ranks.
     """
     from manyhands._internal.host.process_memory import tune
 
+    plan = request.plan
     torch.set_num_threads(plan.threads)
     allocator = "tuned" if plan.allocator == "tuned" and tune() else "plain"
     comm = join_launcher(plan)
     locks = contextlib.ExitStack()
     try:
-        compare(comm)
-        if options["out"] is not None or options["trace"] is not None:
+        options = compare(comm)
+        if options.out is not None or options.trace is not None:
             # Rank 0 locks the folder for all, so that all ranks get the same answer.
-            folder = None if options["out"] is None else Path(options["out"])
-            first_decides(comm, lambda: locks.enter_context(holding(folder, options["resume"], options["trace"])))
-        plan = settle(comm)
+            folder = None if options.out is None else Path(options.out)
+            first_decides(comm, lambda: locks.enter_context(holding(folder, options.resume, options.trace)))
+        plan, options = settle(comm, options)
         torch.set_num_threads(plan.threads)
-        member = Member(comm, (task, plan, callbacks), allocator=allocator)
-        if options["out"] is None:
-            return work(member, options, None)
-        with halting(lambda: halt_launched(comm, member.halt), once_s=LAUNCHERS_S) as arrived:
-            member.report = lambda _: arrived()
-            return work(member, options, None)
+        member = Member(comm, dataclasses.replace(request, plan=plan), allocator=allocator)
+        with contextlib.ExitStack() as signals:
+            if options.out is not None:
+                arrived = signals.enter_context(halting(lambda: halt_launched(comm, member.halt), once_s=LAUNCHERS_S))
+                member.report = lambda _: arrived()
+            outcome = run_job(member, options)
+        assert not isinstance(outcome, Handover), "only a supervisor pauses a run"
+        return outcome
     except BaseException:
         comm.fail()
         raise

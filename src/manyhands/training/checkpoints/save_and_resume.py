@@ -19,7 +19,7 @@ from manyhands.training.checkpoints.compatibility import Signature, check_same_m
 from manyhands.training.checkpoints.whole_model import averaged_model, part, together
 from manyhands.training.json_collectives import first_decides
 from manyhands.training.logging.run_log import MetricsLog
-from manyhands.training.run import Run, device_of, replicas
+from manyhands.training.run import ResumePoint, Run, device_of, replicas
 from manyhands.training.sampling.sampler import Cursor
 
 log = logging.getLogger(__name__)
@@ -56,7 +56,7 @@ def resume(run: Run) -> None:
         raise BadInput(f"The checkpoint {loaded.path} belongs to a script's own loop. Continue it with worker.load().")
     if "origin" not in loaded.state:
         raise BadInput(f"The checkpoint {loaded.path} was written by an older manyhands; this one cannot resume it.")
-    own_state, blocks = run.model.state_dict(), run.replica.blocks
+    own_state, blocks = run.setup.model.state_dict(), run.replica.blocks
     buffers = {b.name: b for b in run.replica.places}
     check_same_model(_expected_shapes(loaded.model, run), loaded.model, source=loaded.path)
     saved = loaded.state
@@ -64,19 +64,19 @@ def resume(run: Run) -> None:
     check_same_run(saved["origin"], _origin(run), cursor, source=loaded.path)
     # Memory that several workers share needs one writer. If the model is split, all ranks write, and the same values.
     writes = comm.rank == 0 or blocks or not any(comm.is_common(p.flat) for p in run.replica.pieces)
-    averaged = None if run.average is None else loaded.ema or loaded.model
+    averaged = None if run.setup.average is None else loaded.ema or loaded.model
     for values in (averaged, loaded.model):
         if writes and values is not None:
             with torch.no_grad():
                 for key, value in own_state.items():
                     if key not in buffers:
                         value.copy_(part(values[key], key, blocks))
-        if run.average is not None and values is averaged:
+        if run.setup.average is not None and values is averaged:
             comm.barrier()
-            run.average.take(comm, begun=loaded.ema is not None)
+            run.setup.average.take(comm, begun=loaded.ema is not None)
             comm.barrier()
             averaged = None
-    for path, module in run.model.named_modules():
+    for path, module in run.setup.model.named_modules():
         extra = loaded.model.get(f"{path}._extra_state".removeprefix("."))
         if extra is not None:  # `state_dict` gives a copy of it
             module.set_extra_state(extra)
@@ -89,17 +89,17 @@ def resume(run: Run) -> None:
     since = run_state.restore(saved, run.worker, run.plan.strategy, comm, run.schedule, device=device)
     if run.options.handover is not None and saved["workers"] < comm.size:
         run_state.restore_after_join(saved, run.worker, comm, seed=run.task.seed, step=cursor.step)
-    run.cursor, run.history, run.trained_s = cursor, list(saved["history"]), saved["trained_s"]
+    run.progress.cursor, run.progress.history, run.timing.trained_s = cursor, list(saved["history"]), saved["trained_s"]
     run.sampler.take_up(saved.get("place"))
-    run.cut_short = saved["cut_short"]
-    run.skipped = saved.get("skipped", 0)
+    run.progress.cut_short = saved["cut_short"]
+    run.progress.skipped = saved.get("skipped", 0)
     if run.replica.loss_scale is not None and "loss_scale" in saved:
         run.replica.loss_scale.load(saved["loss_scale"])
-    if run.cut_short and not run.finished:
-        run.history.pop()  # the epoch goes on, and so do its sums
-        run.cut_short = False
-    run.since.begin(*since)
-    run.resumed = {"step": cursor.step, "path": str(loaded.path), "skipped": skipped}
+    if run.progress.cut_short and not run.finished:
+        run.progress.history.pop()  # the epoch goes on, and so do its sums
+        run.progress.cut_short = False
+    run.progress.since.begin(*since)
+    run.checkpoints.resumed = ResumePoint(cursor.step, str(loaded.path), skipped)
     comm.barrier()
 
 
@@ -117,21 +117,21 @@ def save(run: Run, cursor: Cursor, metrics: MetricsLog) -> str | None:
         run.comm,
         run.schedule,
         device=device_of(run.plan, run.comm),
-        since=run.since.state(),
+        since=run.progress.since.state(),
         shared={
             "origin": _origin(run),
             "cursor": list(cursor),
             "place": run.sampler.place(cursor),
-            "history": list(run.history),
-            "trained_s": run.trained_s,
-            "cut_short": run.cut_short,
-            "skipped": run.skipped,
+            "history": list(run.progress.history),
+            "trained_s": run.timing.trained_s,
+            "cut_short": run.progress.cut_short,
+            "skipped": run.progress.skipped,
             **({} if run.replica.loss_scale is None else {"loss_scale": run.replica.loss_scale.state()}),
         },
     )
     averaged = averaged_model(run, agreed)
     with run.replica.using(parameters, agreed) as model:
-        values = together(model.state_dict(), run.replica.blocks, run.whole, run.comm)
+        values = together(model.state_dict(), run.replica.blocks, run.setup.shapes, run.comm)
         if collected is None or values is None:
             run.comm.barrier()
             return None
@@ -149,12 +149,12 @@ def save(run: Run, cursor: Cursor, metrics: MetricsLog) -> str | None:
             )
             _point_to_best(run)
         except checkpoint.CheckpointNotWritten as e:
-            run.unsaved = str(e)
+            run.checkpoints.write_error = str(e)
             log.warning("%s", e)
             metrics.event("checkpoint_not_written", step=cursor.step, reason=str(e))
             run.comm.barrier()
             return None
-    run.unsaved = ""
+    run.checkpoints.write_error = ""
     metrics.event("checkpoint", step=cursor.step, path=str(path))
     if run.callbacks:
         run.callbacks.tell("on_checkpoint", step=cursor.step, lr=run.lr, checkpoint=path)
@@ -187,7 +187,7 @@ def folder_lost(run: Run) -> str:
 def _expected_shapes(stored: Mapping[str, torch.Tensor], run: Run) -> dict[str, Signature]:
     """Return the shapes of the user's ``state_dict``; buffers that training creates or lengthens may have any shape."""
     free = {b.name for b in run.replica.places if b.use == "state" and b.name not in run.replica.blocks}
-    return run.whole | {name: (x.shape, x.dtype) for name, x in stored.items() if name in free}
+    return run.setup.shapes | {name: (x.shape, x.dtype) for name, x in stored.items() if name in free}
 
 
 def _origin(run: Run) -> dict[str, Any]:

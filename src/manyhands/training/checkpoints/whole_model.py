@@ -43,10 +43,10 @@ def together(
 
 def averaged_model(run: Run, buffers: Sequence[Tensor]) -> dict[str, Tensor] | None:
     """Return the averaged weights' ``state_dict`` on rank 0; None elsewhere or without an average. Collective."""
-    if run.average is None:
+    if run.setup.average is None:
         return None
-    with run.average.shown(run.comm, buffers) as model:
-        values = together(model.state_dict(), run.replica.blocks, run.whole, run.comm)
+    with run.setup.average.shown(run.comm, buffers) as model:
+        values = together(model.state_dict(), run.replica.blocks, run.setup.shapes, run.comm)
         return None if values is None else {name: value.clone() for name, value in values.items()}
 
 

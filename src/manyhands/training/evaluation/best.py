@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
+from manyhands.launch.transfer.messages import message_type
 from manyhands.models.metrics import Metric, higher_is_better
 
 #: Figures that every evaluation has, and whether higher is better.
@@ -16,6 +17,7 @@ OWN = {"test_loss": False, "test_accuracy": True}
 EMA = "_ema"
 
 
+@message_type
 class Best(NamedTuple):
     """The best evaluation, judged by one figure."""
 

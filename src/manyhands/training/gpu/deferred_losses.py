@@ -109,8 +109,8 @@ class Backlog:
             if failed:
                 self._skip_or_stop(step, k, what="gradient" if math.isfinite(all_losses) else "loss")
             else:
-                run.since.add(loss, step.counted)
-                run.skipped_in_a_row = 0
+                run.progress.since.add(loss, step.counted)
+                run.progress.skipped_in_a_row = 0
         if len(steps) >= self._length:
             self._choose_length(step_s)
         self._mark()
@@ -119,9 +119,9 @@ class Backlog:
     def _spread(self, waited_s: float, steps: int) -> float:
         """Give each of the steps their mean time, and return it: the host has only timed how long it queued them."""
         run, times = self._run, self._cost.times
-        run.trained_s += waited_s
+        run.timing.trained_s += waited_s
         run.replica.compute_s += waited_s
-        step_s = (run.trained_s - self._trained_s) / steps
+        step_s = (run.timing.trained_s - self._trained_s) / steps
         if len(times) < STEP_TIMES:
             times[-steps:] = [step_s] * steps
         return step_s
@@ -142,7 +142,7 @@ class Backlog:
         if nonfinite.may_skip(run, error):
             nonfinite.skip(run, share.before.step, samples, self._metrics)
             return
-        run.cursor, run.comm.step = share.before, share.before.step
+        run.progress.cursor, run.comm.step = share.before, share.before.step
         run.sampler.take_up(step.place)
         if run.schedule is not None:
             state, groups = self._schedule
@@ -156,7 +156,7 @@ class Backlog:
 
     def _mark(self) -> None:
         """Note the state before the first unread step."""
-        self._trained_s, schedule = self._run.trained_s, self._run.schedule
+        self._trained_s, schedule = self._run.timing.trained_s, self._run.schedule
         if schedule is not None:
             groups = [{k: v for k, v in group.items() if k != "params"} for group in schedule.optimizer.param_groups]
             self._schedule: tuple[Any, list[dict[str, Any]]] = copy.deepcopy((schedule.state_dict(), groups))

@@ -29,17 +29,17 @@ class StepLog:
         self._run, self._metrics, self._cost = run, metrics, cost
         self._in_step = strategy.lockstep and run.comm.size > 1
         self._has_folder = run.options.out is not None
-        self._next_step, self._wait = run.cursor.step + 1, 1
-        self._logged_step = run.cursor.step
+        self._next_step, self._wait = run.progress.cursor.step + 1, 1
+        self._logged_step = run.progress.cursor.step
         self._logged_at = cost.began - EVERY_S  # the first step has a line, however short the run
-        self._seen, self._trained_s = 0, run.trained_s
+        self._seen, self._trained_s = 0, run.timing.trained_s
 
     def add(self, loss: float, counted: float, share: Share, *, step_s: float) -> float:
         """Add a step, whose loss on this worker counts as ``counted``; return the loss that callbacks are given.
 
         Collective if workers exchange in every step and a line or a callback is due.
         """
-        run, step, now = self._run, self._run.cursor.step, time.perf_counter()
+        run, step, now = self._run, self._run.progress.cursor.step, time.perf_counter()
         if not self._in_step:
             due = self._has_folder and now >= self._logged_at + EVERY_S
         else:
@@ -52,8 +52,8 @@ class StepLog:
 
     def _whole_batch_loss(self, loss: float, counted: float, batch: int, now: float) -> float:
         """Return the loss of the whole batch, and learn from worker 0 when the next line is due."""
-        run, summed = self._run, self._run.since.sums
-        steps = run.cursor.step - self._logged_step
+        run, summed = self._run, self._run.progress.since.sums
+        steps = run.progress.cursor.step - self._logged_step
         wait = int(EVERY_S * steps / max(now - self._logged_at, 1e-9))
         wait = min(max(wait, 1), GROWTH * self._wait) if run.comm.rank == 0 else 0
         sums = torch.tensor(
@@ -62,9 +62,9 @@ class StepLog:
         with run.comm.counting("control"):
             run.comm.all_reduce(sums).wait()
         total, samples, wait = sums.tolist()
-        if run.cursor.step >= self._next_step:
+        if run.progress.cursor.step >= self._next_step:
             self._wait = int(wait)
-            self._next_step = run.cursor.step + self._wait
+            self._next_step = run.progress.cursor.step + self._wait
         return total / samples * (batch if summed else 1) if samples else loss
 
     def _write(self, loss: float, *, epoch: int, step_s: float, now: float) -> None:
@@ -74,9 +74,9 @@ class StepLog:
             "loss": loss,
             "lr": run.lr,
             "step_s": step_s,
-            "samples_per_s": (cost.seen - self._seen) / (run.trained_s - self._trained_s),
+            "samples_per_s": (cost.seen - self._seen) / (run.timing.trained_s - self._trained_s),
             **cost.compressing(run),
         }
-        self._metrics.metrics(run.cursor.step, values)
-        self._logged_step, self._logged_at = run.cursor.step, now
-        self._seen, self._trained_s = cost.seen, run.trained_s
+        self._metrics.metrics(run.progress.cursor.step, values)
+        self._logged_step, self._logged_at = run.progress.cursor.step, now
+        self._seen, self._trained_s = cost.seen, run.timing.trained_s

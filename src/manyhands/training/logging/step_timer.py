@@ -19,7 +19,7 @@ STEP_TIMES = 200_000
 WARM_UP = 5
 
 
-@dataclass
+@dataclass(kw_only=True)
 class Cost:
     """The cost of this process's steps for this rank; begun before the first step, `measured` after the last."""
 
@@ -46,11 +46,19 @@ class Cost:
     @classmethod
     def begun(cls, run: Run) -> Cost:
         """Start counting now."""
-        sent_B = _sent_B(run)
-        step, now, meter = run.cursor.step, time.perf_counter(), run.comm.counters.compression
-        begun = cls(step, now, run.trained_s, sent_B, _part_times_s(run), busy_before_s=_busy_s(run))
-        begun.compressed_before, begun.compressed_logged, begun.logged_step = meter.copy(), meter.copy(), step
-        return begun
+        step = run.progress.cursor.step
+        meter = run.comm.counters.compression
+        return cls(
+            first_step=step,
+            began=time.perf_counter(),
+            trained_before_s=run.timing.trained_s,
+            sent_before_B=_sent_B(run),
+            parts_before=_part_times_s(run),
+            busy_before_s=_busy_s(run),
+            compressed_before=meter.copy(),
+            compressed_logged=meter.copy(),
+            logged_step=step,
+        )
 
     def took(self, run: Run, step_s: float) -> None:
         """Add a step. Times and their parts count from the end of the warm-up."""
@@ -62,7 +70,9 @@ class Cost:
                 self.busy_before_s = busy_s
             if run.options.short_s is not None:
                 self._leave_out_check(run)
-            if len(self.times) == self.warm_up and run.cursor.step + 1 != run.task.steps:  # else no step would count
+            if (
+                len(self.times) == self.warm_up and run.progress.cursor.step + 1 != run.task.steps
+            ):  # else no step would count
                 self.end_warm_up(run)
 
     def _leave_out_check(self, run: Run) -> None:
@@ -94,14 +104,17 @@ class Cost:
 
     def compressing(self, run: Run) -> dict[str, float]:
         """Return the cost of compression since the last call, with error and kept mass if they were measured since."""
-        since, steps = run.comm.counters.compression - self.compressed_logged, run.cursor.step - self.logged_step
-        self.compressed_logged, self.logged_step = run.comm.counters.compression.copy(), run.cursor.step
+        since, steps = (
+            run.comm.counters.compression - self.compressed_logged,
+            run.progress.cursor.step - self.logged_step,
+        )
+        self.compressed_logged, self.logged_step = run.comm.counters.compression.copy(), run.progress.cursor.step
         return {k: v for k, v in _compression_figures(since, steps).items() if v is not None}
 
     def measured(self, run: Run, wall_s: float) -> dict[str, Any]:
         """Return the summary's figures of cost."""
-        steps = run.cursor.step - self.first_step
-        trained_s = run.trained_s - self.trained_before_s
+        steps = run.progress.cursor.step - self.first_step
+        trained_s = run.timing.trained_s - self.trained_before_s
         sent_B = _sent_B(run) - self.sent_before_B
         return {
             "samples_per_s": self.seen / trained_s if steps else 0.0,
@@ -152,7 +165,7 @@ def _sent_B(run: Run) -> int:
 def _part_times_s(run: Run) -> tuple[float, ...]:
     """Return the times so far, in the order of `StepParts`."""
     counters, replica = run.comm.counters, run.replica
-    return replica.compute_s, counters.communicate_s, counters.wait_s, replica.update_s, run.fetch_s
+    return replica.compute_s, counters.communicate_s, counters.wait_s, replica.update_s, run.timing.fetch_s
 
 
 def _parts(run: Run, before: tuple[float, ...], steps: int) -> StepParts:

@@ -22,12 +22,14 @@ import platform
 import time
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 import torch
 
 from manyhands.communication.counting import Context, Counters, Tally
+from manyhands.launch.transfer.messages import message_type
 from manyhands.training.json_collectives import gather
 from manyhands.training.logging.trace import MOST, Span, write
 from manyhands.training.run import Run
@@ -36,6 +38,25 @@ from manyhands.training.run import Run
 Timed = tuple[Any, ...]
 
 _clock = time.perf_counter
+
+
+#: In `WorkerSpans.steps`, a span outside any step.
+_NO_STEP = -1
+
+
+@message_type
+@dataclass(frozen=True, kw_only=True)
+class WorkerSpans:
+    """One worker's spans, as it sends them to rank 0. Each tensor has one row for each span."""
+
+    rank: int
+    host: str
+    began: float
+    left_out: int
+    names: list[tuple[str, str]]  # the distinct pairs of kind and name
+    name_indices: torch.Tensor
+    times: torch.Tensor  # begin and end
+    steps: torch.Tensor
 
 
 class Recorder:
@@ -87,25 +108,25 @@ class Recorder:
         own_spans = list(flat(self.spans))
         names = list(dict.fromkeys((kind, name) for _, _, kind, name, _ in own_spans))
         places = {name: i for i, name in enumerate(names)}
-        own = {
-            "rank": run.ranks[run.comm.rank],
-            "host": _host(),
-            "began": self.began,
-            "names": [list(name) for name in names],
-            "left_out": self.left_out,
-            "times": torch.tensor([span[:2] for span in own_spans], dtype=torch.float64),
-            "what": torch.tensor([places[k, n] for _, _, k, n, _ in own_spans], dtype=torch.int64),
-            "steps": torch.tensor([-1 if step is None else step for *_, step in own_spans], dtype=torch.int64),
-        }
-        workers = gather(run.comm, own)
+        own = WorkerSpans(
+            rank=run.membership.ranks[run.comm.rank],
+            host=_host(),
+            began=self.began,
+            left_out=self.left_out,
+            names=names,
+            name_indices=torch.tensor([places[kind, name] for _, _, kind, name, _ in own_spans], dtype=torch.int64),
+            times=torch.tensor([(begun, ended) for begun, ended, *_ in own_spans], dtype=torch.float64),
+            steps=torch.tensor([_NO_STEP if step is None else step for *_, step in own_spans], dtype=torch.int64),
+        )
+        workers: list[WorkerSpans] | None = gather(run.comm, own)
         if workers is None:
             return ""
         first = workers[0]
-        shift = {worker["rank"]: _clock_shift_s(worker, first) for worker in workers}
-        start = min(worker["began"] + shift[worker["rank"]] for worker in workers)
-        remote = [worker["rank"] for worker in workers if worker["host"] != first["host"]]
+        shift = {worker.rank: _clock_shift_s(worker, first) for worker in workers}
+        start = min(worker.began + shift[worker.rank] for worker in workers)
+        remote = [worker.rank for worker in workers if worker.host != first.host]
         remarks = {
-            "left_out": sum(worker["left_out"] for worker in workers),
+            "left_out": sum(worker.left_out for worker in workers),
             "clock": "one for all workers"
             if not remote
             else f"workers {', '.join(map(str, remote))} are on other hosts, aligned by a barrier before step one",
@@ -113,8 +134,8 @@ class Recorder:
         plan, comm = run.plan, run.comm
         title = f"{plan.strategy}, {comm.size} worker{'s' * (comm.size > 1)} on {comm.transport}"
         try:
-            spans = (span for worker in workers for span in _spans(worker, shift[worker["rank"]] - start))
-            write(file, spans, (worker["rank"] for worker in workers), title=title, said=remarks)
+            spans = (span for worker in workers for span in _spans(worker, shift[worker.rank] - start))
+            write(file, spans, (worker.rank for worker in workers), title=title, said=remarks)
         except Exception as e:  # the trained model is worth more than its trace
             return str(e)
         return ""
@@ -202,11 +223,12 @@ def flat(spans: Iterable[Timed]) -> Iterator[Timed]:
     yield from until(math.inf)
 
 
-def _spans(worker: dict[str, Any], shift_s: float) -> Iterator[Span]:
+def _spans(worker: WorkerSpans, shift_s: float) -> Iterator[Span]:
     """Yield a worker's spans, in seconds from the run's first step."""
-    for (begun, ended), name_index, step in zip(*(worker[k].tolist() for k in ("times", "what", "steps")), strict=True):
-        kind, name = worker["names"][name_index]
-        yield Span(worker["rank"], kind, name, begun + shift_s, ended + shift_s, None if step < 0 else step)
+    rows = zip(worker.times.tolist(), worker.name_indices.tolist(), worker.steps.tolist(), strict=True)
+    for (begun, ended), name_index, step in rows:
+        kind, name = worker.names[name_index]
+        yield Span(worker.rank, kind, name, begun + shift_s, ended + shift_s, None if step == _NO_STEP else step)
 
 
 def _host() -> str:
@@ -217,6 +239,6 @@ def _host() -> str:
         return platform.node()
 
 
-def _clock_shift_s(worker: dict[str, Any], first: dict[str, Any]) -> float:
+def _clock_shift_s(worker: WorkerSpans, first: WorkerSpans) -> float:
     """Return the difference between a worker's clock and the first worker's."""
-    return 0.0 if worker["host"] == first["host"] else float(first["began"] - worker["began"])
+    return 0.0 if worker.host == first.host else float(first.began - worker.began)

@@ -78,7 +78,9 @@ def balanced(step: Step, run: Run, metrics: MetricsLog, meet: Callable[[], None]
         return step
     if run.plan.shares == AUTO:
         return Balancer(step, run, metrics, meet).step
-    metrics.event("shares", step=run.cursor.step, samples=apportion(batch, proportions.weights, proportions.least))
+    metrics.event(
+        "shares", step=run.progress.cursor.step, samples=apportion(batch, proportions.weights, proportions.least)
+    )
     return step
 
 
@@ -89,7 +91,7 @@ class Balancer:
         self._step, self._run, self._metrics, self._meet = step, run, metrics, meet
         self._steps = WINDOW_STEPS
         self._previous: list[float] = []  # the last window's seconds per sample, if it had the current shares
-        self._begin_window(run.cursor.step + WARM_UP)
+        self._begin_window(run.progress.cursor.step + WARM_UP)
 
     def step(self, share: Share, inputs: Any, target: Any, began: float) -> torch.Tensor | None:
         """Take a step. Collective at the end of a window."""

@@ -34,8 +34,8 @@ def fed(run: Run) -> Generator[Fed]:
     on_device = _source(run)
     while not run.finished:
         sampler = run.sampler
-        with closing(on_device(sampler.batches(run.cursor, **run.task.length))) as fetched_shares:
-            next_step = run.cursor.step
+        with closing(on_device(sampler.batches(run.progress.cursor, **run.task.length))) as fetched_shares:
+            next_step = run.progress.cursor.step
             while run.sampler is sampler:
                 began = time.perf_counter()
                 try:
@@ -58,7 +58,7 @@ def _source(run: Run) -> Callable[[Iterator[Share]], to_gpu.Batches]:
     sharing = -(-run.comm.size // torch.cuda.device_count())  # at most: some workers may be on other hosts
     if (resident := to_gpu.resident(data, device, sharing)) is not None:
         return resident.batches
-    ahead = to_gpu.is_plain(data) or (run.fetchers > 0 and isinstance(data, Collated))
+    ahead = to_gpu.is_plain(data) or (run.setup.fetchers > 0 and isinstance(data, Collated))
     return lambda shares: to_gpu.copied(batches(run, shares), device, ahead=ahead)
 
 
@@ -70,7 +70,7 @@ def batches(run: Run, shares: Iterator[Share]) -> Generator[tuple[Share, Any, An
         # Ranks that read the same samples have one rank in the sampler, and so augment them alike.
         return fetch_seed(run.task.seed, run.sampler.rank, share.before.step)
 
-    if not run.fetchers or not isinstance(data, Collated):
+    if not run.setup.fetchers or not isinstance(data, Collated):
         needs_seed = isinstance(data, Collated) and _has_diverging_generators(run)
         for share in shares:
             with Apart(derive_seed(share)) if needs_seed else nullcontext():
@@ -86,7 +86,7 @@ def batches(run: Run, shares: Iterator[Share]) -> Generator[tuple[Share, Any, An
             yield numbers.tolist() if isinstance(numbers, Tensor) else numbers, derive_seed(share)
 
     pinned = device_of(run.plan, run.comm) != "cpu"
-    with closing(fetched(data, requests(), run.fetchers, pinned=pinned)) as batches_ahead:
+    with closing(fetched(data, requests(), run.setup.fetchers, pinned=pinned)) as batches_ahead:
         for inputs, target in batches_ahead:
             yield requested.popleft(), inputs, target
 

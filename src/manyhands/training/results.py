@@ -1,0 +1,69 @@
+"""What the workers of a run send to its launcher: reports on the way, and a `RunOutcome` or `Handover` at the end."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any
+
+from torch import Tensor
+
+from manyhands.launch.transfer.messages import message_type
+from manyhands.training.evaluation.best import Best
+
+#: Reported by each worker that has stopped because the run is interrupted.
+HALTED = "halted"
+#: Reported when a worker group has stopped training for a handover, and when the next has taken the run over.
+PAUSED, TAKEN_OVER = "paused", "taken over"
+
+
+@message_type
+@dataclass(frozen=True)
+class JoinRejected:
+    """Reported by worker 0 when the run cannot be handed over, so that its workers continue."""
+
+    reason: str
+
+
+@message_type
+@dataclass(frozen=True, kw_only=True)
+class RunOutcome:
+    """Rank 0's result of a completed run."""
+
+    summary: dict[str, Any]  # the content of ``summary.json``
+    history: list[dict[str, Any]]
+    best: Best | None
+    model: dict[str, Tensor]  # the whole model's ``state_dict``
+    ema: dict[str, Tensor] | None  # the same for the averaged weights
+    mean_step_s: float  # after the warm-up
+    was_complete: bool  # the run was resumed, and no step was left
+    checkpoint_error: str  # why the folder does not hold the final model
+    trace_error: str  # why the requested trace was not written
+
+
+@message_type
+@dataclass(frozen=True, kw_only=True)
+class WorkerTotals:
+    """What the steps of a worker and its predecessors have cost so far."""
+
+    first_step: int
+    began: float  # by `time.perf_counter`
+    trained_s: float
+    sent_B: int
+    parts_s: list[float]  # in the order of `StepParts`
+    warm_up: int  # the first steps, whose times do not count
+    times: Tensor  # of each step; empty except on rank 0
+    seen: int  # samples, of all ranks
+    moved_B: int
+    compression: dict[str, Any]  # the fields of a `Meter`
+    staleness: dict[int, int]
+    peak_B: int
+
+
+@message_type
+@dataclass(frozen=True, kw_only=True)
+class Handover:
+    """What the next worker group needs beside the checkpoint; rank 0's result of a run that a worker joins."""
+
+    step: int
+    workers: list[WorkerTotals]
+    callbacks: Any  # packed by `object_migration`
