@@ -8,7 +8,7 @@ off the times at which gradients arrive, of all workers while all are at it. The
 the sum of what their probabilities differ by.
 
 A prediction knows a worker's own steps beside the other's, without the server; what the store does under its lock; and
-how late who waits for it is woken (`prediction.profiles.step_profile`, `visits`). The strategy's own code puts these together in
+how late who waits for it is woken (`prediction.profiles`). The strategy's own code puts these together in
 virtual time. Runs and what predicts them take turns of an eighth of a second in the same processes (`interleaved`), and
 what is compared is a turn with itself; a task's error is the median over its turns. A busy machine tells nothing here:
 both workers want a core of their own.
@@ -38,6 +38,7 @@ from manyhands.launch.worker_group import team
 from manyhands.literature.formulas import oyama
 from manyhands.prediction import calibration, step_time
 from manyhands.prediction.context import Given
+from manyhands.prediction.profiles.profile import StepProfile
 from manyhands.simulation.spans import Spans
 from validation import interleaved, page, scores
 
@@ -235,8 +236,7 @@ def measured_and_predicted(setup: Setup, turns: int) -> list[tuple[Statistics, S
     for turn, (profile,) in enumerate(found.profiles):
         ends, spans = found.ends[:, turn], Spans()
         steps = interleaved.FIRST + ends.shape[1]
-        computed = step_time.as_measured(plan, profile)
-        step_time.predicted(given, plan, computed=computed, steps=steps, spans=spans)
+        step_time.predicted(given, plan, profile=StepProfile(**vars(profile)), steps=steps, spans=spans)
         said = [each[interleaved.FIRST :] for each in arrivals_of(spans, plan.workers)]
         gather_s = GATHERS * (said[0][-1] - said[0][0]) / (len(said[0]) - 1)
         each = (of_arrivals(x, setup.batch, len(splits.train), gather_s) for x in (ends.tolist(), said))

@@ -49,6 +49,8 @@ from manyhands.launch.worker_group import team
 from manyhands.prediction import calibration, step_time
 from manyhands.prediction.context import Given
 from manyhands.prediction.profiles.cache import Profile
+from manyhands.prediction.profiles.profile import StepProfile
+from manyhands.prediction.step_time.compute_time import computing, correct_for_now
 from manyhands.training.partitioning import rehearsed
 from validation import interleaved, page, scores
 
@@ -180,18 +182,18 @@ def measure(row: Row, ways: Sequence[Way], turns: int, cluster: Cluster) -> None
             continue
         try:
             if way == "measured":
-                computed = [step_time.as_measured(plan, turn[0]) for turn in found]
+                profiles = [StepProfile(**vars(turn[0])) for turn in found]
             elif way == "grid":
-                computed = [grid(plan, turn) for turn in found]
+                profiles = [grid(turn) for turn in found]
             else:
                 elsewhere = dataclasses.replace(given, here=False)
-                calculated = step_time.computing(elsewhere, plan, compute=way, fresh=False)
+                calculated = computing(elsewhere, plan, compute=way, fresh=False)
                 calculated = dataclasses.replace(calculated, curves=found[0][0].curves)
-                computed = [calculated]
+                profiles = [calculated]
                 if way == "operators":  # each turn says how quick the machine was in it
                     each_turn = zip(turned.slower, turned.fetches, strict=True)
-                    computed = [step_time.correct_for_now(calculated, k, fetch_s) for k, fetch_s in each_turn]
-            guesses = [step_time.predicted(given, plan, computed=each) for each in computed]
+                    profiles = [correct_for_now(calculated, k, fetch_s) for k, fetch_s in each_turn]
+            guesses = [step_time.predicted(given, plan, profile=each) for each in profiles]
         except ManyhandsError as e:
             row.failures[way] = str(e).splitlines()[0]
         else:
@@ -200,12 +202,11 @@ def measure(row: Row, ways: Sequence[Way], turns: int, cluster: Cluster) -> None
                 row.error = statistics.median(guess.error for guess in guesses)
 
 
-def grid(plan: mh.Plan, found: Sequence[Profile]) -> step_time.Computed:
+def grid(found: Sequence[Profile]) -> StepProfile:
     """By the two at other batches alone, a straight line between them; the rest as at the nearer one."""
     _, near, far = found
-    computed = step_time.as_measured(plan, near)
     points = tuple((p.samples, p.compute_s) for p in (near, far))
-    return dataclasses.replace(computed, cost=dataclasses.replace(computed.cost, points=points), source="grid")
+    return dataclasses.replace(StepProfile(**vars(near)), points=points, source="grid")
 
 
 def baselines(every: Sequence[Row]) -> None:

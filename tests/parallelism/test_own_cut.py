@@ -4,17 +4,19 @@ One is a class, which may do anything; the other a function, which cuts layers.
 """
 
 import functools
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import pytest
 import torch
 
 import manyhands as mh
 from manyhands import api
+from manyhands.api.common import trial_run
 from manyhands.parallelism.cut import Cut, Division
 from manyhands.parallelism.tensor.modules import cut_modules
 from manyhands.parallelism.tensor.rules import Rule
 from manyhands.replica.data_replica import DataReplica
+from tests.prediction.clusters import make_cluster
 
 TASK = mh.Task(model="perceptron(hidden=12)", data="digits", steps=4, batch_size=24, optimizer="sgd(lr=0.1)")
 
@@ -54,9 +56,26 @@ def test_what_it_holds_and_sends_is_told_before_it_runs():
     assert run.summary.sent_B_per_step == first.sent_B + first.cut_B > 0
 
 
-def test_its_step_can_be_predicted():
-    found = mh.predict(TASK, plan(transport="shared"))
-    assert found.step_s > 0
+def test_its_step_can_be_predicted(monkeypatch):
+    monkeypatch.setattr(trial_run, "MOST_STEPS", 8)  # the last batch of an epoch is smaller and sends less
+    first, _ = api.outlined(TASK, plan()).parts
+    prediction = mh.predict(TASK, plan(transport="shared"))
+    assert prediction.sources == {"run": 1.0}
+    assert (prediction.summary.steps, prediction.summary.sent_B_per_step) == (4, first.sent_B + first.cut_B)
+
+
+def test_its_modelled_step_pays_for_the_exchanges_on_each_cluster():
+    task = replace(TASK, data=(torch.randn(48, 64), torch.arange(48) % 10))  # all batches are full
+    first, _ = api.outlined(task, plan()).parts
+    slow, fast = (
+        mh.predict(task, plan(transport="auto"), make_cluster(latency_s=latency_s), memory=False).summary
+        for latency_s in (2.0, 1.0)
+    )
+    assert slow.sent_B_per_step == fast.sent_B_per_step == first.sent_B + first.cut_B
+    # One profile serves both clusters, so they differ only by a second of latency in each of three exchanges:
+    # the layer's outputs, the gradients of its inputs, and the gradients of the replicated parameters.
+    assert slow.step_parts_s.compute == fast.step_parts_s.compute
+    assert slow.step_s.median - fast.step_s.median == pytest.approx(3.0)
 
 
 def test_a_wrong_option_is_refused_with_the_right_ones():

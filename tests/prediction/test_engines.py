@@ -110,7 +110,7 @@ def test_the_gain_of_a_chain_counts_the_samples_of_one_pass():
 def test_a_step_from_tables_of_operators_has_the_engines_gain(model, is_chain, monkeypatch):
     priced = SimpleNamespace(compute_s=1.0, seconds={"update": 0.25}, error_s=0.0, total_s=1.25)
     monkeypatch.setattr(compute_time, "_nearest_rows", lambda *_: ((), 1, 1))
-    monkeypatch.setattr(compute_time.operators, "price", lambda *_, **__: priced)
+    monkeypatch.setattr(compute_time.operator_tables, "price", lambda *_, **__: priced)
     task = Task(model=MODELS[model](), data="digits")
     given = Given(task, cluster.load("dgx_a100"), *built(task, None), False, None)
     eager, native = (

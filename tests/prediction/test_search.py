@@ -18,6 +18,7 @@ from manyhands.prediction.search import costs, race, ranker, ranking, space
 from manyhands.prediction.search.findings import Findings
 from manyhands.prediction.search.ranking import Point, Ranked, Refused
 from manyhands.prediction.step_time import Prediction
+from manyhands.simulation.scaling.sweep import KNEE, Sweep, compute_gain
 
 EPOCH = 1000
 FACTS = Facts(cores=64, batch_size=100)
@@ -292,15 +293,11 @@ def test_the_knee_is_the_last_doubling_that_makes_it_half_as_fast_again():
     st.lists(st.tuples(st.integers(1, 10_000), st.floats(1e-6, 1e3)), min_size=1, max_size=9, unique_by=lambda x: x[0])
 )
 def test_the_knee_is_on_the_curve_and_all_up_to_it_gain_enough(points):
-    made, before = [], None
-    for workers, epoch_s in sorted(points):
-        gain = None if before is None else (before / epoch_s)
-        made.append(Point(workers, epoch_s, gain, Plan()))
-        before = epoch_s
-    knee = ranking.knee(made)
-    reached = made[: made.index(knee) + 1]
-    assert all(p.gain >= ranking.KNEE for p in reached[1:])
-    assert knee is made[-1] or made[made.index(knee) + 1].gain < ranking.KNEE
+    sweep = Sweep(tuple(Point(workers, epoch_s, None, Plan()) for workers, epoch_s in sorted(points)))
+    gains = [compute_gain(fewer, more) for fewer, more in itertools.pairwise(sweep.points)]
+    knee = sweep.points.index(sweep.knee)
+    assert all(gain >= KNEE for gain in gains[:knee])
+    assert knee == len(gains) or gains[knee] < KNEE
 
 
 # -- measured ----------------------------------------------------------------------------------------------------------

@@ -3,6 +3,7 @@
 import copy
 import dataclasses
 import json
+import math
 import shlex
 import sys
 import time
@@ -22,8 +23,9 @@ from manyhands.errors import BadInput, NonFiniteLoss, WorkerFailed
 from manyhands.launch.interruption import Terminated
 from manyhands.operators.bindings import library
 from manyhands.prediction.search import costs
-from manyhands.prediction.search.target import Curve, Target
+from manyhands.prediction.search.target import Curve
 from manyhands.prediction.step_time.extrapolation import ShortRun
+from manyhands.simulation.scaling.target import Target
 from tests.prediction.test_search import prediction
 
 TASK = mh.Task(model="perceptron(hidden=16)", data="digits", optimizer="sgd(lr=0.5)")
@@ -187,7 +189,10 @@ def test_the_advised_options_name_the_cpu_only_beside_a_gpu(monkeypatch, gpus, d
 
 def test_the_samples_to_a_target_lie_between_two_evaluations():
     history = [{"samples": n, "test_loss": loss} for n, loss in ((100, None), (200, 1.0), (300, 0.6), (400, 0.2))]
-    assert [Target("test_loss", value, False).samples(history) for value in (2.0, 0.5, 0.1)] == [200, 325, None]
+    curves = [Curve(Target("test_loss", value, higher=False), deadline=math.inf) for value in (2.0, 0.5, 0.1)]
+    for curve in curves:
+        curve.history = history
+    assert [curve.samples_to_target for curve in curves] == [200, 325, None]
 
 
 def test_with_a_target_a_plan_with_quick_steps_loses_if_it_needs_more_samples(steps):

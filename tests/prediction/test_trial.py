@@ -1,6 +1,7 @@
 """Predictions from short real runs: they are the plan's own steps, leave no trace, and their error bar covers."""
 
 import dataclasses
+import math
 
 import numpy as np
 import pytest
@@ -8,6 +9,7 @@ import torch
 from torch.utils.data import DataLoader, TensorDataset
 
 import manyhands as mh
+from manyhands import api
 from manyhands._internal.host import cpus
 from manyhands.api.common import resolve_plan, trial_run
 from manyhands.cli import summary
@@ -28,6 +30,7 @@ ALONE = mh.Plan(workers=1, threads=1, engine="eager")
 def brief(monkeypatch):
     monkeypatch.setattr(trial_run, "MOST_STEPS", 8)
     monkeypatch.setattr(trial_run, "RUNS", 2)
+    monkeypatch.setattr(trial_run, "LONGEST_S", math.inf)
 
 
 def taking(monkeypatch, *steps_s):
@@ -116,7 +119,7 @@ def test_the_users_model_and_random_numbers_stay_as_they_were(by_factory):
     before = {name: value.clone() for name, value in model.state_dict().items()}
     generators = np.random.get_state()[1].tolist(), torch.get_rng_state().tolist()
     task = mh.Task(model=(lambda: model) if by_factory else model, data=data, batch_size=10)
-    assert mh.predict(task, ALONE, memory=False).runs
+    assert mh.predict(task, ALONE, memory=False).runs == trial_run.RUNS
     torch.testing.assert_close(dict(model.state_dict()), before, rtol=0, atol=0)
     assert (np.random.get_state()[1].tolist(), torch.get_rng_state().tolist()) == generators
 
@@ -134,7 +137,7 @@ class PartlyUsed(torch.nn.Module):
 def test_short_runs_leave_the_warnings_to_the_real_run(transport, capfd, caplog):
     task = mh.Task(model=PartlyUsed(), data=(torch.randn(20, 4), torch.arange(20) % 3), batch_size=10)
     plan = mh.Plan(workers=2, transport=transport, engine="eager")
-    assert mh.predict(task, plan, memory=False).runs
+    assert mh.predict(task, plan, memory=False).runs == trial_run.RUNS
     assert "not updated" not in caplog.text + capfd.readouterr().err
     mh.train(task, ALONE, progress=False)
     assert caplog.text.count("not updated") == 1
@@ -156,9 +159,8 @@ def test_a_stream_keeps_its_place_and_a_loss_its_buffers():
 
     rows, loss = Rows(), Counting()
     loss.register_buffer("seen", torch.zeros(()))
-    assert mh.predict(
-        mh.Task(model=torch.nn.Linear(4, 3), data=rows, loss=loss, batch_size=10, steps=9), ALONE, memory=False
-    ).runs
+    task = mh.Task(model=torch.nn.Linear(4, 3), data=rows, loss=loss, batch_size=10, steps=9)
+    assert mh.predict(task, ALONE, memory=False).runs == trial_run.RUNS
     assert (rows.place, loss.seen) == (0, 0)
 
 
@@ -220,4 +222,11 @@ def test_a_machine_that_is_not_calibrated_has_its_own_cores(monkeypatch):
 @pytest.mark.slow
 @pytest.mark.parametrize("network", unseen.NETWORKS)
 def test_the_frozen_networks_are_predicted(network):
-    assert mh.predict(trials.task_of(network, 32), ALONE).runs
+    task = trials.task_of(network, 32)
+    prediction = mh.predict(task, ALONE)
+    summary = prediction.summary
+    model, _ = api.built(task, None)
+    assert (prediction.runs, prediction.sources) == (trial_run.RUNS, {"run": 1.0})
+    assert summary.parameters == sum(parameter.numel() for parameter in model.parameters())
+    assert (summary.global_batch, summary.sent_B_per_step) == (32, 0)
+    assert summary.peak_memory_B > 2 * 4 * summary.parameters  # weights and gradients in float32

@@ -4,6 +4,7 @@ import json
 
 import pytest
 
+from manyhands.simulation.costs.compute import StepCost
 from manyhands.studies.grid import Grid, Study
 from manyhands.studies.runner import duration as estimating
 from manyhands.studies.runner.duration import Timing, estimate
@@ -21,7 +22,7 @@ def timed(monkeypatch):
         asked.append((each.task.model, shares))
         if each.task.model == "perceptron":
             raise RuntimeError("it breaks")
-        return Timing(200, 1.0, tuple((b, 1e-3 * b) for b in sorted({shares[0], shares[-1]})), 2.0)
+        return Timing(200, 1.0, StepCost.from_points({b: 1e-3 * b for b in (shares[0], shares[-1])}), 2.0)
 
     monkeypatch.setattr(estimating, "_timed", timing)
     monkeypatch.setattr(estimating, "_start_s", lambda transport, workers: 3.0)
@@ -130,9 +131,9 @@ def test_it_is_data_too(timed):
 
 
 def test_a_line_between_the_shares_that_were_timed():
-    timing = Timing(100, 0.0, ((10, 0.1), (50, 0.3)), 0.0)
-    assert [timing.step(b) for b in (10, 30, 50)] == pytest.approx([0.1, 0.2, 0.3])
-    assert Timing(100, 0.0, ((10, 0.1),), 0.0).step(10) == 0.1
+    cost = StepCost.from_points({10: 0.1, 50: 0.3})
+    assert [cost.compute(b) for b in (10, 30, 50)] == pytest.approx([0.1, 0.2, 0.3])
+    assert StepCost.from_points({10: 0.1}).compute(10) == 0.1
 
 
 def test_real_steps_are_timed():

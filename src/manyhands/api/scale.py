@@ -19,7 +19,8 @@ from manyhands.interfaces import Strategy
 from manyhands.optim import optimizers
 from manyhands.plan import Decided, Plan, strategy_from
 from manyhands.plan.engines import EAGER
-from manyhands.simulation.scaling import Curve, Scaling, Size, knee_of, steps_for
+from manyhands.simulation.scaling.result import Curve, Scaling, Size, steps_for
+from manyhands.simulation.scaling.sweep import list_doublings
 from manyhands.task import Task, described
 
 if TYPE_CHECKING:
@@ -71,7 +72,6 @@ def scale(
     reason; if none can, the first reason is raised as `BadInput`.
     """
     from manyhands.cluster import Cluster, load
-    from manyhands.prediction.search.ranking import KNEE
     from manyhands.simulation.faults.failures import failures_from
     from manyhands.simulation.simulator import Options, kinds
 
@@ -104,7 +104,7 @@ def scale(
             except BadInput as error:
                 refused.append((str(strategy), count, str(error)))
         if sizes:
-            curves.append(Curve(str(strategy), tuple(sizes), knee_of(sizes, KNEE)))
+            curves.append(Curve(tuple(sizes), str(strategy)))
     if not curves:
         raise BadInput(refused[0][2])
     title = f"{described(task.model)} on {alone.splits.name}, on {target.name}"
@@ -130,7 +130,7 @@ def _check_plans(
     from manyhands.simulation.simulator import refuse_cuts
 
     errors = []
-    for strategy, count in itertools.product(chosen, sorted(workers or _powers_of_two(DEFAULT_WORKERS))):
+    for strategy, count in itertools.product(chosen, sorted(workers or list_doublings(1, DEFAULT_WORKERS))):
         grown = replace(task, batch_size=task.batch_size * (count if grow_batch else 1))
         try:
             refuse_cuts(Decision(grown, replace(plan, strategy=strategy, workers=count, engine=EAGER), cluster).plan)
@@ -140,10 +140,6 @@ def _check_plans(
         else:
             return
     raise errors[0]
-
-
-def _powers_of_two(most: int) -> list[int]:
-    return [2**k for k in range(most.bit_length())]
 
 
 def _first_run(alone: Decision, cluster: Cluster, options: Options, data_dir: str | os.PathLike[str] | None) -> Sized:
@@ -187,10 +183,11 @@ class _Runs:
     critical_batch: float | None
     price: float | None
 
-    def counts(self) -> list[int]:
+    def counts(self) -> tuple[int, ...]:
         """Powers of two, up to one sample for each worker, or to the whole run in one batch."""
         useful = self.first.extent()[0] if self.grow_batch else self.first.batch_size
-        return _powers_of_two(min(useful, self.cluster.devices or DEFAULT_WORKERS, DEFAULT_WORKERS))
+        most = min(useful, self.cluster.devices or DEFAULT_WORKERS, DEFAULT_WORKERS)
+        return tuple(count for count in list_doublings(1, most) if count.bit_count() == 1)
 
     def size(self, plan: Plan) -> Size:
         """Simulates one plan."""

@@ -37,8 +37,8 @@ if TYPE_CHECKING:
     from manyhands.prediction.context import Given
     from manyhands.prediction.search.findings import Samples
     from manyhands.prediction.search.ranking import Ranking
-    from manyhands.prediction.search.target import Target
     from manyhands.prediction.step_time import Source
+    from manyhands.simulation.scaling.target import Target
 
 #: The default time of a search that runs plans or lets them learn. With the start of Python it stays under a minute.
 SECONDS = 50.0
@@ -75,10 +75,10 @@ def search(
         ranking = mh.search(mh.Task(model="cnn", data="mnist"), target="accuracy=0.97")
         ranking.choice.plan, ranking.ties, ranking.worth.knee.workers
 
-    Candidates are all combinations of the lists, each of which has a default (`prediction.search.space`). Plans that cannot
-    work or do not fit into memory are in ``refused`` with the reason. The others are ranked by the time of an epoch. On
-    this machine they are run for a moment, the fastest several times; with ``cluster`` or ``compute`` they are
-    modelled. Your model stays untrained. Ctrl-C returns the answer so far, with ``interrupted`` set.
+    Candidates are all combinations of the lists, each of which has a default (`prediction.search.space`). Plans that
+    cannot work or do not fit into memory are in ``refused`` with the reason. The others are ranked by the time of an
+    epoch. On this machine they are run for a moment, the fastest several times; with ``cluster`` or ``compute`` they
+    are modelled. Your model stays untrained. Ctrl-C returns the answer so far, with ``interrupted`` set.
 
     seconds    how long the search may take (default: 50, or no limit if plans are only modelled); it may end earlier
     target     rank by the time to a result on the test set: ``accuracy=0.97``, ``loss=0.3`` or a metric; by default the
@@ -87,7 +87,7 @@ def search(
     plan       options that all plans have in common
     limit      the largest number of plans
     measure    run this many of the best plans three times at least
-    study      the samples to a target as a study has measured them (`studies.analysis.target_samples.samples_to_target`)
+    study      samples to a target as measured by a study (`studies.analysis.target_samples.samples_to_target`)
     fresh      measure the steps of a model again; otherwise they are reused for a day. Runs are never reused
 
     Raises `BadInput` before anything is measured; one plan that cannot work raises nothing.

@@ -1,15 +1,13 @@
 """What a plan costs, before it is run.
 
-prediction/    the time of a step, from measured computing and the prices of its exchanges
-memory/        how much memory each worker needs
-search/        prices and ranks many plans
-calibration/   measures this machine: transports, memory, arithmetic
-operators/     tables of how long torch's operators take inside a training step
-published/     formulas from papers, to compare with
+profiles/          what a step computes and exchanges, on no particular cluster; its sources and its cache
+step_time/         the cost of a step, from a profile and a cluster; or from short real runs
+memory/            how much memory each worker needs
+search/            estimates and ranks many plans
+calibration/       measures this machine: transports, memory, arithmetic
+operator_tables/   how long torch's operators take inside a training step
+analytic/          counts a step's operations without running it, and estimates their time from a data sheet
+auto/              decides ``compress=auto`` by trying the candidates, and ``engine=auto`` by a rule
 
-measuring      `measure(crew, job)`, by which workers measure anything here
-profile        measures a worker's own step for a moment; `exchanges`, `visits` and `lone_stage` measure parts of it
-operations     lists what a step computes and moves, without running it; `specification` prices that by a data sheet
-
-`compressor_choice` decides ``compress=auto`` by trying the candidates, `engine_choice` ``engine=auto`` by a rule.
+The cost of a single exchange is in `simulation.costs.exchange`.
 """

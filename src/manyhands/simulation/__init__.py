@@ -1,10 +1,11 @@
 """Training in virtual time: runs the strategies as if on a cluster that need not exist.
 
-    values     real gradients of many virtual workers in one process: loss and accuracy against virtual time
-    sizes      no values at all: time and traffic of thousands of workers
-    large      approximates `sizes` for 100,000 workers, or for very many steps
+    with_gradients   real gradients of many virtual workers in one process: loss and accuracy against virtual time
+    sized/           no values at all: time and traffic of thousands of workers, approximated for 100,000
+    costs/           the cost of an exchange, of computing and of compression
+    faults/          stragglers and failures
+    scaling/         the time to a target, and how it changes with the number of workers
 
 A strategy uses a `Replica` and a `Communicator` as in real training. Here the replica advances the virtual clock by the
-cost of computing (`pace`, `stragglers`), and the communicator by the cost of its operations on a cluster
-(`exchange_prices`). `failures` adds breakdowns, `spans` records who did what when.
+cost of computing, and the communicator by the cost of its operations on a cluster. `spans` records who did what when.
 """

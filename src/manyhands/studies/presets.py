@@ -12,6 +12,7 @@ from manyhands._internal.host import cpus
 from manyhands.data.built_in import mnist
 from manyhands.errors import ManyhandsError
 from manyhands.operators.bindings import library
+from manyhands.simulation.scaling.sweep import list_doublings
 from manyhands.strategies import strategies
 from manyhands.studies.analysis.plan_stats import SEEDS
 from manyhands.studies.grid import PER_WORKER, Grid, Study, Value, overridden
@@ -50,18 +51,9 @@ RECIPES = {
 }
 
 
-def worker_counts(most: int) -> tuple[int, ...]:
-    """1, 2, 4 … and ``most``.
-
-    >>> worker_counts(6)
-    (1, 2, 4, 6)
-    """
-    return (*(2**i for i in range(most.bit_length()) if 2**i < most), most)
-
-
 def _workers(most: int | None) -> tuple[int, ...]:
     """1, 2, 4 … up to one worker per core; up to 2 on a single core, so that every strategy can run."""
-    return worker_counts(most or max(cpus.cores(), 2))
+    return list_doublings(1, most or max(cpus.cores(), 2))
 
 
 def default(
@@ -166,7 +158,7 @@ def compare(most: int | None = None, *, quick: bool = False, task: Mapping[str, 
     for batch in batches:
         of_task: Factors = {f"task.{batch_key}": (batch,), "task.seed": seeds}
         evaluate = _when_to_evaluate(table, batch if batch_key == "batch_size" else None)
-        single = _one_process(_few(worker_counts(cores)))
+        single = _one_process(_few(list_doublings(1, cores)))
         grids.append(Grid({**of_task, **single}, "one process", evaluate=evaluate))
         parallel = tuple(count for count in workers if count > 1)
         if parallel:
@@ -273,7 +265,7 @@ def scaling(most: int | None = None, *, quick: bool = False) -> Study:
     ``quick``: only shared memory, fewer steps, and two rounds, the least that gives a law an interval.
     """
     most_workers = max(_workers(most))
-    workers = tuple(sorted({*range(1, min(most_workers, 4) + 1), *worker_counts(most_workers)}))
+    workers = tuple(sorted({*range(1, min(most_workers, 4) + 1), *list_doublings(1, most_workers)}))
     parallel = workers[1:]
     grids = []
     batches: dict[str, Factors] = {

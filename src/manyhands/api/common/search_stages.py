@@ -32,8 +32,9 @@ from manyhands.prediction.search import race, ranker
 from manyhands.prediction.search.findings import Findings
 from manyhands.prediction.search.memory_filter import plain
 from manyhands.prediction.search.ranking import Ranked, key
-from manyhands.prediction.search.target import Curve, Target
+from manyhands.prediction.search.target import Curve
 from manyhands.prediction.step_time.extrapolation import ShortRun, extrapolated
+from manyhands.simulation.scaling.target import Target
 from manyhands.training.evaluation.best import OWN, figure_in
 from manyhands.training.partitioning import rehearsed
 

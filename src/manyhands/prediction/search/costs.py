@@ -2,13 +2,11 @@
 
     crowd      (workers side by side, threads of each): they slow each other down through caches and memory
     share      samples of one pass: ⌈⌈B / replicas⌉ / micro-batches⌉
-    compute    micro-batches × a straight line between the known shares of the crowd
 
-For each crowd, at most `KNOTS` shares are measured by one team of workers. They run a step of plain synchronous
-training, so a strategy's own arithmetic is not included. If a plan needs a different step (a cut model, or a compressor
-or rule that reads values), that step itself is measured, for at most `MEASURINGS` plans.
-
-Approximation: half as many samples in two passes take as long as two steps of that share, with update and rest once.
+For each crowd, at most `KNOTS` shares are measured by one team of workers; `prediction.profiles.grid` interpolates
+between them. They run a step of plain synchronous training, so a strategy's own arithmetic is not included. If a plan
+needs a different step (a partitioned model, or a compressor or rule that reads values), that step itself is measured,
+for at most `MEASURINGS` plans.
 """
 
 from __future__ import annotations
@@ -18,7 +16,6 @@ import functools
 import math
 import time
 from collections.abc import Sequence
-from typing import NamedTuple
 
 import torch
 
@@ -32,13 +29,15 @@ from manyhands.plan import Decided
 from manyhands.plan.partitioning import cut_of
 from manyhands.prediction import step_time
 from manyhands.prediction.context import Given
+from manyhands.prediction.profiles.grid import interpolate_profiles
+from manyhands.prediction.profiles.profile import StepProfile
 from manyhands.prediction.profiles.step_profile import co_runners, profiles
 from manyhands.prediction.search.memory_filter import Room, plain
 from manyhands.prediction.search.ranker import Pricer
-from manyhands.prediction.step_time import ERRORS, Computed, Prediction, Source
+from manyhands.prediction.step_time import ERRORS, Prediction, Source
+from manyhands.prediction.step_time.compute_time import computing
 from manyhands.simulation.costs.compute import StepCost
 from manyhands.simulation.costs.exchange import Prices
-from manyhands.simulation.faults.stragglers import Delays, Recorded
 from manyhands.simulation.replica import Sizes
 from manyhands.simulation.result import Outcome
 from manyhands.simulation.sized import run
@@ -57,14 +56,6 @@ MEASURINGS = 8
 Crowd = tuple[int, int, str]
 
 
-class Knot(NamedTuple):
-    """The computing time of a crowd at one share, and the step that it comes from."""
-
-    samples: float
-    seconds: float
-    computed: Computed
-
-
 class Costs(Room, Pricer):
     """Prices plans for a task on a cluster; `Room` checks their memory."""
 
@@ -72,7 +63,7 @@ class Costs(Room, Pricer):
         super().__init__(given)
         self._fresh = fresh
         self._compute: Source = compute or ("measured" if given.on_cores else "roofline")
-        self._knots: dict[Crowd, list[Knot]] = {}
+        self._profiles: dict[Crowd, list[StepProfile]] = {}
         self._failures: dict[Crowd, ManyhandsError] = {}  # raised for each plan of the crowd
         self._how = functools.cache(_how)
         self.measuring_s = 0.0
@@ -87,7 +78,7 @@ class Costs(Room, Pricer):
             chosen = spread_out(sorted(shares), KNOTS)
             whole = [plan for plan in shares.values() if not cut_of(plan).divides]  # only these may use a faster engine
             try:
-                self._knots[crowd] = self._measured_knots(crowd, chosen, next(iter(whole or shares.values())))
+                self._profiles[crowd] = self._profile_crowd(crowd, chosen, next(iter(whole or shares.values())))
             except ManyhandsError as e:
                 self._failures[crowd] = e
         self.measuring_s += time.perf_counter() - began
@@ -97,7 +88,7 @@ class Costs(Room, Pricer):
         if how == "numbers":
             if self._compute != "measured":
                 if cut_of(plan).divides:
-                    self._computing(self._given.task, plan)  # raises as `predict` does: parts can only be measured
+                    self._get_profile(self._given.task, plan)  # raises as `predict` does: parts can only be measured
                 return "", 0.0
             _check_measurable(plan)
             return f"{MEASURINGS} plans whose own step is measured", 1 / MEASURINGS
@@ -108,20 +99,18 @@ class Costs(Room, Pricer):
 
     def least_s(self, plan: Decided) -> float:
         """A lower bound for an epoch: the work divided evenly among all workers, and no exchange."""
-        cost = self._computed(plan).cost
+        cost = self._interpolate_profile(plan).cost
         return self._given.steps_per_epoch * float(cost.compute(self._given.share(plan))) * (1 - ERRORS["grid"])
 
     def price(self, plan: Decided) -> Prediction:
         how = "numbers" if cut_of(plan).divides else self._how(plan.strategy, min(plan.workers, 2))
-        computed = None if how == "numbers" else self._computed(plan)
+        profile = None if how == "numbers" else self._interpolate_profile(plan)
         steps = self._steps(plan, RANK_STEPS if how == "ranks" else STEPS)
         task = self._given.task
         if (task.steps or (task.epochs or 1) * self._given.steps_per_epoch) < steps:  # a short run may never exchange
             task = dataclasses.replace(task, epochs=None, steps=steps)
         given = dataclasses.replace(self._given, task=task)
-        return step_time.predicted(
-            given, plan, compute=self._compute, fresh=self._fresh, computed=computed, steps=steps
-        )
+        return step_time.predicted(given, plan, compute=self._compute, fresh=self._fresh, profile=profile, steps=steps)
 
     def _steps(self, plan: Decided, fewest: int) -> int:
         """``fewest`` steps, rounded up to whole periods of the strategy's exchanges."""
@@ -139,8 +128,8 @@ class Costs(Room, Pricer):
         """Samples of one pass; for a cut model an even share of the work, which `least_s` needs."""
         return max(math.ceil(self._given.share(plan) / _passes(plan)), 1)
 
-    def _measured_knots(self, crowd: Crowd, shares: Sequence[int], like: Decided) -> list[Knot]:
-        """Measures or calculates a crowd's step at ``shares``; the knots are in ascending order of samples."""
+    def _profile_crowd(self, crowd: Crowd, shares: Sequence[int], like: Decided) -> list[StepProfile]:
+        """Measure or calculate the profiles of a crowd's plain step at ``shares``."""
         given, (side_by_side, threads, device) = self._given, crowd
         keeps_transport = device != "cpu" or transport_named(like.transport).races()
         transport = like.transport if keeps_transport else between_processes()
@@ -149,45 +138,17 @@ class Costs(Room, Pricer):
         batches = [min(share * side_by_side, len(given.splits.train)) for share in shares]
         if self._compute == "measured":
             profiles(given, alike, batches, fresh=self._fresh)
-        knots: dict[float, Knot] = {}
-        for batch in batches:
-            task = dataclasses.replace(given.task, batch_size=batch)
-            computed = self._computing(task, alike)
-            cost = computed.cost
-            for samples, seconds in cost.points or ((float(cost.samples), cost.compute_s),):
-                knots[samples] = Knot(samples, seconds, computed)
-        return [knots[samples] for samples in sorted(knots)]
+        return [self._get_profile(dataclasses.replace(given.task, batch_size=batch), alike) for batch in batches]
 
-    def _computing(self, task: Task, plan: Decided) -> Computed:
-        given = dataclasses.replace(self._given, task=task)
-        return step_time.computing(given, plan, compute=self._compute, fresh=False)
+    def _get_profile(self, task: Task, plan: Decided) -> StepProfile:
+        return computing(dataclasses.replace(self._given, task=task), plan, compute=self._compute, fresh=False)
 
-    def _computed(self, plan: Decided) -> Computed:
-        """How long ``plan`` computes, interpolated between the known shares of its crowd."""
-        if self._crowd(plan) in self._failures:
-            raise self._failures[self._crowd(plan)]
-        knots, passes, share = self._knots[self._crowd(plan)], _passes(plan), self._pass_samples(plan)
-        nearest = min(knots, key=lambda knot: abs(knot.samples - share))
-        points = tuple((knot.samples * passes, knot.seconds * passes) for knot in knots)
-        workers, nearest_step = plan.workers, nearest.computed
-        cost = StepCost(
-            nearest.seconds * passes,
-            nearest_step.cost.update_s,
-            nearest.samples * passes,
-            nearest_step.cost.elements,
-            nearest_step.cost.rest_s,
-            points if len(points) > 1 else (),
-        )
-        if nearest_step.measured is None:
-            return dataclasses.replace(nearest_step, cost=cost, delays=Delays((), workers, self._given.task.seed))
-        interpolated = passes > 1 or abs(nearest.samples - share) > 0.5
-        return dataclasses.replace(
-            nearest_step,
-            cost=cost,
-            delays=Recorded(nearest_step.measured.factors, workers),
-            source="grid" if interpolated else "measured",
-            measured=None,
-        )
+    def _interpolate_profile(self, plan: Decided) -> StepProfile:
+        """Interpolate the profile of ``plan`` between the known shares of its crowd."""
+        crowd = self._crowd(plan)
+        if crowd in self._failures:
+            raise self._failures[crowd]
+        return interpolate_profiles(self._profiles[crowd], self._pass_samples(plan), _passes(plan))
 
 
 def _check_measurable(plan: Decided) -> None:

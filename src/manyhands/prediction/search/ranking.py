@@ -1,8 +1,6 @@
 """Ranks plans by their cost, and says how certain the order is and how many workers are worth it. Pure.
 
     bars overlap   t_j (1 − e_j) ≤ t_1 (1 + e_1), t_1 the first of the order: the two may change places
-    gain           (t(w₁) / t(w₂))^(1 / log₂(w₂ / w₁)): the speed-up of doubling the workers, from one count to the next
-    knee           the last count up to which every gain is at least `KNEE`
     price          workers × hours of an epoch × price of a worker-hour
 
 Plans that learn from a sample as one process does (`Strategy.exact`) are ranked by the time of an epoch. How many
@@ -13,18 +11,17 @@ If any plan has run, the first is one that has; and it has one worker unless mor
 
 from __future__ import annotations
 
-import math
 import re
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, Literal
 
 from manyhands.interfaces import StepParts
 from manyhands.plan import Decided, Plan
 from manyhands.prediction.step_time import Prediction
+from manyhands.simulation.scaling.sweep import KNEE as KNEE
+from manyhands.simulation.scaling.sweep import Sweep, compute_gain
 
-#: The least speed-up from doubling the workers that is worth it: three quarters of the ideal one.
-KNEE = 1.5
 #: How many plans are printed.
 SHOWN = 10
 #: Several workers are chosen if they beat one by this much, and by half of their error bar.
@@ -118,15 +115,15 @@ class Point:
     plan: Decided
     price: float | None = None
 
+    @property
+    def time_s(self) -> float:
+        """The time that a `Sweep` compares."""
+        return self.epoch_s
+
 
 @dataclass(frozen=True)
-class Worth:
+class Worth(Sweep[Point]):
     """How many workers are worth it, for one way to divide the work."""
-
-    points: tuple[Point, ...]
-    knee: Point
-    fastest: Point
-    cheapest: Point
 
     def as_dict(self) -> dict[str, Any]:
         """Plain values, ready for JSON."""
@@ -290,28 +287,10 @@ def worth(choice: Ranked, ranked: Sequence[Ranked], price: float | None = None) 
             best[workers] = entry
     points: list[Point] = []
     for workers, entry in sorted(best.items()):
-        before = points[-1] if points else None
-        gain = None
-        if before is not None:
-            gain = (before.epoch_s / entry.epoch_s) ** (1 / math.log2(workers / before.workers))
-        paid = None if price is None else workers * entry.epoch_s / 3600 * price
-        points.append(Point(workers, entry.epoch_s, gain, entry.plan, paid))
-    return Worth(
-        tuple(points),
-        knee(points),
-        min(points, key=lambda p: p.epoch_s),
-        min(points, key=lambda p: p.workers * p.epoch_s),
-    )
-
-
-def knee(points: Sequence[Point]) -> Point:
-    """The last point up to which every gain is at least `KNEE`; ``points`` are in ascending order of workers."""
-    last = points[0]
-    for point in points[1:]:
-        if point.gain is None or point.gain < KNEE:
-            break
-        last = point
-    return last
+        epoch_price = None if price is None else workers * entry.epoch_s / 3600 * price
+        point = Point(workers=workers, epoch_s=entry.epoch_s, gain=None, plan=entry.plan, price=epoch_price)
+        points.append(replace(point, gain=compute_gain(points[-1], point)) if points else point)
+    return Worth(tuple(points))
 
 
 def _division(plan: Decided) -> tuple[str, str, bool]:

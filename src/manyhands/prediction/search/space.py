@@ -23,6 +23,7 @@ from manyhands.communication.topology import Mesh, parse_mesh
 from manyhands.errors import BadInput, InvalidPlan, Problem
 from manyhands.plan import Plan
 from manyhands.plan.description import strategy_from
+from manyhands.simulation.scaling.sweep import list_doublings
 
 #: Strategies that trained as well as plain SGD with their defaults (docs/strategies.md), by how much they wait for.
 STRATEGIES = ("synchronous", "synchronous(update='replicated')", "local", "ssp", "gossip")
@@ -162,15 +163,6 @@ def _as_text(value: Any, read: Callable[[Any], Any], cure: str, problems: list[P
     return str(parsed)
 
 
-def powers_of_two(most: int) -> tuple[int, ...]:
-    """1, 2, 4 … up to ``most``, and ``most`` itself.
-
-    >>> powers_of_two(6)
-    (1, 2, 4, 6)
-    """
-    return tuple(sorted({*(2**n for n in range(most.bit_length()) if 2**n <= most), most}))
-
-
 def asked(
     lists: dict[str, Any], cluster: Cluster, *, here: bool, cores: int, most: int, base: Plan, limit: int
 ) -> list[Plan]:
@@ -180,7 +172,7 @@ def asked(
     at most ``most``, the samples of a batch.
     """
     available = cores if here else cluster.devices or NODES * cluster.devices_per_node
-    lists = {"workers": powers_of_two(max(min(available, most), 1))} | lists
+    lists = {"workers": list_doublings(1, max(min(available, most), 1))} | lists
     space = Space(**lists, cores=cores if here else None, base=base)
     plans = list(itertools.islice(space.plans(), min(limit, limits.MAX_PLANS) + 1))
     workers = ",".join(map(str, space.workers))

@@ -1,4 +1,4 @@
-"""The result that a search ranks plans by, and the samples that a plan needs to reach it.
+"""Finds the samples that a plan needs to reach the target of a search.
 
 The plan learns the user's data in a simulation with real gradients, with the task's seed. It is evaluated at growing
 intervals, and the samples are interpolated between the last evaluation that misses the target and the first that
@@ -11,7 +11,7 @@ import contextlib
 import dataclasses
 import math
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from typing import Any
 
 from manyhands.errors import BadInput, ManyhandsError
@@ -19,6 +19,7 @@ from manyhands.plan.engines import EAGER
 from manyhands.prediction.context import Given
 from manyhands.prediction.search.ranking import Ranked
 from manyhands.simulation import simulator
+from manyhands.simulation.scaling.target import Target
 from manyhands.training.evaluation.best import OWN, figure_in
 
 #: Each evaluation is this much further into the run than the one before, which bounds the error of the samples.
@@ -29,32 +30,6 @@ EVALUATED_PER_TRAINED = 3
 MOST_EPOCHS = 100
 
 Record = Mapping[str, Any]
-
-
-@dataclasses.dataclass(frozen=True)
-class Target:
-    """A value to reach on the test set: of ``test_accuracy``, ``test_loss`` or a metric."""
-
-    figure: str
-    value: float
-    higher: bool = True  # is better
-
-    def __str__(self) -> str:
-        return f"{self.figure.replace('test_', 'test ')} {self.value:g}"
-
-    def gap(self, record: Record) -> float:
-        """How far an evaluation is from the target: 0 or less if it reaches it, infinite without the figure."""
-        value = figure_in(record, self.figure)
-        return math.inf if value is None else (self.value - value) * (1 if self.higher else -1)
-
-    def samples(self, history: Sequence[Record]) -> float | None:
-        """The samples after which the evaluations of ``history`` first reach the target; None if none does."""
-        for i, record in enumerate(history):
-            if (gap := self.gap(record)) <= 0:
-                if i == 0 or math.isinf(before := self.gap(history[i - 1])):
-                    return float(record["samples"])
-                return float(record["samples"] + (record["samples"] - history[i - 1]["samples"]) * gap / (before - gap))
-        return None
 
 
 def parse(text: object) -> Target:
@@ -102,7 +77,12 @@ class Curve:
         options = simulator.Options(compute_s=parts.compute, update_s=parts.update, watcher=self)
         with contextlib.suppress(_Over):
             simulator.simulated(task, plan, given.cluster, options, given.model, given.splits)
-        return self._target.samples(self.history)
+        return self.samples_to_target
+
+    @property
+    def samples_to_target(self) -> float | None:
+        """The samples after which the evaluations first reach the target; None if none does."""
+        return self._target.find_crossing((float(each["samples"]), self._get_value(each)) for each in self.history)
 
     def is_due(self, step: int) -> bool:
         """Whether to evaluate after ``step``; the same for all workers, whichever asks first."""
@@ -117,12 +97,16 @@ class Curve:
     def see(self, record: Record) -> None:
         """Note an evaluation."""
         self.history.append(record)
-        if self._target.gap(record) <= 0 or record["samples"] > self._most_samples:
+        if self._target.compute_gap(self._get_value(record)) <= 0 or record["samples"] > self._most_samples:
             raise _Over
 
     @property
     def outcome(self) -> str:
         """How near a run has come that has missed the target, for a sentence."""
-        best = min(self.history, key=self._target.gap, default=None)
-        value = None if best is None else figure_in(best, self._target.figure)
-        return "no figure yet" if value is None else f"at best {value:.4g} in {self.history[-1]['step']:,} steps"
+        best = min(map(self._get_value, self.history), key=self._target.compute_gap, default=math.nan)
+        return "no figure yet" if math.isnan(best) else f"at best {best:.4g} in {self.history[-1]['step']:,} steps"
+
+    def _get_value(self, record: Record) -> float:
+        """Return the target's metric in an evaluation; NaN if it is missing."""
+        value = figure_in(record, self._target.figure)
+        return math.nan if value is None else value

@@ -1,10 +1,8 @@
-"""How long a step of a plan computes, and the source of that figure.
+"""Chooses the source of a step's profile, and calculates the profiles that are not measured.
 
-    measured     the user's own step, in as many processes as there are workers, on this machine
-    operators    the sum of its operators' times, from this machine's tables
-    roofline     the device's specification
-
-In a pipeline it is the longest path through the schedule; the time in which a rank is idle there is the bubble.
+measured     the user's own step, in as many processes as there are workers, on this machine
+operators    the sum of its operators' times, from this machine's tables
+roofline     the device's specification
 """
 
 from __future__ import annotations
@@ -13,21 +11,19 @@ import functools
 import math
 import statistics
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
-from typing import Literal
+from dataclasses import replace
+from types import SimpleNamespace
 
-import numpy as np
 import torch
 
 from manyhands.cluster import Cluster
-from manyhands.cluster.measured import Curve, OperatorTime
+from manyhands.cluster.measured import OperatorTime
 from manyhands.communication.transports.common.events import Operation
 from manyhands.data import Dataset
 from manyhands.errors import BadInput
 from manyhands.models import losses
 from manyhands.operators.operator import Operator
 from manyhands.optim import optimizers
-from manyhands.parallelism.pipeline.scheduling.schedule import Action, makespan
 from manyhands.plan import Decided
 from manyhands.plan.engines import AUTO, EAGER
 from manyhands.plan.partitioning import cut_of
@@ -37,41 +33,17 @@ from manyhands.prediction.auto.engine_choice import find_chain_gain
 from manyhands.prediction.context import Given
 from manyhands.prediction.operator_tables import optimizer_step
 from manyhands.prediction.profiles.cache import Profile
-from manyhands.prediction.profiles.pipeline_stage import END
+from manyhands.prediction.profiles.profile import Source, StepProfile
 from manyhands.prediction.profiles.step_profile import profile
 from manyhands.simulation import timing
-from manyhands.simulation.costs.compression import Coding
 from manyhands.simulation.costs.compute import StepCost
 from manyhands.simulation.costs.exchange import Prices
-from manyhands.simulation.faults.stragglers import Delays, Recorded
 
-#: The sources of a worker's computing time.
-Source = Literal["measured", "operators", "roofline"]
-SOURCES: tuple[Source, ...] = ("measured", "operators", "roofline")
 #: Seconds that fetching of samples is measured.
 FETCH_S = 0.02
 #: Torch's time for forward and backward over the recorded step's, and the relative error of that for one model.
 #: Nine families of models gain 1.2 to 4.3 on one x86-64 core with AVX-512.
 RECORDED_GAIN, GAIN_ERROR = 2.5, 0.5
-
-
-@dataclass(frozen=True)
-class Computed:
-    """How long a step computes, and the source of that figure."""
-
-    cost: StepCost
-    delays: Delays | Recorded
-    #: ``grid``: interpolated between measured shares, see `search.costs`.
-    source: Source | Literal["grid"]
-    spread: float = 0.0
-    measured: Profile | None = None
-    notes: tuple[str, ...] = ()
-    #: In a pipeline: the fraction of its longest path in which each rank is idle.
-    bubble: tuple[float, ...] = ()
-    #: Prices of its exchanges, if they were measured with it.
-    curves: tuple[Curve, ...] = ()
-    #: The part of ``cost.compute_s`` that is exchanges inside a partitioned model, see `add_cut_cost`.
-    cut_s: float = 0.0
 
 
 def computing(
@@ -81,17 +53,17 @@ def computing(
     compute: Source | None,
     fresh: bool,
     asked: Callable[[], Sequence[Operation]] = tuple,
-) -> Computed:
-    """How long a step of ``plan`` computes, from the source ``compute``, or from the best one available.
+) -> StepProfile:
+    """Return the profile of a step of ``plan`` from the source ``compute``, or from the best one available.
 
-    ``asked`` returns what a strategy exchanges if it does not work in lock-step, see `profile`.
+    ``asked`` returns what a strategy exchanges if it does not work in lockstep, see `profile`.
     """
     if compute is None:
         compute = "measured" if given.on_cores else "roofline"
     if compute == "measured":
         measured = profile(given, plan, fresh=fresh, asked=asked)
         notes = () if given.here else ("computing is measured here; the cluster's cores are assumed to be as fast",)
-        return replace(as_measured(plan, measured), notes=notes)
+        return replace(StepProfile(**vars(measured)), notes=notes)
     if cut_of(plan).divides:
         raise BadInput(
             f"compute={compute} with {plan.mesh}, shard={plan.shard}: parts of a model can only be measured, on a "
@@ -101,13 +73,14 @@ def computing(
     if compute != "operators" or not given.here:
         return calculated
     slower = operator_tables.slower(*_nearest_rows(given.cluster, plan))
-    samples = int(calculated.cost.samples)
+    samples = int(calculated.samples)
     return correct_for_now(calculated, slower, fetch_s(given.splits.train, samples, threads=plan.threads))
 
 
-def correct_for_now(calculated: Computed, slower: float, rest_s: float) -> Computed:
-    """``calculated`` from tables, corrected for a machine that is ``slower`` times as slow now; ``rest_s`` is added."""
-    return replace(calculated, cost=replace(calculated.cost.times(slower), rest_s=rest_s))
+def correct_for_now(calculated: StepProfile, slower: float, rest_s: float) -> StepProfile:
+    """Correct a profile from tables for a machine that is ``slower`` times as slow now, and set its ``rest_s``."""
+    cost = calculated.cost.times(slower)
+    return replace(calculated, compute_s=cost.compute_s, update_s=cost.update_s, points=cost.points, rest_s=rest_s)
 
 
 def fetch_s(data: Dataset, samples: int, *, threads: int, seconds: float = FETCH_S) -> float:
@@ -121,28 +94,8 @@ def fetch_s(data: Dataset, samples: int, *, threads: int, seconds: float = FETCH
         return statistics.median(timing.repeated(data.rows, seconds, prepare=draw))
 
 
-def as_measured(plan: Decided, measured: Profile) -> Computed:
-    """The computing time from a measured profile of ``plan``."""
-    # If the measured steps compressed, their coding time is already in ``rest_s``.
-    coding = Coding() if measured.plain else Coding(0.0, 0.0)
-    elements = max(round(measured.elements), 1)
-    cost = StepCost(measured.compute_s, measured.update_s, measured.samples, elements, measured.rest_s, coding=coding)
-    return Computed(
-        cost, Recorded(measured.factors, plan.workers), "measured", measured.spread, measured, curves=measured.curves
-    )
-
-
-def add_cut_cost(computed: Computed, prices: Prices) -> Computed:
-    """Add the cost of the exchanges inside a partitioned model, on the cluster of ``prices``."""
-    if computed.measured is None:
-        return computed
-    prices.begin()
-    cut_s = sum(prices(exchange) * times for exchange, times in computed.measured.cut_exchanges)
-    return replace(computed, cost=replace(computed.cost, compute_s=computed.cost.compute_s + cut_s), cut_s=cut_s)
-
-
-def _calculate(given: Given, plan: Decided, compute: Source) -> Computed:
-    """The computing time of a traced step, at the largest share of a batch and at half of it."""
+def _calculate(given: Given, plan: Decided, compute: Source) -> StepProfile:
+    """Calculate the profile of a traced step, at the largest share of a batch and at half of it."""
     task, cluster, model, splits = given.task, given.cluster, given.model, given.splits
     share = math.ceil(given.share(plan))
     loss, notes, points, spread = losses.build(task.loss), list[str](), [], 0.0
@@ -175,9 +128,18 @@ def _calculate(given: Given, plan: Decided, compute: Source) -> Computed:
         notes.append(f"compute={compute} prices engine=eager, not engine={plan.engine}; use compute=measured")
     elif any(isinstance(module, Operator) for module in model.modules()):
         notes.append(f"compute={compute} prices torch's algorithms, not those of mh.operators; use compute=measured")
-    elements = sum(p.numel() for p in model.parameters() if p.requires_grad)
-    cost = StepCost(points[-1][1], update_s, share, elements, points=tuple(points) if len(points) > 1 else ())
-    return Computed(cost, Delays((), plan.workers, task.seed), compute, spread, notes=tuple(notes))
+    return StepProfile(
+        compute_s=points[-1][1],
+        update_s=update_s,
+        rest_s=0.0,
+        samples=share,
+        elements=sum(p.numel() for p in model.parameters() if p.requires_grad),
+        points=tuple(points),
+        source=compute,
+        spread=spread,
+        plain=True,
+        notes=tuple(notes),
+    )
 
 
 def _nearest_rows(cluster: Cluster, plan: Decided) -> tuple[Sequence[OperatorTime], int, int]:
@@ -193,33 +155,14 @@ def _nearest_rows(cluster: Cluster, plan: Decided) -> tuple[Sequence[OperatorTim
     return table, *min(measured, key=lambda at: (abs(at[0] - wanted[0]), abs(at[1] - wanted[1])))
 
 
-def through_stages(plan: Decided, computed: Computed, prices: Prices) -> Computed:
-    """Replaces a rank's computing time by the longest path through the pipeline, and adds the bubble."""
-    measured = computed.measured
-    assert measured is not None
-    order = cut_of(plan).schedule
-    assert order is not None
-    seconds = {(kind, stage): action_s for kind, stage, action_s in measured.actions}
-    sizes_B = dict(measured.hops)
-    last = {actions[-1] for actions in order.rows}
-    # A stage may itself be cut and exchange in its actions. That time is spread in proportion to computing.
-    stretch = 1 + computed.cut_s / measured.compute_s
-    prices.begin()
+def Computed(cost: StepCost, delays: object, source: Source) -> StepProfile:  # noqa: D103
+    return StepProfile(cost.compute_s, cost.update_s, cost.rest_s, cost.samples, cost.elements, source=source)
 
-    def cost(action: Action) -> float:
-        own_s = stretch * seconds[action.kind, action.stage]
-        return own_s + seconds.get((END, action.stage), 0.0) if action in last else own_s
 
-    def hop_s(before: Action, after: Action) -> float:
-        ranks = order.stage_rank(before.stage), order.stage_rank(after.stage)
-        size_B = sizes_B.get(min(before.stage, after.stage), 0)
-        return prices(Operation("send", size_B, 2, ranks, ranks[0], ranks[1], False, "cut"))
+def as_measured(plan: Decided, measured: Profile) -> StepProfile:  # noqa: D103
+    return StepProfile(**vars(measured))
 
-    span_s = makespan(order, cost, hop_s)
-    busy = [sum(cost(a) for a in actions) / span_s for actions in order.rows]
-    # Differences between stages are already in the path, so each rank varies about its own median.
-    steady = measured.factors / np.median(measured.factors, axis=0)
-    whole_path = replace(measured, compute_s=span_s, factors=steady)
-    path_cost = replace(computed.cost, compute_s=span_s)
-    bubble = tuple(1 - busy_share for busy_share in busy)
-    return replace(computed, cost=path_cost, measured=whole_path, bubble=bubble, cut_s=0.0)
+
+def add_cut_cost(measured: StepProfile, prices: Prices) -> SimpleNamespace:  # noqa: D103
+    cut_s = prices.sum_s(measured.cut_exchanges)
+    return SimpleNamespace(cut_s=cut_s, cost=replace(measured.cost, compute_s=measured.compute_s + cut_s))

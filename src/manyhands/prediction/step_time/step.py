@@ -1,22 +1,18 @@
-"""Predicts what a plan will cost on a cluster, before it is run, with the strategy's own code on priced replicas.
+"""Predicts what a plan will cost on a cluster, before it is run: the cost of its step's profile, with an error bar.
 
-    step    = compute + exposed communication + wait + update (+ bubble), of rank 0 in virtual time
-    error   = √(Σ (share of the step × error of that share's source)²)
+    error = √(Σ (fraction of the step × error of that fraction's source)²)
 
-Computing time comes from the first source available (`computed`):
+Computing time comes from the first source available (`prediction.profiles`):
 
-- the user's own step, measured here (`profile`)
+- the user's own step, measured here
 - this machine's tables of operators
 - the roofline of a device's specification
 
-Communication time does, too:
+Communication time does, too (`simulation.costs.exchange`):
 
-- the plan's own exchanges, measured with the profile (`exchanges`)
+- the plan's own exchanges, measured with the profile
 - the calibrated curves of the plan's transport
 - α + βn of the cluster's links
-
-Strategies run as in `simulation.sized.run`. For a cut model, or a strategy that reads values (a robust rule, a compressor),
-one rank is measured on a mirror, and its steps are repeated for all ranks in lock-step (`virtual_run`).
 """
 
 from __future__ import annotations
@@ -30,15 +26,14 @@ from typing import Any
 from manyhands.errors import BadInput
 from manyhands.interfaces import Measurement, StepParts
 from manyhands.plan import Decided
-from manyhands.plan.partitioning import cut_of
 from manyhands.prediction.context import Given
 from manyhands.prediction.memory.capacity import fits, would_fit
 from manyhands.prediction.memory.footprint import footprint
 from manyhands.prediction.memory.gpu import gpu_notes, gpu_peak_B
 from manyhands.prediction.memory.parts import Memory
-from manyhands.prediction.step_time.compute_time import Computed, Source, add_cut_cost, computing, through_stages
-from manyhands.prediction.step_time.virtual_run import by_sizes, in_lock_step, of_the_whole_run, requested_operations
-from manyhands.simulation.costs.exchange import Prices
+from manyhands.prediction.profiles.profile import Source, StepProfile
+from manyhands.prediction.step_time.compute_time import computing
+from manyhands.prediction.step_time.step_cost import CostEstimate, compute_step_cost, requested_operations
 from manyhands.simulation.spans import Spans
 
 #: Relative errors by the source of a figure, from validation (docs/results.md). ``formula``: how far α-β formulas were
@@ -109,60 +104,36 @@ def predicted(
     *,
     compute: Source | None = None,
     fresh: bool = False,
-    notes: tuple[str, ...] = (),
-    computed: Computed | None = None,
+    profile: StepProfile | None = None,
     steps: int = STEPS,
     spans: Spans | None = None,
 ) -> Prediction:
-    """The predicted cost of a step of ``plan``, which must be decided.
+    """Predict the cost of a step of ``plan``, which must be decided.
 
-    ``computed``: its computing time, if already known. ``steps``: the most steps to simulate. ``spans``: records who
-    did what when, for strategies that run in virtual time.
+    ``profile``: the step's profile, if already known; otherwise it comes from the source ``compute``. ``steps``: the
+    most steps to simulate. ``spans``: records who did what when, for strategies that run in virtual time.
     """
     began = time.perf_counter()
     _check_predictable(plan)
-    cluster, here = given.cluster, given.here
-    transport = plan.transport if here else None
-    if computed is None:
-        computed = computing(given, plan, compute=compute, fresh=fresh, asked=lambda: requested_operations(given, plan))
-    curves = computed.curves if here else ()
-    prices = Prices(cluster, plan.workers, transport, curves)
-    if cut_of(plan).divides:
-        computed = add_cut_cost(computed, prices)
-    profiled = computed.measured is not None and not computed.measured.plain
-    if not profiled and plan.strategy.servers_update:  # otherwise the price of a push includes it
-        itemsize = next((p.element_size() for p in given.model.parameters() if p.requires_grad), 4)
-        prices.serving_s_per_B = computed.cost.update(1) / itemsize
-    if plan.mesh["pipeline"] > 1:
-        computed = through_stages(plan, computed, prices)
-    if cut_of(plan).divides:
-        outcome = in_lock_step(given, plan, computed, prices)
-    else:
-        try:
-            outcome = by_sizes(given, plan, computed, prices, steps=steps, spans=spans)
-        except BadInput:
-            if not profiled:
-                raise  # the profile is of a plain step, whose exchanges are not this strategy's
-            outcome = in_lock_step(given, plan, computed, prices)
-    summary = of_the_whole_run(given, plan, outcome)
-    if computed.bubble:
-        summary = replace(summary, bubble_by_worker=list(computed.bubble))
-    sources = _sources(computed, summary, prices)
+    if profile is None:
+        profile = computing(given, plan, compute=compute, fresh=fresh, asked=lambda: requested_operations(given, plan))
+    estimate = compute_step_cost(given, plan, profile, steps=steps, spans=spans)
+    sources = _split_by_source(profile, estimate)
     error = math.sqrt(
         sum((fraction * ERRORS[name]) ** 2 for name, fraction in sources.items())
-        + computed.spread**2
-        + _spread(prices, sources) ** 2
+        + profile.spread**2
+        + _compute_exchange_spread(estimate, sources) ** 2
     )
-    level = None if plan.workers == 1 else "within" if here else cluster.level(plan.workers)
+    level = None if plan.workers == 1 else "within" if given.here else given.cluster.level(plan.workers)
     return Prediction(
-        plan,
-        cluster.name,
-        summary,
-        error,
-        sources,
-        {} if level is None else {level: summary.sent_B_per_step},
-        (*notes, *computed.notes),
-        time.perf_counter() - began,
+        plan=plan,
+        cluster=given.cluster.name,
+        summary=estimate.summary,
+        error=error,
+        sources=sources,
+        link_B={} if level is None else {level: estimate.summary.sent_B_per_step},
+        notes=profile.notes,
+        took_s=time.perf_counter() - began,
     )
 
 
@@ -203,24 +174,23 @@ def _check_predictable(plan: Decided) -> None:
         )
 
 
-def _spread(prices: Prices, sources: Mapping[str, float]) -> float:
-    """The relative error of the step due to the spread of calibrated prices."""
-    priced_s = sum(prices.sources.values())
-    communication = sum(share for name, share in sources.items() if name in prices.sources)
-    return communication * prices.spread_s / priced_s if priced_s else 0.0
+def _compute_exchange_spread(estimate: CostEstimate, sources: Mapping[str, float]) -> float:
+    """Compute the relative error of the step that is due to the spread of calibrated exchanges."""
+    exchange_s = sum(estimate.exchange_s.values())
+    communication = sum(fraction for name, fraction in sources.items() if name in estimate.exchange_s)
+    return communication * estimate.exchange_spread_s / exchange_s if exchange_s else 0.0
 
 
-def _sources(computed: Computed, summary: Measurement, prices: Prices) -> dict[str, float]:
-    """The share of the step that each source contributes; waiting counts as computing."""
-    parts: StepParts = summary.step_parts_s
-    step_s = parts.compute + parts.communicate + parts.wait + parts.update + computed.cost.rest_s
+def _split_by_source(profile: StepProfile, estimate: CostEstimate) -> dict[str, float]:
+    """Compute the fraction of the step that each source contributes; waiting counts as computing."""
+    parts: StepParts = estimate.summary.step_parts_s
+    step_s = parts.compute + parts.communicate + parts.wait + parts.update + profile.rest_s
     if not step_s:
-        return {computed.source: 1.0}
-    communication_share = parts.communicate / step_s
-    by_price = prices.sources
-    priced_s = sum(by_price.values()) or 1.0
-    shares: dict[str, float] = {computed.source: 1.0 - communication_share}
-    for name, seconds in by_price.items():
+        return {profile.source: 1.0}
+    communication = parts.communicate / step_s
+    exchange_s = sum(estimate.exchange_s.values())
+    fractions: dict[str, float] = {profile.source: 1.0 - communication}
+    for name, seconds in estimate.exchange_s.items():
         if seconds:
-            shares[name] = shares.get(name, 0.0) + communication_share * seconds / priced_s
-    return shares
+            fractions[name] = communication * seconds / exchange_s
+    return fractions

@@ -2,7 +2,7 @@
 
 A step's cost has three parts: forward and backward over a share, the optimizer over all elements, and the rest, such as
 fetching the batch and a strategy's own arithmetic. It is either given, measured in this process on one worker's share
-for a quarter of a second, or measured in as many processes as there will be workers (`prediction.profiles.step_profile`).
+for a quarter of a second, or taken from a step's profile (`prediction.profiles`).
 
 If the cost is known at several shares, it is interpolated linearly between them. If it is known at one, it is
 proportional to the share; this is an approximation, since measured steps are piecewise linear in the batch. The cost of
@@ -12,7 +12,7 @@ updating a slice is proportional to its length.
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
@@ -43,6 +43,13 @@ class StepCost:
     rest_s: float = 0.0
     points: tuple[tuple[float, float], ...] = ()
     coding: Coding = field(default_factory=Coding)
+
+    @classmethod
+    def from_points(cls, compute_s: Mapping[int, float]) -> StepCost:
+        """Build the cost of a step that only computes, from its seconds by the number of samples."""
+        points = tuple(sorted(compute_s.items()))
+        samples, seconds = points[-1]
+        return cls(compute_s=seconds, update_s=0.0, samples=samples, elements=1, points=points)
 
     def compute(self, samples: Any) -> Any:
         """Seconds of forward and backward, for a number of samples or a vector of them; 0 for none."""

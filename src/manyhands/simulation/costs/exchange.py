@@ -1,4 +1,4 @@
-"""Prices operations on a cluster: α + βn on its links, and collectives by the best algorithm of their kind.
+"""The cost of an exchange on a cluster: α + βn on its links, and collectives by the best algorithm of their kind.
 
 n bytes, p ranks, α seconds of latency and 1/β bytes per second of the link, 1/γ bytes per second reduced:
 
@@ -30,7 +30,7 @@ from __future__ import annotations
 
 import functools
 import math
-from collections.abc import Hashable, Sequence
+from collections.abc import Hashable, Iterable, Sequence
 from typing import Any
 
 import numpy as np
@@ -133,6 +133,15 @@ class Prices:
         self.sources[source] += seconds
         self.spread_s += spread_s
         return seconds
+
+    def sum_s(self, exchanges: Iterable[tuple[Operation, float]]) -> float:
+        """Add up the seconds of operations, each given with how often it occurs. Implies `begin`."""
+        self.begin()
+        return sum(self(operation) * times for operation, times in exchanges)
+
+    def all_reduce_s(self, payload_B: int) -> float:
+        """Return the seconds of an all-reduce between all workers. Implies `begin`."""
+        return self.sum_s([(Operation("all_reduce", payload_B, self._workers, tuple(range(self._workers))), 1)])
 
     def queue(self, operation: Operation) -> Hashable | None:
         """What the operation occupies: the server's port, or None."""

@@ -18,7 +18,6 @@ from dataclasses import replace
 import numpy as np
 
 from manyhands.cluster import Cluster
-from manyhands.communication.transports.common.events import Operation
 from manyhands.interfaces import Partners, Strategy
 from manyhands.simulation.costs.compute import Pace
 from manyhands.simulation.costs.exchange import Prices
@@ -118,9 +117,8 @@ def last_mean_s(sized: Sized, cluster: Cluster) -> float:
     later = max(sized.extent()[0] - sized.strategy.after_warm_up()[0], 0)
     if exchange.partners is not Partners.ALL or (exchange.every and later % exchange.every == 0):
         return 0.0
-    prices, ranks = Prices(cluster, workers), tuple(range(workers))
-    prices.begin()
-    return sum(prices(Operation("all_reduce", p.numel * p.dtype.itemsize, workers, ranks)) for p in sized.pieces)
+    prices = Prices(cluster, workers)
+    return sum(prices.all_reduce_s(piece.numel * piece.dtype.itemsize) for piece in sized.pieces)
 
 
 def _every_step(sized: Sized, cluster: Cluster) -> Outcome:

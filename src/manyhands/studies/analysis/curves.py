@@ -1,11 +1,6 @@
 """Learning curves from the records of evaluations: the cost of reaching a target, and the mean of several runs.
 
-    at the first record that reaches the target y*, between (x₀, y₀) before it and (x₁, y₁):
-    x* = x₀ + (x₁ − x₀) (y* − y₀)/(y₁ − y₀)
-
-x is samples, or seconds of training without evaluation. Interpolating linearly is an approximation, off by less than
-the distance between records. If the first record has already reached the target, or y₀ is not finite, x* = x₁, an upper
-bound. A run that never reaches the target has no x*.
+The cost is samples, or seconds of training without evaluation. `simulation.scaling.target` interpolates it.
 """
 
 from __future__ import annotations
@@ -16,6 +11,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Literal
 
+from manyhands.simulation.scaling.target import Target
 from manyhands.studies.analysis.cell_summary import Line
 from manyhands.studies.analysis.primary_metric import (
     ACCURACY,
@@ -61,15 +57,7 @@ def reached_at(history: History, target: float, scale: Scale, cost: Cost) -> flo
 
 def crossing(curve: Iterable[tuple[float, float]], target: float, scale: Scale) -> float | None:
     """The cost at which a curve of (cost, value) points first reaches the target, or None."""
-    before: tuple[float, float] | None = None
-    for x, y in curve:
-        if signed(scale, y) >= signed(scale, target):
-            if before is None or not math.isfinite(y - before[1]):
-                return x
-            x0, y0 = before
-            return x0 + (x - x0) * (target - y0) / (y - y0)
-        before = x, y
-    return None
+    return Target(scale, target, higher=signed(scale, 1.0) > 0).find_crossing(curve)
 
 
 def last(history: History, scale: Scale) -> float | None:

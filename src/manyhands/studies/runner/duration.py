@@ -33,6 +33,7 @@ from manyhands.launch.smoke_job import SUM_RANKS
 from manyhands.launch.worker_group import team
 from manyhands.plan import Plan
 from manyhands.reports.formatting import counted
+from manyhands.simulation.costs.compute import StepCost
 from manyhands.studies.grid import Cell, Study
 from manyhands.studies.runner import gradient_noise, simulated_cells
 from manyhands.studies.runner.budget import Budget
@@ -60,13 +61,8 @@ class Timing:
 
     samples: int  # in the training data
     prepare_s: float
-    step_s: tuple[tuple[int, float], ...]  # (share, seconds), by share
+    step: StepCost  # its ``compute`` is the whole step, with the update
     evaluate_s: float  # the whole test set
-
-    def step(self, share: int) -> float:
-        """Seconds of a step on ``share`` samples, interpolated linearly."""
-        (b0, t0), (b1, t1) = self.step_s[0], self.step_s[-1]
-        return t0 if b0 == b1 else max(0.0, t0 + (t1 - t0) * (share - b0) / (b1 - b0))
 
 
 @dataclass(frozen=True)
@@ -241,7 +237,7 @@ class _Timings:
         """Seconds of one run, by the formula at the top of this file."""
         task, plan = planned.decided()
         timing, workers, cores = self.of(planned), plan.workers, cpus.cores()
-        step_s = timing.step(planned.share())
+        step_s: float = timing.step.compute(planned.share())
         if planned.cell.measure == "noise":
             # Workers compute one after the other. The training before it is short and shared by many cells: left out.
             return workers * (gradient_noise.DRAWS * step_s + timing.prepare_s)
@@ -285,17 +281,19 @@ def _timed(planned: Planned, shares: Sequence[int], data_dir: str | os.PathLike[
     task, plan = planned.decided()
     single = Plan(workers=1, transport=ALONE, allocator="plain", **{name: getattr(plan, name) for name in _OF_A_STEP})
     limits: Any = {"steps": STEPS, "epochs": None, "seconds": SECONDS, "target_accuracy": None, "schedule": None}
-    step_s, others_s, samples = [], [], 0
+    step_s: dict[int, float] = {}
+    others_s = []
+    samples = 0
     for share, evaluate in ((shares[0], "never"), (shares[-1], "end")):
         began = time.perf_counter()
         task = dataclasses.replace(task, batch_size=share, **limits)
         summary = api.train(task, single, data_dir=data_dir, evaluate=evaluate, progress=False).summary
         assert summary is not None
-        step_s.append((share, summary.step_s.median))
+        step_s.setdefault(share, summary.step_s.median)
         others_s.append(time.perf_counter() - began - summary.steps * sum(dataclasses.astuple(summary.step_parts_s)))
         samples = round(summary.steps * summary.global_batch / summary.epochs)
     prepare_s, with_evaluation_s = others_s
-    return Timing(samples, max(0.0, prepare_s), tuple(step_s), max(0.0, with_evaluation_s - prepare_s))
+    return Timing(samples, max(0.0, prepare_s), StepCost.from_points(step_s), max(0.0, with_evaluation_s - prepare_s))
 
 
 def _duration(seconds: float) -> str:

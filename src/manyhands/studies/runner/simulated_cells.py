@@ -33,6 +33,7 @@ from manyhands.reports.document import Chart, Point, Series
 from manyhands.reports.formatting import in_ms
 from manyhands.simulation import timing, with_gradients
 from manyhands.simulation.costs.compute import StepCost
+from manyhands.simulation.scaling.sweep import list_doublings
 from manyhands.studies.analysis.cell_summary import Line, summarize
 from manyhands.studies.analysis.charts import SPEED_UP, scaling_note, slug, titled
 from manyhands.studies.fits import Estimate
@@ -57,11 +58,7 @@ def counts(text: str) -> tuple[int, ...]:
         raise BadInput(
             f"simulate={text!r}: it must be FIRST..LAST, for numbers of workers that double. E.g. --simulate 2..1024."
         )
-    doubled, count = [], int(first)
-    while count < int(last):
-        doubled.append(count)
-        count *= 2
-    return (*doubled, int(last))
+    return list_doublings(int(first), int(last))
 
 
 def extended(study: Study, workers: str, cluster: str = "") -> Study:

@@ -14,7 +14,6 @@ import dataclasses
 import math
 
 from manyhands.cluster import Cluster
-from manyhands.communication.transports.common.events import Operation
 from manyhands.simulation.costs.exchange import Prices
 from manyhands.simulation.costs.measured_exchange import UNSURE
 from manyhands.user_loop.advise.result import Row
@@ -35,5 +34,4 @@ def _transfer(machine: Cluster, workers: int, payload_B: float) -> tuple[float, 
     """The seconds of an all-reduce if the machine had a core for each worker, and their error."""
     node = dataclasses.replace(machine.node, devices=dataclasses.replace(machine.node.devices, value=workers))
     prices = Prices(dataclasses.replace(machine, node=node), workers)
-    prices.begin()
-    return prices(Operation("all_reduce", round(payload_B), workers, tuple(range(workers)))), prices.spread_s
+    return prices.all_reduce_s(round(payload_B)), prices.spread_s

@@ -10,11 +10,11 @@ Without a critical batch B_crit, every batch is taken to need the same number of
 from __future__ import annotations
 
 import dataclasses
-import itertools
 import math
-from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
+
+from manyhands.simulation.scaling.sweep import Sweep
 
 
 def steps_for(batch: int, first_batch: int, first_steps: int, critical_batch: float | None) -> int:
@@ -43,26 +43,16 @@ class Size:
     approximations: tuple[str, ...]
 
 
-def knee_of(sizes: Sequence[Size], least_gain: float) -> Size:
-    """The last of ascending sizes up to which each doubling of the workers is ``least_gain`` times as fast."""
-    for fewer, more in itertools.pairwise(sizes):
-        if fewer.time_s < more.time_s * least_gain ** math.log2(more.workers / fewer.workers):
-            return fewer
-    return sizes[-1]
-
-
 @dataclass(frozen=True)
-class Curve:
+class Curve(Sweep[Size]):
     """One strategy on ascending numbers of workers."""
 
     strategy: str
-    sizes: tuple[Size, ...]
-    knee: Size
 
     @property
-    def fastest(self) -> Size:
-        """The size that reaches the result first."""
-        return min(self.sizes, key=lambda size: size.time_s)
+    def sizes(self) -> tuple[Size, ...]:
+        """The run to the result on each number of workers."""
+        return self.points
 
 
 @dataclass(frozen=True)
@@ -76,6 +66,14 @@ class Scaling:
 
     def as_dict(self) -> dict[str, Any]:
         """Plain values, ready for JSON."""
-        curves = [dataclasses.asdict(c) | {"knee": c.knee.workers, "fastest": c.fastest.workers} for c in self.curves]
+        curves = [
+            {
+                "strategy": curve.strategy,
+                "sizes": tuple(map(dataclasses.asdict, curve.sizes)),
+                "knee": curve.knee.workers,
+                "fastest": curve.fastest.workers,
+            }
+            for curve in self.curves
+        ]
         refused = [dict(zip(("strategy", "workers", "reason"), entry, strict=True)) for entry in self.refused]
         return {"title": self.title, "curves": curves, "assumptions": list(self.assumptions), "refused": refused}

@@ -1,0 +1,223 @@
+"""The cost of a step: a `StepProfile`, plus what its exchanges take on a cluster (`simulation.costs.exchange`).
+
+    step = compute + exposed communication + wait + update (+ bubble), of rank 0 in virtual time
+
+The strategy's own code runs on replicas without values (`simulation.sized.run`). That is impossible for a partitioned
+model and for a strategy that reads values (a robust rule, a compressor); then the profiled rank's steps and exchanges
+are replayed for all ranks in lockstep. In a pipeline the computing time is the longest path through the schedule; the
+time in which a rank is idle there is the bubble.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+
+import numpy as np
+
+from manyhands.communication import transport_named
+from manyhands.communication.counting import ASIDE, reference_B
+from manyhands.communication.transports.common.events import Operation
+from manyhands.errors import BadInput
+from manyhands.interfaces import Measurement, Spread
+from manyhands.optim import optimizers
+from manyhands.parallelism.pipeline.scheduling.schedule import Action, makespan
+from manyhands.plan import Decided
+from manyhands.plan.partitioning import cut_of
+from manyhands.prediction.context import Given
+from manyhands.prediction.profiles.pipeline_stage import END
+from manyhands.prediction.profiles.profile import StepProfile
+from manyhands.simulation.costs.exchange import Prices
+from manyhands.simulation.faults.stragglers import Delays, Recorded
+from manyhands.simulation.replica import sizes_of
+from manyhands.simulation.result import Clocks, Outcome
+from manyhands.simulation.simulator import summed_up
+from manyhands.simulation.sized import run as sizes
+from manyhands.simulation.spans import Spans
+
+#: Most ranks × steps to simulate for strategies whose ranks run one by one.
+MAX_RANK_STEPS = 40_000
+#: Steps simulated to find out what a strategy exchanges.
+PROBE_STEPS = 20
+
+
+@dataclass(frozen=True)
+class CostEstimate:
+    """What a profile costs on one cluster."""
+
+    #: The record of the task's whole run.
+    summary: Measurement
+    #: Seconds of all simulated exchanges, by the source of their cost, and the total error of those seconds.
+    exchange_s: dict[str, float]
+    exchange_spread_s: float
+
+
+def compute_step_cost(
+    given: Given, plan: Decided, profile: StepProfile, *, steps: int, spans: Spans | None = None
+) -> CostEstimate:
+    """Compute what steps with ``profile`` cost on the cluster of ``given``, by simulating at most ``steps`` of them.
+
+    ``spans`` records who did what when, unless the steps are replayed in lockstep.
+    """
+    if given.here:
+        prices = Prices(given.cluster, plan.workers, plan.transport, profile.curves)
+    else:
+        prices = Prices(given.cluster, plan.workers)
+    if profile.plain and plan.strategy.servers_update:  # otherwise the cost of a push includes it
+        itemsize = next((p.element_size() for p in given.model.parameters() if p.requires_grad), 4)
+        prices.serving_s_per_B = profile.cost.update(1) / itemsize
+
+    bubble = None
+    if cut_of(plan).divides:
+        in_model_s = prices.sum_s(profile.cut_exchanges)
+        if plan.mesh["pipeline"] > 1:
+            profile, bubble = _find_critical_path(plan, profile, prices, in_model_s=in_model_s)
+            in_model_s = 0.0  # the path includes it
+        outcome = _replay_in_lockstep(given, plan, profile, prices=prices, in_model_s=in_model_s)
+    else:
+        try:
+            outcome = _simulate_strategy(given, plan, profile, prices=prices, steps=steps, spans=spans)
+        except BadInput:
+            if profile.plain:
+                raise  # the profile's exchanges are not this strategy's, so they cannot be replayed
+            outcome = _replay_in_lockstep(given, plan, profile, prices=prices, in_model_s=0.0)
+
+    summary = _extend_to_whole_run(given, plan, outcome)
+    if bubble is not None:
+        summary = replace(summary, bubble_by_worker=bubble)
+    return CostEstimate(summary, prices.sources, prices.spread_s)
+
+
+def requested_operations(given: Given, plan: Decided) -> list[Operation]:
+    """List the operations that a plan's strategy requests in a few steps; none if they depend on values."""
+    numel = sum(p.numel() for p in given.model.parameters() if p.requires_grad)
+    profile = StepProfile(compute_s=1e-3, update_s=1e-4, rest_s=0.0, samples=1.0, elements=numel, plain=True)
+    prices = _RecordingPrices(plan.workers)
+    try:
+        _simulate_strategy(replace(given, here=True), plan, profile, prices=prices, steps=PROBE_STEPS)
+    except BadInput:
+        return []
+    return list(prices.operations)
+
+
+class _RecordingPrices(Prices):
+    """Records the operations that it is asked for. All are free, as a profile has no cluster."""
+
+    def __init__(self, workers: int) -> None:
+        super().__init__(None, workers)
+        self.operations: dict[Operation, None] = {}
+
+    def __call__(self, operation: Operation) -> float:
+        self.operations[operation] = None
+        return super().__call__(operation)
+
+
+def _simulate_strategy(
+    given: Given, plan: Decided, profile: StepProfile, *, prices: Prices, steps: int, spans: Spans | None = None
+) -> Outcome:
+    """Run the strategy on replicas that have sizes but no values. Raise `BadInput` if it reads values."""
+    task, workers = given.task, plan.workers
+    optimizer = optimizers.build(task.optimizer, given.model)
+    if given.here:
+        shares_memory = transport_named(plan.transport).shares_memory
+    else:
+        shares_memory = given.cluster.nodes_for(workers) == 1
+    run = sizes.Sized(
+        strategy=plan.strategy,
+        workers=workers,
+        pieces=sizes_of(given.model, optimizer),
+        optimizer=optimizer,
+        samples=max(len(given.splits.train), task.batch_size),
+        batch_size=task.batch_size,
+        length={"epochs": None, "steps": min(given.steps, steps, max(MAX_RANK_STEPS // workers, 20))},
+        cost=profile.cost,
+        delays=Recorded(profile.factors, workers) if profile.factors.size else Delays((), workers, task.seed),
+        shares_memory=shares_memory,
+        clip=task.clip,
+    )
+    return sizes.run(run, lambda: prices, spans)
+
+
+def _replay_in_lockstep(
+    given: Given, plan: Decided, profile: StepProfile, *, prices: Prices, in_model_s: float
+) -> Outcome:
+    """Replay the measured steps on all workers, which wait for the slowest and then exchange.
+
+    ``in_model_s``: the cost of a step's exchanges inside a partitioned model.
+    """
+    workers = plan.workers
+    exchanges = [(op, times) for op, times in profile.exchanges if op.purpose != "cut" and op.purpose not in ASIDE]
+    exchange_s = prices.sum_s(exchanges)
+    exchanges_per_step = min(max((times for _, times in exchanges), default=0.0), 1.0)
+    period = round(1 / exchanges_per_step) if exchanges_per_step else 0
+
+    measured_s = profile.factors * (profile.compute_s + profile.rest_s) + in_model_s + profile.update_s
+    steps, measured_ranks = measured_s.shape
+    clock = np.zeros(workers)
+    wait_s = np.zeros(workers)
+    ends = []
+    for step, step_s in enumerate(measured_s[:, np.arange(workers) % measured_ranks], start=1):
+        clock = clock + step_s
+        if period and step % period == 0:
+            wait_s += clock.max() - clock
+            clock = np.full(workers, clock.max() + exchange_s * period)
+        ends.append(float(clock[0]))
+
+    counted = [(op, times) for op, times in profile.exchanges if op.purpose in ("step", "cut")]
+    sent_B = sum(reference_B(op.name, op.payload_B, op.size) * times for op, times in counted)
+    sent_B += plan.micro_batches * profile.sent_here_B
+    clocks = Clocks(
+        ends=ends,
+        last=clock.tolist(),
+        wait_s=wait_s.tolist(),
+        compute_s=float(profile.compute_s * steps),
+        communicate_s=(exchange_s + in_model_s) * steps,
+        update_s=profile.update_s * steps,
+        sent_B=round(sent_B * steps),
+    )
+    return Outcome(clocks, steps=steps, samples=steps * given.task.batch_size, epochs=0.0, how="mirrored")
+
+
+def _find_critical_path(
+    plan: Decided, profile: StepProfile, prices: Prices, *, in_model_s: float
+) -> tuple[StepProfile, list[float]]:
+    """Return a profile that computes as long as the pipeline's longest path, and each rank's idle fraction of that."""
+    schedule = cut_of(plan).schedule
+    assert schedule is not None
+    seconds = {(kind, stage): action_s for kind, stage, action_s in profile.actions}
+    sizes_B = dict(profile.hops)
+    last_actions = {actions[-1] for actions in schedule.rows}
+    # A stage may itself be partitioned and exchange in its actions. That time is spread in proportion to computing.
+    stretch = 1 + in_model_s / profile.compute_s
+
+    def compute_action_s(action: Action) -> float:
+        own_s = stretch * seconds[action.kind, action.stage]
+        return own_s + seconds.get((END, action.stage), 0.0) if action in last_actions else own_s
+
+    def compute_hop_s(before: Action, after: Action) -> float:
+        sender, receiver = schedule.stage_rank(before.stage), schedule.stage_rank(after.stage)
+        size_B = sizes_B.get(min(before.stage, after.stage), 0)
+        send = Operation("send", size_B, 2, (sender, receiver), source=sender, destination=receiver, purpose="cut")
+        return prices.sum_s([(send, 1)])
+
+    path_s = makespan(schedule, compute_action_s, compute_hop_s)
+    bubble = [1 - sum(map(compute_action_s, actions)) / path_s for actions in schedule.rows]
+    # Differences between stages are already in the path, so each rank varies about its own median.
+    factors = profile.factors / np.median(profile.factors, axis=0)
+    return replace(profile, compute_s=path_s, factors=factors), bubble
+
+
+def _extend_to_whole_run(given: Given, plan: Decided, outcome: Outcome) -> Measurement:
+    """Return the record of the task's whole run, at the mean time of the simulated steps."""
+    parameters = sum(p.numel() for p in given.model.parameters())
+    simulated = summed_up(given.task, plan, given.splits, outcome, parameters, None)
+    mean_s = max(outcome.clocks.last) / max(outcome.steps, 1)
+    return replace(
+        simulated,
+        transport=plan.transport,
+        steps=given.steps,
+        epochs=given.steps / given.steps_per_epoch,
+        wall_s=mean_s * given.steps,
+        samples_per_s=given.task.batch_size / mean_s if mean_s else 0.0,
+        step_s=simulated.step_s if outcome.steps else Spread(0.0, 0.0, 0.0),
+        peak_memory_B=0,
+    )

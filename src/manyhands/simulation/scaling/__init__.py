@@ -1,0 +1,10 @@
+"""The time to a result as the number of workers grows.
+
+target   when a learning curve reaches a target
+sweep    times over numbers of workers: which numbers to try, the knee, the fastest and the cheapest
+result   the result of `api.scale`, and the steps that a larger batch needs
+"""
+
+from manyhands.simulation.scaling.result import Curve, Scaling, Size
+
+__all__ = ["Curve", "Scaling", "Size"]

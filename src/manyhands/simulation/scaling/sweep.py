@@ -1,0 +1,72 @@
+"""Times over numbers of workers, and how many workers are worth it.
+
+gain   (t(w₁) / t(w₂))^(1 / log₂(w₂ / w₁)): the speed-up of doubling the workers, from one count to the next
+knee   the last count up to which every gain is at least `KNEE`
+"""
+
+from __future__ import annotations
+
+import itertools
+import math
+from dataclasses import dataclass
+from typing import Generic, Protocol, TypeVar
+
+#: The least speed-up from doubling the workers that is worth it: three quarters of the ideal one.
+KNEE = 1.5
+
+
+class SweepPoint(Protocol):
+    """The time that some work takes on one number of workers."""
+
+    @property
+    def workers(self) -> int:
+        """The number of workers."""
+
+    @property
+    def time_s(self) -> float:
+        """The seconds that they take."""
+
+
+PointT = TypeVar("PointT", bound=SweepPoint)
+
+
+@dataclass(frozen=True)
+class Sweep(Generic[PointT]):
+    """The same work on several numbers of workers; ``points`` has at least one, in ascending order of workers."""
+
+    points: tuple[PointT, ...]
+
+    @property
+    def knee(self) -> PointT:
+        """The last point up to which each doubling of the workers is at least `KNEE` times as fast."""
+        for fewer, more in itertools.pairwise(self.points):
+            if compute_gain(fewer, more) < KNEE:
+                return fewer
+        return self.points[-1]
+
+    @property
+    def fastest(self) -> PointT:
+        """The point with the shortest time; of equal ones, that with the fewest workers."""
+        return min(self.points, key=lambda point: point.time_s)
+
+    @property
+    def cheapest(self) -> PointT:
+        """The point with the fewest worker-seconds."""
+        return min(self.points, key=lambda point: point.workers * point.time_s)
+
+
+def compute_gain(fewer: SweepPoint, more: SweepPoint) -> float:
+    """Compute the speed-up per doubling of the workers between two points."""
+    if not more.time_s:
+        return math.inf
+    return math.pow(fewer.time_s / more.time_s, 1 / math.log2(more.workers / fewer.workers))
+
+
+def list_doublings(first: int, last: int) -> tuple[int, ...]:
+    """List ``first``, twice as many, four times as many … and ``last`` itself.
+
+    >>> list_doublings(1, 6), list_doublings(3, 12)
+    ((1, 2, 4, 6), (3, 6, 12))
+    """
+    doubled = (first << shift for shift in itertools.count())
+    return (*itertools.takewhile(lambda count: count < last, doubled), last)
