@@ -52,7 +52,9 @@ def test_a_traced_forward_in_functional_style_is_a_chain():
     assert found.logarithms
     assert found.shape == (1, 28, 28)
     assert found.layers[1].weight is model.conv2.weight
-    assert found.layers[1].options == (64, 3, 3, 1, 1, 0, 0, 2, 1), "ReLU and pooling belong to the convolution"
+    conv = found.layers[1]
+    assert (conv.out_channels, conv.kernel_size, conv.stride, conv.padding) == (64, (3, 3), (1, 1), (0, 0))
+    assert (conv.pool_size, conv.has_relu) == (2, True), "ReLU and pooling belong to the convolution"
 
 
 def test_containers_and_loops_leave_no_trace():
@@ -177,6 +179,5 @@ def test_what_the_library_lacks_is_named(module, reason):
 def test_adaptive_pooling_in_even_windows_is_pooling(size):
     model = sequential(nn.Tanh(), nn.AdaptiveAvgPool2d(size))
     pooling = lower(model, IMAGES).layers[1]
-    high, wide = pooling.options[:2]
     images = torch.randn(2, 1, 28, 28)
-    assert torch.allclose(F.avg_pool2d(images, (high, wide)), model[1](images), atol=1e-6)
+    assert torch.allclose(F.avg_pool2d(images, pooling.kernel_size), model[1](images), atol=1e-6)

@@ -363,7 +363,7 @@ def test_a_label_outside_the_classes_is_told_and_changes_nothing():
             problem.step(chain)
             before = problem.gradients()
             problem.target[36] = label
-            assert problem.step(chain) == -1
+            assert problem.step(chain) is None
             assert same(problem.gradients(), before)
 
 

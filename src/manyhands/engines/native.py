@@ -36,7 +36,8 @@ from manyhands.engines.tape.attachment import is_compiled_in_place
 from manyhands.engines.tape.follower import Follower
 from manyhands.engines.tape.gradients import GradientHomes
 from manyhands.operators.bindings import library
-from manyhands.operators.bindings.chain import Chain, Layer, addresses, draw_dropout
+from manyhands.operators.bindings.chain import Chain, addresses, draw_dropout
+from manyhands.operators.bindings.chain_layers import BatchNormLayer, DropoutLayer, Layer
 
 log = logging.getLogger(__name__)
 
@@ -119,7 +120,7 @@ class NativeStep:
         self._kind: tuple[Any, ...] = ()  # shapes and dtypes of the newest batch
         self._outputs = 0
         self._fewest_samples = 1  # samples in a batch
-        self._dropouts: list[Layer] = []
+        self._dropouts: list[DropoutLayer] = []
         self._rule: NativeLoss
         self._snapshot = Snapshot(())
         self._parameters: list[Tensor] = []
@@ -137,10 +138,11 @@ class NativeStep:
         self._layers = lowered.layers
         if self._is_faster(GROUP):
             self._evaluated.prepare(lowered, self._shape)
-        self._dropouts = [layer for layer in lowered.layers if layer.kind == "dropout"]
+        self._dropouts = [layer for layer in lowered.layers if isinstance(layer, DropoutLayer)]
         self.draws = bool(self._dropouts)
-        self._fewest_samples = 1 + any(layer.kind == "batch_normalisation" for layer in lowered.layers)
-        self.changes = [tensor for layer in lowered.layers for tensor in layer.running]
+        norms = [layer for layer in lowered.layers if isinstance(layer, BatchNormLayer)]
+        self._fewest_samples = 2 if norms else 1
+        self.changes = [buffer for norm in norms for buffer in norm.buffers]
         self._parameters = [p for layer in lowered.layers for p in (layer.weight, layer.bias) if p is not None]
         self.written = frozenset(id(p) for p in self._parameters if p.grad is not None)
         self._snapshot = Snapshot([*self._model.modules(), *list_loss_modules(self._loss)])
@@ -173,8 +175,10 @@ class NativeStep:
             add,
             addresses(dropout_factors),
         )
+        if total is None:
+            return None
         loss = total * weight
-        return None if total < 0 else torch.scalar_tensor(math.inf if loss > LARGEST else loss)
+        return torch.scalar_tensor(math.inf if loss > LARGEST else loss)
 
     def _is_faster(self, samples: int) -> bool:
         return estimate_chain_gain(self._layers, samples, torch.get_num_threads()) > 1

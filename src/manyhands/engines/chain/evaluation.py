@@ -11,6 +11,7 @@ from torch.nn import functional as F
 from manyhands.engines.chain.lowering import Lowered
 from manyhands.engines.chain.snapshot import Snapshot
 from manyhands.operators.bindings.chain import Chain
+from manyhands.operators.bindings.chain_layers import BatchNormLayer, DropoutLayer
 
 #: Greatest difference that rounding may make, as a part of the norm of a batch's outputs.
 ALIKE = 1e-3
@@ -39,8 +40,8 @@ class NativeOutputs(nn.Module):
     def prepare(self, lowered: Lowered, shape: tuple[int, ...]) -> None:
         """Use the chain ``lowered`` for samples of ``shape``; both are known after the first training batch."""
         self._shape, self._outputs, self._logarithms = shape, lowered.outputs, lowered.logarithms
-        layers = [layer for layer in lowered.layers if layer.kind != "dropout"]
-        if layers and not any(layer.kind == "batch_normalisation" for layer in layers):
+        layers = [layer for layer in lowered.layers if not isinstance(layer, DropoutLayer)]
+        if layers and not any(isinstance(layer, BatchNormLayer) for layer in layers):
             self._chain = Chain(layers, lowered.shape, gradients={})
             self._snapshot = Snapshot(self.model.modules(), training=False)
 

@@ -16,7 +16,16 @@ from torch.nn import functional as F
 from torch.overrides import has_torch_function
 
 from manyhands.engines.chain.lowering import Lowered
-from manyhands.operators.bindings.chain import Chain, Layer, addresses, draw_dropout
+from manyhands.operators.bindings.chain import Chain, addresses, draw_dropout
+from manyhands.operators.bindings.chain_layers import (
+    BatchNormLayer,
+    ConvolutionLayer,
+    DropoutLayer,
+    Layer,
+    LinearLayer,
+    PoolingLayer,
+    PoolingMode,
+)
 from manyhands.operators.bindings.kernels import can_compute
 
 #: Greatest difference that near-ties and rounding may make, as a part of the norm of a run's outputs or gradients.
@@ -76,7 +85,7 @@ class _Program:
         self.gradients = [torch.zeros_like(p) if p.requires_grad else None for p in parameters]
         by_id = {id(p): g for p, g in zip(parameters, self.gradients, strict=True) if g is not None}
         self.chain = Chain(lowered.layers, lowered.shape, by_id)
-        self.dropouts = [layer for layer in lowered.layers if layer.kind == "dropout"]
+        self.dropouts = [layer for layer in lowered.layers if isinstance(layer, DropoutLayer)]
 
 
 class _Operator(torch.autograd.Function):
@@ -131,7 +140,7 @@ def _compute_with_torch(
     factors = iter(dropout_factors)
     x = x.reshape(len(x), *lowered.shape)  # as in the library, a vector is an image of one pixel
     for layer in lowered.layers:
-        if layer.kind == "dropout":
+        if isinstance(layer, DropoutLayer):
             x = x * next(factors).view(x.shape)
         else:
             x = _compute_layer(layer, x, parameters.get(id(layer.weight)), parameters.get(id(layer.bias)))
@@ -139,20 +148,24 @@ def _compute_with_torch(
 
 
 def _compute_layer(layer: Layer, x: Tensor, weight: Any, bias: Tensor | None) -> Tensor:
-    match layer.kind, layer.options:
-        case "convolution", (_, _, _, stride_y, stride_x, padding_y, padding_x, window, has_relu):
-            x = F.conv2d(x, weight, bias, (stride_y, stride_x), (padding_y, padding_x))
-            x = F.max_pool2d(x, window) if window > 1 else x
-            return x.relu() if has_relu else x
-        case "linear", (_, has_relu):
+    match layer:
+        case ConvolutionLayer():
+            x = F.conv2d(x, weight, bias, stride=layer.stride, padding=layer.padding)
+            x = F.max_pool2d(x, layer.pool_size) if layer.pool_size > 1 else x
+            return x.relu() if layer.has_relu else x
+        case LinearLayer():
             x = F.linear(x.flatten(1), weight, bias)[..., None, None]
-            return x.relu() if has_relu else x
-        case "pooling", (height, width, stride_y, stride_x, padding_y, padding_x, mean):
-            geometry = (height, width), (stride_y, stride_x), (padding_y, padding_x)
-            return F.avg_pool2d(x, *geometry, count_include_pad=mean == 1) if mean else F.max_pool2d(x, *geometry)
-        case "batch_normalisation", _:
-            return F.batch_norm(x, None, None, weight, bias, training=True, eps=layer.numbers[1])
-        case "flatten", _:
+            return x.relu() if layer.has_relu else x
+        case PoolingLayer(mode=PoolingMode.MAX):
+            return F.max_pool2d(x, layer.kernel_size, stride=layer.stride, padding=layer.padding)
+        case PoolingLayer():
+            counts_padding = layer.mode is PoolingMode.MEAN_WITH_PADDING
+            return F.avg_pool2d(
+                x, layer.kernel_size, stride=layer.stride, padding=layer.padding, count_include_pad=counts_padding
+            )
+        case BatchNormLayer():
+            return F.batch_norm(x, None, None, weight=weight, bias=bias, training=True, eps=layer.eps)
+        case Layer(kind="flatten"):
             return x.reshape(len(x), -1, 1, 1)
-        case kind, _:
-            return {"relu": torch.relu, "sigmoid": torch.sigmoid, "tanh": torch.tanh, "gelu": F.gelu}[kind](x)
+        case _:
+            return {"relu": torch.relu, "sigmoid": torch.sigmoid, "tanh": torch.tanh, "gelu": F.gelu}[layer.kind](x)

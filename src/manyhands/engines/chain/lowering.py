@@ -31,7 +31,14 @@ from manyhands._internal.torch_compat import (
     tree_leaves,
 )
 from manyhands.engines.chain.torch_functions import HANDLERS, Unfit, UserCode
-from manyhands.operators.bindings.chain import Layer
+from manyhands.operators.bindings.chain_layers import (
+    BatchNormLayer,
+    ConvolutionLayer,
+    Layer,
+    LinearLayer,
+    PoolingLayer,
+    PoolingMode,
+)
 from manyhands.operators.common.class_swap import as_torch
 from manyhands.operators.common.user_code import find_patched_function, find_user_method, is_library_function
 from manyhands.operators.operator import AUTO, Operator
@@ -168,24 +175,31 @@ def _fuse(layers: list[Layer]) -> list[Layer]:
     joined = layers[:1]
     for layer in layers[1:]:
         last = joined[-1]
-        if layer.kind == "relu" and last.kind in ("linear", "convolution") and not last.options[-1]:
-            joined[-1] = dataclasses.replace(last, options=(*last.options[:-1], 1))
-        elif last.kind == "convolution" and layer.options == (2, 2, 2, 2, 0, 0, 0) and last.options[7] == 1:
-            joined[-1] = dataclasses.replace(last, options=(*last.options[:7], 2, last.options[8]))
+        if layer.kind == "relu" and isinstance(last, LinearLayer | ConvolutionLayer) and not last.has_relu:
+            joined[-1] = dataclasses.replace(last, has_relu=True)
+        elif isinstance(last, ConvolutionLayer) and last.pool_size == 1 and _is_max_pool_2x2(layer):
+            joined[-1] = dataclasses.replace(last, pool_size=2)
         else:
             joined.append(layer)
     return joined
 
 
+def _is_max_pool_2x2(layer: Layer) -> bool:
+    if not isinstance(layer, PoolingLayer) or layer.mode is not PoolingMode.MAX:
+        return False
+    return layer.kernel_size == layer.stride == (2, 2) and layer.padding == (0, 0)
+
+
 def _with_batch_count(layer: Layer, model: nn.Module) -> Layer:
     """Add its module's count of batches to a batch normalisation; no torch function receives that count."""
-    for module in model.modules() if layer.running else ():
-        if isinstance(module, BatchNormBase) and module.running_mean is layer.running[0]:
+    if not isinstance(layer, BatchNormLayer) or layer.statistics is None:
+        return layer
+    for module in model.modules():
+        if isinstance(module, BatchNormBase) and module.running_mean is layer.statistics.mean:
             assert module.num_batches_tracked is not None
-            return dataclasses.replace(layer, running=(*layer.running, module.num_batches_tracked))
-    if layer.running:
-        raise Unfit("a batch normalisation's running statistics belong to no module")
-    return layer
+            statistics = layer.statistics._replace(batch_count=module.num_batches_tracked)
+            return dataclasses.replace(layer, statistics=statistics)
+    raise Unfit("a batch normalisation's running statistics belong to no module")
 
 
 # -- what a forward pass does not show ---------------------------------------------------------------------------------

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from manyhands.operators.bindings.chain import Layer
+from manyhands.operators.bindings.chain_layers import ConvolutionLayer, Layer, LinearLayer
 
 #: The Python of a recorded step, and of each of its layers.
 STEP_S, LAYER_S = 50e-6, 10e-6
@@ -36,7 +36,7 @@ def estimate_chain_gain(layers: Sequence[Layer], samples: int, threads: int) -> 
 
 
 def _estimate_work_s(layer: Layer, samples: int) -> float:
-    if layer.weight is None or layer.kind not in ("linear", "convolution"):
+    if layer.weight is None or not isinstance(layer, LinearLayer | ConvolutionLayer):
         return samples * layer.outputs * OUTPUT_S
     output_s = OUTPUT_S + layer.weight.shape[1:].numel() * PRODUCT_S
     return layer.weight.numel() * WEIGHT_S + samples * layer.outputs * output_s
@@ -44,9 +44,8 @@ def _estimate_work_s(layer: Layer, samples: int) -> float:
 
 def _get_factor(layer: Layer) -> float:
     weights = 0 if layer.weight is None else layer.weight.numel()
-    if layer.kind == "linear":
+    if isinstance(layer, LinearLayer):
         return SMALL_LINEAR if weights <= MAX_SMALL_LINEAR_WEIGHTS else OTHER_PRODUCT
-    if layer.kind == "convolution":
-        *_, pooling, _has_relu = layer.options
-        return POOLED_CONVOLUTION if pooling > 1 and weights <= MAX_POOLED_WEIGHTS else OTHER_PRODUCT
+    if isinstance(layer, ConvolutionLayer):
+        return POOLED_CONVOLUTION if layer.pool_size > 1 and weights <= MAX_POOLED_WEIGHTS else OTHER_PRODUCT
     return SLOW_LAYERS.get(layer.kind, 1.0)

@@ -13,7 +13,16 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 from manyhands._internal.torch_compat import builtin_avg_pool2d, builtin_gelu, builtin_linear
-from manyhands.operators.bindings.chain import Layer
+from manyhands.operators.bindings.chain_layers import (
+    BatchNormLayer,
+    ConvolutionLayer,
+    DropoutLayer,
+    Layer,
+    LinearLayer,
+    PoolingLayer,
+    PoolingMode,
+    RunningStatistics,
+)
 
 
 class Unfit(Exception):
@@ -56,14 +65,22 @@ def _conv2d(
             "a convolution pads one side more than the other",
         )
         padding = 0 if padding == "valid" else (kernel[0] // 2, kernel[1] // 2)
-    options = (weight.shape[0], *kernel, *_pair(stride), *_pair(padding), 1, 0)
-    return Layer("convolution", options, _leaf(weight, "a convolution"), _leaf(bias, "a convolution"))
+    return ConvolutionLayer(
+        weight=_leaf(weight, "a convolution"),
+        bias=_leaf(bias, "a convolution"),
+        out_channels=weight.shape[0],
+        kernel_size=kernel,
+        stride=_pair(stride),
+        padding=_pair(padding),
+    )
 
 
 def _linear(input: Tensor, weight: Tensor, bias: Tensor | None = None) -> Layer:
     _require(input.dim() == 2, "a linear layer's inputs are not a batch of vectors")
     _require(weight.is_contiguous(), "a linear layer's weight is not contiguous")
-    return Layer("linear", (weight.shape[0], 0), _leaf(weight, "a linear layer"), _leaf(bias, "a linear layer"))
+    return LinearLayer(
+        weight=_leaf(weight, "a linear layer"), bias=_leaf(bias, "a linear layer"), out_features=weight.shape[0]
+    )
 
 
 def _max_pool2d(
@@ -80,7 +97,12 @@ def _max_pool2d(
         not ceil_mode and not return_indices and _pair(dilation) == (1, 1),
         "max-pooling has dilation, ceil_mode or indices",
     )
-    return Layer("pooling", (*_pair(kernel_size), *_pair(stride or kernel_size), *_pair(padding), 0))
+    return PoolingLayer(
+        kernel_size=_pair(kernel_size),
+        stride=_pair(stride or kernel_size),
+        padding=_pair(padding),
+        mode=PoolingMode.MAX,
+    )
 
 
 def _avg_pool2d(
@@ -94,8 +116,10 @@ def _avg_pool2d(
 ) -> Layer:
     _require(input.dim() == 4, "pooling's inputs are not a batch of images")
     _require(not ceil_mode and divisor_override is None, "average pooling has ceil_mode or a divisor")
-    mean = 1 if count_include_pad else 2
-    return Layer("pooling", (*_pair(kernel_size), *_pair(stride or kernel_size), *_pair(padding), mean))
+    mode = PoolingMode.MEAN_WITH_PADDING if count_include_pad else PoolingMode.MEAN_WITHOUT_PADDING
+    return PoolingLayer(
+        kernel_size=_pair(kernel_size), stride=_pair(stride or kernel_size), padding=_pair(padding), mode=mode
+    )
 
 
 def _adaptive_avg_pool2d(input: Tensor, output_size: Any) -> Layer:
@@ -106,8 +130,8 @@ def _adaptive_avg_pool2d(input: Tensor, output_size: Any) -> Layer:
     _require(
         all(side % size == 0 for side, size in zip(sides, sizes, strict=True)), "adaptive pooling has uneven windows"
     )
-    window = tuple(side // size for side, size in zip(sides, sizes, strict=True))
-    return Layer("pooling", (*window, *window, 0, 0, 1))
+    window = _pair([side // size for side, size in zip(sides, sizes, strict=True)])
+    return PoolingLayer(kernel_size=window, stride=window, padding=(0, 0), mode=PoolingMode.MEAN_WITH_PADDING)
 
 
 def _batch_norm(
@@ -122,9 +146,15 @@ def _batch_norm(
 ) -> Layer:
     _require(training, "a batch normalisation uses its running statistics")
     _require(input.dim() in (2, 4), "a batch normalisation's inputs are neither vectors nor images")
-    running = () if running_mean is None or running_var is None else (running_mean, running_var)
-    leaves = _leaf(weight, "a batch normalisation"), _leaf(bias, "a batch normalisation")
-    return Layer("batch_normalisation", (), *leaves, running=running, numbers=(momentum, eps))
+    return BatchNormLayer(
+        weight=_leaf(weight, "a batch normalisation"),
+        bias=_leaf(bias, "a batch normalisation"),
+        momentum=momentum,
+        eps=eps,
+        statistics=None
+        if running_mean is None or running_var is None
+        else RunningStatistics(running_mean, running_var),
+    )
 
 
 def _relu(input: Tensor, inplace: bool = False) -> Layer:
@@ -147,9 +177,8 @@ def _gelu(input: Tensor, approximate: str = "none") -> Layer:
 def _dropout(input: Tensor, p: float = 0.5, training: bool = True, inplace: bool = False) -> Layer | None:
     if not training or p == 0:
         return None
-    # Torch draws in the order in which numbers lie in memory.
-    channels_last = input.dim() == 4 and not input.is_contiguous()
-    return Layer("dropout", (*input.shape[1:], *(1,) * channels_last), drops=float(p))
+    is_channels_last = input.dim() == 4 and not input.is_contiguous()
+    return DropoutLayer(p=float(p), sample_shape=tuple(input.shape[1:]), is_channels_last=is_channels_last)
 
 
 def _log_softmax(input: Tensor, dim: int | None = None, _stacklevel: int = 3, dtype: Any = None) -> Layer:

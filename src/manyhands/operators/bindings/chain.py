@@ -4,16 +4,22 @@ from __future__ import annotations
 
 import ctypes
 import functools
-import struct
 import weakref
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
 
 from manyhands.operators.bindings import library
+from manyhands.operators.bindings.chain_layers import (
+    BatchNormLayer,
+    ConvolutionLayer,
+    DropoutLayer,
+    Layer,
+    LinearLayer,
+    PoolingLayer,
+)
 
 #: Kinds of layers, in the order of the library's own list in `native/chain.cpp`.
 KINDS = (
@@ -30,6 +36,8 @@ KINDS = (
 )
 #: The library's numbers for losses; see `native/loss.h`.
 CROSS_ENTROPY, SQUARED_ERROR = 0, 1
+#: What the library takes as the index of a tensor that a layer lacks.
+_NO_TENSOR = -1
 
 
 #: For each dropout layer, the address of the factors drawn for it.
@@ -41,27 +49,37 @@ def addresses(tensors: Sequence[Tensor]) -> Drawn:
     return (ctypes.c_void_p * len(tensors))(*(x.data_ptr() for x in tensors)) if tensors else None
 
 
-@dataclass(frozen=True, eq=False)
-class Layer:
-    """One layer: its options in the library's order, and its parameters."""
+class _BatchNormOptions(ctypes.Structure):
+    """The options of a batch normalization: the indices of its buffers, and two floats."""
 
-    kind: str  # one of `KINDS`
-    options: tuple[int, ...] = ()
-    weight: Tensor | None = None
-    bias: Tensor | None = None
-    drops: float = 0.0  # of a dropout: the share of numbers that become zero
-    # Of a batch normalisation: running mean, running variance and number of batches (all or none), momentum and ε.
-    running: tuple[Tensor, ...] = ()
-    numbers: tuple[float, float] = (0.0, 0.0)
-    outputs: int = 0  # of a sample, before any pooling that is fused into the layer
+    _fields_ = (("buffers", ctypes.c_int32 * 3), ("momentum", ctypes.c_float), ("eps", ctypes.c_float))
 
 
-class _Spec(ctypes.Structure):
+class _Options(ctypes.Union):
+    """The options of a layer; all kinds but batch normalization have only integers."""
+
+    _fields_ = (("integers", ctypes.c_int32 * 9), ("batch_norm", _BatchNormOptions))
+
+
+class _LayerSpec(ctypes.Structure):
+    """A layer as the library reads it. ``weight`` and ``bias`` are indices into the table of `_TensorSpec`."""
+
     _fields_ = (
         ("kind", ctypes.c_int32),
         ("weight", ctypes.c_int32),
         ("bias", ctypes.c_int32),
-        ("options", ctypes.c_int32 * 9),
+        ("options", _Options),
+    )
+
+
+class _TensorSpec(ctypes.Structure):
+    """A parameter or buffer as the library reads it."""
+
+    _fields_ = (
+        ("address", ctypes.c_int64),
+        ("gradient_address", ctypes.c_int64),
+        ("strides", ctypes.c_int64 * 4),
+        ("is_used_later", ctypes.c_int64),
     )
 
 
@@ -77,9 +95,10 @@ class Chain:
     def __init__(
         self, layers: Sequence[Layer], shape: tuple[int, int, int], gradients: Mapping[int, Tensor] | None = None
     ) -> None:
-        specs, table, self._held = _described(layers, gradients)
+        table = self._table = _TensorTable(gradients)
+        specs = _encode_layers(layers, table)
         self._call = _functions()
-        self._chain = self._call.new(len(layers), specs, table, *shape)
+        self._chain = self._call.new(len(layers), specs, table.encode(), *shape)
         if not self._chain:
             raise ValueError("a convolution is larger than the native kernels take")
         weakref.finalize(self, self._call.free, self._chain)
@@ -94,16 +113,16 @@ class Chain:
         scale: float,
         add: bool = False,
         drawn: Drawn = None,
-    ) -> float:
+    ) -> float | None:
         """Write the gradient of ``scale`` times the samples' summed losses, or add it (``add``); returns the sum.
 
         - ``inputs``, ``target``: addresses of contiguous numbers: float32, and int64 where a target is a class.
         - ``drawn``: for each dropout layer the factors of its inputs, sample by sample.
 
-        Returns −1 if a target is none of the classes; nothing was written then.
+        Returns None if a target is none of the classes; nothing was written then.
         """
         total: float = self._call.step(self._chain, inputs, target, samples, loss, by_class, scale, add, drawn)
-        return total
+        return None if total < 0 else total
 
     def forward(self, inputs: Tensor, outputs: Tensor, drawn: Drawn = None) -> None:
         """Write the outputs of a batch, and keep what `backward` needs; all tensors are contiguous."""
@@ -143,50 +162,84 @@ def _functions() -> _Functions:
     return _Functions(**functions)
 
 
-def _described(layers: Sequence[Layer], gradients: Mapping[int, Tensor] | None) -> tuple[Any, Any, Any]:
-    """The layers and their tensors in the library's format, and the tensors whose memory must be kept."""
-    specs = (_Spec * len(layers))()
-    rows: list[list[int]] = []
-    kept: list[Any] = []
-    used_later: set[int] = set()
-    for spec, layer in zip(reversed(specs), reversed(layers), strict=True):
-        spec.kind, spec.weight, spec.bias = KINDS.index(layer.kind), -1, -1
-        spec.options[: len(layer.options)] = layer.options
-        for name, parameter in (("weight", layer.weight), ("bias", layer.bias)):
-            if parameter is None:
-                continue
-            grad = parameter.grad if gradients is None else gradients.get(id(parameter))
-            if not parameter.requires_grad:
-                grad = None
-            assert grad is None or grad.stride() == parameter.stride()
-            setattr(spec, name, len(rows))
-            strides = (*parameter.stride(), 0, 0, 0, 0)[:4]
-            gradient_address = 0 if grad is None else grad.data_ptr()
-            rows.append([parameter.data_ptr(), gradient_address, *strides, int(id(parameter) in used_later)])
-            kept.append((parameter, grad))
-            used_later.add(id(parameter))
-        if layer.kind == "batch_normalisation":
-            numbers = struct.unpack("2i", struct.pack("2f", *layer.numbers))
-            spec.options[:5] = [*(range(len(rows), len(rows) + 3) if layer.running else (-1,) * 3), *numbers]
-            rows += [[tensor.data_ptr(), *(0,) * 6] for tensor in layer.running]
-            kept.append(layer.running)
-    table = (ctypes.c_int64 * 7 * max(1, len(rows)))()
-    for i, row in enumerate(rows):
-        for k, value in enumerate(row):
-            table[i][k] = value
-    return specs, table, kept
+class _TensorTable:
+    """The tensors of a chain, which it keeps alive. ``gradients``: see `Chain`."""
+
+    def __init__(self, gradients: Mapping[int, Tensor] | None) -> None:
+        self._gradients = gradients
+        self._specs: list[_TensorSpec] = []
+        self._tensors: list[Tensor | None] = []
+
+    def add_parameter(self, parameter: Tensor | None) -> int:
+        """Add a parameter and return its index. Layers have to be added from the last to the first."""
+        if parameter is None:
+            return _NO_TENSOR
+        grad = parameter.grad if self._gradients is None else self._gradients.get(id(parameter))
+        if not parameter.requires_grad:
+            grad = None
+        assert grad is None or grad.stride() == parameter.stride()
+        spec = _TensorSpec(
+            address=parameter.data_ptr(),
+            gradient_address=0 if grad is None else grad.data_ptr(),
+            strides=parameter.stride(),
+            is_used_later=any(tensor is parameter for tensor in self._tensors),
+        )
+        return self._add(spec, parameter, grad)
+
+    def add_buffer(self, buffer: Tensor | None) -> int:
+        """Add a contiguous buffer and return its index."""
+        return _NO_TENSOR if buffer is None else self._add(_TensorSpec(address=buffer.data_ptr()), buffer)
+
+    def _add(self, spec: _TensorSpec, *tensors: Tensor | None) -> int:
+        self._specs.append(spec)
+        self._tensors += tensors
+        return len(self._specs) - 1
+
+    def encode(self) -> ctypes.Array[_TensorSpec]:
+        """Return the table as the library reads it."""
+        return (_TensorSpec * max(1, len(self._specs)))(*self._specs)
 
 
-def draw_dropout(layers: Sequence[Layer], samples: int) -> list[Tensor]:
+def _encode_layers(layers: Sequence[Layer], table: _TensorTable) -> ctypes.Array[_LayerSpec]:
+    """Return the layers as the library reads them, and add their tensors to ``table``."""
+    specs = [
+        _LayerSpec(
+            kind=KINDS.index(layer.kind),
+            weight=table.add_parameter(layer.weight),
+            bias=table.add_parameter(layer.bias),
+            options=_encode_options(layer, table),
+        )
+        for layer in reversed(layers)
+    ]
+    return (_LayerSpec * len(specs))(*reversed(specs))
+
+
+def _encode_options(layer: Layer, table: _TensorTable) -> _Options:
+    """Return the options of ``layer`` in the order in which `native/chain.cpp` reads them."""
+    match layer:
+        case ConvolutionLayer():
+            geometry = (*layer.kernel_size, *layer.stride, *layer.padding)
+            return _Options(integers=(layer.out_channels, *geometry, layer.pool_size, layer.has_relu))
+        case PoolingLayer():
+            return _Options(integers=(*layer.kernel_size, *layer.stride, *layer.padding, layer.mode))
+        case LinearLayer():
+            return _Options(integers=(layer.out_features, layer.has_relu))
+        case BatchNormLayer():
+            buffers = tuple(map(table.add_buffer, layer.statistics or (None, None, None)))
+            return _Options(batch_norm=_BatchNormOptions(buffers=buffers, momentum=layer.momentum, eps=layer.eps))
+        case _:
+            return _Options()
+
+
+def draw_dropout(layers: Sequence[DropoutLayer], samples: int) -> list[Tensor]:
     """For each dropout layer the factors of its inputs: zero or 1 / (1 − p).
 
     Torch's generator draws them as it does for torch's own layers.
     """
     result = []
     for layer in layers:
-        channels_last = len(layer.options) == 4  # torch draws in the order in which numbers lie in memory
-        order = torch.channels_last if channels_last else torch.contiguous_format
-        factors = torch.empty(samples, *layer.options[:3], memory_format=order)
-        keep = 1 - layer.drops
+        order = torch.channels_last if layer.is_channels_last else torch.contiguous_format
+        factors = torch.empty(samples, *layer.sample_shape, memory_format=order)
+        keep = 1 - layer.p
         result.append((factors.bernoulli_(keep).div_(keep) if keep else factors.zero_()).contiguous())
     return result
