@@ -9,8 +9,11 @@ from torch import nn
 from torch.nn import functional as F
 
 import manyhands as mh
+from manyhands._internal.torch_compat import call_override
 from manyhands.engines.chain.function import _Program
 from manyhands.engines.chain.partial import Parts
+from manyhands.engines.chain.pipeline_stage import NativeStage
+from manyhands.engines.native import end_native
 from manyhands.errors import InvalidPlan
 from manyhands.models.architectures.cnn import cnn
 from manyhands.operators.bindings import library
@@ -18,6 +21,8 @@ from manyhands.operators.bindings.chain import Chain
 from manyhands.operators.operator import Operator
 from manyhands.parallelism.pipeline.runtime import Pipeline
 from manyhands.parallelism.pipeline.splitting import stages
+from tests.operators.models import RowReader
+from tests.user_loop.running import count_native_nodes
 
 pytestmark = pytest.mark.skipif(library.load() is None, reason="needs the native library")
 slow = pytest.mark.slow
@@ -158,7 +163,7 @@ def test_models_match_one_eager_process_and_stay_plain(native_calls, name, sched
     assert_same_training(result, train_reference(model))
     assert native_calls()["backward", 24 // MICRO_BATCHES] >= STEPS * MICRO_BATCHES * 2
     assert [type(m) for m in result.model.modules()] == [type(m) for m in model.modules()]
-    assert not any(isinstance(m, Operator) or m._forward_pre_hooks for m in result.model.modules())
+    assert not any(isinstance(m, Operator) or m._forward_pre_hooks or call_override(m) for m in result.model.modules())
 
 
 @slow
@@ -233,3 +238,12 @@ def test_auto_stays_eager():
 def test_unsupported_plans_are_rejected(plan, asked):
     with pytest.raises(InvalidPlan, match=asked):
         train(**plan)
+
+
+def test_a_layer_outside_any_chain_uses_its_operator_until_the_engine_ends():
+    model, images = nn.Sequential(RowReader()), torch.randn(4, 1, 8, 8)
+    stage = NativeStage(model, images, splits_backward=False)
+    stage.prepare()
+    assert count_native_nodes(stage(images)) == 1
+    end_native(model)
+    assert count_native_nodes(stage(images)) == 0

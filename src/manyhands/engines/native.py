@@ -25,7 +25,7 @@ from manyhands._internal.torch_compat import is_compiled_wrapper
 from manyhands.engines.chain.evaluation import GROUP, NativeOutputs
 from manyhands.engines.chain.loss import NativeLoss, list_loss_modules, native_loss
 from manyhands.engines.chain.lowering import Lowered, has_gradient_hooks, lower
-from manyhands.engines.chain.single_operators import end_operators
+from manyhands.engines.chain.pipeline_stage import end_native_stages
 from manyhands.engines.chain.snapshot import Snapshot
 from manyhands.engines.chain.speedup import estimate_chain_gain
 from manyhands.engines.chain.torch_functions import Unfit
@@ -79,7 +79,7 @@ class Native(Engine):
 
 def end_native(model: nn.Module) -> None:
     """Undo `Native.start`, and free the recorded programs."""
-    end_operators(model)
+    end_native_stages(model)
     if (cleanup := _CLEANUPS.pop(model, None)) is not None:
         cleanup.close()
 

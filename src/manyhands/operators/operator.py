@@ -35,8 +35,6 @@ class Operator(nn.Module, ABC):
     approximate: ClassVar[Collection[str]] = ()
 
     algorithm: str = AUTO
-    #: Whether an engine has made it, for the length of a run.
-    is_temporary = False
 
     def __init__(self, *args: Any, algorithm: str = AUTO, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)

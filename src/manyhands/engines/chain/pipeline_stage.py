@@ -1,13 +1,14 @@
 """The native engine on one stage of a pipeline.
 
-Consecutive chain layers become one autograd operator (`partly_native`), with separate activations for each micro-batch
-in flight. Other layers become `single_operators`. Torch computes the loss.
+Consecutive chain layers become one autograd operator (`Parts`), with separate activations for each micro-batch
+in flight. Other layers use `native_operators`. Torch computes the loss.
 """
 
 from __future__ import annotations
 
 import contextlib
 import logging
+import weakref
 from typing import Any
 
 import torch
@@ -16,17 +17,20 @@ from torch import Tensor, nn
 from manyhands.engines.chain.evaluation import NativeOutputs
 from manyhands.engines.chain.lowering import lower
 from manyhands.engines.chain.partial import Parts
-from manyhands.engines.chain.single_operators import use_operators
 from manyhands.engines.chain.torch_functions import Unfit
+from manyhands.engines.patches.operators import native_operators
 from manyhands.operators.bindings import library
 
 log = logging.getLogger(__name__)
+
+#: For each prepared stage, what `end_native_stages` undoes.
+_CLEANUPS: weakref.WeakKeyDictionary[NativeStage, contextlib.ExitStack] = weakref.WeakKeyDictionary()
 
 
 class NativeStage(nn.Module):
     """Compute ``stage`` with native kernels after `prepare`, and with torch until then.
 
-    ``example``: inputs of the stage for a few samples. ``splits_backward``: see `partly_native.Run`.
+    ``example``: inputs of the stage for a few samples. ``splits_backward``: see `function.Run`.
     """
 
     def __init__(self, stage: nn.Module, example: Any, *, splits_backward: bool) -> None:
@@ -48,7 +52,16 @@ class NativeStage(nn.Module):
             with contextlib.suppress(Unfit, ValueError):  # torch evaluates a stage that is not a single chain
                 self.evaluator.prepare(lower(self.stage, example, part=True), tuple(example.shape[1:]))
         self._parts.prepare(example)
-        use_operators(self.stage, self._parts.covered)
+        cleanup = _CLEANUPS[self] = contextlib.ExitStack()
+        cleanup.enter_context(native_operators(self.stage, skip=self._parts.covered))
 
     def forward(self, inputs: Any) -> Any:
         return self._parts(inputs) if self.training else self.evaluator(inputs)
+
+
+def end_native_stages(model: nn.Module) -> None:
+    """Leave the single layers of all stages of ``model`` to torch again."""
+    layers = set(model.modules())
+    for stage in list(_CLEANUPS):
+        if not layers.isdisjoint(stage.modules()):
+            _CLEANUPS.pop(stage).close()

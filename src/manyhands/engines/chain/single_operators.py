@@ -6,20 +6,18 @@ algorithm is compared with torch's on those inputs.
 
 from __future__ import annotations
 
-import logging
-from collections.abc import Collection, Sequence
+from collections.abc import Collection
 from typing import Any
 
 import torch
 from torch import nn
 
 from manyhands._internal.torch_compat import remove_forward_pre_hook
+from manyhands.engines.patches.operators import check_algorithm
 from manyhands.operators.bindings.kernels import is_watched
-from manyhands.operators.common.class_swap import make_operator, replaceable, restore
-from manyhands.operators.common.layer_calls import LayerCall, by_position
+from manyhands.operators.common.class_swap import make_operator, replaceable
+from manyhands.operators.common.layer_calls import by_position
 from manyhands.operators.operator import TORCH, Operator
-
-log = logging.getLogger(__name__)
 
 
 def use_operators(model: nn.Module, covered: Collection[nn.Module] = ()) -> None:
@@ -27,15 +25,7 @@ def use_operators(model: nn.Module, covered: Collection[nn.Module] = ()) -> None
     layers = [m for m in replaceable(model).values() if m not in covered and not isinstance(m, Operator)]
     for layer in layers:
         layer.register_forward_pre_hook(_check_once, with_kwargs=True)
-        make_operator(layer).is_temporary = True
-
-
-def end_operators(model: nn.Module) -> None:
-    """Undo `use_operators`; the user's own operators stay."""
-    for layer in model.modules():
-        _end_check(layer)
-        if isinstance(layer, Operator) and layer.is_temporary:
-            restore(layer)
+        make_operator(layer)
 
 
 def _end_check(layer: nn.Module) -> None:
@@ -51,13 +41,3 @@ def _check_once(layer: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any])
     algorithm = layer.algorithm_for(*inputs)
     if algorithm != TORCH and not check_algorithm(layer, inputs, algorithm):
         layer.use(TORCH)
-
-
-def check_algorithm(layer: Operator, inputs: Sequence[Any], algorithm: str) -> bool:
-    """Return whether ``algorithm`` gives torch's results on ``inputs``; log a warning if it does not."""
-    # Activation checkpointing counts saved tensors by such hooks, and must not see those of the check.
-    with torch.autograd.graph.saved_tensors_hooks(torch.Tensor.detach, lambda x: x):
-        agrees = LayerCall(layer, inputs).agrees(algorithm)
-    if not agrees:
-        log.warning("engine=native: torch computes %s, since the results of %s differ", layer, algorithm)
-    return agrees

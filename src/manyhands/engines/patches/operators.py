@@ -1,4 +1,6 @@
-"""The native operators in a user's loop: a layer's calls go to its operator where the operator's rule expects a gain.
+"""Native operators for steps that torch computes: a layer's calls go to its operator if its rule expects a gain.
+
+Algorithms are chosen by rule and not by timing, so a run repeats bit for bit.
 
 The layer keeps its class, so copies, pickles, type checks and TorchScript see plain torch. Torch computes a layer that
 has hooks, a parametrization or a patched method, and every call that the operator does not take.
@@ -7,7 +9,8 @@ has hooks, a parametrization or a patched method, and every call that the operat
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Iterator
+import logging
+from collections.abc import Callable, Collection, Iterator, Sequence
 from typing import Any
 
 import torch
@@ -17,23 +20,24 @@ from torch.overrides import has_torch_function
 from manyhands._internal.patching import around_call
 from manyhands._internal.torch_compat import call_override, has_global_module_hooks
 from manyhands.engines.chain.lowering import has_hooks
-from manyhands.engines.chain.single_operators import check_algorithm
 from manyhands.operators.bindings.kernels import is_watched
 from manyhands.operators.common.class_swap import is_patched, replaceable, view_as_operator
-from manyhands.operators.common.layer_calls import by_position
+from manyhands.operators.common.layer_calls import LayerCall, by_position
 from manyhands.operators.operator import TORCH, Operator
+
+log = logging.getLogger(__name__)
 
 #: A smaller linear layer gains less than the choice of an algorithm costs.
 MIN_LINEAR_WEIGHTS = 2**16
 
 
 @contextlib.contextmanager
-def native_operators(model: nn.Module) -> Iterator[None]:
-    """Compute the layers of ``model`` with operators, except those that are operators or compiled already."""
+def native_operators(model: nn.Module, *, skip: Collection[nn.Module] = ()) -> Iterator[None]:
+    """Compute the layers of ``model`` with operators, except ``skip`` and those that are operators or compiled."""
     with contextlib.ExitStack() as stack:
         for layer in replaceable(model).values():
             is_small = isinstance(layer, nn.Linear) and layer.in_features * layer.out_features < MIN_LINEAR_WEIGHTS
-            if not (is_small or isinstance(layer, Operator)) and call_override(layer) is None:
+            if not (is_small or layer in skip or isinstance(layer, Operator)) and call_override(layer) is None:
                 stack.enter_context(around_call(layer, _OperatorCall(layer)))
         yield
 
@@ -68,3 +72,13 @@ class _OperatorCall:
         if key not in self._agrees:
             self._agrees[key] = check_algorithm(self._operator, inputs, algorithm)
         return self._agrees[key]
+
+
+def check_algorithm(layer: Operator, inputs: Sequence[Any], algorithm: str) -> bool:
+    """Return whether ``algorithm`` gives torch's results on ``inputs``; log a warning if it does not."""
+    # Activation checkpointing counts saved tensors by such hooks, and must not see those of the check.
+    with torch.autograd.graph.saved_tensors_hooks(torch.Tensor.detach, lambda x: x):
+        agrees = LayerCall(layer, inputs).agrees(algorithm)
+    if not agrees:
+        log.warning("engine=native: torch computes %s, since the results of %s differ", layer, algorithm)
+    return agrees

@@ -58,7 +58,6 @@ def make_operator(module: nn.Module) -> Operator:
     """Turn a `replaceable` module into an operator."""
     module.__class__ = _classes()[type(module)]
     assert isinstance(module, Operator)
-    vars(module).pop("is_temporary", None)
     return module
 
 

@@ -220,7 +220,6 @@ def recurrent(model: Model, memory: str | float | None) -> Model:
     for module, own in zip(modules.values(), gates, strict=True):
         module.__class__ = operators.get(type(module), type(module))
         module.memory_B, module.memory_share, module.usage = memory_B, Fraction(own, sum(gates)), None
-        module.is_temporary &= memory is None
     return model
 
 
