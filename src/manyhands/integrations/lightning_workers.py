@@ -26,7 +26,7 @@ from manyhands.errors import BadInput
 from manyhands.interfaces import Strategy
 from manyhands.plan import Plan
 from manyhands.training.json_collectives import from_first, gather
-from manyhands.user_loop.coordination.collective_check import Event
+from manyhands.user_loop.coordination.messages import Event
 from manyhands.user_loop.join import join, joined
 from manyhands.user_loop.worker import LoopWorker
 
@@ -136,7 +136,7 @@ class OnWorkers:
             return [value]
         if self.worker.closed:
             raise BadInput("A strategy is used after its worker was closed. Create a new strategy.")
-        self.worker.coordinator.meet(Event.GATHER, 1)
+        self.worker.coordinator.meet(Event.GATHER_OBJECTS)
         comm = self.worker.coordinator.comm
         return list(from_first(comm, gather(comm, value)))
 

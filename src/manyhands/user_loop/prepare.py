@@ -8,7 +8,7 @@ import functools
 import itertools
 import logging
 from collections.abc import Callable, Iterable, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
@@ -27,8 +27,8 @@ from manyhands.operators.bindings import library
 from manyhands.optim import optimizers
 from manyhands.optim.update_rules import served
 from manyhands.plan import Facts, resolve
-from manyhands.user_loop.coordination.collective_check import Event
 from manyhands.user_loop.coordination.coordinator import Coordinator
+from manyhands.user_loop.coordination.messages import Event
 from manyhands.user_loop.coordination.object_check import check_same_objects
 from manyhands.user_loop.loading.batch_tracker import DividedLoader, Divider, Passes, divided_loader
 from manyhands.user_loop.loading.prepared_loader import passes_of
@@ -47,6 +47,13 @@ KEPT_MODELS = (
 )
 
 
+class _PreparedObject(NamedTuple):
+    """An argument of `prepare`, which is kept so that its id stays unique, and what the loop gets for it."""
+
+    original: Any
+    result: Any
+
+
 class Prepared:
     """The objects that a worker has prepared; closing ``hooks`` leaves them as they were."""
 
@@ -55,7 +62,7 @@ class Prepared:
         self._plan, self._comm = coordinator.plan, coordinator.comm
         group = coordinator.replicas
         self._divider = Divider(0, 1) if self._plan.strategy.whole_batch else Divider(group.rank, group.size)
-        self._results: dict[int, tuple[Any, Any]] = {}  # by id: the object, and what the loop gets for it
+        self._results: dict[int, _PreparedObject] = {}  # by the id of the original
         self._plain_mean = coordinator.exchanges_at_once
         self._trainings = 0  # calls with a model and an optimizer after the first update
         self._whole_batch = hooks.enter_context(whole_batch.provide(coordinator))
@@ -74,7 +81,7 @@ class Prepared:
         new = [x for key, x in unique.items() if key not in self._results]
         if new:
             self._add_new(new, example)
-        return [self._results.get(id(x), (x, x))[1] for x in objects]
+        return [self._results[id(x)].result if id(x) in self._results else x for x in objects]
 
     def _add_new(self, objects: Sequence[Any], example: Any) -> None:
         kinds = [_kind(x) for x in objects]
@@ -97,7 +104,7 @@ class Prepared:
         for kind, add in adders.items():
             for x in itertools.compress(objects, [k == kind for k in kinds]):
                 result = add(x)
-                self._results[id(x)] = x, x if result is None else result
+                self._results[id(x)] = _PreparedObject(x, x if result is None else result)
         if "optimizer" in kinds:
             self._coordinator.random.separate(0)
 

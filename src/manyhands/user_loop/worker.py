@@ -27,7 +27,7 @@ from manyhands.training.json_collectives import from_first, gather
 from manyhands.training.logging.run_log import MetricsLog
 from manyhands.user_loop import checkpoints
 from manyhands.user_loop.coordination.async_coordinator import OwnPace
-from manyhands.user_loop.coordination.collective_check import Event
+from manyhands.user_loop.coordination.messages import AnyMessage, Event, GatherMessage, MessageT, ReduceMessage
 from manyhands.user_loop.coordination.sync_coordinator import InStep
 from manyhands.user_loop.loading.batch_rows import join_rows
 from manyhands.user_loop.loading.batch_tracker import Fillers
@@ -201,7 +201,7 @@ class LoopWorker:
 
     def any(self, flag: object) -> bool:
         """Whether ``flag`` is true on any worker: ``if worker.any(loss < 0.1): break``. Collective."""
-        return builtins.any(call[0] for call in self._meet(Event.ANY, bool(flag)))
+        return builtins.any(call.flag for call in self._gather_messages(Event.ANY, AnyMessage(bool(flag))))
 
     def mean(self, x: T) -> T:
         """The mean of a number or tensor over the workers, without a gradient. Collective.
@@ -225,19 +225,25 @@ class LoopWorker:
         loaders, group = self.coordinator.loaders, self.coordinator.replicas
         fillers = loaders.find_fillers() if weight is None else Fillers(only=False, mixed=False)
         value = torch.as_tensor(x, dtype=torch.float64).detach().to("cpu", copy=True).contiguous()
-        calls = self._meet(event, value.numel(), fillers.mixed, loaders.identify_evaluation(), fillers.only)
-        if len(sizes := {int(call[0]) for call in calls}) > 1:
+        message = ReduceMessage(
+            numel=value.numel(),
+            evaluation=loaders.identify_evaluation(),
+            has_only_fillers=fillers.only,
+            has_mixed_fillers=fillers.mixed,
+        )
+        calls = self._gather_messages(event, message)
+        if len(sizes := {int(call.numel) for call in calls}) > 1:
             raise BadInput(f"The script {event!s} with {sorted(sizes)} numbers: all need as many. Use worker.gather().")
         if self.main:
-            loaders.check_same_evaluation(call[2] for call in calls)
-        if self.main and builtins.any(call[1] for call in calls):
+            loaders.check_same_evaluation(call.evaluation for call in calls)
+        if self.main and builtins.any(call.has_mixed_fillers for call in calls):
             self.coordinator.warn_once(
                 "fillers",
                 "worker.sum() after a batch with too few samples for all workers: some got a copy of another's "
                 "samples, so a count over the pass is not exact. Collect one value for each sample and use "
                 "worker.gather(values), which has each sample once, or leave that loader unprepared",
             )
-        if self.main and loaders.current is None and builtins.any(call[3] for call in calls):
+        if self.main and loaders.current is None and builtins.any(call.has_only_fillers for call in calls):
             self.coordinator.warn_once(
                 "only fillers",
                 "every batch of the last pass had fewer samples than there are workers, so worker.sum() leaves out the "
@@ -259,9 +265,9 @@ class LoopWorker:
         sample once, in the loader's order. Single values give a list or tensor with one entry a worker.
         """
         loaders, group = self.coordinator.loaders, self.coordinator.replicas
-        calls = self._meet(Event.GATHER, loaders.identify_evaluation())
+        calls = self._gather_messages(Event.GATHER, GatherMessage(loaders.identify_evaluation()))
         if self.main:
-            loaders.check_same_evaluation(call[0] for call in calls)
+            loaders.check_same_evaluation(call.evaluation for call in calls)
         ended = loaders.newest is not None and not loaders.newest.running
         filler = not ended and loaders.current is not None and not loaders.current.own
         try:
@@ -281,9 +287,13 @@ class LoopWorker:
         self._check_open("agree")
         self.coordinator.agree()
 
-    def _meet(self, event: Event, *arguments: float) -> list[list[float]]:
+    def _meet(self, event: Event) -> None:
         self._check_open(event.name.lower())
-        return [call for call in self.coordinator.meet(event, 0, *arguments) if call is not None]
+        self.coordinator.meet(event)
+
+    def _gather_messages(self, event: Event, message: MessageT) -> list[MessageT]:
+        self._check_open(event.name.lower())
+        return [call for call in self.coordinator.meet(event, message=message) if call is not None]
 
     # -- files and figures -----------------------------------------------------------------------------------------
 

@@ -28,6 +28,7 @@ from manyhands.engines.tape.replay import Replay
 from manyhands.user_loop import join
 from manyhands.user_loop.coordination import coordinator
 from manyhands.user_loop.loading.batch_tracker import is_divided
+from manyhands.user_loop.step.closures import find_closure, replace_closure
 from manyhands.user_loop.step_times import StepTimes
 from manyhands.user_loop.worker import LoopWorker
 
@@ -178,8 +179,8 @@ class Stopwatch(StepTimes):
             return None
         self._optimizer = self._optimizer or optimizer
         self.update_s -= time.perf_counter()
-        closure = args[1] if len(args) > 1 else kwargs.get("closure")
-        if not callable(closure):
+        closure = find_closure(args, kwargs, in_hook=True)
+        if closure is None:
             return None
 
         def untimed(*args: Any, **kwargs: Any) -> Any:
@@ -188,7 +189,7 @@ class Stopwatch(StepTimes):
             self.update_s -= time.perf_counter() - began
             return loss
 
-        return ((args[0], untimed, *args[2:]), kwargs) if len(args) > 1 else (args, {**kwargs, "closure": untimed})
+        return replace_closure(args, kwargs, untimed, in_hook=True)
 
     def _after_update(self, optimizer: Optimizer, *_: Any) -> None:
         outermost, self._open_updates = self._open_updates == 1, max(self._open_updates - 1, 0)

@@ -13,6 +13,7 @@ import contextlib
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 from torch import Tensor
 
@@ -32,13 +33,21 @@ from manyhands.user_loop.step.torch_hooks import Backward, BackwardCall
 NAP, LONGEST_NAP_S = 0.05, 0.02
 
 
+class _LocalPass(NamedTuple):
+    """A backward pass of this worker since its last update."""
+
+    weight: float
+    samples: int
+    total_samples: int | None  # of all workers; None if unknown, or if the loss is a sum
+
+
 @dataclass
 class _Pace:
     """How far a learner has come."""
 
     board: Bulletin
     half_steps: int = 0  # beginnings and ends of steps
-    passes: list[tuple[float, int, int | None]] = field(default_factory=list)  # weight, samples, all workers' samples
+    passes: list[_LocalPass] = field(default_factory=list)
     shown: int | None = None  # the fingerprint of the consensus, while the model holds that
     own: list[Tensor] = field(default_factory=list)  # this worker's parameters in that time
 
@@ -72,7 +81,7 @@ class OwnPace(Coordinator):
         self.has_summed = weights.is_sum
         weight = 1.0 if weights.is_sum else weights.values[rank]
         for pace in self._paces.values():
-            pace.passes.append((weight, samples, None if weights.is_sum else total))
+            pace.passes.append(_LocalPass(weight, samples, None if weights.is_sum else total))
         self._ends_window(weight, sums=weights.is_sum, last=share is not None and share.last)
 
     def _factor(self, weighing: Weighing) -> float:
@@ -88,7 +97,9 @@ class OwnPace(Coordinator):
         self._use_own(learner)
         if not pace.passes:  # the loop has set the gradients itself
             share = self.loaders.train_on_current()
-            pace.passes.append((1.0, 1, None) if share is None else (share.own, share.own, share.total))
+            pace.passes.append(
+                _LocalPass(1.0, 1, None) if share is None else _LocalPass(share.own, share.own, share.total)
+            )
             weighing = self.losses.weigh_alone(self.local.summarize(local), None if share is None else share.own)
             if weighing.weights.is_sum:
                 gradients.scale(self._factor(weighing))
@@ -144,7 +155,7 @@ class OwnPace(Coordinator):
             return
         if self._partners is Partners.ROUND:  # rounds go on without a worker that waits here
             self.learners[0].worker.meet()
-            steps = max(row[0] for row in self._roll_call([self.learners[0].steps]))
+            steps = max(self._roll_call.gather_values(self.learners[0].steps))
             if steps > self.learners[0].steps:
                 self._note_idle_step()
                 self.learners[0].steps, self.trained = int(steps), True
@@ -187,7 +198,7 @@ class OwnPace(Coordinator):
                 self._idle_end(learner)
 
     def agree_now(self, *, at_end: bool = False) -> None:
-        self.trained = any(row[0] for row in self._roll_call([any(p.shown is None for p in self._paces.values())]))
+        self.trained = any(self._roll_call.gather_values(any(pace.shown is None for pace in self._paces.values())))
         super().agree_now(at_end=at_end)
 
     def _agree_on_parameters(self) -> None:

@@ -2,72 +2,40 @@
 
 A user's loop may take another branch on every worker. Collectives match by order alone, so that would hang or mix up
 data. After a roll call all workers know what the others want: they take part in it, or stop with the same message.
+So workers may have different numbers of batches, and worker 0 may evaluate alone.
 
 Payload: `WIDTH` numbers for each worker.
 """
 
 from __future__ import annotations
 
+import contextlib
+import logging
 import struct
-from collections.abc import Sequence
-from enum import IntEnum
-from typing import cast
+from collections.abc import Callable, Sequence
+from typing import Any, cast, overload
 
 import numpy as np
 import torch
 
 from manyhands.communication.communicator import Communicator, GatherRows
+from manyhands.errors import BadInput, OutOfStep
+from manyhands.user_loop.coordination.messages import (
+    MESSAGE_TYPES,
+    EmptyMessage,
+    MessageT,
+    decode_messages,
+    encode_message,
+)
+from manyhands.user_loop.coordination.messages import Event as Event
 
-#: Numbers in a row: the event, the model or optimizer that it concerns, and its arguments.
+log = logging.getLogger(__name__)
+
+#: Numbers in a row: the event, the model or optimizer that it concerns, and its message.
 WIDTH = 24
 _PACK_ROW = [struct.Struct(f"{length}d").pack_into for length in range(WIDTH + 1)]
-
-
-class Event(IntEnum):
-    """What a worker is about to do. If workers differ, the lowest event goes first."""
-
-    ORDER = -1  # every worker can take part, so it goes before all else
-    MODEL_STATE = 0
-    OPTIMIZER_STATE = 1
-    FIRST_BACKWARD = 2
-    BACKWARD = 3
-    CLIP = 4
-    STEP = 5
-    AGREE = 6
-    SHUFFLE = 7
-    FORWARD = 8
-    PREPARE = 9
-    MEAN = 10
-    ANY = 11
-    GATHER = 12
-    BARRIER = 13
-    FIRST = 14
-    SAVE = 15
-    LOAD = 16
-    SUM = 17
-    WHOLE_BATCH = 18
-    FOREIGN_STEP = 19
-    END = 20
-
-    def __str__(self) -> str:
-        return _DOING.get(self, f"calls worker.{self.name.lower()}()")
-
-
-_DOING = {
-    Event.ORDER: "begins a pass over a loader",
-    Event.MODEL_STATE: "calls model.state_dict()",
-    Event.OPTIMIZER_STATE: "calls optimizer.state_dict()",
-    Event.FIRST_BACKWARD: "calls backward()",
-    Event.BACKWARD: "calls backward()",
-    Event.CLIP: "clips gradients",
-    Event.STEP: "calls optimizer.step()",
-    Event.AGREE: "has ended its epoch",
-    Event.SHUFFLE: "begins an epoch",
-    Event.FORWARD: "calls the model",
-    Event.WHOLE_BATCH: "calls mh.gather() or SyncBatchNorm",
-    Event.FOREIGN_STEP: "steps with an optimizer that is not prepared",
-    Event.END: "has ended its script",
-}
+_HEADER_WIDTH = 2
+_NO_MESSAGE = EmptyMessage()
 
 
 class RollCall:
@@ -81,8 +49,8 @@ class RollCall:
         self._is_common = comm.is_common(tables[0])
         self._tables = [(table, table.numpy().reshape(comm.size, WIDTH).data) for table in tables]
 
-    def __call__(self, row: Sequence[float]) -> list[list[float]]:
-        """The rows of all workers in rank order; numbers beyond a row's own length mean nothing. Collective."""
+    def gather_rows(self, row: Sequence[float]) -> list[list[float]]:
+        """Return all workers' rows in rank order; numbers beyond a row's own length mean nothing. Collective."""
         comm = self._comm
         if comm.size == 1:
             return [list(map(float, row))]
@@ -100,14 +68,118 @@ class RollCall:
                 comm.context.purpose = purpose
         return cast("list[list[float]]", numbers.tolist())
 
+    def gather_values(self, value: float) -> list[float]:
+        """Return all workers' values in rank order. Collective."""
+        return [first for first, *_ in self.gather_rows([value])]
 
-def who_does_what(rows: Sequence[Sequence[float]]) -> str:
-    """The first worker for each thing that workers are about to do, in words.
+    def gather_messages(self, kind: type[MessageT], message: MessageT | None) -> list[MessageT | None]:
+        """Return all workers' messages in rank order; None for a worker that has none. Collective."""
+        rows = self.gather_rows([False] if message is None else [True, *encode_message(message)])
+        return decode_messages(kind, rows, header=[True])
 
-    >>> who_does_what([[Event.MEAN, 0], [Event.END, 0], [Event.MEAN, 0]])
+
+class CallArbiter:
+    """Brings the collective calls of all workers' loops into one order. Creating it is collective.
+
+    A worker that waits for one call takes part in what others still have to do, without samples of its own.
+    """
+
+    def __init__(self, comm: Communicator) -> None:
+        self.comm = comm
+        #: Whether the loop is inside `LoopWorker.first`.
+        self.alone = False
+        #: How this worker takes part in an event that only others have called; each gets the index and the messages.
+        self.stand_ins: dict[Event, Callable[[int, list[Any]], object]] = {}
+        self._channels = contextlib.ExitStack()
+        self._roll_call = RollCall(comm, self._channels.enter_context(comm.short_rows()))
+        self._waits_in = Event.END
+        self._missed_an_epoch = False
+        self._warned: set[str] = set()
+
+    @overload
+    def meet(self, event: Event, index: int = 0) -> list[EmptyMessage | None]: ...
+
+    @overload
+    def meet(self, event: Event, index: int = 0, message: MessageT = ...) -> list[MessageT | None]: ...
+
+    def meet(self, event: Event, index: int = 0, message: Any = _NO_MESSAGE) -> list[Any]:
+        """Wait until all workers are ready for ``event``; until then take part in what they do.
+
+        ``index`` identifies the optimizer or loader that the event concerns. Returns each worker's ``message``, or None
+        for a worker that only takes part.
+        """
+        if self.alone:
+            raise BadInput(
+                f"The script {event!s} inside `with worker.first():`, where workers take turns and cannot meet. Move "
+                "that call behind the block."
+            )
+        assert type(message) is MESSAGE_TYPES[event]
+        self._waits_in = event
+        self._missed_an_epoch = False
+        own = [event, index]
+        own_row = [*own, *encode_message(message)]
+        while True:
+            self._before_roll_call()
+            rows = self._roll_call.gather_rows(own_row)
+            first = min(rows)[:_HEADER_WIDTH]
+            first_event, first_index = (event, index) if first == own else _decode_header(first)
+            calls = decode_messages(MESSAGE_TYPES[first_event], rows, header=first)
+            if None not in calls:
+                return calls
+            if first_event not in self.stand_ins:
+                raise self._out_of_step(first_event, rows)
+            if first == own:
+                return calls
+            self._missed_an_epoch |= first_event is Event.SHUFFLE
+            self.stand_ins[first_event](first_index, calls)
+
+    def _before_roll_call(self) -> None:
+        """Do what has to precede each roll call; by default nothing."""
+
+    def _out_of_step(self, first: Event, rows: list[list[float]]) -> OutOfStep:
+        rule = "All workers have to make these calls, equally often and in the same order"
+        if first <= Event.FORWARD:
+            rule = "Each worker holds a part of the model or its update, so all have to make the same calls"
+        return OutOfStep(
+            f"At step {self.comm.step}, {describe_calls(rows)}. {rule}. Move the call out of `if worker.main:`, and "
+            "decide together with `if worker.any(…):`."
+        )
+
+    def _note_idle_step(self) -> None:
+        """This worker is about to take part in others' training without samples."""
+        where = f"worker {self.comm.rank} {self._waits_in!s} at step {self.comm.step}"
+        if self._missed_an_epoch and self._waits_in > Event.SHUFFLE:
+            raise OutOfStep(
+                f"{where.capitalize()}, but the others train another epoch. All workers have to make that call, and to "
+                "stop together: move it out of `if worker.main:`, and leave a loop by `if worker.any(…): break`."
+            )
+        self.warn_once("idle", f"{where} while others still train; they go on without samples from it")
+
+    def warn_once(self, kind: str, message: str) -> None:
+        """Log a warning, unless one of its kind was logged before."""
+        if kind not in self._warned:
+            self._warned.add(kind)
+            log.warning("%s", message)
+
+    def warn_main(self, kind: str, message: str) -> None:
+        """`warn_once` on worker 0, for what all workers find."""
+        if self.comm.rank == 0:
+            self.warn_once(kind, message)
+
+
+def _decode_header(row: Sequence[float]) -> tuple[Event, int]:
+    """Return the event and the index with which a row of `CallArbiter.meet` begins."""
+    event, index = row[:_HEADER_WIDTH]
+    return Event(int(event)), int(index)
+
+
+def describe_calls(rows: Sequence[Sequence[float]]) -> str:
+    """Describe each call that workers are about to make, with the first worker that makes it.
+
+    >>> describe_calls([[Event.MEAN, 0], [Event.END, 0], [Event.MEAN, 0]])
     'worker 0 calls worker.mean(), but worker 1 has ended its script'
     """
-    first: dict[tuple[float, float], int] = {}
+    first: dict[tuple[Event, int], int] = {}
     for rank, row in enumerate(rows):
-        first.setdefault((row[0], row[1]), rank)
-    return ", but ".join(f"worker {rank} {Event(int(event))!s}" for (event, _), rank in first.items())
+        first.setdefault(_decode_header(row), rank)
+    return ", but ".join(f"worker {rank} {event!s}" for (event, _), rank in first.items())

@@ -1,7 +1,6 @@
 """What workers do together when the user's loop calls backward or a step, ends an epoch, or asks them to meet.
 
-Every meeting begins with a roll call. A worker that waits for one thing takes part in what others still have to do,
-without samples of its own. So workers may have different numbers of batches, and worker 0 may evaluate alone.
+`CallArbiter` decides which call goes first if the workers' loops differ.
 """
 
 from __future__ import annotations
@@ -17,7 +16,7 @@ from typing import Any
 from torch import Tensor, nn
 
 from manyhands.communication.communicator import Communicator
-from manyhands.errors import BadInput, OutOfStep
+from manyhands.errors import BadInput
 from manyhands.interfaces import buffers_of
 from manyhands.plan import Decided
 from manyhands.plan.partitioning import cut_of
@@ -25,7 +24,9 @@ from manyhands.strategies.common import buffers as buffer_policy
 from manyhands.strategies.common.step_sync import values_of_all
 from manyhands.training.json_collectives import from_first
 from manyhands.training.run import device_of, replicas
-from manyhands.user_loop.coordination.collective_check import Event, RollCall, who_does_what
+from manyhands.user_loop.coordination.collective_check import CallArbiter
+from manyhands.user_loop.coordination.messages import EpochEndMessage, EpochStartMessage, Event
+from manyhands.user_loop.coordination.pass_checks import PassChecks
 from manyhands.user_loop.coordination.random_streams import RandomStreams
 from manyhands.user_loop.coordination.replica_checks import ReplicaChecks
 from manyhands.user_loop.loading.batch_tracker import Loaders, Passes, Share, is_divided
@@ -39,33 +40,19 @@ from manyhands.user_loop.step_times import StepTimes
 
 log = logging.getLogger(__name__)
 
-#: For each worker the arguments of its call; None for a worker that only takes part.
-Calls = list[list[float] | None]
-
 NO_LOADER = (
     "no prepared loader divides the batches, so a step has the samples of all {0} workers, {0} times those of one "
     "process. Give the loader to worker.prepare() and loop over the result, unless the script divides the batches"
 )
-IN_PARTS = (
-    "backward() at {} runs on several parts of one batch. Workers average their gradients in each such pass, so a sum "
-    "over the parts comes out too small, and clipping a part sees other workers' samples. Compute one loss for the "
-    "batch, or take the parts' gradients with torch.autograd.grad"
-)
-ZIPPED_SUM = (
-    "the loss at {} has a sum over samples, but every worker has all of a zipped batch of {}. A sum over that one "
-    "counts once for each worker; take its mean instead"
-)
-SECOND_ORDER = (
-    "backward(create_graph=True) at {}: .grad has the whole batch's gradient, but its derivative covers only this "
-    "worker's samples. Average what is computed from it with worker.mean(…)"
-)
 
 
-class Coordinator(ABC):
+class Coordinator(CallArbiter, ABC):
     """One worker's side of everything collective in a loop. Creating it is collective."""
 
     def __init__(self, plan: Decided, comm: Communicator, reduction: str) -> None:
-        self.plan, self.comm, self.replicas = plan, comm, replicas(comm)
+        super().__init__(comm)
+        self.plan = plan
+        self.replicas = replicas(comm)
         self.models: list[nn.Module] = []
         self.learners: list[Learner] = []
         self.times = StepTimes()
@@ -74,8 +61,6 @@ class Coordinator(ABC):
         self.split = cut_of(plan).divides
         #: Whether the loop is inside `LoopWorker.accumulate`.
         self.accumulating = False
-        #: Whether the loop is inside `LoopWorker.first`.
-        self.alone = False
         #: Whether the loop is inside the step of a prepared optimizer.
         self.in_step = False
         #: The number of backward passes that the workers have made together.
@@ -88,9 +73,9 @@ class Coordinator(ABC):
         self.trained = False
         #: The samples of all workers in the first update, if prepared loaders have given them.
         self.global_batch: int | None = None
-        #: How this worker takes part in an event that only others have called.
-        self.stand_ins: dict[Event, Callable[[int, Calls], object]] = {
+        self.stand_ins |= {
             Event.AGREE: lambda *_: self.agree_now(),
+            Event.EPOCH_END: lambda *_: self.agree_now(),
             Event.ORDER: self._reorder,
             Event.SHUFFLE: self._shuffle,
         }
@@ -101,16 +86,13 @@ class Coordinator(ABC):
         self.checks = ReplicaChecks(self.models, self.learners, self.replicas, plan.buffers, self.warn_main)
         self.local = LocalPasses(self.models, self.learners, self.losses, self.checks)
         self._hooks = GradientHooks(self.learners, self.warn_once)
-        self._channels = contextlib.ExitStack()
-        self._roll_call = RollCall(comm, self._channels.enter_context(comm.short_rows()))
+        self._pass_checks = PassChecks(self, self.loaders, self.replicas.size)
         self._in_backward = False
         self._has_begun = False  # there was a backward pass since an optimizer was prepared
-        self._partial_share: Share | None = None  # the batch of which the last pass had a part
-        self._update_began = (0.0, 0.0)  # the clock, and the time that slices have taken
+        self._update_began_s = 0.0
+        self._slices_before_s = 0.0  # the time that the updates of slices had taken by then
         self._window: list[float] = []  # the weights of the micro-batches so far
         self._passes = 0  # backward passes since the loop last called a step
-        self._warned: set[str] = set()
-        self._waits_in, self._missed_an_epoch = Event.END, False
 
     # -- the loop's calls ------------------------------------------------------------------------------------------
 
@@ -158,7 +140,11 @@ class Coordinator(ABC):
         self._count_pass(call)
         share = self.loaders.train_on_current()
         if loss is not None and self.replicas.size > 1:
-            self._check_pass(call, loss, share)
+            if loss.site.is_due:
+                self._hooks.watch()
+            self._pass_checks.check_loss(call, loss, share, is_first=self._passes == 1)
+            if self._passes > 1 and not self.exchanges_at_once:
+                self.checks.check_without_step(self._passes)
         self._backward(call, loss, timed, share)
         if call.create_graph:
             for learner in self.learners:
@@ -193,25 +179,6 @@ class Coordinator(ABC):
                 "works as it is, and is faster with `with worker.accumulate():`."
             )
 
-    def _check_pass(self, call: BackwardCall, loss: Loss, share: Share | None) -> None:
-        """Warn of what is not exact on several workers, as far as this worker can see it."""
-        site, terms = loss.site, loss.reading.terms
-        if site.is_due:
-            self._hooks.watch()
-        if call.create_graph:
-            self.warn_main("create_graph", SECOND_ORDER.format(site.line))
-        if terms and terms[0].partial and terms[0].reduction == "mean" and share is not None:
-            is_mean_of_parts = terms[0].factors and not share.total % self.replicas.size
-            if self._passes > 1 and share is self._partial_share and not is_mean_of_parts:
-                self.warn_once("parts", IN_PARTS.format(site.line))
-            self._partial_share = share
-        if site.is_due and (shares := self.loaders.training_shares())[1:]:
-            whole = [share.total for share in shares if share.hi - share.lo == share.total]
-            if whole and any(term.reduction == "sum" and not term.factors for term in terms):
-                self.warn_main(site.line, ZIPPED_SUM.format(site.line, whole[0]))
-        if self._passes > 1 and not self.exchanges_at_once:
-            self.checks.check_without_step(self._passes)
-
     @property
     def exchanges_at_once(self) -> bool:
         """Whether ``.grad`` is the whole batch's gradient after backward, so that any update is right."""
@@ -228,12 +195,13 @@ class Coordinator(ABC):
         self._resume_training()
         if self._window:
             return False
-        began, slices_before_s = time.perf_counter(), learner.inner.update_s
+        began = time.perf_counter()
+        self._slices_before_s = learner.inner.update_s
         updates = self._begin_update(learner, self.local.take())
         if updates:
             learner.gradients.attach_graphs()
-        self._update_began = time.perf_counter(), slices_before_s
-        self.times.exchange_s += self._update_began[0] - began
+        self._update_began_s = time.perf_counter()
+        self.times.exchange_s += self._update_began_s - began
         return updates
 
     def end_update(self, learner: Learner) -> None:
@@ -241,11 +209,10 @@ class Coordinator(ABC):
         if self._window:
             return
         updated, times = time.perf_counter(), self.times
-        began, slices_before_s = self._update_began
         self._passes = 0
         self._end_update(learner)
-        slices_s = learner.inner.update_s - slices_before_s
-        times.update_s += updated - began + slices_s
+        slices_s = learner.inner.update_s - self._slices_before_s
+        times.update_s += updated - self._update_began_s + slices_s
         times.exchange_s += time.perf_counter() - updated - slices_s
         if learner is self.learners[0]:
             times.end_step()
@@ -301,63 +268,6 @@ class Coordinator(ABC):
 
     # -- meetings --------------------------------------------------------------------------------------------------
 
-    def meet(self, event: Event, index: int = 0, *arguments: float) -> Calls:
-        """Return when all workers are ready for ``event``; until then take part in what they do."""
-        if self.alone:
-            raise BadInput(
-                f"The script {event!s} inside `with worker.first():`, where workers take turns and cannot meet. Move "
-                "that call behind the block."
-            )
-        self._waits_in, self._missed_an_epoch = event, False
-        own = [event, index]
-        while True:
-            self._before_roll_call()
-            rows = self._roll_call([*own, *arguments])
-            first = min(rows)[:2]
-            calls = [row[2:] if row[:2] == first else None for row in rows]
-            if None not in calls:
-                return calls
-            going_first = Event(int(first[0]))
-            if going_first not in self.stand_ins:
-                raise self._out_of_step(rows)
-            if first == own:
-                return calls
-            self._missed_an_epoch |= going_first is Event.SHUFFLE
-            self.stand_ins[going_first](int(first[1]), calls)
-
-    def _before_roll_call(self) -> None:
-        return
-
-    def _out_of_step(self, rows: list[list[float]]) -> OutOfStep:
-        rule = "All workers have to make these calls, equally often and in the same order"
-        if min(rows)[0] <= Event.FORWARD:
-            rule = "Each worker holds a part of the model or its update, so all have to make the same calls"
-        return OutOfStep(
-            f"At step {self.comm.step}, {who_does_what(rows)}. {rule}. Move the call out of `if worker.main:`, and "
-            "decide together with `if worker.any(…):`."
-        )
-
-    def _note_idle_step(self) -> None:
-        """This worker is about to take part in others' training without samples."""
-        where = f"worker {self.comm.rank} {self._waits_in!s} at step {self.comm.step}"
-        if self._missed_an_epoch and self._waits_in > Event.SHUFFLE:
-            raise OutOfStep(
-                f"{where.capitalize()}, but the others train another epoch. All workers have to make that call, and to "
-                "stop together: move it out of `if worker.main:`, and leave a loop by `if worker.any(…): break`."
-            )
-        self.warn_once("idle", f"{where} while others still train; they go on without samples from it")
-
-    def warn_once(self, kind: str, message: str) -> None:
-        """Log a warning, unless one of its kind was logged before."""
-        if kind not in self._warned:
-            self._warned.add(kind)
-            log.warning("%s", message)
-
-    def warn_main(self, kind: str, message: str) -> None:
-        """`warn_once` on worker 0, for what all workers find."""
-        if self.comm.rank == 0:
-            self.warn_once(kind, message)
-
     def agree(self) -> None:
         """Give every worker's models the parameters and buffers that all agree on."""
         self.meet(Event.AGREE)
@@ -365,9 +275,9 @@ class Coordinator(ABC):
 
     def end_epoch(self) -> None:
         """`agree` at the end of a pass that was trained on; until the next, workers draw the same random numbers."""
-        calls = self.meet(Event.AGREE, 1, self.random.users_seed())
+        calls = self.meet(Event.EPOCH_END, message=EpochEndMessage(seed=self.random.users_seed()))
         self.agree_now()
-        if self.replicas.size > 1 and None not in calls and len({call[0] for call in calls if call}) == 1:
+        if self.replicas.size > 1 and None not in calls and len({call.seed for call in calls if call}) == 1:
             self.random.align()
 
     def _resume_training(self) -> None:
@@ -397,9 +307,9 @@ class Coordinator(ABC):
 
     def shuffle(self, index: int) -> None:
         """Agree on the order of the next pass over loader ``index``."""
-        self._shuffle(index, self.meet(Event.SHUFFLE, index, *self.checks.probe()))
+        self._shuffle(index, self.meet(Event.SHUFFLE, index, EpochStartMessage(self.checks.probe())))
 
-    def _shuffle(self, index: int, calls: Calls) -> None:
+    def _shuffle(self, index: int, calls: list[EpochStartMessage | None]) -> None:
         self._before_epoch(calls)
         self._resume_training()
         self.loaders[index].next_epoch()
@@ -412,10 +322,10 @@ class Coordinator(ABC):
         elif self.alone or (self.learners and not self.plan.strategy.joins_gradients):
             return False
         else:
-            self._reorder(index, self.meet(Event.ORDER, index, *self.checks.probe()))
+            self._reorder(index, self.meet(Event.ORDER, index, EpochStartMessage(self.checks.probe())))
         return True
 
-    def _reorder(self, index: int, calls: Calls) -> None:
+    def _reorder(self, index: int, calls: list[EpochStartMessage | None]) -> None:
         """Renew the order, unless an absent worker has begun a pass with it that the callers may be about to join."""
         if None not in calls and not self._has_begun:  # the loop may have drawn weights or masks since `prepare`
             self._before_epoch(calls)
@@ -426,7 +336,7 @@ class Coordinator(ABC):
         if not keeps_order:
             self.agree_on_order(passes)
 
-    def _before_epoch(self, calls: Calls) -> None:
+    def _before_epoch(self, calls: list[EpochStartMessage | None]) -> None:
         return
 
     def agree_on_order(self, passes: Passes) -> None:
@@ -443,7 +353,7 @@ class Coordinator(ABC):
                 "state is divided already. Convert the model first, prepare all parameters as trainable, and freeze "
                 "those that begin later afterwards."
             )
-        self.meet(Event.PREPARE, 1)
+        self.meet(Event.LAY_OUT)
         self.end_open_steps()
         self.agree_now()
         self._lay_out(learner)

@@ -109,10 +109,10 @@ class ReplicaChecks:
     def _read_probe(self) -> bytes:
         return b"".join([flat.take(indices).tobytes() for flat, indices in self._probed])
 
-    def probe(self) -> tuple[int]:
+    def probe(self) -> int:
         """Return a checksum of a few elements of every parameter, for a roll call. Local."""
         self._latest = self._read_probe()
-        return (zlib.crc32(self._latest),)
+        return zlib.crc32(self._latest)
 
     def note_probes(self, probes: Sequence[float]) -> None:
         """Take the probes of a roll call. Local."""
@@ -162,12 +162,13 @@ class ReplicaChecks:
         bits = {name: [form_of(b.tensor), checksum(b.tensor)] for name, b in buffers.items() if b.tensor is not None}
         with comm.counting("consensus"):
             reports = values_of_all([[fingerprint(learner) for learner in self._learners], bits], comm)
-            differing = [x for k, x in enumerate(self._learners) if len({report[0][k] for report in reports}) > 1]
+            fingerprints, buffer_checksums = zip(*reports, strict=True)
+            differing = [x for k, x in enumerate(self._learners) if len({of_rank[k] for of_rank in fingerprints}) > 1]
             for learner in differing:
                 message = self._explain(learner, has_updated=learner is updated)
                 copy_parameters(learner)
                 self._warn("parameters", message)
-            for name in _find_differing([report[1] for report in reports]):
+            for name in _find_differing(buffer_checksums):
                 self._repair(name, buffers[name])
         self._drifting = (self._drifting - {updated}) | set(differing)
         self._suspect_passes, self._changed, self._after_update = 0, None, self._read_probe()
@@ -269,13 +270,13 @@ class ReplicaChecks:
         ]
         trained = {leaf.name: [0, bits] for leaf, x in alive if (bits := checksum(x)) != leaf.bits}
         with self._comm.counting("consensus"):
-            reports = values_of_all([of_models, trained], self._comm)
-        for name in _find_differing([report[0] for report in reports]):
+            model_checksums, leaf_checksums = zip(*values_of_all([of_models, trained], self._comm), strict=True)
+        for name in _find_differing(model_checksums):
             raise BadInput(
                 f"{name} differs between workers: no prepared optimizer has it, so each worker has trained it alone. "
                 "Give every optimizer to worker.prepare(), also one that is made later."
             )
-        for name in _find_differing([report[1] for report in reports]):
+        for name in _find_differing(leaf_checksums):
             self._warn(
                 "leaves",
                 f"{name} is trained, but no prepared optimizer has it, so each worker trains its own from its own "
@@ -307,7 +308,12 @@ class ReplicaChecks:
 def _find_differing(reports: Sequence[dict[str, list[Any]]]) -> list[str]:
     """Return the names that all workers report with the same form, but with different checksums."""
     shared = [(name, [report[name] for report in reports]) for name in reports[0] if all(name in r for r in reports)]
-    return [name for name, rows in shared if all(row[0] == rows[0][0] for row in rows) and rows != rows[:1] * len(rows)]
+    return [name for name, rows in shared if _differs_in_values(rows)]
+
+
+def _differs_in_values(rows: Sequence[list[Any]]) -> bool:
+    forms, checksums = zip(*rows, strict=True)
+    return forms.count(forms[0]) == len(rows) and checksums.count(checksums[0]) < len(rows)
 
 
 def copy_parameters(learner: Learner) -> None:

@@ -1,14 +1,8 @@
 """Coordinates workers that join their gradients in every step, so that they learn what one process would.
 
-Until gradients are exchanged, the whole gradient is a weighted mean of what the workers hold:
-
-    G = Σ_p a_p G_p,   Σ_p a_p = 1;      a backward pass adds  (c_p / a_p) ∇L_p  to G_p
-
-c_p is the weight of worker p's loss (`losses`), and a_p is its c_p in the first pass, so the factor is usually 1.
-After an exchange all G_p equal G, and further passes may follow.
-
 A plain mean is exchanged at the end of every backward pass, so the loop sees the whole gradient. Compressed, robust and
-sliced exchanges cannot be repeated; they wait until the loop clips by the norm or steps.
+sliced exchanges cannot be repeated; they wait until the loop clips by the norm or steps. `GradientWeights` has the
+weights of the workers' gradients until then.
 """
 
 from __future__ import annotations
@@ -16,10 +10,9 @@ from __future__ import annotations
 import contextlib
 import math
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from itertools import islice
-from typing import Any, NamedTuple
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -29,50 +22,26 @@ from manyhands.errors import OutOfStep
 from manyhands.interfaces import is_finite
 from manyhands.plan import Decided
 from manyhands.strategies.common.running_state import RunningState, running_state
-from manyhands.strategies.common.step_sync import rows_of_all, values_of_all
+from manyhands.strategies.common.step_sync import rows_of_all
 from manyhands.user_loop.coordination import update_sync
-from manyhands.user_loop.coordination.collective_check import Event
-from manyhands.user_loop.coordination.coordinator import Calls, Coordinator
+from manyhands.user_loop.coordination.coordinator import Coordinator
+from manyhands.user_loop.coordination.gradient_weights import GradientWeights
+from manyhands.user_loop.coordination.messages import (
+    BackwardMessage,
+    ClipMessage,
+    EpochStartMessage,
+    Event,
+    StepMessage,
+)
 from manyhands.user_loop.coordination.replica_checks import is_check_step
 from manyhands.user_loop.loading.batch_tracker import Share
-from manyhands.user_loop.losses.reader import UNWEIGHTED, Loss, Weighing, is_scaled
+from manyhands.user_loop.losses.reader import UNWEIGHTED, Loss, LossMessage, Weighing, is_scaled
 from manyhands.user_loop.losses.weights import Doubt, Weights
 from manyhands.user_loop.step import partitioned_model
 from manyhands.user_loop.step.learner import Learner
 from manyhands.user_loop.step.replica import Pause
 from manyhands.user_loop.step.rescaling import RescalingCheck
 from manyhands.user_loop.step.torch_hooks import Backward, BackwardCall
-
-#: Workers without a prepared loader are told that they repeat each other after so many passes with equal losses.
-EQUAL_PASSES = 3
-SAME_WORK = (
-    "all workers compute the same loss and gradient, so further workers add nothing. Give the loader to "
-    "worker.prepare() and loop over the result, or divide each batch by worker.rank"
-)
-
-
-class Pass(NamedTuple):
-    """What the workers of a backward pass report, each before its `Loss.message`; one value for each."""
-
-    samples: Sequence[float]  # NaN if unknown
-    exchanges: Sequence[float]  # it is outside `LoopWorker.accumulate`
-    last: Sequence[float]  # of its loader's batches
-    scaled: Sequence[float]
-    probe: Sequence[float]  # see `ReplicaChecks.probe`
-
-
-class Step(NamedTuple):
-    """What the workers that have called an update report; one value for each."""
-
-    uses_all: Sequence[float]  # every parameter has a gradient
-    options: Sequence[float]  # a checksum
-    clipped_apart: Sequence[float]
-    has_local: Sequence[float]  # it has computed gradients alone since the last pass
-
-
-def _list_columns(calls: Calls, count: int) -> Iterator[tuple[float, ...]]:
-    """Yield each of the first ``count`` arguments, with its values on all workers that have made the call."""
-    return islice(zip(*filter(None, calls), strict=False), count)
 
 
 @dataclass
@@ -99,13 +68,10 @@ class InStep(Coordinator):
         #: Whether gradients are exchanged at the end of backward.
         self.at_once = strategy.averages_gradients and strategy.compressed_by == "none" and strategy.parameters == "own"
         self._progress: dict[Learner, _Progress] = {}
-        self._weights = [1.0] * comm.size  # a_p, up to a common factor
-        self._share = 1.0  # this worker's c_p in the last pass
+        self._weights = GradientWeights(comm.rank, comm.size, copies=comm.size // self.replicas.size)
         self._rescaling = RescalingCheck(self.learners, self.warn_once)
         self._all_present = True  # in the last pass
-        self._equal_passes: int | None = 0  # so far; None once that is settled
-        self._missed = [0] * comm.size  # backward passes of each worker, since the last step
-        self._own_steps = [0] * comm.size  # of the uneven steps, those that each worker has called itself
+        self._attendance = update_sync.Attendance(comm.size)
         self._clipped_apart = False  # the loop clips by a norm that differs between workers
         if self._whole:
             self.stand_ins |= {Event.BACKWARD: self._idle_pass, Event.CLIP: self._clip, Event.STEP: self._idle_step}
@@ -148,48 +114,72 @@ class InStep(Coordinator):
 
     def _backward(self, call: BackwardCall, loss: Loss | None, run: Backward, share: Share | None) -> None:
         if loss is None:
-            self._run_pass(run, UNWEIGHTED.weights, Pass([1], [not self.accumulating], [False], [False], [0]))
+            self._run_pass(run, UNWEIGHTED.weights, exchanges=not self.accumulating)
             return
-        samples, last = (math.nan, False) if share is None else (share.own, share.last)
-        scaled = not (self.at_once and self._whole) and is_scaled(call)
-        (probe,) = self.checks.probe()
-        calls = self.meet(Event.BACKWARD, 0, samples, not self.accumulating, last, scaled, probe, *loss.message)
-        self._pass(calls, run, loss, call)
+        message = BackwardMessage(
+            samples=math.nan if share is None else share.own,
+            exchanges=not self.accumulating,
+            is_last=share is not None and share.last,
+            is_scaled=not (self.at_once and self._whole) and is_scaled(call),
+            probe=self.checks.probe(),
+            loss=loss.message,
+        )
+        self._pass(self.meet(Event.BACKWARD, message=message), run, loss, call)
 
-    def _idle_pass(self, _: int, calls: Calls) -> None:
+    def _idle_pass(self, _: int, calls: list[BackwardMessage | None]) -> None:
         self._note_idle_step()
         self._pass(calls, lambda factor: None, None, None)
 
-    def _pass(self, calls: Calls, run: Backward, loss: Loss | None, call: BackwardCall | None) -> None:
-        present = Pass(*_list_columns(calls, 5))
+    def _pass(
+        self, calls: list[BackwardMessage | None], run: Backward, loss: Loss | None, call: BackwardCall | None
+    ) -> None:
         self._all_present = None not in calls
         if not self._all_present:
             self._level_gradients(calls)
-        self.checks.note_probes(present.probe)
-        samples = [0.0 if not row else None if math.isnan(row[0]) else row[0] for row in calls]
-        weighing = self.losses.weigh(loss, [row and row[5:] for row in calls], samples)
-        if self._equal_passes is not None:
-            self._check_same_work(call, has_loader=None not in samples)
+        probes = []
+        exchanges = is_last = scaled = False  # on any worker
+        for message in filter(None, calls):
+            probes.append(message.probe)
+            exchanges = exchanges or message.exchanges
+            is_last = is_last or message.is_last
+            scaled = scaled or message.is_scaled
+        self.checks.note_probes(probes)
+        weighing = self._weigh(loss, calls)
+        if self._pass_checks.compares_losses:
+            has_loader = not any(math.isnan(message.samples) for message in filter(None, calls))
+            self._pass_checks.check_same_work(call, has_loader=has_loader)
         run = self._scale_terms(run, weighing, call, loss)
         self.has_mixed_terms = bool(weighing.factors) and weighing.weights.values[self.comm.rank] != 0
-        self._run_pass(run, weighing.weights, present)
+        self._run_pass(run, weighing.weights, exchanges=exchanges, is_last=is_last, scaled=scaled)
         if loss is not None and weighing.weights.is_sum and self.exchanges_at_once and self.comm.rank == 0:
             self._rescaling.after_summed_pass(loss.site, self.rows())
         self.checks.after_pass()
 
-    def _run_pass(self, run: Backward, weights: Weights, present: Pass) -> None:
+    def _weigh(self, loss: Loss | None, calls: list[BackwardMessage | None]) -> Weighing:
+        """Weigh this worker's loss, given each worker's message. Collective."""
+        losses: list[LossMessage | None] = []
+        samples: list[float | None] = []
+        for call in calls:
+            losses.append(None if call is None else call.loss)
+            samples.append(0.0 if call is None else None if math.isnan(call.samples) else call.samples)
+        return self.losses.weigh(loss, losses, samples)
+
+    def _run_pass(
+        self, run: Backward, weights: Weights, *, exchanges: bool, is_last: bool = False, scaled: bool = False
+    ) -> None:
+        """Run backward, and exchange the gradients if that is due. A flag is set if any `BackwardMessage` has it."""
         factor, self.has_summed = self._factor(weights), weights.is_sum
-        exchanges = self.at_once and any(present.exchanges)
+        exchanges = self.at_once and exchanges
         first = self.learners[0]
         if exchanges and self._overlaps:
             return self._exchange(first, lambda: run(factor))
         if first.sharded is not None:
             with first.gradients.watching():
-                first.sharded.backward_pass(lambda: run(self._share))
+                first.sharded.backward_pass(lambda: run(self._weights.loss_weight))
             reached = [first]
         else:
             reached = self._reached_by(lambda: run(factor))
-        complete = self._ends_window(sum(weights.values), sums=weights.is_sum, last=any(present.last))
+        complete = self._ends_window(sum(weights.values), sums=weights.is_sum, last=is_last)
         for learner in reached:
             progress = self._progress[learner]
             progress.pending, progress.overflowed = True, False
@@ -197,23 +187,9 @@ class InStep(Coordinator):
                 self._exchange(learner)
             else:
                 learner.gradients.collect()
-            if any(present.scaled):
+            if scaled:
                 self._share_overflow(learner)
         return None
-
-    def _check_same_work(self, call: BackwardCall | None, *, has_loader: bool) -> None:
-        """Compare the first losses of workers that have no prepared loader."""
-        count, self._equal_passes = (self._equal_passes or 0) + 1, None
-        if has_loader or self.replicas.size == 1:
-            return
-        own = call and [float(root.detach().abs().sum()) for root in call.roots if isinstance(root, Tensor)]
-        with self.comm.counting("control"):
-            if not all(other and other == own for other in values_of_all(own, self.comm)):
-                return
-        if count < EQUAL_PASSES:
-            self._equal_passes = count
-        else:
-            self.warn_main("same work", SAME_WORK)
 
     @property
     def _overlaps(self) -> bool:
@@ -222,22 +198,10 @@ class InStep(Coordinator):
         return plain and self.learners[0].inner.runs > 1 and not self.losses.gathers
 
     def _factor(self, weights: Weights) -> float:
-        """Choose the a_p of the file's head, and return this worker's c_p / a_p."""
-        rank, size = self.comm.rank, self.comm.size
-        copies, equal = size // self.replicas.size, [1.0] * size
-        self._share = weights.of(rank, copies)
+        """Return the factor for this worker's loss in a pass with these ``weights``."""
         pending = [learner for learner, progress in self._progress.items() if progress.pending]
-        # With `mh.gather`, a worker's rows get gradients from the others' losses even if its own counts nothing.
-        gathers = self.losses.gathers
-        if self.plan.micro_batches > 1 or self.learners[0].sharded is not None:
-            self._weights = equal
-        elif not pending:
-            self._weights = equal if gathers or weights.is_sum or not any(weights.values) else weights.values
-        elif gathers or any(new and not old for new, old in zip(weights.values, self._weights, strict=True)):
-            for learner in pending if self._weights != equal else ():
-                learner.gradients.scale(self._weights[rank] * size / sum(self._weights))
-            self._weights = equal
-        return self._share and self._share / (self._weights[rank] * copies / sum(self._weights))
+        keeps_equal = self.plan.micro_batches > 1 or self.learners[0].sharded is not None
+        return self._weights.add_pass(weights, pending, gathers=self.losses.gathers, keeps_equal=keeps_equal)
 
     def _reached_by(self, backward: Callable[[], None]) -> list[Learner]:
         """Run ``backward``; return the learners whose parameters it has reached on any worker."""
@@ -253,18 +217,18 @@ class InStep(Coordinator):
         changed = self._on_any([x.gradients.stamp() != stamp for x, stamp in zip(self.learners, before, strict=True)])
         return [learner for learner, is_reached in zip(self.learners, changed, strict=True) if is_reached]
 
-    def _level_gradients(self, calls: Calls) -> None:
+    def _level_gradients(self, calls: list[BackwardMessage | None]) -> None:
         """Some workers miss this pass, and so the ``zero_grad`` before it: give them another worker's gradients."""
         if self.losses.gathers:
             raise OutOfStep(
                 f"At step {self.comm.step}, worker {calls.index(None)} leaves out a backward pass of the others. With "
                 "mh.gather or SyncBatchNorm all workers have to make the same passes: decide with `if worker.any(…):`."
             )
-        self._missed = [missed + (call is None) for missed, call in zip(self._missed, calls, strict=True)]
+        self._attendance.count_pass(calls)
         for learner, progress in self._progress.items():
             progress.uneven = True
             if progress.overflowed or not progress.pending:
-                update_sync.copy_gradients(learner, self._leader(calls))
+                update_sync.copy_gradients(learner, self._attendance.choose_leader(calls))
 
     def _share_overflow(self, learner: Learner) -> None:
         """If a scaled gradient is not finite on one worker, make it so on all, so that all scalers skip the step."""
@@ -275,7 +239,7 @@ class InStep(Coordinator):
                 vector.fill_(math.inf)
 
     def _exchange(self, learner: Learner, backward: Callable[[], None] | None = None) -> None:
-        progress, weight = self._progress[learner], self._weights[self.comm.rank]
+        progress, weight = self._progress[learner], self._weights.own
         learner.finish(updates=False)
         learner.gradients.collect()
         if not self.at_once:  # error feedback gives a gradient to parameters that have none
@@ -300,7 +264,8 @@ class InStep(Coordinator):
         if not self._all_present:  # a worker without a pass would not come
             return loss
         part = float(loss.detach() if isinstance(loss, Tensor) else loss)
-        total = torch.tensor([part * self._share if self._share else 0.0], dtype=torch.float64)
+        weight = self._weights.loss_weight
+        total = torch.tensor([part * weight if weight else 0.0], dtype=torch.float64)
         with self.comm.counting("control"):
             self.replicas.all_reduce(total).wait()
         return total[0].to(loss.detach()) if isinstance(loss, Tensor) else total.item()
@@ -318,7 +283,7 @@ class InStep(Coordinator):
                 continue
             if not self._whole or self._is_incomplete(learner):
                 own = learner.gradients.views_by_gradient()
-                self._clip(index, self.meet(Event.CLIP, index, self.local.has_losses))
+                self._clip(index, self.meet(Event.CLIP, index, ClipMessage(self.local.has_losses)))
                 gradients = [own.get(id(gradient), gradient) for gradient in gradients]
                 if not self._whole:
                     gradients = partitioned_model.with_global_norm(learner, gradients, order)
@@ -335,13 +300,13 @@ class InStep(Coordinator):
     def complete_gradients(self, learner: Learner) -> None:
         index = self.learners.index(learner)
         if self._is_incomplete(learner) and not self._window:
-            self._clip(index, self.meet(Event.CLIP, index, self.local.has_losses))
+            self._clip(index, self.meet(Event.CLIP, index, ClipMessage(self.local.has_losses)))
 
-    def _clip(self, index: int, calls: Calls) -> None:
+    def _clip(self, index: int, calls: list[ClipMessage | None]) -> None:
         learner, is_present = self.learners[index], calls[self.comm.rank] is not None
         self._progress[learner].uneven |= None in calls
         local = self.local.take() if is_present else None
-        self._complete(learner, local, has_local=any(call[0] for call in calls if call is not None))
+        self._complete(learner, local, has_local=any(call.has_local for call in calls if call is not None))
 
     def _complete(self, learner: Learner, local: Sequence[Loss] | None, *, has_local: bool) -> None:
         """Exchange the gradients unless that is done; ``local`` is None on a worker that only takes part."""
@@ -355,13 +320,13 @@ class InStep(Coordinator):
     def _weigh_assigned(self, learner: Learner, local: Sequence[Loss] | None) -> None:
         share = None if local is None else self.loaders.train_on_current()
         loss = None if local is None else self.local.summarize(local)
-        own = [0.0, math.nan] if loss is None else [math.nan if share is None else share.own, *loss.message]
-        rows = self._roll_call(own)
-        samples = [None if math.isnan(row[0]) else row[0] for row in rows]
-        weighing = self.losses.weigh(loss, [None if math.isnan(row[1]) else row[1:] for row in rows], samples)
-        self._scale_assigned(learner, weighing, loss)
-
-    def _scale_assigned(self, learner: Learner, weighing: Weighing, loss: Loss | None) -> None:
+        message = None
+        if loss is not None:
+            samples = math.nan if share is None else share.own
+            message = BackwardMessage(
+                samples, exchanges=True, is_last=False, is_scaled=False, probe=0, loss=loss.message
+            )
+        weighing = self._weigh(loss, self._roll_call.gather_messages(BackwardMessage, message))
         if loss is not None and any(factor for _, factor in weighing.factors):
             self.losses.report(loss.site.line, Doubt("has terms that count differently, but is not given to backward"))
         if (factor := self._factor(weighing.weights)) != 1:
@@ -374,8 +339,13 @@ class InStep(Coordinator):
         self._rescaling.before_update()
         all_options = self._progress[learner].options_differ or is_check_step(learner.steps + 1)
         options = update_sync.checksum(learner.optimizer, all_options=all_options)
-        own = (all(self._find_used(learner)), options, self._clipped_apart, bool(local))  # the fields of `Step`
-        return self._open_update(learner, self.meet(Event.STEP, self.learners.index(learner), *own), local)
+        message = StepMessage(
+            uses_all=all(self._find_used(learner)),
+            options_checksum=options,
+            clipped_apart=self._clipped_apart,
+            has_local=bool(local),
+        )
+        return self._open_update(learner, self.meet(Event.STEP, self.learners.index(learner), message), local)
 
     def count_foreign_update(self, learner: Learner) -> None:
         if self._progress[learner].exchanged:  # a second optimizer for other parameters of the learner finds it done
@@ -385,7 +355,7 @@ class InStep(Coordinator):
             self._passes = 0
             self._end_update(learner)
 
-    def _idle_step(self, index: int, calls: Calls) -> None:
+    def _idle_step(self, index: int, calls: list[StepMessage | None]) -> None:
         learner = self.learners[index]
         learner.gradients.collect()
         if self._open_update(learner, calls, None):
@@ -396,24 +366,29 @@ class InStep(Coordinator):
                 self.in_step = was_in_step
         self._end_update(learner)
 
-    def _open_update(self, learner: Learner, calls: Calls, local: Sequence[Loss] | None) -> bool:
+    def _open_update(self, learner: Learner, calls: list[StepMessage | None], local: Sequence[Loss] | None) -> bool:
         progress = self._progress[learner]
-        present = Step(*_list_columns(calls, 4))
-        self._complete(learner, local, has_local=any(present.has_local))
-        uneven = progress.uneven or None in calls or any(present.clipped_apart)
+        checksums = set()
+        uses_all = clipped_apart = has_local = False  # on any worker
+        for message in filter(None, calls):
+            checksums.add(message.options_checksum)
+            uses_all = uses_all or message.uses_all
+            clipped_apart = clipped_apart or message.clipped_apart
+            has_local = has_local or message.has_local
+        self._complete(learner, local, has_local=has_local)
+        uneven = progress.uneven or None in calls or clipped_apart
         if uneven:
-            update_sync.copy_gradients(learner, self._leader(calls))
-        all_used = not uneven and any(present.uses_all)
+            update_sync.copy_gradients(learner, self._attendance.choose_leader(calls))
+        all_used = not uneven and uses_all
         learner.keep_only([True] * len(learner.gradients.views) if all_used else self._on_any(self._find_used(learner)))
-        progress.options_differ = len(set(present.options)) > 1
+        progress.options_differ = len(checksums) > 1
         if progress.options_differ or uneven:
-            leader = self._leader(calls)
+            leader = self._attendance.choose_leader(calls)
             progress.options = contextlib.ExitStack()
             changed = progress.options.enter_context(update_sync.options_of(leader, learner))
             if progress.options_differ:
                 self.warn_main("options", update_sync.describe_options(changed, leader, self.comm))
-            self._own_steps = [n + (call is not None) for n, call in zip(self._own_steps, calls, strict=True)]
-            self._missed = [0] * len(calls)
+            self._attendance.count_step(calls)
         if not self._whole:
             learner.collect_parameters()
         return learner.paused is Pause.UPDATE and not learner.replica.sliced
@@ -426,22 +401,17 @@ class InStep(Coordinator):
             progress.options = None
         progress.exchanged = progress.uneven = False
         if progress.buffers is not None:
-            progress.buffers.join(math.ceil(self._weights[self.comm.rank]))
+            progress.buffers.join(math.ceil(self._weights.own))
         self._count_step(learner)
         self.checks.after_update(learner)
         if progress.buffers is not None:
             progress.buffers.begin()
 
-    def _leader(self, calls: Calls) -> int:
-        """Among the workers that have made a call, the one whose loop has left out least."""
-        ranks = [rank for rank, call in enumerate(calls) if call is not None]
-        return min(ranks, key=lambda rank: (self._missed[rank], -self._own_steps[rank]))
-
     def _agree_on_parameters(self) -> None:
         self.checks.compare()
 
-    def _before_epoch(self, calls: Calls) -> None:
-        self.checks.note_probes([call[0] for call in calls if call is not None])
+    def _before_epoch(self, calls: list[EpochStartMessage | None]) -> None:
+        self.checks.note_probes([call.probe for call in calls if call is not None])
         if self.checks.before_epoch():
             for progress in self._progress.values():
                 if progress.buffers is not None:

@@ -15,6 +15,31 @@ from manyhands.training.json_collectives import from_first
 from manyhands.user_loop.step.learner import Learner
 
 
+class Attendance:
+    """Counts the calls that each worker's loop has left out, to choose the worker whom the others follow.
+
+    ``calls`` has None for each worker that only takes part in a call.
+    """
+
+    def __init__(self, size: int) -> None:
+        self._missed_passes = [0] * size  # since the last step
+        self._own_steps = [0] * size  # of the uneven steps, those that each worker has called itself
+
+    def count_pass(self, calls: Sequence[object]) -> None:
+        """Count a backward pass that some workers have left out."""
+        self._missed_passes = [n + (call is None) for n, call in zip(self._missed_passes, calls, strict=True)]
+
+    def count_step(self, calls: Sequence[object]) -> None:
+        """Count a step in which the workers' loops have differed."""
+        self._own_steps = [n + (call is not None) for n, call in zip(self._own_steps, calls, strict=True)]
+        self._missed_passes = [0] * len(calls)
+
+    def choose_leader(self, calls: Sequence[object]) -> int:
+        """Return the rank whose loop has left out least, among those that have made the call."""
+        ranks = [rank for rank, call in enumerate(calls) if call is not None]
+        return min(ranks, key=lambda rank: (self._missed_passes[rank], -self._own_steps[rank]))
+
+
 def checksum(optimizer: torch.optim.Optimizer, *, all_options: bool) -> float:
     """Return a number that differs between workers if their learning rates do, or any of their options. Local."""
     groups = optimizer.param_groups

@@ -52,7 +52,7 @@ class Pass:
         self.share = Share(0, 0, 0, 0)
         #: Whether the loop has got the newest batch with gradients enabled, and for which backward pass.
         self.has_grad = False
-        self.round = -1
+        self.round: int | None = None
         #: The length of `shares` at the last `LoopWorker.sum`.
         self.summed = 0
 

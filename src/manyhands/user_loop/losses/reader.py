@@ -70,12 +70,19 @@ class Site:
         return not (self.visits & (self.visits - 1) and self.visits % CHECK_PERIOD)
 
 
+class LossMessage(NamedTuple):
+    """What other workers learn of a loss in the roll call."""
+
+    checksum: float  # of its structure
+    numbers: list[float]  # at most `INLINE_NUMBERS` of `Loss.numbers`
+
+
 class Loss(NamedTuple):
     """This worker's reading of a loss."""
 
     site: Site
     reading: Reading
-    message: list[float]  # for the roll call: a checksum of the structure, and as many numbers as fit
+    message: LossMessage
     numbers: list[float]
 
 
@@ -92,6 +99,22 @@ class Weighing(NamedTuple):
             for node, factor in self.factors:
                 hooks.enter_context(node.register_prehook(functools.partial(_multiply, factor)))
             yield
+
+
+class _TermKey(NamedTuple):
+    """What identifies a term among workers and steps."""
+
+    reduction: str
+    operation: str
+    doubt: str
+    divides: tuple[bool, ...]  # of each factor
+
+
+class _CachedWeighing(NamedTuple):
+    """The weighing of a line's last pass, and all that it depends on."""
+
+    key: tuple[Any, ...]
+    weighing: Weighing
 
 
 class _RecordedLoss(NamedTuple):
@@ -136,7 +159,7 @@ class LossReader:
         self._sites: dict[tuple[int, ...], Site] = {}
         self._histories: dict[tuple[Any, ...], History] = {}
         self._loops: dict[str, str] = {}  # by line, what a loss with a loop over samples is as a whole
-        self._weighings: dict[str, tuple[Any, Weighing]] = {}  # by line: its last pass, if that has changed no history
+        self._weighings: dict[str, _CachedWeighing] = {}  # by line: its last pass, if that has changed no history
         self._settled: set[tuple[Doubt, str]] = set()
         self._deferred: dict[Doubt, str] = {}  # until the number of the step's passes is known; each with its line
 
@@ -203,15 +226,15 @@ class LossReader:
         return reading
 
     def weigh(
-        self, loss: Loss | None, messages: Sequence[Sequence[float] | None], samples: Sequence[float | None]
+        self, loss: Loss | None, messages: Sequence[LossMessage | None], samples: Sequence[float | None]
     ) -> Weighing:
         """Weigh a pass, given each rank's `Loss.message` and samples; None stands for no pass. Collective."""
-        first = messages[0]
-        if loss is None or first is None or any(message is None or message[0] != first[0] for message in messages):
+        checksums = [message and message.checksum for message in messages]
+        if loss is None or checksums.count(loss.message.checksum) < len(messages):
             return self._weigh_different(loss, samples)
         if self._loops and (recalled := self._recall_loop(loss.site.line, samples)):
             return recalled
-        numbers: Any = [message[1:] for message in messages if message is not None]
+        numbers: Any = [message.numbers for message in messages if message is not None]
         terms = loss.reading.terms
         if len(terms) == 1 and terms[0].reduction == "mean" and not terms[0].factors and not terms[0].doubt:
             return Weighing(Weights([own[0] if n != 0 else 0.0 for own, n in zip(numbers, samples, strict=True)]))
@@ -232,15 +255,16 @@ class LossReader:
         """Weigh losses of the same structure, given each rank's `Loss.numbers`."""
         line, reading, count = loss.site.line, loss.reading, len(loss.numbers)
         bits = [struct.pack(f"{count}d", *own[:count]) for own in numbers]  # as bits, NaN equals NaN
-        key = (loss.message[0], bits, list(samples), len(self.lengths), all(reading.nodes))
-        if line in self._weighings and key == self._weighings[line][0]:
-            return self._weighings[line][1]
+        key = (loss.message.checksum, bits, list(samples), len(self.lengths), all(reading.nodes))
+        cached = self._weighings.get(line)
+        if cached is not None and cached.key == key:
+            return cached.weighing
         table = list(zip(*(_unpack(reading.terms, own) for own in numbers), strict=True))
         history = self._find_history(line, tuple(map(_key, reading.terms)))
         before = history.copy()
         weighing = self._weigh_table(line, table, samples, reading.nodes)
         if history == before and not weighing.factors:  # factors belong to the nodes of one graph
-            self._weighings[line] = key, weighing
+            self._weighings[line] = _CachedWeighing(key, weighing)
         return weighing
 
     def _find_history(self, line: str, keys: tuple[Any, ...]) -> History:
@@ -262,8 +286,12 @@ class LossReader:
             loss.site.recorded = None  # the difference may be a doubt that held for one batch only
         with self._comm.counting("control"):
             reports = values_of_all(loss and [loss.site.line, loss.reading.terms], self._comm)
-        lines = {rank: report[0] for rank, report in enumerate(reports) if report and samples[rank] != 0}
-        of_ranks = [_decode(reports[rank][1]) if rank in lines else [] for rank in range(len(reports))]
+        lines: dict[int, str] = {}
+        of_ranks: list[list[Term]] = [[] for _ in reports]
+        for rank, report in enumerate(reports):
+            if report and samples[rank] != 0:
+                lines[rank], encoded_terms = report
+                of_ranks[rank] = _decode(encoded_terms)
         fullest = max(range(len(reports)), key=lambda rank: len(of_ranks[rank]))
         places = [_align(terms, of_ranks[fullest]) for terms in of_ranks]
         if lines and (recalled := self._recall_loop(lines[fullest], samples)):
@@ -300,10 +328,10 @@ class LossReader:
         for doubt in weigher.doubts:
             self.report(line, doubt)
         by_samples = sample_weights(samples)
-        if any(key[1] == "loop" for key in keys) and 1 not in samples:
+        if any(key.operation == "loop" for key in keys) and 1 not in samples:
             self._loops[line] = _describe(of_terms, by_samples)
         # A term that is the same on all workers takes the weights of the others, if these add up to 1.
-        fixed = [k for k, key in enumerate(keys) if key[0] != "replicated" or of_terms[k] != by_samples]
+        fixed = [k for k, key in enumerate(keys) if key.reduction != "replicated" or of_terms[k] != by_samples]
         weights = of_terms[fixed[0]] if fixed else by_samples
         adds_up = not weights.is_sum and weights.scale == 1 and any(weights.values)
         if all(of_terms[k] == weights for k in fixed) and (adds_up or len(fixed) == len(table)):
@@ -345,13 +373,16 @@ def is_scaled(call: BackwardCall) -> bool:
 
 def _encode(site: Site, reading: Reading) -> Loss:
     """Add the numbers by which other workers learn of a reading."""
-    numbers, structure = [], []
+    numbers: list[float] = []
+    structure: list[tuple[Any, ...]] = []
     for term in reading.terms:
         numbers.append(term.size)
         for factor in term.factors:
-            numbers += factor[2:]
-        structure.append((term.reduction, *term[3:], *(factor[:2] for factor in term.factors)))
-    return Loss(site, reading, [_checksum(site.line, *structure), *numbers[:INLINE_NUMBERS]], numbers)
+            numbers += (factor.value, factor.matched)
+            structure.append((factor.kind, factor.divides))
+        structure.append((term.reduction, term.operation, term.partial, term.doubt))
+    message = LossMessage(_checksum(site.line, *structure), numbers[:INLINE_NUMBERS])
+    return Loss(site, reading, message, numbers)
 
 
 @functools.lru_cache(maxsize=256)
@@ -371,7 +402,7 @@ def _unpack(terms: Sequence[Term], numbers: Sequence[float]) -> list[Term]:
     """Return ``terms`` with another worker's numbers."""
     take = iter(numbers).__next__
     return [
-        Term(term.reduction, take(), tuple(Factor(f.kind, f.divides, take(), take()) for f in term.factors), *term[3:])
+        term._replace(size=take(), factors=tuple(Factor(f.kind, f.divides, take(), take()) for f in term.factors))
         for term in terms
     ]
 
@@ -381,8 +412,8 @@ def _decode(terms: Sequence[Sequence[Any]]) -> list[Term]:
     return [term._replace(factors=tuple(Factor(*factor) for factor in term.factors)) for term in read]
 
 
-def _key(term: Term) -> tuple[Any, ...]:
-    return term.reduction, term.operation, term.doubt, *(factor.divides for factor in term.factors)
+def _key(term: Term) -> _TermKey:
+    return _TermKey(term.reduction, term.operation, term.doubt, tuple(factor.divides for factor in term.factors))
 
 
 def _align(terms: Sequence[Term], fullest: Sequence[Term]) -> list[int] | None:

@@ -65,6 +65,14 @@ class _Seen(NamedTuple):
     is_matched: bool
 
 
+class _Count(NamedTuple):
+    """A count by which a term is divided or multiplied."""
+
+    by_rank: dict[int, float]
+    divides: bool
+    excess: float = 0.0  # by which the sum of the ranks' counts exceeds the whole batch's
+
+
 @dataclass
 class History:
     """What is known of the factors of one loss. It is the same on all workers."""
@@ -109,20 +117,19 @@ class TermWeigher:
         first = next(iter(present.values()))
         if first.doubt:
             self.doubts.append(Doubt(first.doubt))
-        # Each entry is a count of each rank, and whether it divides.
-        counts: list[tuple[dict[int, float], bool, float]] = []
+        counts: list[_Count] = []
         if first.reduction == "mean":
-            counts.append(({rank: term.size for rank, term in present.items()}, True, 0.0))
+            counts.append(_Count({rank: term.size for rank, term in present.items()}, divides=True))
         elif first.reduction != "sum":
             by_samples = sample_weights(self._samples).values
-            counts.append(({rank: by_samples[rank] for rank in present}, True, 0.0))
+            counts.append(_Count({rank: by_samples[rank] for rank in present}, divides=True))
         correction = 1.0
         for position in reversed(range(len(first.factors))):  # the innermost divisor of a sum is the count
             factors = {rank: term.factors[position] for rank, term in present.items()}
             excess = {f.value - present[rank].size for rank, f in factors.items()}
             if excess == {1} and len({f.value for f in factors.values()}) > 1:  # `mask.sum() + 1`
                 factors = {rank: f._replace(matched=f.value - 1) for rank, f in factors.items()}
-            is_sum = sum(1 if divides else -1 for _, divides, _ in counts) <= 0
+            is_sum = sum(1 if count.divides else -1 for count in counts) <= 0
             role = self._role((index, position, first.operation), factors, present, is_sum=is_sum, siblings=siblings)
             if role is not Role.CONSTANT:
                 counts.append(_as_count(factors, role))
@@ -130,10 +137,8 @@ class TermWeigher:
             correction = self._check_sum(index, present)
         return self._multiply(counts, list(present), len(of_ranks), correction)
 
-    def _multiply(
-        self, counts: Sequence[tuple[dict[int, float], bool, float]], ranks: list[int], size: int, correction: float
-    ) -> Weights:
-        if len(counts) == 1 and counts[0][1]:
+    def _multiply(self, counts: Sequence[_Count], ranks: list[int], size: int, correction: float) -> Weights:
+        if len(counts) == 1 and counts[0].divides:
             own, _, excess = counts[0]
             values = [float(own.get(rank, 0.0)) for rank in range(size)]
             total = sum(values) / self._copies
@@ -156,7 +161,9 @@ class TermWeigher:
         if (first.partial or ignores_batch) and index not in self._history.varying:
             text = "has a sum over inputs that are not the batch's, and the workers' sums are added"
             self.doubts.append(Doubt(text, if_passes=1))
-        if any(f.kind == "total" for f in first.factors) and (False, workers) in [f[1:3] for f in first.factors]:
+        if any(f.kind == "total" for f in first.factors) and (False, workers) in [
+            (f.divides, f.value) for f in first.factors
+        ]:
             self.doubts.append(Doubt(f"is multiplied by {workers}, which is taken for the number of workers"))
             return 1 / workers
         return 1.0
@@ -300,19 +307,16 @@ def _matched_role(factor: Factor) -> Role:
     return Role.RECIPROCAL if 0 < factor.value < 1 and not factor.divides else Role.COUNT
 
 
-def _as_count(factors: dict[int, Factor], role: Role) -> tuple[dict[int, float], bool, float]:
-    """Return each rank's count, whether it divides, and by how much their sum exceeds the whole batch's count."""
+def _as_count(factors: dict[int, Factor], role: Role) -> _Count:
+    """Return the count that the ranks' ``factors`` stand for."""
     divides = next(iter(factors.values())).divides
     if role is Role.RECIPROCAL:
-        return (
-            {rank: 1 / f.value if math.isnan(f.matched) else f.matched for rank, f in factors.items()},
-            not divides,
-            0.0,
-        )
+        reciprocals = {rank: 1 / f.value if math.isnan(f.matched) else f.matched for rank, f in factors.items()}
+        return _Count(reciprocals, divides=not divides)
     # A worker that counts nothing has no gradient. An epsilon is added once on the whole batch, but by each worker.
     counts = {rank: 0.0 if f.matched == 0 else f.value for rank, f in factors.items()}
     epsilons = [f.value - f.matched for f in factors.values() if f.matched > 0 and f.matched == round(f.matched)]
-    return counts, divides, sum(epsilons[1:])
+    return _Count(counts, divides=divides, excess=sum(epsilons[1:]))
 
 
 def _are_close(values: Sequence[float]) -> bool:

@@ -6,31 +6,30 @@ from collections.abc import Callable
 from typing import Any
 
 import torch
-from torch import Tensor
 from torch.optim import Optimizer
 
 from manyhands._internal.torch_compat import mark_stepped
 from manyhands.errors import BadInput
 from manyhands.interfaces import Partners
 from manyhands.user_loop.coordination.coordinator import Coordinator
+from manyhands.user_loop.step.closures import Closure, find_closure, replace_closure, synchronize_closure
 from manyhands.user_loop.step.learner import Learner
-
-Closure = Callable[[], Any]
 
 
 def step(coordinator: Coordinator, learner: Learner, method: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
     """Call ``method``, the plain ``step`` of the learner's optimizer."""
     mark_stepped(learner.optimizer)  # or a scheduler warns where servers or slices update
-    closure = args[0] if args else kwargs.get("closure")
+    closure = find_closure(args, kwargs) if args or kwargs else None
     coordinator.in_step = True
     try:
-        if not callable(closure):
+        if closure is None:
             result = method(*args, **kwargs) if coordinator.begin_update(learner) else None
             coordinator.end_update(learner)
             return result
 
         def call_with(replacement: Closure) -> Any:
-            return method(replacement, *args[1:], **kwargs) if args else method(**kwargs | {"closure": replacement})
+            arguments = replace_closure(args, kwargs, replacement)
+            return method(*arguments.args, **arguments.kwargs)
 
         if _calls_closure_first(learner.optimizer) or not _updates_itself(coordinator, learner):
             return _step_after_closure(coordinator, learner, call_with, closure)
@@ -57,39 +56,20 @@ def _step_with_closure(
     """Let the optimizer call the closure when and as often as it likes."""
     has_begun = False
 
-    def evaluate(*args: Any, **kwargs: Any) -> Any:
+    def complete_gradients() -> None:
         nonlocal has_begun
-        passes = coordinator.passes
-        loss = closure(*args, **kwargs)
-        if coordinator.passes == passes:  # a line search may ask for the loss alone
-            return loss
-        loss = whole_loss(coordinator, learner.optimizer, loss)
         if has_begun:
             coordinator.complete_gradients(learner)
         else:
             has_begun = True
             coordinator.begin_update(learner)
-        return loss
 
     coordinator.complete_gradients(learner)
-    result = call_with(evaluate)
+    result = call_with(synchronize_closure(closure, learner.optimizer, coordinator, after_backward=complete_gradients))
     if not has_begun:
         coordinator.begin_update(learner)
     coordinator.end_update(learner)
     return result
-
-
-def whole_loss(coordinator: Coordinator, optimizer: Optimizer, loss: Any) -> Any:
-    """Return the whole batch's value of what a closure has returned, so that all workers search alike."""
-    if coordinator.has_mixed_terms and optimizer.param_groups[0].get("line_search_fn"):
-        coordinator.warn_main(
-            "line search",
-            "the closure's loss has terms that combine differently over workers, such as a mean and a sum. Its "
-            "gradient is exact, but the line search sees another value than in one process. Make all terms means over "
-            "the same values, or compute the loss from mh.gather(…)",
-        )
-    is_number = isinstance(loss, float) or (isinstance(loss, Tensor) and loss.numel() == 1)
-    return coordinator.whole_loss(loss) if is_number and coordinator.comm.size > 1 else loss
 
 
 def _step_after_closure(

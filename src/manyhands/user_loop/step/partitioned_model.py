@@ -25,8 +25,8 @@ from manyhands.strategies.common.step_sync import rows_of_all
 from manyhands.training.checkpoints import run_state
 from manyhands.training.checkpoints.whole_model import part, together
 from manyhands.training.json_collectives import from_first
-from manyhands.user_loop.coordination.collective_check import Event
 from manyhands.user_loop.coordination.coordinator import Coordinator
+from manyhands.user_loop.coordination.messages import Event
 from manyhands.user_loop.loading.batch_rows import count_rows, take_rows
 from manyhands.user_loop.step.learner import Learner
 
@@ -146,7 +146,7 @@ def as_whole_model(learner: Learner, coordinator: Coordinator, names: Sequence[s
         return result
 
     def load_state_dict(load: Callable[..., Any], state_dict: Mapping[str, Any], *args: Any, **kwargs: Any) -> Any:
-        coordinator.meet(Event.LOAD, 1)
+        coordinator.meet(Event.LOAD_MODEL_STATE)
         learner.end_passes()
         own = {name: part(value, name, inner.blocks) for name, value in state_dict.items()}
         return load({k: v for k, v in type(model).state_dict(model).items() if k not in names} | own, *args, **kwargs)

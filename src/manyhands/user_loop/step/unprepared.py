@@ -10,8 +10,8 @@ from __future__ import annotations
 import contextlib
 import functools
 import weakref
-from collections.abc import Callable, Iterator
-from typing import Any
+from collections.abc import Iterator
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
@@ -20,15 +20,21 @@ from torch.optim.optimizer import register_optimizer_step_post_hook, register_op
 
 from manyhands._internal.patching import outside_compiler, replaced
 from manyhands.errors import BadInput
-from manyhands.user_loop.coordination.collective_check import Event
 from manyhands.user_loop.coordination.coordinator import Coordinator
+from manyhands.user_loop.coordination.messages import Event
 from manyhands.user_loop.loading.prepared_loader import DividedLoader, passes_of
-from manyhands.user_loop.step import optimizer_step, partitioned_model
+from manyhands.user_loop.step import partitioned_model
+from manyhands.user_loop.step.closures import StepArguments, find_closure, replace_closure, synchronize_closure
 from manyhands.user_loop.step.learner import Learner
 
 PREPARE = "`model, optimizer, loader = worker.prepare(model, optimizer, loader)`"
 
-Arguments = tuple[tuple[Any, ...], dict[str, Any]]
+
+class _RunningStep(NamedTuple):
+    """The step of an unprepared optimizer, which updates parameters of ``learner``."""
+
+    optimizer: Optimizer
+    learner: Learner
 
 
 class UnpreparedOptimizers:
@@ -38,7 +44,7 @@ class UnpreparedOptimizers:
         self._coordinator = coordinator
         self._hooks = contextlib.ExitStack()
         self._adopted: Learner | None = None  # exchanges the models' gradients while no optimizer is prepared
-        self._stepping: tuple[Optimizer, Learner] | None = None
+        self._stepping: _RunningStep | None = None
         self._counts_steps = False
         self._checked: weakref.WeakSet[Optimizer] = weakref.WeakSet()
         self._unsaved: str | None = None  # the class of an unprepared optimizer that trains prepared parameters
@@ -100,13 +106,13 @@ class UnpreparedOptimizers:
         message = f"{what}, so workers exchange no gradients. Before the loop, add {PREPARE}"
         self._coordinator.warn_main("unprepared", message)
 
-    def _before_step(self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Arguments | None:
+    def _before_step(self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> StepArguments | None:
         coordinator = self._coordinator
         if coordinator.alone or self._stepping is not None:
             return None
         parameters = {p for group in optimizer.param_groups for p in group["params"] if p.requires_grad}
-        closure = args[1] if len(args) > 1 else kwargs.get("closure")  # the first argument is the optimizer
-        if not coordinator.learners and callable(closure) and coordinator.adopt_models is not None:
+        closure = find_closure(args, kwargs, in_hook=True)
+        if not coordinator.learners and closure is not None and coordinator.adopt_models is not None:
             coordinator.adopt_models()
         if not coordinator.learners:
             what = f"{type(optimizer).__name__}.step() is called, but no optimizer is prepared"
@@ -120,15 +126,16 @@ class UnpreparedOptimizers:
             return None
         if optimizer.param_groups[0] is not learner.optimizer.param_groups[0]:  # an inner optimizer shares the groups
             self._unsaved = type(optimizer).__name__
-        self._stepping = optimizer, learner
+        self._stepping = _RunningStep(optimizer, learner)
         if not self._counts_steps:  # loops with only prepared optimizers need no second hook
             self._counts_steps = True
             self._hooks.enter_context(register_optimizer_step_post_hook(outside_compiler(self._after_step)))
-        if not callable(closure):
+        if closure is None:
             coordinator.complete_gradients(learner)
             return None
-        wrapped = functools.partial(self._evaluate, learner, optimizer, closure)
-        return ((args[0], wrapped, *args[2:]), kwargs) if len(args) > 1 else (args, kwargs | {"closure": wrapped})
+        complete_gradients = functools.partial(coordinator.complete_gradients, learner)
+        wrapped = synchronize_closure(closure, optimizer, coordinator, after_backward=complete_gradients)
+        return replace_closure(args, kwargs, wrapped, in_hook=True)
 
     def _check_model_parameters(self, optimizer: Optimizer, parameters: set[Tensor]) -> None:
         """Warn at once of new layers in a prepared model; `ReplicaChecks` rejects them when it next compares."""
@@ -142,22 +149,11 @@ class UnpreparedOptimizers:
             message = f"{type(optimizer).__name__} updates {names[0]}, whose gradient workers do not exchange"
             coordinator.warn_once("unprepared", f"{message}. Give that optimizer to worker.prepare()")
 
-    def _evaluate(
-        self, learner: Learner, optimizer: Optimizer, closure: Callable[..., Any], /, *args: Any, **kwargs: Any
-    ) -> Any:
-        coordinator = self._coordinator
-        passes = coordinator.passes
-        loss = closure(*args, **kwargs)
-        if coordinator.passes == passes:
-            return loss
-        loss = optimizer_step.whole_loss(coordinator, optimizer, loss)
-        coordinator.complete_gradients(learner)
-        return loss
-
     def _after_step(self, optimizer: Optimizer, *_: object) -> None:
         """Count the step as the learner's, which agrees on buffers and compares replicas."""
-        if self._stepping is not None and self._stepping[0] is optimizer:
-            learner, self._stepping = self._stepping[1], None
+        if self._stepping is not None and self._stepping.optimizer is optimizer:
+            learner = self._stepping.learner
+            self._stepping = None
             self._coordinator.count_foreign_update(learner)
 
 

@@ -16,8 +16,8 @@ from torch.nn import functional as F
 from manyhands._internal.patching import around_call, replaced
 from manyhands.replica import whole_batch
 from manyhands.replica.whole_batch import WholeBatch
-from manyhands.user_loop.coordination.collective_check import Event
 from manyhands.user_loop.coordination.coordinator import Coordinator
+from manyhands.user_loop.coordination.messages import Event
 
 UNAVAILABLE = (
     "these workers do not run whole models together. Use strategy=synchronous with shard=1 at most, or one worker."

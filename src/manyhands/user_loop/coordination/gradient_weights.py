@@ -1,0 +1,51 @@
+"""Tracks how the gradients that workers hold combine to the whole batch's gradient.
+
+Until gradients are exchanged, the whole gradient is a weighted mean of what the workers hold:
+
+    G = Σ_p a_p G_p,   Σ_p a_p = 1;      a backward pass adds  (c_p / a_p) ∇L_p  to G_p
+
+c_p is the weight of worker p's loss (`losses`), and a_p is its c_p in the first pass, so the factor is usually 1.
+After an exchange all G_p equal G, and further passes may follow.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from manyhands.user_loop.losses.weights import Weights
+from manyhands.user_loop.step.learner import Learner
+
+
+class GradientWeights:
+    """The a_p of all workers, as one of them sees them. ``copies`` ranks form one replica, and have the same loss."""
+
+    def __init__(self, rank: int, size: int, *, copies: int) -> None:
+        #: This worker's a_p, up to a factor that is the same on all workers.
+        self.own = 1.0
+        #: This worker's c_p in the last pass.
+        self.loss_weight = 1.0
+        self._rank = rank
+        self._copies = copies
+        self._equal = [1.0] * size
+        self._values = self._equal
+
+    def add_pass(self, weights: Weights, pending: Sequence[Learner], *, gathers: bool, keeps_equal: bool) -> float:
+        """Choose the a_p for a pass whose c_p are ``weights``, and return this worker's factor c_p / a_p.
+
+        - ``pending``: the learners with gradients that are not exchanged yet; these are rescaled if the a_p change.
+        - ``gathers``: the script uses `mh.gather`, so a worker's rows get gradients from the others' losses even if its
+          own counts nothing.
+        - ``keeps_equal``: the exchange takes no weights.
+        """
+        equal = self._equal
+        if keeps_equal:
+            self._values = equal
+        elif not pending:
+            self._values = equal if gathers or weights.is_sum or not any(weights.values) else weights.values
+        elif gathers or any(new and not old for new, old in zip(weights.values, self._values, strict=True)):
+            for learner in pending if self._values != equal else ():
+                learner.gradients.scale(self.own * len(equal) / sum(self._values))
+            self._values = equal
+        self.own = self._values[self._rank]
+        self.loss_weight = weights.of(self._rank, self._copies)
+        return self.loss_weight and self.loss_weight / (self.own * self._copies / sum(self._values))

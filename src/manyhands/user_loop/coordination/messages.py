@@ -1,0 +1,176 @@
+"""The collective calls that a worker announces to the others, and the messages that come with them.
+
+A message travels as a row of float64 values. Flags and integers therefore arrive as floats of the same value.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from enum import IntEnum, auto
+from typing import Any, NamedTuple, TypeVar
+
+from manyhands.user_loop.losses.reader import LossMessage
+
+
+class Event(IntEnum):
+    """What a worker is about to do. If workers differ, the event that is listed first goes first."""
+
+    ORDER = auto()  # every worker can take part, so it goes before all else
+    MODEL_STATE = auto()
+    OPTIMIZER_STATE = auto()
+    FIRST_BACKWARD = auto()
+    BACKWARD = auto()
+    CLIP = auto()
+    STEP = auto()
+    AGREE = auto()
+    EPOCH_END = auto()
+    SHUFFLE = auto()
+    FORWARD = auto()
+    PREPARE = auto()
+    LAY_OUT = auto()
+    MEAN = auto()
+    ANY = auto()
+    GATHER = auto()
+    GATHER_OBJECTS = auto()
+    BARRIER = auto()
+    FIRST = auto()
+    SAVE = auto()
+    LOAD = auto()
+    LOAD_MODEL_STATE = auto()
+    SUM = auto()
+    WHOLE_BATCH = auto()
+    FOREIGN_STEP = auto()
+    END = auto()
+
+    def __str__(self) -> str:
+        return _DESCRIPTIONS.get(self, f"calls worker.{self.name.lower()}()")
+
+
+_DESCRIPTIONS = {
+    Event.ORDER: "begins a pass over a loader",
+    Event.MODEL_STATE: "calls model.state_dict()",
+    Event.OPTIMIZER_STATE: "calls optimizer.state_dict()",
+    Event.FIRST_BACKWARD: "calls backward()",
+    Event.BACKWARD: "calls backward()",
+    Event.CLIP: "clips gradients",
+    Event.STEP: "calls optimizer.step()",
+    Event.AGREE: "has ended its epoch",
+    Event.EPOCH_END: "has ended its epoch",
+    Event.SHUFFLE: "begins an epoch",
+    Event.FORWARD: "calls the model",
+    Event.LAY_OUT: "calls worker.prepare()",
+    Event.GATHER_OBJECTS: "calls worker.gather()",
+    Event.LOAD_MODEL_STATE: "calls worker.load()",
+    Event.WHOLE_BATCH: "calls mh.gather() or SyncBatchNorm",
+    Event.FOREIGN_STEP: "steps with an optimizer that is not prepared",
+    Event.END: "has ended its script",
+}
+
+
+class EmptyMessage(NamedTuple):
+    """The message of an event that needs none."""
+
+
+class BackwardMessage(NamedTuple):
+    """A worker's part in a backward pass."""
+
+    samples: float  # NaN if unknown
+    exchanges: bool  # it is outside `LoopWorker.accumulate`
+    is_last: bool  # of its loader's batches
+    is_scaled: bool  # see `reader.is_scaled`
+    probe: float  # see `ReplicaChecks.probe`
+    loss: LossMessage
+
+
+class ClipMessage(NamedTuple):
+    """A worker's request for the whole batch's gradients."""
+
+    has_local: bool  # it has computed gradients alone since the last pass
+
+
+class StepMessage(NamedTuple):
+    """A worker's state before an update."""
+
+    uses_all: bool  # every parameter has a gradient
+    options_checksum: float
+    clipped_apart: bool  # it clips by a norm that differs between workers
+    has_local: bool  # see `ClipMessage`
+
+
+class EpochStartMessage(NamedTuple):
+    """A worker's state before a pass over a loader."""
+
+    probe: float  # see `ReplicaChecks.probe`
+
+
+class EpochEndMessage(NamedTuple):
+    """A worker's state after a pass that it has trained on."""
+
+    seed: float  # the last one that the script has set
+
+
+class AnyMessage(NamedTuple):
+    """The argument of `LoopWorker.any`."""
+
+    flag: bool
+
+
+class ReduceMessage(NamedTuple):
+    """What a worker is about to average or sum."""
+
+    numel: float
+    evaluation: float  # see `Loaders.identify_evaluation`
+    has_only_fillers: bool  # see `Fillers`
+    has_mixed_fillers: bool
+
+
+class GatherMessage(NamedTuple):
+    """What a worker is about to gather."""
+
+    evaluation: float  # see `Loaders.identify_evaluation`
+
+
+MessageT = TypeVar("MessageT", bound=tuple[Any, ...])
+
+#: The type of each event's message; a worker also decodes those of events that only others have announced.
+MESSAGE_TYPES: dict[Event, type[tuple[Any, ...]]] = dict.fromkeys(Event, EmptyMessage) | {
+    Event.ORDER: EpochStartMessage,
+    Event.BACKWARD: BackwardMessage,
+    Event.CLIP: ClipMessage,
+    Event.STEP: StepMessage,
+    Event.EPOCH_END: EpochEndMessage,
+    Event.SHUFFLE: EpochStartMessage,
+    Event.MEAN: ReduceMessage,
+    Event.ANY: AnyMessage,
+    Event.GATHER: GatherMessage,
+    Event.SUM: ReduceMessage,
+}
+
+_build = tuple.__new__  # the constructor of a named tuple costs a Python call
+
+
+def encode_message(message: tuple[Any, ...]) -> Sequence[float]:
+    """Return the values of ``message`` in the order of its fields."""
+    if type(message) is BackwardMessage:
+        *fields, loss = message
+        return [*fields, loss.checksum, *loss.numbers]
+    return message
+
+
+def decode_messages(kind: type[MessageT], rows: list[list[float]], *, header: list[float]) -> list[MessageT | None]:
+    """Return the message that follows ``header`` in each row; None for a row that begins otherwise.
+
+    A row may be longer than its message. The ``numbers`` of a loss then include the rest, which means nothing.
+    """
+    start = len(header)
+    end = start + len(kind._fields)  # type: ignore[attr-defined]
+    messages: list[MessageT | None] = []
+    for row in rows:
+        if row[:start] != header:
+            messages.append(None)
+        elif kind is BackwardMessage:
+            *fields, checksum = row[start:end]
+            messages.append(_build(kind, (*fields, _build(LossMessage, (checksum, row[end:])))))
+        else:
+            messages.append(_build(kind, row[start:end]))
+    return messages
