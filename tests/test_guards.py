@@ -6,7 +6,6 @@ import subprocess
 import sys
 import tempfile
 import threading
-import time
 from pathlib import Path
 
 import pytest
@@ -14,8 +13,9 @@ import torch.distributed
 
 from tests import guards
 from tests.guards import Snapshot, leaks
+from tests.waiting import HANG_GUARD_S, wait_until
 
-SLEEP = [sys.executable, "-S", "-c", "import time; time.sleep(60)"]
+HUNG_PROCESS = [sys.executable, "-S", "-c", "import signal; signal.pause()"]
 
 
 @pytest.fixture
@@ -28,9 +28,9 @@ def test_a_clean_test_has_no_leaks(before):
 
 
 def test_a_child_process_is_found(before):
-    child = subprocess.Popen(SLEEP)
+    child = subprocess.Popen(HUNG_PROCESS)
     try:
-        assert f"process {child.pid}: {' '.join(SLEEP)}" in leaks(before, grace_s=0)
+        assert f"process {child.pid}: {' '.join(HUNG_PROCESS)}" in leaks(before, grace_s=0)
     finally:
         child.kill()
         child.wait()
@@ -39,7 +39,7 @@ def test_a_child_process_is_found(before):
 
 def test_an_orphan_is_found(before):
     """Its parent is dead and somebody else has adopted it, but it carries the session's mark."""
-    forget = f"import subprocess as s; print(s.Popen({SLEEP}, stdout=s.DEVNULL, stderr=s.DEVNULL).pid)"
+    forget = f"import subprocess as s; print(s.Popen({HUNG_PROCESS}, stdout=s.DEVNULL, stderr=s.DEVNULL).pid)"
     orphan = int(subprocess.run([sys.executable, "-S", "-c", forget], capture_output=True, check=True).stdout)
     assert any(found.startswith(f"process {orphan}:") for found in leaks(before, grace_s=0))
     guards.clean_up(before)
@@ -47,7 +47,7 @@ def test_an_orphan_is_found(before):
 
 
 def test_a_child_without_the_mark_is_found_by_descent(before):
-    child = subprocess.Popen(SLEEP, env={})
+    child = subprocess.Popen(HUNG_PROCESS, env={})
     try:
         assert any(found.startswith(f"process {child.pid}:") for found in leaks(before, grace_s=0))
     finally:
@@ -57,9 +57,7 @@ def test_a_child_without_the_mark_is_found_by_descent(before):
 
 def test_a_dead_child_that_nobody_waited_for_is_buried(before):
     child = os.posix_spawn(sys.executable, [sys.executable, "-S", "-c", ""], os.environ)
-    deadline = time.monotonic() + 10
-    while leaks(before, grace_s=0) and time.monotonic() < deadline:
-        time.sleep(0.01)
+    wait_until(lambda: not leaks(before, grace_s=0))
     with pytest.raises(ChildProcessError):
         os.waitpid(child, 0)
 
@@ -162,10 +160,19 @@ def test_a_process_group_is_found(before, monkeypatch):
     assert leaks(before, grace_s=0) == ["an initialised torch.distributed process group"]
 
 
-def test_what_ends_within_the_grace_is_no_leak(before):
-    thread = threading.Thread(target=time.sleep, args=(0.1,))
+def test_what_ends_within_the_grace_is_no_leak(before, monkeypatch):
+    was_seen = threading.Event()
+    find_leaks = guards._leaks
+
+    def find_leaks_and_release(snapshot):
+        found = find_leaks(snapshot)
+        was_seen.set()
+        return found
+
+    monkeypatch.setattr(guards, "_leaks", find_leaks_and_release)
+    thread = threading.Thread(target=was_seen.wait, args=(HANG_GUARD_S,))
     thread.start()
-    assert leaks(before, grace_s=5) == []
+    assert leaks(before, grace_s=HANG_GUARD_S) == []
     thread.join()
 
 
@@ -174,7 +181,7 @@ def test_what_is_standing_is_no_leak(before):
     with guards.standing():
         thread = threading.Thread(target=stop.wait)
         thread.start()
-        child = subprocess.Popen(SLEEP)
+        child = subprocess.Popen(HUNG_PROCESS)
         fd = os.memfd_create("standing")
         server = socket.create_server(("127.0.0.1", 0))
         folder = Path(tempfile.mkdtemp(prefix=f"manyhands-{os.getpid()}-"))
@@ -191,7 +198,7 @@ def test_what_is_standing_is_no_leak(before):
 
 
 def test_a_permitted_process_is_no_leak(before):
-    child = subprocess.Popen(SLEEP)
+    child = subprocess.Popen(HUNG_PROCESS)
     try:
         guards.permit(child.pid)
         assert leaks(before, grace_s=0) == []
@@ -208,7 +215,7 @@ def test_pytest_reports_the_test_that_leaks(pytester, monkeypatch):
         import os, sys
 
         def test_leaks():
-            os.posix_spawn(sys.executable, [sys.executable, "-S", "-c", "import time; time.sleep(60)"], os.environ)
+            os.posix_spawn(sys.executable, [sys.executable, "-S", "-c", "import signal; signal.pause()"], os.environ)
             os.environ["MANYHANDS_GUARDS_LEFT"] = "1"
 
         def test_clean():
@@ -218,4 +225,4 @@ def test_pytest_reports_the_test_that_leaks(pytester, monkeypatch):
     monkeypatch.setattr(guards.leaks, "__kwdefaults__", {"grace_s": 0.1})
     result = pytester.runpytest_inprocess("-p", "no:cacheprovider")
     result.assert_outcomes(passed=2, errors=1)
-    result.stdout.fnmatch_lines(["*the test left behind:", "*process *time.sleep(60)", "*MANYHANDS_GUARDS_LEFT*"])
+    result.stdout.fnmatch_lines(["*the test left behind:", "*process *signal.pause()", "*MANYHANDS_GUARDS_LEFT*"])

@@ -83,6 +83,38 @@ def test_multiprocessings_own_unpickler_reads_only_from_the_inherited_pipes():
     assert readers == {"object_transfer.py", "object_migration.py"}
 
 
+#: The files of tests that may sleep: the helpers for waiting, the leak guard's grace period, a transport that polls.
+MAY_SLEEP = {"waiting.py", "guards.py", "communication/post.py", "test_source.py"}
+#: Applied to the text, so that it also finds sleeps in the scripts that tests write.
+SLEEP = re.compile(r"\bsleep\(|\btime\.sleep\b|\bfrom time import .*\bsleep\b")
+
+
+def test_no_test_sleeps():
+    """Wait for an event, or use `tests.waiting`."""
+    tests = Path(__file__).parent
+    sleeps = [
+        f"{name}:{number}"
+        for path in tests.rglob("*.py")
+        if (name := path.relative_to(tests).as_posix()) not in MAY_SLEEP
+        for number, line in enumerate(path.read_text(encoding="utf-8").splitlines(), 1)
+        if SLEEP.search(line)
+    ]
+    assert not sleeps
+
+
+@pytest.mark.parametrize(
+    ("text", "is_sleep"),
+    [
+        ("time.sleep(1)", True),
+        ("Thread(target=time.sleep)", True),
+        ("from time import monotonic, sleep as pause", True),
+        ("wait_until_asleep(pid)", False),
+    ],
+)
+def test_sleeps_are_recognized(text, is_sleep):
+    assert bool(SLEEP.search(text)) == is_sleep
+
+
 def test_there_is_source_to_read():
     assert FILES
 

@@ -5,7 +5,6 @@ import json
 import os
 import signal
 import threading
-import time
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -26,8 +25,9 @@ from manyhands.errors import ManyhandsError
 from manyhands.launch import add_worker_requests
 from manyhands.training.checkpoints import checkpoint
 from manyhands.training.sampling.sampler import order
-from tests.training.joined_runs import BATCH, Going, N, numbered, own_rank, wait_until
-from tests.training.test_killed_workers import events
+from tests.training.joined_runs import BATCH, Going, N, Recording, numbered, own_rank
+from tests.training.worker_deaths import events
+from tests.waiting import advance_clock, wait_until
 
 slow = pytest.mark.slow
 STRATEGIES = ["ssp", "asynchronous", "downpour(fetch=2, push=3)", "gossip", "diloco", "local"]
@@ -153,21 +153,26 @@ def test_after_a_join_ctrl_c_saves_and_the_command_line_resumes_all_workers(tmp_
     assert Counter(run.samples()) == samples_of(steps)
 
 
-class SlowUntilJoined:
-    """Keeps the run from using up its seconds, which count only steps."""
+class SlowOnceJoined(Recording):
+    """The first step takes 10,000 s on an injected clock, and each step after a worker has joined takes 1,000 s."""
 
-    def on_step(self, moment):
-        if not events(moment.out, "worker_joined"):
-            time.sleep(0.05)
+    def forward(self, x):
+        if self.training and torch.is_grad_enabled() and own_rank():
+            if not list(self.folder.glob("samples-*")):
+                advance_clock(10_000)
+            elif (self.folder / "run" / "events.jsonl").exists() and events(self.folder / "run", "worker_joined"):
+                advance_clock(1000)
+        return super().forward(x)
 
 
 @slow
 def test_seconds_count_over_the_whole_run(tmp_path):
-    run = Going(tmp_path, "local", workers=1, seconds=2.0)
-    result, _ = run.train(run.join, SlowUntilJoined(), stops=False, evaluate=1)
+    run = Going(tmp_path, "local", workers=1, model=SlowOnceJoined(tmp_path), seconds=50_000)
+    result, _ = run.train(run.join, stops=False, evaluate=1)
     clock = [record["train_s"] for record in result.history]
     assert clock == sorted(clock)
-    assert [x >= 2.0 for x in clock[15::16]].count(True) == 1
+    assert clock[0] >= 10_000
+    assert [x >= 50_000 for x in clock[15::16]].count(True) == 1
     assert events(run.out, "ended_early")[0]["why"] == "seconds"
 
 

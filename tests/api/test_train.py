@@ -6,7 +6,6 @@ import json
 import subprocess
 import sys
 import textwrap
-import time
 import tomllib
 from pathlib import Path
 
@@ -24,6 +23,7 @@ from manyhands.training.sampling.sampler import order
 from tests.matrices import halved
 from tests.training import factories
 from tests.training.factories import HERE
+from tests.waiting import advance_clock
 
 ROOT = Path(__file__).parent.parent.parent
 STRATEGIES = ("synchronous(update='sharded')", "synchronous(update='replicated')", "replica_average", "slice_update")
@@ -365,16 +365,18 @@ def test_samples_per_second_do_not_count_evaluation(monkeypatch, tmp_path):
 
     evaluate = conclusion.evaluate
 
+    evaluation_s = 1e6
+
     def slow(*arguments, **options):
-        time.sleep(0.5)
+        advance_clock(evaluation_s, monkeypatch.setattr)
         return evaluate(*arguments, **options)
 
     monkeypatch.setattr(conclusion, "evaluate", slow)
     summary = train(task(), out=tmp_path).summary
-    assert summary.wall_s > 1.5
-    assert summary.samples_per_s > 150 / 1.0  # three epochs of 50 samples
+    assert summary.wall_s > 3 * evaluation_s
+    assert summary.samples_per_s > 150 / evaluation_s  # three epochs of 50 samples
     rates = [json.loads(line)["samples_per_s"] for line in (tmp_path / "metrics.jsonl").read_text().splitlines()]
-    assert min(rates) > 150 / 1.0
+    assert min(rates) > 150 / evaluation_s
 
 
 # -- what is on disk ---------------------------------------------------------------------------------------------------

@@ -5,11 +5,12 @@ import os
 import signal
 import subprocess
 import sys
-import time
 from importlib.metadata import entry_points, version
 from pathlib import Path
 
 import pytest
+
+from tests.waiting import wait_until
 
 MANYHANDS = [sys.executable, "-m", "manyhands"]
 #: Generous: a busy machine imports torch in 5 s. pytest's own limit is the next one.
@@ -99,11 +100,8 @@ def test_a_signal_ends_a_run_and_its_workers(tmp_path, number):
     typed = ["train", "--data", "digits", "--workers", "2", "--epochs", "1000000", "--checkpoint", "1", "-q"]
     typed += ["--out", str(tmp_path / "run")]
     with subprocess.Popen([*MANYHANDS, *typed], stderr=subprocess.PIPE, text=True, start_new_session=True) as process:
-        end = time.monotonic() + DEADLINE_S
-        while not list(tmp_path.glob("run/checkpoints/step-*")):  # it is training
-            assert process.poll() is None, process.stderr.read()
-            assert time.monotonic() < end
-            time.sleep(0.05)
+        wait_until(lambda: list(tmp_path.glob("run/checkpoints/step-*")) or process.poll() is not None)
+        assert process.poll() is None, process.stderr.read()
         process.send_signal(number)
         _, error = process.communicate(timeout=DEADLINE_S)
     assert process.returncode == 130

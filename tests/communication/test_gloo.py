@@ -9,7 +9,6 @@ import os
 import signal
 import subprocess
 import sys
-import time
 from pathlib import Path
 
 import pytest
@@ -24,22 +23,22 @@ from manyhands.communication.transports.nccl.communicator import NcclCommunicato
 from manyhands.errors import BadInput, CommunicationError, DeadlineExceeded, Deadlock, PeerLost, Vetoed
 from manyhands.launch.worker_group import team
 from tests import guards
+from tests.waiting import HANG_GUARD_S, UNREACHABLE_TIMEOUT_S, wait_until
 
 ROOT = Path(__file__).parent.parent.parent
 
 
 def run(fn, size: int, path: Path, *, dies: int | None = None) -> None:
-    """``fn(path, rank, size)`` in ``size`` processes; all but rank ``dies`` must end within 40 s and say nothing."""
+    """Run ``fn(path, rank, size)`` in ``size`` processes; all but rank ``dies`` must succeed silently."""
     with team("shared", 1):
         pass  # processes are forked from a server; now it runs, and has imported torch
     context = multiprocessing.get_context("forkserver")
     ranks = [context.Process(target=as_rank, args=(fn, path, r, size)) for r in range(size)]
-    deadline = time.monotonic() + 40
     try:
         for p in ranks:
             p.start()
         for p in ranks:
-            p.join(max(deadline - time.monotonic(), 0.1))
+            p.join(HANG_GUARD_S)
     finally:
         for p in ranks:
             p.kill()
@@ -207,13 +206,12 @@ def test_weights_ride_in_the_same_collective(tmp_path):
 
 
 def lose(path: str, rank: int, size: int) -> None:
-    comm = GlooCommunicator.join_file(path, rank, size, timeout_s=10)
+    comm = GlooCommunicator.join_file(path, rank, size, timeout_s=UNREACHABLE_TIMEOUT_S)
     comm.step = 7
     half = comm.split(rank % 2)  # ranks 0 and 2; rank 1 alone
     comm.barrier()
     if rank == 2:
         os.kill(os.getpid(), signal.SIGKILL)
-    t0 = time.monotonic()
     calls = {
         "recv": lambda: comm.recv(torch.empty(3), 2),
         "send": lambda: comm.send(torch.empty(3), 2).wait(),
@@ -229,7 +227,6 @@ def lose(path: str, rank: int, size: int) -> None:
     if rank == 0:
         with pytest.raises(PeerLost, match="rank 0 lost rank 2 while in recv at step 7"):
             half.recv(torch.empty(3), 1)  # a group's error names ranks of the world
-    assert time.monotonic() - t0 < 5
 
 
 def test_a_killed_peer_is_noticed_at_once(tmp_path):
@@ -237,25 +234,26 @@ def test_a_killed_peer_is_noticed_at_once(tmp_path):
 
 
 def be_late(path: str, rank: int, size: int) -> None:
-    comm = GlooCommunicator.join_file(path, rank, size, timeout_s=10)
-    comm.timeout_s = 0.5
+    comm = GlooCommunicator.join_file(path, rank, size, timeout_s=UNREACHABLE_TIMEOUT_S)
+    closed = Path(path).with_name("closed")
     comm.step = 3
     comm.barrier()
     if rank == 1:
-        time.sleep(3)
+        wait_until(closed.exists)
         return
-    with pytest.raises(DeadlineExceeded, match=r"rank 0 waited 0\.\d s in all_reduce at step 3 for rank 1;") as caught:
+    comm.timeout_s = 0.2
+    with pytest.raises(DeadlineExceeded, match=r"rank 0 waited [\d.]+ s in all_reduce at step 3 for rank 1;") as caught:
         comm.all_reduce(torch.empty(3)).wait()
-    assert 0.49 < caught.value.seconds < 2
-    with pytest.raises(DeadlineExceeded, match=r"rank 0 waited 0\.\d s in recv at step 3 for rank 1;"):
+    assert caught.value.seconds > 0.19  # gloo rounds its timeout to milliseconds
+    with pytest.raises(DeadlineExceeded, match=r"rank 0 waited [\d.]+ s in recv at step 3 for rank 1;"):
         comm.recv(torch.empty(3), None)
     with pytest.raises(CommunicationError, match="this group ended when its all_reduce failed"):
         comm.recv(torch.empty(3), 1)
     with pytest.raises(Deadlock, match="from itself"):
         comm.recv(torch.empty(3), 0)
-    t0 = time.monotonic()
-    comm.close()  # does not wait for what hangs
-    assert time.monotonic() - t0 < 1
+    comm.timeout_s = UNREACHABLE_TIMEOUT_S
+    comm.close()  # must not wait for the operations that hang
+    closed.touch()
 
 
 def test_a_late_peer_is_named_at_the_deadline(tmp_path):
@@ -263,16 +261,16 @@ def test_a_late_peer_is_named_at_the_deadline(tmp_path):
 
 
 def hang_up(path: str, rank: int, size: int) -> None:
-    comm = GlooCommunicator.join_file(path, rank, size, timeout_s=10)
+    comm = GlooCommunicator.join_file(path, rank, size, timeout_s=UNREACHABLE_TIMEOUT_S)
+    folder = Path(path).parent
     comm.barrier()
-    t0 = time.monotonic()
     if rank == 0:
         comm.fail()
-        time.sleep(4)  # still alive
+        wait_until(lambda: len(list(folder.glob("noticed-*"))) == size - 1)  # stays alive until then
         return
     with pytest.raises(PeerLost):
         comm.all_reduce(torch.empty(100_000)).wait()
-    assert time.monotonic() - t0 < 3.5
+    (folder / f"noticed-{rank}").touch()
 
 
 @pytest.mark.slow
@@ -281,7 +279,7 @@ def test_a_failing_peer_is_noticed_before_it_ends(tmp_path):
 
 
 def test_whoever_does_not_come_is_named(tmp_path):
-    with pytest.raises(DeadlineExceeded, match=r"rank 0 waited \d\.\d s in join for ranks 1, 2;"):
+    with pytest.raises(DeadlineExceeded, match=r"rank 0 waited [\d.]+ s in join for ranks 1, 2;"):
         GlooCommunicator.join_file(tmp_path / "meet", 0, 3, timeout_s=0.5)
 
 

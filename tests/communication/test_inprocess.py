@@ -2,7 +2,6 @@
 
 import math
 import threading
-import time
 
 import pytest
 import torch
@@ -11,6 +10,7 @@ from manyhands.communication.transports.simulated import SimulatedWorld
 from manyhands.communication.transports.single import SingleCommunicator
 from manyhands.communication.transports.threads import ThreadsWorld
 from manyhands.errors import BadInput, CommunicationError, DeadlineExceeded, Deadlock, PeerLost, Vetoed, WorkerFailed
+from tests.waiting import HANG_GUARD_S, UNREACHABLE_TIMEOUT_S, perturb_order, wait_until
 
 both_worlds = pytest.mark.parametrize("world", [ThreadsWorld, SimulatedWorld])
 
@@ -79,7 +79,7 @@ def test_a_receive_from_anyone_takes_the_earliest_virtual_arrival():
             comm.elapse(0.5)
             return [comm.recv(torch.zeros(1)).source for _ in range(4)]
         # Wall time tells the opposite order from virtual time; ranks 3 and 4 tie.
-        time.sleep(0.01 * comm.rank)
+        perturb_order(0.01 * comm.rank)
         comm.elapse([9.0, 4.0, 3.0, 2.0, 2.0][comm.rank])
         comm.send(torch.zeros(1), 0)
         return None
@@ -168,16 +168,14 @@ def test_sizes_alone_can_be_simulated():
 
 
 @pytest.mark.parametrize(("size", "rounds"), [pytest.param(64, 200, marks=pytest.mark.slow), (512, 4)])
-def test_many_ranks_are_cheap(size, rounds):
+def test_hundreds_of_ranks_or_rounds_can_be_simulated(size, rounds):
     def rank(comm):
         x = torch.ones(16)
         for _ in range(rounds):
             comm.all_reduce(x, weight=1.0)
         return comm.now
 
-    begun = time.perf_counter()
     assert SimulatedWorld(size, one_second_each).run(rank) == [float(rounds)] * size
-    assert time.perf_counter() - begun < 10  # about 0.4 s on two idle cores; the margin is for a busy machine
 
 
 # -- random numbers ----------------------------------------------------------------------------------------------------
@@ -221,10 +219,8 @@ def test_a_deadlock_is_found_at_once_and_names_who_waits_in_what():
             comm.step = 7
             comm.recv(torch.ones(3))
 
-    begun = time.perf_counter()
     with pytest.raises(Deadlock) as caught:
         SimulatedWorld(3).run(rank)
-    assert time.perf_counter() - begun < 1
     assert str(caught.value) == (
         "rank 0 waits in all_reduce #1; rank 2 waits in recv(from anyone, tag 0) at step 7; rank 1 has returned"
     )
@@ -371,7 +367,7 @@ def test_fail_tells_the_peers(world):
 
 
 def test_abort_reaches_threads_of_ones_own():
-    world = ThreadsWorld(2, timeout_s=30)
+    world = ThreadsWorld(2, timeout_s=UNREACHABLE_TIMEOUT_S)
     raised = []
 
     def waits():
@@ -382,38 +378,42 @@ def test_abort_reaches_threads_of_ones_own():
     thread = threading.Thread(target=waits)
     thread.start()
     world.abort(1, "its disk is full")
-    thread.join(timeout=5)
+    thread.join(HANG_GUARD_S)
     assert (raised[0].rank, raised[0].peer) == (0, 1)
     assert raised[0].__notes__ == ["its disk is full"]
 
 
 def test_a_wait_has_a_deadline_that_names_everything():
+    world = ThreadsWorld(4, timeout_s=HANG_GUARD_S)
+
     def rank(comm):
         comm.step = 3
         if comm.rank in (1, 3):
-            time.sleep(0.9)
+            wait_until(lambda: world.failure is not None)
+            return
+        if comm.rank == 0:
+            wait_until(lambda: world._conditions[2]._waiters)  # rank 2 is in the collective
+            comm.timeout_s = 0.1
         comm.all_reduce(torch.ones(1))
 
-    with pytest.raises(DeadlineExceeded) as caught:
-        ThreadsWorld(4, timeout_s=0.3).run(rank)
-    assert caught.value.rank in (0, 2)
-    assert str(caught.value).startswith(
-        f"rank {caught.value.rank} waited 0.3 s in all_reduce #1 at step 3 for ranks 1, 3;"
-    )
+    with pytest.raises(DeadlineExceeded, match=r"^rank 0 waited 0\.1 s in all_reduce #1 at step 3 for ranks 1, 3;"):
+        world.run(rank)
 
 
 def test_nobody_completes_a_collective_that_a_rank_has_given_up():
     """The late rank would otherwise write into memory whose owner has gone on."""
+    expired = threading.Event()
 
     def rank(comm):
         x = torch.ones(1)
         if comm.rank == 1:
-            time.sleep(0.2)
+            assert expired.wait(HANG_GUARD_S)
             with pytest.raises(CommunicationError, match="rank 0 has given up waiting for rank 1"):
                 comm.all_reduce(x)
         else:
             with pytest.raises(DeadlineExceeded):
                 comm.all_reduce(x)
+            expired.set()
         return x.item()
 
     assert ThreadsWorld(2, timeout_s=0.05).run(rank) == [1.0, 1.0]

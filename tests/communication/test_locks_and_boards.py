@@ -3,7 +3,7 @@
 import multiprocessing
 import os
 import signal
-import time
+from pathlib import Path
 
 import pytest
 import torch
@@ -14,6 +14,8 @@ from manyhands.communication.transports.shared import mutex
 from manyhands.communication.transports.shared.segment import Segment
 from manyhands.errors import BadInput, DeadlineExceeded
 from manyhands.testing import run_ranks
+from tests.communication.boards import stay_within
+from tests.waiting import HANG_GUARD_S, perturb_order, wait_until
 
 SHARING = ("single", "threads", "shared", "simulated")
 
@@ -26,7 +28,7 @@ def count_under_a_lock(comm: Communicator, times: int) -> int:
         with lock:
             seen = int(counter[0])
             if comm.transport != "simulated":
-                time.sleep(0)  # a chance for others to come in between
+                perturb_order()
             counter[0] = seen + 1
     comm.barrier()
     return int(counter[0])
@@ -62,48 +64,47 @@ def test_who_waits_for_the_rank_before_him_comes_after_it(on, size):
     assert run_ranks(keep_order, size, on=on, args=(20,))[0] == list(range(size)) * 20
 
 
-def stay_within(comm: Communicator, steps: int, bound: int) -> int:
-    """The largest lead over the slowest that this rank has seen when it was let go on."""
-    board, lead = comm.board(), 0
-    for clock in range(steps):
-        lead = max(lead, clock - board.wait(clock - bound, "the bound"))
-        if comm.rank == 0 and comm.transport != "simulated":
-            time.sleep(0.0005)
-        board.post(clock + 1)
-    return lead
-
-
 @pytest.mark.parametrize("on", ["threads", "shared", "simulated"])
 @pytest.mark.parametrize("bound", [0, 1, 3])
 def test_nobody_is_let_go_further_ahead_than_the_bound(on, bound):
     assert max(run_ranks(stay_within, 3, on=on, args=(60, bound))) <= bound
 
 
-def hold_for_ever(comm: Communicator, what: str) -> str:
-    comm.timeout_s = 0.5
+def hold_for_ever(comm: Communicator, what: str, folder: str) -> str:
     comm.step = 7
-    (lock,), board = comm.locks(1), comm.board()
+    held = Path(folder, "held")
+    expired = Path(folder, "expired")
+    usual_s = comm.timeout_s
+    if comm.rank == 1 and comm.transport == "shared":
+        comm.timeout_s = 0.1  # here the barrier, each lock and each board keep the timeout that they were made with
+    (lock,) = comm.locks(1)
+    board = comm.board()
+    if comm.rank == 1:
+        comm.timeout_s = 0.1
     try:
         if what == "board":
             if comm.rank:
                 board.wait(1, "the test")
         elif comm.rank == 0:
             with lock:
-                comm.barrier()
-                time.sleep(1.2)
+                held.touch()
+                wait_until(expired.exists)
         else:
-            comm.barrier()
+            wait_until(held.exists)
             with lock:
                 pass
     except DeadlineExceeded as e:
+        expired.touch()
         return str(e)
+    finally:
+        comm.timeout_s = usual_s
     return ""
 
 
 @pytest.mark.parametrize("on", ["threads", "shared"])
 @pytest.mark.parametrize("what", ["lock", "board"])
-def test_a_wait_for_a_lock_or_a_counter_ends_at_its_deadline_and_names_who_is_waited_for(on, what):
-    said = run_ranks(hold_for_ever, 2, on=on, args=(what,))[1]
+def test_a_wait_for_a_lock_or_a_counter_ends_at_its_deadline_and_names_who_is_waited_for(on, what, tmp_path):
+    said = run_ranks(hold_for_ever, 2, on=on, args=(what, str(tmp_path)))[1]
     assert "rank 1 waited" in said
     assert "rank 0" in said
     assert "at step 7" in said
@@ -134,7 +135,7 @@ def test_a_lock_whose_holder_was_killed_goes_to_the_next_who_is_told_whose_it_wa
 
         child = multiprocessing.get_context("fork").Process(target=die_with_it)
         child.start()
-        child.join(10)
+        child.join(HANG_GUARD_S)
         assert child.exitcode == -signal.SIGKILL
         lock = mutex.RobustMutex(region, 0, 1, Context(), timeout_s=5)
         for _ in range(2):  # it is an ordinary lock again

@@ -10,7 +10,6 @@ import os
 import signal
 import subprocess
 import sys
-import time
 from pathlib import Path
 
 import pytest
@@ -21,6 +20,7 @@ from manyhands.communication.transports.mpi.communicator import MpiCommunicator
 from manyhands.errors import BadInput, CommunicationError, DeadlineExceeded, PeerLost
 from manyhands.testing import run_ranks
 from tests import guards
+from tests.waiting import UNREACHABLE_TIMEOUT_S, wait_until
 
 ROOT = Path(__file__).parent.parent.parent
 MPIEXEC = Path(sys.executable).with_name("mpiexec")
@@ -31,8 +31,8 @@ needs_mpiexec = pytest.mark.skipif(not MPIEXEC.exists(), reason="needs the mpich
 
 def run(fn, size: int) -> subprocess.CompletedProcess[str]:
     """``fn(comm)`` on ``size`` ranks; its output is to be empty where all is well."""
-    code = "from tests.communication import test_mpi as t; t.{}(t.MpiCommunicator.join(timeout_s=10))"
-    command = [MPIEXEC, "-n", str(size), sys.executable, "-c", code.format(fn.__name__)]
+    code = "from tests.communication import test_mpi as t; t.{}(t.MpiCommunicator.join(timeout_s={}))"
+    command = [MPIEXEC, "-n", str(size), sys.executable, "-c", code.format(fn.__name__, UNREACHABLE_TIMEOUT_S)]
     return subprocess.run(
         command,
         cwd=ROOT,
@@ -126,7 +126,6 @@ def say_so(comm: MpiCommunicator) -> None:
     if comm.rank == 1:
         lock.__enter__()
     comm.barrier()
-    t0 = time.monotonic()
     token = torch.zeros(1)
     if comm.rank == 1:
         comm.recv(token, 0)  # the others have left the barrier, too
@@ -143,7 +142,6 @@ def say_so(comm: MpiCommunicator) -> None:
     with pytest.raises(PeerLost, match=f"rank {comm.rank} lost rank 1 while in the test at step 4"):
         board.wait(1, "the test", rank=1)
     comm.fail()  # as a worker does that has met an error
-    assert time.monotonic() - t0 < 5
 
 
 @needs_mpiexec
@@ -152,34 +150,36 @@ def test_a_failing_rank_is_named_at_once():
     assert_well(run(say_so, 3))
 
 
-def be_late(comm: MpiCommunicator) -> None:
+def be_late(comm: MpiCommunicator, folder: str) -> None:
+    expired = Path(folder, "expired")
     comm.barrier()
-    usual, comm.timeout_s, comm.step = comm.timeout_s, 0.5, 3
+    usual_s = comm.timeout_s
+    comm.step = 3
     if comm.rank == 0:
+        comm.timeout_s = 0.1
         x = torch.zeros(3)
-        with pytest.raises(DeadlineExceeded, match=r"rank 0 waited 0\.5 s in recv at step 3 for rank 1;"):
+        with pytest.raises(DeadlineExceeded, match=r"rank 0 waited [\d.]+ s in recv at step 3 for rank 1;"):
             comm.recv(x, 1, tag=9)
         with pytest.raises(DeadlineExceeded, match=r"in recv at step 3 for one or more of ranks 1, 2;"):
             comm.recv(x, None, tag=9)
         with pytest.raises(DeadlineExceeded, match=r"in barrier at step 3 for one or more of ranks 1, 2;"):
             comm.barrier()
+        comm.timeout_s = usual_s
+        expired.touch()
     else:
-        time.sleep(2)
-        comm.timeout_s = 10
+        wait_until(expired.exists)
         comm.barrier()
     # A receive that was given up takes nothing: what was sent since goes to the next one.
     if comm.rank == 1:
         comm.send(torch.ones(3), 0, tag=9).wait()
     if comm.rank == 0:
-        comm.timeout_s = 10
         assert comm.recv(torch.zeros(3), None, tag=9).tensor.tolist() == [1.0] * 3
         assert x.tolist() == [0.0] * 3
-    comm.timeout_s = usual
 
 
 @needs_mpiexec
-def test_a_late_rank_is_named_at_the_deadline():
-    run_ranks(be_late, 3, on="mpi")
+def test_a_late_rank_is_named_at_the_deadline(tmp_path):
+    run_ranks(be_late, 3, on="mpi", args=(str(tmp_path),))
 
 
 def split_often(comm: MpiCommunicator) -> None:

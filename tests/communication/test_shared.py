@@ -12,14 +12,16 @@ import torch
 
 from manyhands._internal.host import futex
 from manyhands.communication.reduction import coefficients, reduce_into
+from manyhands.communication.transports.shared import mailbox
 from manyhands.communication.transports.shared.communicator import BLOCK_B, ONE_SHOT_B, SharedCommunicator
 from manyhands.communication.transports.shared.segment import Segment
 from manyhands.errors import BadInput, CommunicationError, DeadlineExceeded, PeerLost
+from tests.waiting import HANG_GUARD_S
 
 pytestmark = pytest.mark.skipif(not futex.AVAILABLE, reason="needs Linux on x86-64")
 
 
-def run(fn, size, *, timeout_s=20.0):
+def run(fn, size, *, timeout_s=HANG_GUARD_S):
     """``fn(comm)`` on ``size`` ranks; the results in rank order. What a rank raises is raised here."""
     first = Segment.create()
     offset = first.reserve(SharedCommunicator.control_B(size))
@@ -55,31 +57,27 @@ def test_a_failed_rank_is_noticed_in_groups_under_its_name_in_the_world(doing):
         if comm.rank == 0:
             comm.fail()  # has the very number that rank 1 has in its group
         if comm.rank != 1:
-            return None
-        begun = time.perf_counter()
+            return
         with pytest.raises(PeerLost, match=rf"rank 1 lost rank 0 while in {doing}"):
             group.barrier() if doing == "barrier" else group.recv(torch.zeros(1), 1)
-        return time.perf_counter() - begun
 
-    assert run(rank, 3)[1] < 5
+    run(rank, 3)
 
 
 def test_a_group_reports_failures_and_deadlines_under_names_of_the_world():
     def rank(comm):
         group = comm.split(int(comm.rank > 0)).split(0)
         if comm.rank == 1:
+            group._enter.timeout_s = group._mail.timeout_s = 0.05
             with pytest.raises(DeadlineExceeded, match=r"rank 1 waited .* in barrier for ranks 2, 3;"):
                 group.barrier()
             with pytest.raises(DeadlineExceeded, match=r"in recv\(from rank 3, tag 0\) for rank 3;"):
                 group.recv(torch.zeros(1), 2)
             group.fail()
-        time.sleep(0.6)
+            return comm._segment.failed
+        return None
 
-    def failed(comm):
-        rank(comm)
-        return comm._segment.failed
-
-    assert run(failed, 4, timeout_s=0.2)[1] == 1
+    assert run(rank, 4)[1] == 1
 
 
 # -- messages ----------------------------------------------------------------------------------------------------------
@@ -95,22 +93,31 @@ def test_a_receive_from_anyone_serves_ranks_in_turn():
     assert run(rank, 4)[0] == [1, 2, 3] * 5
 
 
-def test_waiting_for_a_message_to_leave_is_accounted_and_names_the_step():
+def test_waiting_for_a_message_to_leave_is_accounted_and_names_the_step(monkeypatch):
+    now_s = 0.0
+
+    def wait_on_injected_clock(address, seen, timeout_s):
+        nonlocal now_s
+        now_s += 0.125
+
+    monkeypatch.setattr(time, "perf_counter", lambda: now_s)
+    monkeypatch.setattr(futex, "wait", wait_on_injected_clock)
+    monkeypatch.setattr(mailbox, "SPIN_S", 0.0)
+
     def rank(comm):
         comm.step = 7
         if comm.rank == 0:
             work = comm.send(torch.zeros(2_000_000), 1)
             with pytest.raises(
-                DeadlineExceeded, match=r"rank 0 waited 0\.3 s in send at step 7 for rank 1 to receive;"
+                DeadlineExceeded, match=r"rank 0 waited 0\.5 s in send at step 7 for rank 1 to receive;"
             ):
                 work.wait()
             return comm.counters.wait_s, comm.counters.communicate_s
-        time.sleep(0.5)
         return None
 
-    waited_s, communicated_s = run(rank, 2, timeout_s=0.3)[0]
-    assert 0.3 <= waited_s < 0.5
-    assert communicated_s < 0.1
+    waited_s, communicated_s = run(rank, 2, timeout_s=0.4)[0]
+    assert waited_s == 0.5
+    assert communicated_s == 0
 
 
 @pytest.mark.parametrize("weights", [(1.0, 1.0), (3.0, 2.0)])

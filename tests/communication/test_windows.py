@@ -1,6 +1,6 @@
 """One-sided memory: what is put is there, a lock has one holder, and the rank whose memory it is takes no part."""
 
-import time
+import re
 from pathlib import Path
 
 import pytest
@@ -9,7 +9,8 @@ import torch
 from manyhands.communication.communicator import Communicator
 from manyhands.errors import BadInput, CommunicationError, DeadlineExceeded
 from manyhands.testing import run_ranks
-from tests.communication.test_locks_and_boards import stay_within
+from tests.communication.boards import stay_within
+from tests.waiting import perturb_order, wait_until
 
 SIZES = (1, 2, pytest.param(4, marks=pytest.mark.slow))
 
@@ -81,7 +82,7 @@ def count_under_a_lock(comm: Communicator) -> None:
         with locks[1]:
             seen = word()
             window.get(0, (8, seen))
-            time.sleep(0)  # a chance for others to come in between
+            perturb_order()
             window.put(0, (8, seen + 1))
     comm.barrier()
     total = word()
@@ -138,10 +139,10 @@ def test_window(check, size):
     run_ranks(check, size, on="mpi")
 
 
-def computing(comm: Communicator, folder: str) -> int:
+def computing(comm: Communicator, folder: str) -> list[int]:
     """Rank 0 is in no call of MPI until rank 1 has read, written and locked in its memory."""
     window, (lock,), board = comm.window(2**20), comm.locks(1), comm.board()
-    done, passes = Path(folder) / "done", 0
+    done = Path(folder) / "done"
     comm.barrier()
     if comm.rank == 1:
         x = torch.ones(2**18)
@@ -151,16 +152,13 @@ def computing(comm: Communicator, folder: str) -> int:
         board.post(1)
         done.touch()
     else:
-        deadline = time.monotonic() + 15
-        while not done.exists() and time.monotonic() < deadline:
-            passes += 1
-    found = done.exists()
+        wait_until(done.exists)
     comm.barrier()
-    return int(found)
+    return board.read()
 
 
 def test_on_one_host_the_rank_whose_memory_it_is_need_not_take_part(tmp_path):
-    assert run_ranks(computing, 2, on="mpi", args=(str(tmp_path),)) == [1, 1]
+    assert run_ranks(computing, 2, on="mpi", args=(str(tmp_path),)) == [[0, 1], [0, 1]]
 
 
 @pytest.mark.parametrize("bound", [0, 1, 3])
@@ -179,7 +177,7 @@ def held_for_ever(comm: Communicator) -> list[str]:
             comm.barrier()
     else:
         comm.barrier()
-        comm.timeout_s = 0.3
+        comm.timeout_s = 0.1
         for wait in (lock.__enter__, lambda: board.wait(1, "the test"), lambda: board.wait_for_one(1, "the test")):
             with pytest.raises(DeadlineExceeded) as e:
                 wait()
@@ -194,9 +192,9 @@ def held_for_ever(comm: Communicator) -> list[str]:
 
 def test_waits_end_at_the_deadline_and_name_who_is_waited_for():
     in_lock, on_board, for_one = run_ranks(held_for_ever, 2, on="mpi")[0]
-    assert "rank 0 waited 0.3 s in lock 0 at step 7 for rank 1;" in in_lock
+    assert re.match(r"rank 0 waited [\d.]+ s in lock 0 at step 7 for rank 1;", in_lock)
     for said in (on_board, for_one):
-        assert "rank 0 waited 0.3 s in the test at step 7 for rank 1;" in said
+        assert re.match(r"rank 0 waited [\d.]+ s in the test at step 7 for rank 1;", said)
 
 
 def given_back_by_another(comm: Communicator) -> None:

@@ -613,7 +613,8 @@ def check_bytes_counted_are_those_of_the_reference(comm: Communicator) -> None:
     before = comm.counters.sent_B()
     half.all_reduce(x).wait()
     assert comm.counters.sent_B() - before == reference_B("all_reduce", n_B, half.size)
-    assert min(comm.counters.wait_s, comm.counters.communicate_s, comm.counters.moved_B) >= 0
+    assert min(comm.counters.wait_s, comm.counters.communicate_s) >= 0  # each is a difference of two totals
+    assert (comm.counters.moved_B > 0) == comm.counts_moved or P == 1
 
 
 CHECKS = [value for name, value in sorted(globals().items()) if name.startswith("check_")]

@@ -3,7 +3,6 @@
 import gzip
 import hashlib
 import io
-import time
 import urllib.request
 import zlib
 from collections.abc import Callable
@@ -233,11 +232,10 @@ def test_a_bomb_is_unpacked_no_further_than_one_byte_too_many(monkeypatch: pytes
     assert produced == [file.content_B + 1]
 
 
-def test_without_files_and_network_the_message_says_what_to_do_and_soon(network: Unreachable):
-    begun = time.monotonic()
+def test_offline_download_is_not_retried_and_the_error_gives_advice(network: Unreachable):
     with pytest.raises(BadInput) as e:
         load("mnist")
-    assert time.monotonic() - begun < 5
+    assert len(network.asked) == len(set(network.asked)) > 0
     for part in ("no network in tests", "train-images-idx3-ubyte.gz", "MANYHANDS_DATA", "--data-dir", "--data digits"):
         assert part in str(e.value)
     assert len(network.asked) == len(module.MIRRORS), "one try a mirror, not one a file"

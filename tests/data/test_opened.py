@@ -2,7 +2,6 @@
 
 import sqlite3
 import threading
-import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -16,6 +15,7 @@ import manyhands as mh
 from manyhands.data.dataset import Collated
 from manyhands.data.loaders.open_handles import fresh, open_thing
 from manyhands.data.loading import opened_anew
+from tests.waiting import perturb_order
 
 SAMPLES = 24
 
@@ -34,7 +34,7 @@ class Records(Dataset[Any]):
         if self.file is None:
             self.file = self.path.open("rb")
         self.file.seek(8 * i)
-        time.sleep(1e-4)
+        perturb_order(1e-4)
         found = int(np.frombuffer(self.file.read(8), np.int64)[0])
         assert found == i, f"record {found} in place of {i}"
         return torch.tensor([float(found)]), found % 2

@@ -13,7 +13,8 @@ from pathlib import Path
 import pytest
 
 from tests.hosts.network import ADDRESSES, two_hosts
-from tests.user_loop.launching import command, needs, wait_until
+from tests.user_loop.launching import command, needs
+from tests.waiting import wait_until
 
 USR = Path(os.environ.get("MANYHANDS_TEST_SLURM", "/")) / "usr"
 #: Debian 12 adds "-wlm" to the names of the daemons.

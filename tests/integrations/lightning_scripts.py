@@ -1,7 +1,6 @@
 """Scripts for Lightning. Each is a function of its worker, and runs as plain Lightning with a `NoWorker`."""
 
 import gc
-import time
 import weakref
 from pathlib import Path
 from unittest.mock import patch
@@ -19,6 +18,7 @@ from torchmetrics import SumMetric
 from manyhands.errors import BadInput
 from manyhands.integrations.lightning import ManyhandsFabricStrategy, ManyhandsStrategy
 from tests.user_loop.running import NoWorker, network, samples, weights
+from tests.waiting import perturb_order
 
 
 def on(worker, strategy, **options):
@@ -293,7 +293,7 @@ def fabric_collectives(worker, folder):
     rank = fabric.global_rank
     with fabric.rank_zero_first():
         if rank == 0:
-            time.sleep(0.2)
+            perturb_order(0.2)
             file.write_text("data")
         text = file.read_text()
     metric.update(rank)

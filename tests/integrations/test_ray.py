@@ -6,7 +6,6 @@ import multiprocessing
 import os
 import signal
 import tempfile
-import time
 from concurrent.futures import ProcessPoolExecutor
 from pathlib import Path
 from unittest import mock
@@ -18,6 +17,7 @@ import manyhands as mh
 from manyhands.errors import BadInput, WorkerFailed
 from tests import guards
 from tests.user_loop.running import assert_all_equal, epochs, fresh, one_step, plain, usual, weights
+from tests.waiting import wait_until
 
 pytestmark = [
     pytest.mark.slow,
@@ -104,14 +104,14 @@ def drive(name, arguments):
         globals()[name].__wrapped__(**arguments)
     except BaseException as e:  # not every exception can be sent back
         raise AssertionError(repr(e)) from e
-    for _ in range(300):
+
+    def is_clean():
         pids = [actor["Pid"] for actor in ray._private.state.actors().values()]
         alive = [pid for pid in pids if guards._status(pid)[0] not in ("", "Z")]
         states = {group["state"] for group in ray.util.placement_group_table().values()}
-        if not alive and states <= {"REMOVED"} and RESOURCES.items() <= ray.available_resources().items():
-            return
-        time.sleep(0.1)
-    raise AssertionError(f"left behind: processes {alive}, placement groups {states}")
+        return not alive and states <= {"REMOVED"} and RESOURCES.items() <= ray.available_resources().items()
+
+    wait_until(is_clean)
 
 
 def run(*args, wait_s=60, **options):

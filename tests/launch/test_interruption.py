@@ -4,8 +4,7 @@ import contextlib
 import json
 import os
 import signal
-import threading
-import time
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -17,6 +16,7 @@ from manyhands.launch import interruption
 from manyhands.launch.interruption import Halt, halt_together
 from manyhands.training.checkpoints import checkpoint
 from tests.training import factories
+from tests.waiting import hang, wait_until
 
 HERE = "tests.launch.test_interruption"
 STEP = 3
@@ -25,23 +25,22 @@ STEP = 3
 class Signalling(nn.Module):
     """Sends ``number`` to process ``pid`` in one of its passes, unless the file ``flag`` is there already.
 
-    From then on a pass takes a while, so that the run does not end by itself; ``stuck``: for ever, on one worker.
+    With ``stuck``, the worker that has sent the signal then hangs.
     """
 
     def __init__(self, inputs, classes, *, flag: str, pid: int, number: int, stuck: bool = False) -> None:
         super().__init__()
         self.last = factories.dropout(inputs, classes) if not stuck else factories.model(inputs, classes)
         self.flag, self.pid, self.number, self.stuck = Path(flag), pid, number, stuck
-        self.passes = self.nap_s = 0.0
+        self.passes = 0
 
     def forward(self, x):
-        time.sleep(self.nap_s)
         if self.training:
             self.passes += 1
         if self.passes == STEP and self._first():
-            self.nap_s = 0.01
             os.kill(self.pid, self.number)
-            time.sleep(60.0 if self.stuck else 0.0)
+            if self.stuck:
+                hang()
         return self.last(x)
 
     def _first(self) -> bool:
@@ -53,7 +52,7 @@ class Signalling(nn.Module):
         return True
 
 
-def train(folder: Path, *, number=signal.SIGINT, stuck=False, steps=100_000, plan=None, **options):
+def train(folder: Path, *, number=signal.SIGINT, stuck=False, steps=10**7, plan=None, **options):
     said = f"flag={str(folder / 'flag')!r}, pid={os.getpid()}, number={int(number)}, stuck={stuck}"
     task = mh.Task(
         model=f"{HERE}:Signalling({said})",
@@ -132,20 +131,25 @@ def test_before_the_first_step_there_is_nothing_to_wait_for():
     assert passed(lambda: halt_together([Halt(), Halt()]), signal.SIGINT) == 0
 
 
-def test_workers_at_different_steps_end_at_the_same():
-    halts, ended = [Halt() for _ in range(4)], [0] * 4
+def test_workers_at_different_steps_stop_at_the_first_step_that_none_has_begun():
+    halts = [Halt() for _ in range(4)]
+    begun = [2, 7, 0, 5]
+    for halt, last in zip(halts, begun, strict=True):
+        assert not any(halt.due(step) for step in range(last + 1))
+    assert halt_together(halts)
+    stops = [
+        next(step for step in range(last + 1, 100) if halt.due(step)) for halt, last in zip(halts, begun, strict=True)
+    ]
+    assert stops == [8] * 4
 
-    def work(rank: int) -> None:
-        step = 0
-        while not halts[rank].due(step):
-            step += 1
-            time.sleep(0.0001 * rank)
-        ended[rank] = step
 
-    workers = [threading.Thread(target=work, args=(rank,)) for rank in range(4)]
-    for worker in workers:
-        worker.start()
-    halt_together(halts)
-    for worker in workers:
-        worker.join(20)
-    assert len(set(ended)) == 1
+def test_a_worker_that_was_asked_begins_no_step_until_the_stop_is_settled():
+    halt = Halt()
+    assert not halt.due(3)
+    assert halt.ask() == 3
+    with ThreadPoolExecutor(1) as pool:
+        is_due = pool.submit(halt.due, 4)
+        wait_until(lambda: halt.begun == 4)
+        halt.settle(5)
+        assert not is_due.result()  # had it not waited, it would have compared with the initial step, 0
+    assert halt.due(5)

@@ -3,9 +3,10 @@
 import os
 import subprocess
 import sys
-import time
 
 import pytest
+
+from tests.waiting import wait_until
 
 EARLY = """
 from multiprocessing import forkserver
@@ -35,14 +36,15 @@ def ran(code):
 
 def test_a_fork_server_that_nobody_waits_for_leaves_with_its_launcher():
     (pid,) = ran(EARLY)
-    until = time.monotonic() + 30
-    while time.monotonic() < until:
+
+    def has_exited():
         try:
             os.kill(int(pid), 0)
         except ProcessLookupError:
-            return
-        time.sleep(0.01)
-    pytest.fail("it is still there")
+            return True
+        return False
+
+    wait_until(has_exited)
 
 
 def test_what_says_that_workers_are_forked_loads_no_torch():

@@ -2,7 +2,6 @@
 
 import os
 import signal
-import time
 
 import pytest
 import torch
@@ -16,6 +15,7 @@ from manyhands.launch.worker_process import Member
 from manyhands.testing import run_ranks
 from tests import guards
 from tests.training.factories import wait_until_asleep
+from tests.waiting import hang, wait_until
 
 HERE = "tests.launch.test_worker_group"
 PROCESSES = ("shared", "gloo", "mpi")
@@ -55,8 +55,8 @@ def returns_what_cannot_travel(member: Member) -> object:
     return object()
 
 
-def sleeps(member: Member, seconds: float) -> None:
-    time.sleep(seconds)
+def hangs(member: Member) -> None:
+    hang()
 
 
 def dies(member: Member, rank: int, how: int) -> None:
@@ -214,7 +214,7 @@ def test_what_cannot_travel_back_is_a_failure_that_says_what_can():
 
 def test_a_job_that_outlasts_its_deadline_is_ended():
     with pytest.raises(DeadlineExceeded, match=r"rank 0 .*its own job"), team("shared", 2) as crew:
-        crew.run(f"{HERE}:sleeps", 60, deadline_s=0.2)
+        crew.run(f"{HERE}:hangs", deadline_s=0.2)
 
 
 def test_a_job_that_is_not_there_is_bad_input():
@@ -251,10 +251,7 @@ def test_teams_that_are_dismissed_end_by_themselves_and_are_closed_all_the_same(
     assert len(pids) == 4
     for crew in crews:
         crew.dismiss()
-    end = time.monotonic() + 30
-    while any(guards._status(pid)[0] not in ("", "Z") for pid in pids):
-        assert time.monotonic() < end
-        time.sleep(0.02)
+    wait_until(lambda: all(guards._status(pid)[0] in ("", "Z") for pid in pids))
     for crew in crews:
         crew.dismiss()
         crew.close()

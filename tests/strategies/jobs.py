@@ -8,7 +8,6 @@ that is not torch.
 import contextlib
 import itertools
 import math
-import time
 from types import SimpleNamespace
 from typing import Any
 
@@ -26,6 +25,7 @@ from manyhands.models.losses import CrossEntropy, SquaredError
 from manyhands.plan import strategy_from
 from manyhands.replica.data_replica import DataReplica
 from manyhands.strategies.common import buffers as buffer_policy
+from tests.waiting import perturb_order
 
 INPUTS, CLASSES = 12, 5
 BATCHES = (8, 8, 8, 5)  # the last batch of an epoch is small
@@ -463,7 +463,7 @@ def slow_down(replica: DataReplica, seed: int, rank: int) -> None:
 
     def dawdle() -> None:
         if torch.rand((), generator=generator) < 0.5:
-            time.sleep(float(torch.rand((), generator=generator)) * 0.004)
+            perturb_order(float(torch.rand((), generator=generator)) * 0.004)
 
     def slow(function: Any) -> Any:
         def slowed(*args: Any, **kwargs: Any) -> Any:

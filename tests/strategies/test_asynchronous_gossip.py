@@ -13,7 +13,7 @@ from manyhands.plan import strategy_from
 from manyhands.strategies.asynchronous_gossip import AsynchronousGossip, average_pair_, partner
 from manyhands.testing import run_ranks
 from tests.matrices import halved
-from tests.strategies.test_gossip import started
+from tests.strategies.gossip_jobs import started
 
 ON = ("threads", "shared", pytest.param("mpi", marks=pytest.mark.slow))
 TEXTS = (

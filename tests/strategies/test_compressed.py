@@ -11,8 +11,8 @@ from manyhands.communication.compression.compressor import compressor_from
 from manyhands.errors import NonFiniteLoss
 from manyhands.plan import Facts, Plan, resolve, strategy_from
 from tests.matrices import halved
+from tests.strategies.contract_checks import TOGETHER, assert_declared, assert_identical, assert_joined, plain, run
 from tests.strategies.jobs import problem
-from tests.strategies.test_contract import TOGETHER, assert_declared, assert_identical, assert_joined, plain, run
 
 HERE = "tests.strategies.test_compressed"
 

@@ -17,8 +17,8 @@ from manyhands.strategies.gossip import approaches, gamma_for
 from manyhands.testing import run_ranks
 from tests.matrices import halved
 from tests.strategies import jobs
+from tests.strategies.contract_checks import TOGETHER, assert_declared, assert_joined, plain, run
 from tests.strategies.jobs import problem
-from tests.strategies.test_contract import TOGETHER, assert_declared, assert_joined, plain, run
 
 HERE = "tests.strategies.test_compressed_relaxed"
 #: All meet in a mean; each sends by itself. A sparsifier, a quantizer, and of those who meet a low rank.

@@ -7,16 +7,15 @@ import torch
 from torch import nn
 
 from manyhands.communication import graphs
-from manyhands.communication.topology import Mesh
 from manyhands.errors import BadInput, NonFiniteLoss
 from manyhands.interfaces import Batch, Setting
 from manyhands.plan import strategy_from
-from manyhands.replica.data_replica import DataReplica
 from manyhands.strategies.gossip import Gossip
 from manyhands.strategies.push_sum import PushSum, PushSumWorker
 from manyhands.testing import run_ranks
 from tests.matrices import halved
 from tests.strategies import jobs
+from tests.strategies.gossip_jobs import started
 from tests.strategies.jobs import problem
 
 #: float64 rounds at 1.1e-16; a few exchanges and steps of numbers of order 1.
@@ -179,19 +178,6 @@ def test_push_sum_whose_weights_stay_1_is_gossip():
 
 
 # -- without gradients -------------------------------------------------------------------------------------------------
-
-
-def started(comm, text, *, lr=0.0, seed=0):
-    """A worker of a small linear model, with parameters of its own; and a batch."""
-    comm.mesh = Mesh(data=comm.size)
-    model = nn.Linear(8, 3).double()
-    replica = DataReplica(model, torch.optim.SGD(model.parameters(), lr=lr), nn.MSELoss(), comm, common=False)
-    worker = strategy_from(text).start(replica, comm)
-    generator = torch.Generator().manual_seed(100 * seed + comm.rank)
-    flat = replica.pieces[0].flat
-    flat.copy_(torch.randn(flat.numel(), generator=generator, dtype=torch.float64))
-    x, y = (torch.randn(5, n, generator=generator, dtype=torch.float64) for n in (8, 3))
-    return worker, flat, Batch(x, y, 5)
 
 
 def standing(comm, text, steps):

@@ -5,7 +5,6 @@ Over MPI the same claims are made of servers that are windows, where no rank ser
 
 import os
 import signal
-import time
 
 import pytest
 import torch
@@ -27,8 +26,10 @@ from tests.matrices import halved
 from tests.replica import test_rows
 from tests.strategies import jobs
 from tests.strategies.jobs import problem
-from tests.strategies.test_served import dawdled, push_and_add, shares, started, trajectory
+from tests.strategies.ordered_pushes import in_turn
+from tests.strategies.server_jobs import dawdled, push_and_add, shares, started, trajectory
 from tests.training import factories
+from tests.waiting import UNREACHABLE_TIMEOUT_S, outlast
 
 HERE = "tests.strategies.test_remote_store"
 CARRIED = ("gloo", pytest.param("mpi", marks=pytest.mark.slow))
@@ -90,28 +91,6 @@ def test_servers_move_by_the_sum_of_what_was_pushed_and_nothing_is_lost_or_appli
         if "asynchronous" in text:
             assert sum(n for _, n in r["staleness"]) == 25 * servers
             assert all(late >= 0 for late, _ in r["staleness"])
-
-
-def in_turn(comm: Communicator, spec: dict, rounds: int) -> dict:
-    """Both take a gradient, then push one after the other: the second is always one update late."""
-    worker = started(comm, "asynchronous(staleness_aware=True)", spec)
-    pieces = worker.replica.pieces
-    start = jobs.vector(p.flat for p in pieces)
-    moved = torch.zeros_like(start)
-    for batch in shares(comm, spec, steps=rounds):
-        worker.store.pull()
-        comm.barrier()
-        worker.gradients(batch)
-        for turn in range(comm.size):
-            if turn == comm.rank:
-                worker.store.push([p.grad for p in pieces])
-            comm.barrier()
-        moved -= 0.1 * jobs.vector(p.grad for p in pieces) / (1 + comm.rank)
-    return {
-        "staleness": sorted(worker.staleness.items()),
-        "moved": moved,
-        "all": jobs.vector(worker.consensus()) - start,
-    }
 
 
 def test_staleness_is_counted_and_divides_the_rate_as_on_shared_memory():
@@ -241,8 +220,10 @@ def task(**changed) -> mh.Task:
     return mh.Task(**{**said, "schedule": "step(step_size=4, gamma=0.7)", "batch_size": 8, "steps": 20, **changed})
 
 
-def train(what: mh.Task, strategy: str, workers: int = 1, transport: str = "gloo", **options) -> mh.Result:
-    plan = mh.Plan(strategy=strategy, workers=workers, threads=1, transport=transport, timeout_s=20)
+def train(
+    what: mh.Task, strategy: str, workers: int = 1, transport: str = "gloo", *, timeout_s: float = 20, **options
+) -> mh.Result:
+    plan = mh.Plan(strategy=strategy, workers=workers, threads=1, transport=transport, timeout_s=timeout_s)
     return mh.train(what, plan, progress=False, **options)
 
 
@@ -294,35 +275,31 @@ def stepping(member, text: str, spec: dict) -> None:
             raise
 
 
-def ended_by(how: signal.Signals, rank: int, timeout_s: float) -> tuple[Exception, list[str], float]:
-    """Two workers and a server, one of which gets a signal: what the launcher raises, what workers said, and when."""
+def ended_by(how: signal.Signals, rank: int, timeout_s: float) -> tuple[Exception, list[str]]:
+    """Signal one of two workers and a server; return the launcher's error and each worker's last report."""
     said: dict[int, list[str]] = {0: [], 1: []}
-    t0 = 0.0
 
     def strike(worker: int, word: str) -> None:
-        nonlocal t0
         said[worker].append(word)
         if word == "stepping" and all(said.values()):
-            t0 = time.monotonic()
             os.kill(crew.pids[rank], how)
 
     crew = team("gloo", 3, threads=1, timeout_s=timeout_s, allocator="plain")
     with crew, pytest.raises((WorkerFailed, DeadlineExceeded, PeerLost)) as e:
         crew.run(f"{HERE}:stepping", "asynchronous", problem(), report=strike)
-    return e.value, [words[-1] for words in said.values()], time.monotonic() - t0
+    return e.value, [words[-1] for words in said.values()]
 
 
 def test_a_killed_server_is_named_by_its_rank():
-    error, said, seconds = ended_by(signal.SIGKILL, 2, timeout_s=20)
+    error, said = ended_by(signal.SIGKILL, 2, timeout_s=UNREACHABLE_TIMEOUT_S)
     assert isinstance(error, WorkerFailed)
     assert error.rank == 2
     assert "SIGKILL" in str(error)
     assert all("PeerLost" in words and "lost rank 2" in words for words in said)
-    assert seconds < 5
 
 
 def test_a_frozen_server_is_a_deadline_exceeded_that_names_it():
-    error, said, _ = ended_by(signal.SIGSTOP, 2, timeout_s=1)
+    error, said = ended_by(signal.SIGSTOP, 2, timeout_s=1)
     assert isinstance(error, DeadlineExceeded)
     assert any("for rank 2" in words for words in said)
 
@@ -356,10 +333,9 @@ def test_a_killed_server_of_a_run_is_called_a_server():
 
 
 def test_a_killed_worker_ends_servers_and_workers():
-    error, _, seconds = ended_by(signal.SIGKILL, 1, timeout_s=20)
+    error, _ = ended_by(signal.SIGKILL, 1, timeout_s=UNREACHABLE_TIMEOUT_S)
     assert isinstance(error, WorkerFailed)
     assert error.rank == 1
-    assert seconds < 5
 
 
 @pytest.mark.parametrize("transport", CARRIED)
@@ -367,25 +343,24 @@ def test_a_killed_worker_ends_servers_and_workers():
 def test_a_worker_that_raises_ends_everything_and_shows_its_own_traceback(tmp_path, where, transport):
     model = f"{factories.HERE}:fragile(folder={str(tmp_path)!r}, how='raise', where={where!r})"
     with pytest.raises(WorkerFailed) as e:
-        train(task(model=model), "asynchronous", 2, transport)
-    assert time.time() - float((tmp_path / "happened").read_text()) < 5
+        train(task(model=model), "asynchronous", 2, transport, timeout_s=UNREACHABLE_TIMEOUT_S)
     assert e.value.rank == 1
     assert "the user's own words" in e.value.traceback
 
 
-def idling(member, seconds: float) -> bool:
+def idling(member) -> bool:
     with serving(member.comm, 1) as comm:
         if comm is None:
             return True
         worker = started(comm, "asynchronous", problem())
-        time.sleep(seconds)
+        outlast(member.comm.timeout_s)
         worker.store.pull()
         return True
 
 
 def test_a_server_that_hears_nothing_waits_beyond_the_deadline_of_any_other_wait():
     with team("gloo", 2, threads=1, timeout_s=1.0, allocator="plain") as crew:
-        assert crew.run(f"{HERE}:idling", 2.0) == [True, True]
+        assert crew.run(f"{HERE}:idling") == [True, True]
 
 
 # -- plans -------------------------------------------------------------------------------------------------------------

@@ -12,7 +12,6 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from manyhands.communication.topology import Mesh
-from manyhands.data import load
 from manyhands.errors import BadInput, NonFiniteLoss, UnknownName
 from manyhands.interfaces import Batch, Setting
 from manyhands.models.losses import CrossEntropy
@@ -28,6 +27,7 @@ from manyhands.strategies.synchronous import Synchronous
 from manyhands.testing import check_strategy, run_ranks
 from tests.matrices import halved
 from tests.strategies import jobs
+from tests.strategies.byzantine_jobs import digits, spoil
 from tests.strategies.jobs import problem
 
 #: Rounding of a mean of at most nine numbers up to 10 in float64.
@@ -476,23 +476,6 @@ def with_faults(comm, text, faulty, what):
     return {"parameters": parameters, "start": start, "losses": losses, "counted": counted, "raised": raised}
 
 
-def spoil(replica, change, what="gradient"):
-    """Every gradient is changed before the strategy sees it; or only the loss becomes NaN."""
-    gradients = replica.gradients
-
-    def spoilt(batch, ready=None):
-        loss, count = gradients(batch)
-        if what == "loss":
-            return loss * math.nan, count
-        for i, piece in enumerate(replica.pieces):
-            change(piece)
-            if ready is not None:
-                ready(i, 0, piece.grad.numel(), loss, count)
-        return loss, count
-
-    replica.gradients = spoilt
-
-
 def test_who_is_left_out_and_which_steps_are_is_said_once(caplog):
     with caplog.at_level(logging.WARNING, logger="manyhands"):
         run_ranks(with_faults, 5, on="threads", args=(text_of("krum"), [3], "loss"))
@@ -515,33 +498,6 @@ def test_one_worker_that_sends_garbage_ruins_the_mean_and_no_robust_rule(on):
         results = run_ranks(digits, 5, on=on, args=(text_of(rule), 2))
         assert results[0]["accuracy"] > 0.8, rule
         assert all(torch.equal(r["parameters"], results[0]["parameters"]) for r in results)
-
-
-def digits(comm, text, liar, dawdle=None):
-    """Logistic regression for three epochs; rank ``liar`` sends −1000 times its gradient. ``dawdle``: a seed."""
-    comm.mesh = Mesh(data=comm.size)
-    splits = load("digits")
-    model = torch.nn.Sequential(torch.nn.Flatten(), torch.nn.Linear(64, 10))
-    torch.nn.init.zeros_(model[1].weight)
-    torch.nn.init.zeros_(model[1].bias)
-    replica = DataReplica(model, torch.optim.SGD(model.parameters(), lr=0.5), CrossEntropy(), comm, common=False)
-    with comm.counting("control"):
-        worker = strategy_from(text).start(replica, comm)
-    if comm.rank == liar:
-        spoil(replica, lambda piece: piece.grad.mul_(-1000))
-    if dawdle is not None:
-        jobs.slow_down(replica, dawdle, comm.rank)
-    order = torch.cat([torch.randperm(1437, generator=torch.Generator().manual_seed(e)) for e in range(3)])
-    for step, indices in enumerate(order.split(100)[:-1]):
-        comm.step = step
-        lo, hi = jobs.cut(len(indices), comm.size, "even")[comm.rank]
-        worker.step(Batch(*splits.train.rows(indices[lo:hi]), hi - lo))
-    worker.meet()
-    worker.finish()
-    inputs, target = splits.test.rows(torch.arange(len(splits.test)))
-    with torch.no_grad():
-        right = (model(inputs).argmax(1) == target).double().mean()
-    return {"accuracy": float(right), "parameters": jobs.vector(model.parameters())}
 
 
 def test_rules_are_values():

@@ -2,7 +2,7 @@
 
 import logging
 import threading
-import time
+from pathlib import Path
 
 import pytest
 import torch
@@ -21,11 +21,12 @@ from manyhands.strategies.parameter_server.server import serving
 from manyhands.strategies.robust.aggregation import aggregation_from
 from manyhands.testing import check_strategy, run_ranks
 from tests.strategies import jobs
+from tests.strategies.byzantine_jobs import digits, spoil
+from tests.strategies.contract_checks import TOGETHER, plain
 from tests.strategies.jobs import problem
-from tests.strategies.test_contract import TOGETHER, plain
-from tests.strategies.test_robust import digits, spoil
-from tests.strategies.test_served import shares, started
+from tests.strategies.server_jobs import shares, started
 from tests.training import factories
+from tests.waiting import HANG_GUARD_S, hang, wait_until
 
 HERE = "tests.strategies.test_rounds"
 IN_WINDOWS = pytest.param("mpi", marks=pytest.mark.slow)
@@ -248,7 +249,7 @@ def absent(member, servers: int) -> None:
         for step, batch in enumerate(shares(comm, problem(), steps=2)):
             comm.step = step
             if (comm.rank, step) == (comm.size - 1, 1):
-                IS_OVER.wait(4)
+                IS_OVER.wait(HANG_GUARD_S)
             worker.step(batch)
 
 
@@ -271,7 +272,7 @@ def test_waiting_in_vain_for_a_round_says_for_whom_and_in_which_step(on, late):
     assert e.value.step == 1
 
 
-def absent_over_mpi(comm: Communicator) -> list[str]:
+def absent_over_mpi(comm: Communicator, folder: str) -> list[str]:
     """As `absent`; everybody comes to the round in the end, and to its end. What those who waited are told."""
     worker, before = started(comm, "backup_workers(backups=0)", problem()), comm.timeout_s
     said: list[str] = []
@@ -280,19 +281,20 @@ def absent_over_mpi(comm: Communicator) -> list[str]:
         if step == 1:
             comm.timeout_s = 0.5 if comm.rank < 2 else before
             if comm.rank == 2:
-                time.sleep(1.5)
+                wait_until(lambda: len(list(Path(folder).glob("expired-*"))) == 2)
         try:
             worker.step(batch)
         except DeadlineExceeded as e:
             said.append(str(e))
+            Path(folder, f"expired-{comm.rank}").touch()
     comm.timeout_s = before
     comm.barrier()
     return said
 
 
 @pytest.mark.slow
-def test_waiting_in_vain_for_a_round_over_mpi_says_for_whom_and_in_which_step():
-    first, second, third = run_ranks(absent_over_mpi, 3, on="mpi", timeout_s=40)
+def test_waiting_in_vain_for_a_round_over_mpi_says_for_whom_and_in_which_step(tmp_path):
+    first, second, third = run_ranks(absent_over_mpi, 3, on="mpi", args=(str(tmp_path),), timeout_s=40)
     for (said,) in (first, second):
         assert "end of the round) at step 1 for rank 2;" in said
     assert not third
@@ -308,7 +310,7 @@ def absent_beside_one_aside(member, servers: int) -> None:
             worker.rounds.aside(1)
         comm.barrier()
         if comm.rank != 1:
-            time.sleep(3)
+            hang()
         worker.step(batch)
 
 

@@ -2,7 +2,6 @@
 
 import dataclasses
 import itertools
-import time
 
 import pytest
 import torch
@@ -22,25 +21,12 @@ from manyhands.testing import run_ranks
 from tests.matrices import halved
 from tests.strategies import jobs
 from tests.strategies.jobs import problem
+from tests.strategies.server_jobs import dawdled, push_and_add, shares, started, trajectory
+from tests.waiting import perturb_order
 
 SHARING = ("threads", "shared", "simulated")
 #: Where many steps are taken: threads share memory as processes do.
 SHARING_PER_COMMIT = [pytest.param(on, marks=[pytest.mark.slow] if on == "threads" else []) for on in SHARING]
-
-
-def started(comm: Communicator, text: str, spec: dict):
-    strategy = strategy_from(text)
-    model, opt = jobs.build(spec)
-    replica = DataReplica(model, opt, jobs.LOSSES[spec["loss"]], comm, common=strategy.parameters == "common")
-    with comm.counting("control"):
-        return strategy.start(replica, comm)
-
-
-def shares(comm: Communicator, spec: dict, *, steps: int):
-    """Batches without end; each worker's share of them."""
-    for inputs, target in itertools.islice(itertools.cycle(jobs.batches(spec)), steps):
-        lo, hi = jobs.cut(len(target), comm.size, "even")[comm.rank]
-        yield Batch(inputs[lo:hi], target[lo:hi], hi - lo, len(target))
 
 
 # -- shards ------------------------------------------------------------------------------------------------------------
@@ -56,39 +42,6 @@ def test_shards_tile_a_piece_and_are_balanced(numel, servers):
 
 
 # -- conservation ------------------------------------------------------------------------------------------------------
-
-
-def push_and_add(comm: Communicator, text: str, spec: dict, steps: int) -> dict:
-    """Plain SGD with rate 1 on the servers: they end at the start minus all that was pushed."""
-    worker = started(comm, text, spec)
-    pushed = [torch.zeros_like(p.flat) for p in worker.replica.pieces]
-    kept = worker.store
-    push = kept.push
-
-    def noted(vectors, **how):
-        for sum_, vector in zip(pushed, vectors, strict=True):
-            sum_ += vector
-        push(vectors, **how)
-
-    kept.push = noted
-    accrued = [torch.zeros_like(p.flat) for p in worker.replica.pieces]
-    for step, batch in enumerate(shares(comm, spec, steps=steps)):
-        comm.step = step
-        worker.step(batch)
-        for sum_, piece in zip(accrued, worker.replica.pieces, strict=True):
-            sum_ += piece.grad
-    left = getattr(worker, "accrued", [torch.zeros_like(p.flat) for p in worker.replica.pieces])
-    left = [x if getattr(worker, "_sums", False) else torch.zeros_like(x) for x in left]
-    end = worker.consensus()
-    start = jobs.vector(jobs.build(spec)[0].parameters())
-    comm.barrier()
-    return {
-        "moved": jobs.vector(end) - start,
-        "pushed": jobs.vector(pushed),
-        "accrued": jobs.vector(accrued),
-        "left": jobs.vector(left),
-        "staleness": sorted(worker.staleness.items()),
-    }
 
 
 @pytest.mark.parametrize("on", SHARING)
@@ -152,20 +105,6 @@ def test_what_is_due_in_every_period_is_due_once_in_it(steps, period):
 
 
 # -- degenerate identities ---------------------------------------------------------------------------------------------
-
-
-def trajectory(comm: Communicator, text: str, spec: dict, steps: int) -> torch.Tensor:
-    worker = started(comm, text, spec)
-    seen = []
-    for step, batch in enumerate(shares(comm, spec, steps=steps)):
-        comm.step = step
-        worker.step(batch)
-        seen.append(jobs.vector(p.flat for p in worker.replica.pieces))
-    worker.meet()
-    worker.finish()
-    seen.append(jobs.vector(p.flat for p in worker.replica.pieces))
-    comm.barrier()
-    return torch.stack(seen)
 
 
 @pytest.mark.parametrize("servers", [2, 5])
@@ -244,34 +183,6 @@ def test_a_worker_whose_share_is_empty_does_not_stop_the_others(bound, on):
 
 
 # -- bounded staleness -------------------------------------------------------------------------------------------------
-
-
-def dawdled(comm: Communicator, text: str, steps: int, seed: int) -> dict:
-    spec = problem()
-    worker = started(comm, text, spec)
-    if comm.transport == "simulated":
-        generator = torch.Generator().manual_seed(seed + comm.rank)
-        gradients = worker.replica.gradients
-
-        def slow(*args):
-            comm.elapse(float(torch.rand((), generator=generator)) ** 4)  # now and then one is very late
-            return gradients(*args)
-
-        worker.replica.gradients = slow
-    else:
-        jobs.slow_down(worker.replica, seed, comm.rank)
-    for step, batch in enumerate(shares(comm, spec, steps=steps)):
-        comm.step = step
-        worker.step(batch)
-    worker.meet()
-    worker.finish()
-    finite = all(bool(p.flat.isfinite().all()) for p in worker.replica.pieces)
-    comm.barrier()
-    return {
-        "staleness": sorted(worker.staleness.items()),
-        "finite": finite,
-        "pulled_B": comm.counters.tallies["step"]["pull"].sent_B,
-    }
 
 
 @given(workers=st.integers(1, 5), bound=st.integers(0, 4), cached=st.booleans(), order=st.lists(st.integers(0, 4)))
@@ -394,7 +305,7 @@ def changes_during_the_first_pass(comm: Communicator, lock: str) -> bool:
 
     def loss(outputs, target):
         seen.append(model.table.weight.detach().clone())
-        time.sleep(0.05 * comm.rank)
+        perturb_order(0.05 * comm.rank)
         seen.append(model.table.weight.detach().clone())
         return torch.nn.functional.mse_loss(outputs, target)
 

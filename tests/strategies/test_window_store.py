@@ -17,8 +17,8 @@ from manyhands.testing import run_ranks
 from tests.replica import test_rows
 from tests.strategies import jobs
 from tests.strategies.jobs import problem
-from tests.strategies.test_remote_store import in_turn
-from tests.strategies.test_served import push_and_add, shares, started, trajectory
+from tests.strategies.ordered_pushes import in_turn
+from tests.strategies.server_jobs import push_and_add, shares, started, trajectory
 
 #: Why 1e-12: see test_contract; what is done is the same, element for element.
 SAME = 1e-12

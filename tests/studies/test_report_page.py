@@ -8,7 +8,6 @@ import html
 import io
 import json
 import re
-import time
 import urllib.parse
 from html.parser import HTMLParser
 
@@ -239,18 +238,14 @@ def test_charts_of_one_name_get_files_of_their_own(tmp_path):
 
 
 @pytest.mark.slow
-def test_a_thousand_rows_are_below_a_megabyte(tmp_path, capsys):
+def test_a_thousand_rows_are_below_a_megabyte(tmp_path):
     grid = {"plan.strategy": tuple(f"replica_average(period={n})" for n in range(1, 26)), "plan.workers": range(1, 11)}
     study = Study("large", task=TINY, grids=(Grid({k: tuple(v) for k, v in grid.items()}),), repeats=4)
     rows = rows_of(study)
     assert len(rows) == 1000
-    began = time.perf_counter()
-    found = reporting.result_of(study, tmp_path, rows)
     found = result(tmp_path, study=study, rows=rows, analysis=ANALYSIS)
     reporting.write_page(found)
     size = found.report.stat().st_size
-    with capsys.disabled():
-        print(f"\n1,000 rows: {size / 1e3:.0f} kB, drawn in {time.perf_counter() - began:.2f} s")  # noqa: T201
     assert size < 1_000_000
 
 

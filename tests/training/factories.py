@@ -9,7 +9,6 @@ import os
 import random
 import shutil
 import signal
-import time
 from pathlib import Path
 from typing import Any
 
@@ -19,6 +18,7 @@ from torch import nn
 
 from manyhands.data import Arrays, Splits
 from tests import guards
+from tests.waiting import hang, wait_until
 
 HERE = "tests.training.factories"
 INPUTS, CLASSES = 6, 3
@@ -215,7 +215,7 @@ class Fragile(nn.Module):
     def accident(self) -> None:
         if rank() != self.on:
             return
-        (self.folder / "happened").write_text(f"{time.time()}")
+        (self.folder / "happened").touch()
         if self.how == "kill":
             os.kill(os.getpid(), signal.SIGKILL)
         elif self.how == "exit":
@@ -234,7 +234,7 @@ class Fragile(nn.Module):
         elif self.how == "remove the folder":
             shutil.rmtree(self.folder / "out")
         elif self.how == "linger":
-            time.sleep(60)
+            hang()
 
     def break_writing(self) -> None:
         from manyhands.training.checkpoints import checkpoint
@@ -253,11 +253,15 @@ class Fragile(nn.Module):
 
 
 def wait_until_asleep(pid: int) -> None:
-    """Until the process has slept through a few looks: it waits for somebody."""
-    seen = 0
-    while seen < 5:
-        seen = seen + 1 if guards._status(pid)[0] == "S" else 0
-        time.sleep(0.01)
+    """Wait until five polls in a row find the process asleep, which means that it waits for a peer."""
+    streak = 0
+
+    def is_asleep() -> bool:
+        nonlocal streak
+        streak = streak + 1 if guards._status(pid)[0] == "S" else 0
+        return streak == 5
+
+    wait_until(is_asleep)
 
 
 def fragile(

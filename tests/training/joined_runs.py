@@ -5,7 +5,6 @@ import dataclasses
 import multiprocessing
 import os
 import signal
-import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -15,6 +14,7 @@ from torch.utils.data import TensorDataset
 
 import manyhands as mh
 from manyhands.launch.add_worker_requests import request_worker
+from tests.waiting import perturb_order, wait_until
 
 N, BATCH = 6000, 12
 
@@ -40,7 +40,7 @@ class Recording(nn.Module):
                 os.kill(os.getpid(), signal.SIGKILL)
             with open(self.folder / f"samples-{os.getpid()}", "a") as file:
                 print(*x[:, 0].long().tolist(), file=file)
-            time.sleep(0.003)
+            perturb_order(0.003)
         return self.layer(x[:, 1:])
 
 
@@ -62,13 +62,6 @@ class Counting:
             assert self.earlier != self.model.layer.weight.tolist()
             self.earlier = self.model.layer.weight.tolist()
         return (self.model.folder / "stop").exists()
-
-
-def wait_until(condition):
-    end = time.monotonic() + 40
-    while not condition():
-        assert time.monotonic() < end
-        time.sleep(0.01)
 
 
 class Going:

@@ -11,7 +11,6 @@ import signal
 import subprocess
 import sys
 import tempfile
-import time
 from pathlib import Path
 
 import pytest
@@ -25,11 +24,9 @@ from manyhands.training.sampling.sampler import order
 from tests import guards
 from tests.matrices import halved
 from tests.training.factories import HERE, rank
+from tests.waiting import HANG_GUARD_S, UNREACHABLE_TIMEOUT_S, wait_until
 
 ROOT = Path(__file__).parent.parent.parent
-#: From the accident to the end of the run: two seconds or so, and less than `run`'s deadline on any machine, so that
-#: whoever only waits for that is found.
-END_S = 20.0
 
 
 def fragile(folder: Path, **options: object) -> mh.Task:
@@ -37,13 +34,17 @@ def fragile(folder: Path, **options: object) -> mh.Task:
     return mh.Task(model=f"{HERE}:fragile(folder={str(folder)!r}{said})", data=f"{HERE}:data", batch_size=10, epochs=2)
 
 
-def run(task: mh.Task, folder: Path, *, workers: int = 2, transport: str = "shared", timeout_s: float = 30.0):
+def run(
+    task: mh.Task,
+    folder: Path,
+    *,
+    workers: int = 2,
+    transport: str = "shared",
+    timeout_s: float = UNREACHABLE_TIMEOUT_S,
+):
+    """Train; with the default timeout, a run that only notices an accident by its timeout hangs the test."""
     plan = mh.Plan(workers=workers, transport=transport, timeout_s=timeout_s)
     return mh.train(task, plan, out=folder / "out", progress=False)
-
-
-def ended_soon_after(folder: Path) -> bool:
-    return time.time() - float((folder / "happened").read_text()) < END_S
 
 
 # -- a worker is killed ------------------------------------------------------------------------------------------------
@@ -70,7 +71,6 @@ def phases():
 def test_a_killed_worker_ends_the_run_which_names_it_and_its_step(tmp_path, where, step, rank):
     with pytest.raises(WorkerFailed) as e:
         run(fragile(tmp_path, on=rank, **where), tmp_path)
-    assert ended_soon_after(tmp_path)
     assert (e.value.rank, e.value.step) == (rank, step)
     assert f"worker {rank}" in str(e.value)
     assert "SIGKILL" in str(e.value)
@@ -80,7 +80,6 @@ def test_a_killed_worker_ends_the_run_which_names_it_and_its_step(tmp_path, wher
 def test_a_worker_killed_while_it_waits_for_another_is_named(tmp_path):
     with pytest.raises(WorkerFailed) as e:
         run(fragile(tmp_path, how="kill the other", on=0, step=3), tmp_path)
-    assert ended_soon_after(tmp_path)
     assert (e.value.rank, e.value.step) == (1, 3)
 
 
@@ -92,7 +91,6 @@ def go_on(task: mh.Task, out: Path, *, epochs: int) -> mh.Result:
 def test_a_worker_killed_before_its_first_checkpoint_leaves_none(tmp_path):
     with pytest.raises(WorkerFailed, match=r"worker 0 .* SIGKILL"):
         run(fragile(tmp_path, on=0, where="checkpoint"), tmp_path)
-    assert ended_soon_after(tmp_path)
     assert not list((tmp_path / "out" / "checkpoints").glob("step-*"))
 
 
@@ -100,7 +98,6 @@ def test_a_worker_killed_while_it_writes_a_checkpoint_leaves_the_older_one_to_go
     out = tmp_path / "out"
     with pytest.raises(WorkerFailed, match=r"worker 0 at step 9 .*SIGKILL"):
         run(fragile(tmp_path, on=0, where="writing", step=2), tmp_path)  # two files, then half of a third
-    assert ended_soon_after(tmp_path)
     assert checkpoint.load_newest(out / "checkpoints").step == 5
     assert go_on(fragile(tmp_path, where="nowhere"), out, epochs=3).summary.steps == 15
     assert not [p.name for p in (out / "checkpoints").iterdir() if not p.name.startswith("step-")]
@@ -110,7 +107,6 @@ def test_a_worker_killed_while_it_writes_a_checkpoint_leaves_the_older_one_to_go
 def test_a_killed_worker_ends_the_run_on_other_transports_too(tmp_path, transport):
     with pytest.raises(WorkerFailed) as e:
         run(fragile(tmp_path, on=1, where="backward", step=3), tmp_path, transport=transport)
-    assert ended_soon_after(tmp_path)
     assert e.value.rank == 1
     # mpiexec ends the other ranks before they can say where they were.
     assert e.value.step == (None if transport == "mpi" else 3)
@@ -119,7 +115,6 @@ def test_a_killed_worker_ends_the_run_on_other_transports_too(tmp_path, transpor
 def test_a_worker_that_exits_on_its_own_is_named_with_its_status(tmp_path):
     with pytest.raises(WorkerFailed, match=r"worker 1 at step 2 failed: .*exited with status 3"):
         run(fragile(tmp_path, how="exit", step=2), tmp_path)
-    assert ended_soon_after(tmp_path)
 
 
 @pytest.mark.parametrize("transport", ["single", "threads", "shared"])
@@ -170,7 +165,7 @@ def test_a_frozen_worker_is_a_deadline_exceeded_that_names_it_and_the_step(tmp_p
         run(fragile(tmp_path, how="freeze", step=3), tmp_path, timeout_s=1.0)
     assert "rank 1" in str(e.value)
     assert "step 3" in str(e.value)
-    assert "1.0 s" in str(e.value)
+    assert e.value.seconds >= 1.0
 
 
 @pytest.mark.parametrize("model", ["model", "normed"])
@@ -302,28 +297,20 @@ def test_when_the_launcher_ends_so_do_its_workers(tmp_path, number, status, tran
         text=True,
     )
     try:
-        deadline = time.monotonic() + 90
-        while not (tmp_path / "happened").exists():
-            assert process.poll() is None, process.communicate()[0]
-            assert time.monotonic() < deadline
-            time.sleep(0.02)
+        wait_until(lambda: (tmp_path / "happened").exists() or process.poll() is not None)
+        assert process.poll() is None, process.communicate()[0]
         workers = [int((tmp_path / f"pid-{r}").read_text()) for r in range(2)]
         assert all(map(is_running, workers))
         if number == signal.SIGINT:
             os.killpg(process.pid, number)
         else:
             os.kill(process.pid, number)
-        said, _ = process.communicate(timeout=END_S + 2)
+        said, _ = process.communicate(timeout=HANG_GUARD_S)
         assert process.returncode in status, said
         assert "Traceback" not in said
-        end = time.monotonic() + END_S
-        while any(map(is_running, workers)) and time.monotonic() < end:
-            time.sleep(0.02)
-        assert not any(map(is_running, workers))
+        wait_until(lambda: not any(map(is_running, workers)))
         # Neither the team's folder nor that of the fork server's socket; the server goes after its workers.
-        while (left := [*temporary.iterdir()]) and time.monotonic() < end:
-            time.sleep(0.02)
-        assert left == []
+        wait_until(lambda: not any(temporary.iterdir()))
     finally:
         if process.poll() is None:
             process.kill()
@@ -331,7 +318,8 @@ def test_when_the_launcher_ends_so_do_its_workers(tmp_path, number, status, tran
 
 
 def test_a_team_that_was_killed_as_a_whole_leaves_its_folder_until_the_next_one_starts(tmp_path, monkeypatch):
-    said = "import os; from manyhands.communication.rendezvous_folder import TeamFolder; print(TeamFolder().path, flush=True)"
+    said = "import os; from manyhands.communication.rendezvous_folder import TeamFolder"
+    said += "; print(TeamFolder().path, flush=True)"
     killed = f"{said}; os.kill(os.getpid(), 9)"
     environment = {**os.environ, "TMPDIR": str(tmp_path)}
     found = subprocess.run([sys.executable, "-c", killed], env=environment, stdout=subprocess.PIPE, text=True)

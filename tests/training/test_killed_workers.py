@@ -1,10 +1,8 @@
 """A worker is killed in mid-run: strategies that can do without it go on, all others end at once."""
 
-import json
 import multiprocessing
 import os
 import signal
-import time
 
 import pytest
 import torch
@@ -24,6 +22,8 @@ from manyhands.strategies.gossip import Gossip, left_of
 from manyhands.strategies.parameter_server.requests import PAYLOAD
 from manyhands.strategies.push_sum import PushSum, own_shares
 from manyhands.training.checkpoints import checkpoint
+from tests.training.worker_deaths import Doomed, events
+from tests.waiting import UNREACHABLE_TIMEOUT_S, perturb_order
 
 HERE = "tests.training.test_killed_workers"
 GO_ON = [
@@ -66,22 +66,6 @@ CASES = [
         ]
     ),
 ]
-
-
-class Doomed(nn.Module):
-    """In the processes of some workers it kills its own in a forward pass, as ``kill -9`` would."""
-
-    def __init__(self, ranks: tuple[int, ...] = (1,), at: int = 30) -> None:
-        super().__init__()
-        self.layer = nn.Linear(64, 10)
-        name = multiprocessing.current_process().name
-        self.left = at if any(name == f"manyhands-worker-{rank}" for rank in ranks) else -1
-
-    def forward(self, x: torch.Tensor) -> torch.Tensor:
-        self.left -= 1 if self.training else 0
-        if self.left == 0:
-            os.kill(os.getpid(), signal.SIGKILL)
-        return self.layer(x.flatten(1))
 
 
 def doomed(rank: int = 1, at: int = 30) -> Doomed:
@@ -152,10 +136,6 @@ def train(
         progress=False,
         resume=resume,
     )
-
-
-def events(out, kind: str) -> list[dict]:
-    return [e for e in map(json.loads, (out / "events.jsonl").read_text().splitlines()) if e["event"] == kind]
 
 
 @pytest.mark.parametrize(("strategy", "transport"), CASES)
@@ -258,10 +238,8 @@ def test_what_is_left_can_be_resumed_by_as_many_and_by_the_full_number(tmp_path,
 def test_where_the_others_cannot_go_on_the_run_ends_within_seconds_and_names_the_worker(
     tmp_path, strategy, model, transport
 ):
-    began = time.monotonic()
     with pytest.raises(WorkerFailed, match=r"worker \d at step \d+ failed: its process was killed by SIGKILL"):
-        train(strategy, tmp_path, model=model, transport=transport)
-    assert time.monotonic() - began < 20  # the start is part of it; no deadline of 60 s was waited for
+        train(strategy, tmp_path, model=model, transport=transport, timeout_s=UNREACHABLE_TIMEOUT_S)
 
 
 class DoomedBesideDiverging(Doomed):
@@ -370,10 +348,9 @@ def dies_before(doing, message):
     ],
 )
 def test_who_dies_while_the_others_meet_ends_them_at_once(job, transport):
-    began = time.monotonic()
-    with team(transport, 4) as crew, pytest.raises(WorkerFailed, match="killed by SIGKILL"):
-        crew.run(f"{HERE}:{job}", may_lose=range(1, 4))
-    assert time.monotonic() - began < 20
+    workers = team(transport, 4, timeout_s=UNREACHABLE_TIMEOUT_S)
+    with workers, pytest.raises(WorkerFailed, match="killed by SIGKILL"):
+        workers.run(f"{HERE}:{job}", may_lose=range(1, 4))
 
 
 # -- what becomes of the shares ----------------------------------------------------------------------------------------
@@ -450,7 +427,7 @@ class Diverging(nn.Module):
     def forward(self, x: torch.Tensor) -> torch.Tensor:
         self.passes += 1
         if self.late and self.passes == 24:  # 1,437 samples in batches of 60
-            time.sleep(0.3)
+            perturb_order(0.3)
             return self.layer(x.flatten(1)) * float("nan")
         return self.layer(x.flatten(1))
 

@@ -4,18 +4,17 @@ import json
 import os
 import subprocess
 import sys
-import time
 from pathlib import Path
 
 import pytest
 
 from manyhands.training.checkpoints import checkpoint
 from tests.training.factories import HERE
+from tests.waiting import wait_until
 
 ROOT = Path(__file__).parent.parent.parent
 SCRIPT = """
 import sys
-import time
 import manyhands as mh
 from manyhands.errors import BadInput
 task = mh.Task(model="{here}:model", data="{here}:data", batch_size=10)
@@ -80,11 +79,9 @@ def test_under_a_launcher_an_interrupted_run_keeps_one_checkpoint_of_all_ranks(t
         env={**os.environ, "OMP_NUM_THREADS": "1"},
     )
     try:
-        metrics, end = tmp_path / "run" / "metrics.jsonl", time.monotonic() + 50
-        while not (metrics.is_file() and metrics.stat().st_size):  # it is training
-            assert process.poll() is None, process.stderr.read()
-            assert time.monotonic() < end
-            time.sleep(0.05)
+        metrics = tmp_path / "run" / "metrics.jsonl"
+        wait_until(lambda: (metrics.is_file() and metrics.stat().st_size) or process.poll() is not None)
+        assert process.poll() is None, process.stderr.read()
         process.terminate()
         _, said = process.communicate(timeout=30)
     finally:

@@ -50,7 +50,8 @@ class Broken(Recorder):
         raise ConnectionError("tracker is down")
 
 
-def test_each_record_is_a_line(tmp_path, without_tensorboard):
+def test_each_record_is_a_line(tmp_path, without_tensorboard, monkeypatch):
+    monkeypatch.setattr(time, "time", lambda: 1234.5)
     with MetricsLog(tmp_path / "run") as log:
         log.metrics(1, {"epoch": 0, "loss": 2.5, "lr": 0.1})
         log.metrics(2, {"epoch": 0, "loss": 2.25, "lr": 0.1})
@@ -61,7 +62,7 @@ def test_each_record_is_a_line(tmp_path, without_tensorboard):
         {"step": 2, "epoch": 0, "loss": 2.25, "lr": 0.1},
     ]
     (event,) = lines(tmp_path / "run/events.jsonl")
-    assert abs(event.pop("time_s") - time.time()) < 60
+    assert event.pop("time_s") == 1234.5
     assert event == {"event": "peer lost", "rank": 3, "step": 2, "kind": "killed"}
     assert json.loads((tmp_path / "run/summary.json").read_text())["step_s"] == {"median": 0.1}
 
@@ -277,7 +278,9 @@ def test_tensorboard_gets_numbers_and_forgets_what_is_done_again(tmp_path, monke
         for step in range(1, 6):
             log.metrics(step, {"loss": 1.0, "phase": "train"})
         log.event("fault", step=5)
-    time.sleep(1.1)  # TensorBoard orders files by the second in their names, and no resume is quicker than that
+    # TensorBoard orders files by the second in their names, and no real resume happens within the same second.
+    (first,) = (tmp_path / "tensorboard").iterdir()
+    first.rename(first.with_name("events.out.tfevents.0000000000.earlier"))
     with MetricsLog(tmp_path, resumed_step=3) as log:
         log.metrics(4, {"loss": 0.5})
         log.summary({"train_loss": math.nan})

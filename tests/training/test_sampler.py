@@ -1,7 +1,7 @@
 """The order of samples: one permutation of (seed, epoch), whoever reads it."""
 
+import cProfile
 import itertools
-import time
 
 import pytest
 import torch
@@ -166,16 +166,17 @@ def test_what_cannot_work_is_refused_at_once(arguments, length, message):
         batches(*arguments, **length)
 
 
-def test_a_step_costs_microseconds():
-    """About 1.3 µs on an idle core, half of it the slice; the bound allows for a busy machine."""
-    sampler = Sampler(100_000, batch_size=50, workers=2, rank=1, seed=0)
-    next(sampler.batches(epochs=1))
-    fastest = min(_seconds(sampler) for _ in range(5))
-    assert fastest / 2000 < 30e-6
+def test_a_step_makes_few_calls_whatever_the_batch_size():
+    """A call for each sample, or a new permutation for each step, would make the sampler the cost of a small step."""
 
+    def count_calls(batch_size):
+        steps = Sampler(100_000, batch_size=batch_size, workers=2, rank=1, seed=0).batches(epochs=1)
+        next(steps)
+        with cProfile.Profile() as profile:
+            next(steps)
+        entries = profile.getstats()
+        assert not any("perm" in str(entry.code) for entry in entries)
+        return sum(entry.callcount for entry in entries)
 
-def _seconds(sampler):
-    began = time.perf_counter()
-    for _ in sampler.batches(epochs=1):
-        pass
-    return time.perf_counter() - began
+    assert count_calls(50) < 20
+    assert count_calls(5000) < 20

@@ -1,7 +1,7 @@
 """Unequal shares of a batch: fixed proportions, and those that follow the workers' speed."""
 
 import json
-import time
+import multiprocessing
 from functools import partial
 
 import pytest
@@ -19,7 +19,8 @@ from manyhands.training.sampling.proportions import Proportions, apportion
 from manyhands.training.sampling.sampler import Sampler
 from manyhands.user_loop.plan import decide
 from tests.training import factories
-from tests.training.test_killed_workers import Doomed
+from tests.training.worker_deaths import Doomed
+from tests.waiting import advance_clock
 
 slow = pytest.mark.slow
 
@@ -40,8 +41,8 @@ def stream():
     yield from (items[i] for i in range(len(items)))
 
 
-class Sleepy(nn.Linear):
-    """Worker 1 sleeps for each sample, and from step ``swap`` on worker 0 does instead."""
+class UnevenSpeed(nn.Linear):
+    """On an injected clock worker 1 takes three times as long for each sample; from step ``swap`` on, worker 0 does."""
 
     def __init__(self, swap=1000):
         super().__init__(4, 3, dtype=torch.float64)
@@ -49,8 +50,9 @@ class Sleepy(nn.Linear):
 
     def forward(self, x):
         self.left -= 1
-        if factories.rank() == (self.left >= 0):
-            time.sleep(0.04 + 0.004 * len(x))
+        if multiprocessing.current_process().name.startswith("manyhands-worker"):
+            is_slow = factories.rank() == (self.left >= 0)
+            advance_clock(len(x) * (3000 if is_slow else 1000))
         return super().forward(x)
 
 
@@ -184,12 +186,12 @@ def test_a_batch_that_is_too_small_for_proportions_is_noted(caplog):
     [("shared", "synchronous", 1), ("gloo", "synchronous", 0), ("shared", "ssp(staleness=0)", 0)],
 )
 def test_auto_follows_the_slow_worker_and_equals_one_worker(transport, strategy, fetchers, tmp_path):
-    what = task(model=partial(Sleepy, swap=30), steps=70)
+    what = task(model=partial(UnevenSpeed, swap=30), steps=70)
     state = train(what, tmp_path, shares="auto", transport=transport, strategy=strategy, fetchers=fetchers)
     assert_as_one_worker(state, what)
     first, *_, last = changes(tmp_path)
-    assert first[0] > 6
-    assert last[0] < first[0]
+    assert first == [9, 3]
+    assert last == [3, 9]
 
 
 @slow

@@ -6,7 +6,6 @@ import socket
 import subprocess
 import sys
 import textwrap
-import time
 from pathlib import Path
 
 import pytest
@@ -20,7 +19,7 @@ PATIENCE_S = 240
 RUN = [sys.executable, "-m", "manyhands", "run"]
 
 HEAD = """\
-import atexit, os, signal, sys, time
+import atexit, os, signal, sys, threading, time
 from pathlib import Path
 import torch
 from torch.utils.data import DataLoader
@@ -85,13 +84,6 @@ def ended(process):
 def command(*words, **variables):
     with started(words, **variables) as process:
         return ended(process)
-
-
-def wait_until(condition):
-    end = time.monotonic() + PATIENCE_S
-    while not condition():
-        assert time.monotonic() < end
-        time.sleep(0.02)
 
 
 def torchrun(size, *words):

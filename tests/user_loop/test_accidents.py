@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from manyhands.errors import BadInput, ManyhandsError, OutOfStep, WorkerFailed
+from manyhands.user_loop.run.signals import ONCE_S
 from tests.user_loop.launching import (
     RUN,
     assert_same_weights,
@@ -21,9 +22,9 @@ from tests.user_loop.launching import (
     srun,
     started,
     torchrun,
-    wait_until,
     write,
 )
+from tests.waiting import outlast, wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
@@ -129,7 +130,7 @@ def test_a_waiting_task_of_srun_notices_a_killed_one_and_runs_its_exit_handlers(
     assert Path("log-0").read_text() == "handled"
 
 
-@pytest.mark.parametrize("handler", ["pass", "time.sleep(1000)"])
+@pytest.mark.parametrize("handler", ["pass", "threading.Event().wait()"])
 def test_an_error_that_the_script_catches_is_still_the_cause(handler):
     body = f"""
         try:
@@ -196,6 +197,7 @@ def interrupted(number, *options, setup="", handler="raise", again=False):
         os.killpg(process.pid, number) if number == signal.SIGINT else process.send_signal(number)
         if again:
             wait_until(Path("again").exists)
+            outlast(ONCE_S)  # an earlier signal would count as a duplicate of the first
             process.send_signal(number)
         status, _, err = ended(process)
     assert (status, err.splitlines()[-1]) == (130, "manyhands: interrupted"), err
@@ -244,6 +246,6 @@ def test_a_script_may_handle_sigterm_and_save():
 
 
 def test_a_second_signal_ends_a_script_that_goes_on():
-    handler = "time.sleep(1); Path('again').touch(); time.sleep(25)"
+    handler = "Path('again').touch(); threading.Event().wait()"
     interrupted(signal.SIGINT, handler=handler, again=True)
     assert not Path("saved").exists()

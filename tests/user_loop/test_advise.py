@@ -2,7 +2,6 @@
 
 import dataclasses
 import json
-import time
 from pathlib import Path
 
 import pytest
@@ -16,6 +15,8 @@ from manyhands.user_loop.advise.result import Advice, Row
 from manyhands.user_loop.advise.trial import Trial, Trials
 from manyhands.user_loop.dry_run import landlock, protection
 from manyhands.user_loop.step_times import PARTS, StepTimes
+from tests import guards
+from tests.waiting import wait_until
 
 #: A sample takes 1 to read and 10 to compute; an update takes 3.
 SETUP = """
@@ -208,10 +209,8 @@ def test_an_endless_script_is_killed_with_its_children():
     child = "import subprocess\nPath(str(subprocess.Popen(['sleep', '100']).pid)).touch()\n"
     loader = "loader = DataLoader(torch.randn(8000, 4), 8, num_workers=1)"
     _, trials = one_trial(SETUP + child + loader + LOOP.replace("3", "10**9"), seconds=0.1)
-    command, end = Path("/proc", Path(*trials.discarded).name, "cmdline"), time.monotonic() + 10
-    while command.exists() and command.read_bytes():
-        assert time.monotonic() < end
-        time.sleep(0.05)
+    pid = int(Path(*trials.discarded).name)
+    wait_until(lambda: guards._status(pid)[0] in ("", "Z"))
 
 
 @pytest.mark.slow
@@ -236,4 +235,4 @@ def test_a_script_that_cannot_be_timed_gets_a_plain_message(text, error, words):
 @pytest.mark.slow
 def test_a_script_that_never_steps_is_stopped():
     with pytest.raises(BadInput, match=r"stopped after 2 s with no step.*--timeout"):
-        one_trial("import time; time.sleep(1000)", seconds=1, timeout_s=1)
+        one_trial("import signal; signal.pause()", seconds=1, timeout_s=1)

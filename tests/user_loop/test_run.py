@@ -38,7 +38,7 @@ def late():
     print(sibling.NAME, sys.argv, type(pickle.loads(pickle.dumps(Own()))))
 atexit.register(late)
 print(__name__, __file__, __package__, __spec__, sys.argv, sys.path[0], ascii("é"))
-threading.Thread(target=lambda: (time.sleep(0.2), print("thread"))).start()
+threading.Thread(target=lambda: (threading.main_thread().join(), print("thread"))).start()
 sys.exit(0)
 """
     Path("my project/a b.py").write_text(text, encoding="utf-8-sig", newline="\r\n")
