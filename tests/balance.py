@@ -23,7 +23,7 @@ LONGEST = (
     *("tests/strategies/test_contract.py", MPI, DEVICES, "tests/strategies/test_averaging.py"),
     *("tests/communication/test_contract.py", "tests/training/test_killed_workers.py", "tests/training/test_resume.py"),
     *("tests/strategies/test_robust.py", "tests/strategies/test_remote_store.py", "tests/training/test_accidents.py"),
-    *("tests/studies/test_report_browser.py", "tests/literature/test_ampnet_runtime.py"),
+    *("tests/reports/test_browser.py", "tests/literature/test_ampnet_runtime.py"),
     *(
         "tests/literature/test_one_weird_trick.py",
         "tests/training/test_cut_models.py",

@@ -78,7 +78,7 @@ def workers_know_what_tests_import():
 @pytest.fixture
 def undrawn(monkeypatch):
     """Reports have empty pictures, for tests that run studies and look at rows: each drawing takes 0.2 s."""
-    from manyhands.studies.report import html
+    from manyhands.reports import html
 
     monkeypatch.setattr(html, "draw", lambda *_, **__: '<svg xmlns="http://www.w3.org/2000/svg"/>')
 

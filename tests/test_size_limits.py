@@ -19,7 +19,7 @@ from manyhands.api.common import user_objects
 from manyhands.cluster import load
 from manyhands.cluster.file import dumps
 from manyhands.errors import BadInput, escape_controls
-from manyhands.studies.text_table import Table
+from manyhands.reports.table import Table
 
 HUGE = 10**12
 DIGITS = mh.Task(data="digits")

@@ -10,7 +10,8 @@ import pytest
 from manyhands import api
 from manyhands._internal.host.quota import cpu_quota
 from manyhands.cli import options
-from manyhands.cli.summary import in_parts, size
+from manyhands.cli.commands.list_names import KINDS
+from manyhands.cli.documents.run_summary import in_parts, size
 from manyhands.diagnostics import doctor, listing, verify
 from manyhands.errors import BadInput
 from manyhands.interfaces import StepParts
@@ -47,7 +48,7 @@ def test_the_help_tells_the_defaults_that_hold():
 
 
 def test_the_kinds_of_the_help_are_those_of_the_catalogue():
-    assert tuple(listing.KINDS) == options.KINDS
+    assert tuple(listing.KINDS) == KINDS
 
 
 def test_durations_and_sizes_have_three_digits():

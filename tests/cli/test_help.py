@@ -28,14 +28,14 @@ def test_help_lists_each_command_once_in_its_group(printed, monkeypatch, columns
     monkeypatch.setenv("COLUMNS", str(columns))
     listing = printed("--help").partition("\ncommands:\n")[2]
     sections = re.findall(r"^  (\w+):\n((?:    .*\n)+)", listing, re.MULTILINE)
-    groups = {title: re.findall(r"^    (\w+)  ", text, re.MULTILINE) for title, text in sections}
+    groups = {title: re.findall(r"^    ([\w-]+)  ", text, re.MULTILINE) for title, text in sections}
     assert groups == {
-        "train": ["train", "run", "join"],
+        "train": ["train", "run", "add-worker", "join"],
         "estimate": ["plan", "predict", "simulate", "scale", "advise", "calibrate"],
         "compare": ["study", "search", "operators", "report"],
         "diagnose": ["check", "doctor", "verify", "list"],
     }
-    assert sorted(re.findall(r"^ {2,4}(\w+)(?:  |$)", listing, re.MULTILINE)) == sorted(cli.COMMANDS)
+    assert sorted(re.findall(r"^ {2,4}([\w-]+)(?:  |$)", listing, re.MULTILINE)) == sorted(cli.COMMANDS)
     assert max(len(line) for _, text in sections for line in text.splitlines()) <= max(columns, 42)
 
 
@@ -68,7 +68,8 @@ def test_bash_completes_commands_options_and_paths(printed, tmp_path, line, expe
 def test_the_zsh_script_has_every_command(printed):
     script = printed("--completion", "zsh")
     assert script.startswith("#compdef manyhands\n")
-    assert [name for name in cli.COMMANDS if f"_shtab_manyhands_{name}_options" not in script] == []
+    identifiers = [name.replace("-", "_") for name in cli.COMMANDS]
+    assert [name for name in identifiers if f"_shtab_manyhands_{name}_options" not in script] == []
 
 
 @pytest.mark.parametrize(("arguments", "message"), [(["csh"], "invalid choice: 'csh'"), ([], "expected one argument")])

@@ -6,7 +6,7 @@ import tomllib
 import pytest
 
 from manyhands.cli import options
-from manyhands.cli.request import requested
+from manyhands.cli.arguments.request import requested
 
 PLAN = """
 [task]

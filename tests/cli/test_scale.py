@@ -8,8 +8,8 @@ import re
 import pytest
 
 import manyhands as mh
+from manyhands.cli.documents.scale import build_charts, list_assumptions
 from manyhands.errors import BadInput
-from manyhands.studies.scale.findings import analyse
 
 TASK = mh.Task(model="perceptron(hidden=8)", data="digits", batch_size=32, steps=40)
 
@@ -103,7 +103,7 @@ def test_plans_that_cannot_run_are_refused_before_one_worker_trains(options, mes
 
 def test_a_knee_is_a_line_through_the_chart_and_the_range_of_costs_is_stated():
     result = mh.scale(TASK, cluster="wan", workers=[1, 8, 16], strategies=["synchronous", "gossip"], compute_s=0.032)
-    time, cost = analyse(result).charts
+    time, cost = build_charts(result)
     *others, knee = time.series
     times = [point.y for series in others for point in series.points]
     assert (knee.name, [(p.x, p.y) for p in knee.points]) == ("knee at 8", [(8, min(times)), (8, max(times))])
@@ -113,7 +113,7 @@ def test_a_knee_is_a_line_through_the_chart_and_the_range_of_costs_is_stated():
 def test_the_notes_name_idle_workers_and_every_kind_of_refusal():
     torus, failures = "gossip(graph='torus')", "failures(mtbf_s=1000, every_s=5)"
     result = mh.scale(TASK, workers=[2, 3, 36, 400], strategies=torus, failures=failures, compute_s=1)
-    *_, failing, idle, primes, restarts = analyse(result).notes
+    *_, failing, idle, primes, restarts = list_assumptions(result)
     assert "after every 5 s" in failing
     assert "idle" in idle
     assert re.search(r"workers=2,3\. .* is prime", primes)

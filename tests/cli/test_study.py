@@ -198,7 +198,7 @@ def test_all_that_makes_a_task_can_be_said(run, file, trained):
 
 
 def test_every_field_of_a_task_is_an_option():
-    from manyhands.cli.options import STUDY_TASK
+    from manyhands.cli.commands.study import STUDY_TASK
     from manyhands.studies.grid import TASK_KEYS
 
     assert set(STUDY_TASK) == set(TASK_KEYS)

@@ -6,7 +6,8 @@ import tomllib
 
 import pytest
 
-from manyhands.cli import options, request
+from manyhands.cli import options
+from manyhands.cli.arguments import request
 from manyhands.operators.bindings import library
 
 DIGITS = ("train", "--data", "digits", "--workers", "2", "--transport", "threads", "-q")

@@ -8,7 +8,8 @@ import pytest
 import torch
 
 import manyhands as mh
-from manyhands.cli import summary
+from manyhands.cli.documents.run_summary import build_predict_document
+from manyhands.reports.terminal import render_text
 from tests.devices.runs import task_of, train
 
 GPUS_NEEDED = 1
@@ -38,7 +39,7 @@ def test_a_summary_without_it_is_kept(gpus, tmp_path):
 def test_predict_says_how_much_is_needed_and_whether_it_fits(gpus):
     task, plan = task_of(**WIDE), mh.Plan(workers=1)
     prediction = mh.predict(task, plan)
-    text = "\n".join(summary.predicted(task, prediction))
+    text = render_text(build_predict_document(task, prediction))
     assert 1 <= prediction.summary.peak_gpu_memory_B / (PARAMETER_B * prediction.summary.parameters) < 10
     assert prediction.summary.peak_gpu_memory_B == prediction.memory.tensors_B + mh.data.load("digits").train.size_B
     assert "GPU memory" in text

@@ -106,7 +106,7 @@ def verify_launched(member, folder):
 
     as_launched(member, folder)
     if (verdict := verify()) is not None:
-        assert verdict.passed, verdict.lines()
+        assert verdict.passed, verdict.rows
         assert {row.transport for row in verdict.rows} == {"nccl"}
 
 

@@ -7,7 +7,7 @@ from manyhands.reports.document import Analysis, Chart, Listing, Point, Series, 
 from manyhands.studies import result as reporting
 from manyhands.studies.analysis.cell_summary import summarize
 from manyhands.studies.grid import Grid, Study
-from manyhands.studies.text_table import table
+from manyhands.studies.report.cell_table import table
 from tests.studies.made import TINY, measurement, row
 
 EVIL = "<script>alert('x')</script> & \"quoted\" {{ 7 * 7 }}"

@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from manyhands.cli import options
-from manyhands.cli.request import requested
+from manyhands.cli.arguments.request import requested
 from manyhands.studies.analysis import compare
 from manyhands.studies.analysis.advice import advise, command
 from manyhands.studies.analysis.cell_summary import summarize

@@ -14,7 +14,7 @@ from manyhands.literature.compression_study.design import compression
 from manyhands.literature.compression_study.settings import SETTINGS, recommended
 from manyhands.studies.analysis.cell_summary import summarize
 from manyhands.studies.lookup import find
-from manyhands.studies.text_table import COMPRESSION, table
+from manyhands.studies.report.cell_table import COMPRESSION, table
 from tests.studies.made import measurement, row
 
 N = 28_938

@@ -5,7 +5,7 @@ import dataclasses
 import pytest
 
 from manyhands.studies.analysis.cell_summary import summarize
-from manyhands.studies.text_table import table
+from manyhands.studies.report.cell_table import table
 from tests.studies.made import cell, measurement, noise_row, row, slower
 
 ONE, TWO = cell(workers=1), cell(workers=2)

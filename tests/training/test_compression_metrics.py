@@ -5,8 +5,9 @@ import json
 import pytest
 
 import manyhands as mh
-from manyhands.cli.summary import trained
+from manyhands.cli.documents.run_summary import build_train_document
 from manyhands.communication.compression.common.meter import FIRST
+from manyhands.reports.terminal import render_text
 from manyhands.training.logging import step_log
 from manyhands.training.logging.run_log import METRICS, read_summary
 
@@ -31,7 +32,11 @@ def test_a_compressed_run_tells_ratio_error_mass_and_time(tmp_path, every_step_i
     assert {line["compression_ratio"] for line in each} == {said.compression_ratio}
     assert [line["step"] for line in each if "compression_error" in line] == [FIRST + 1]
     assert all(line["compression_s"] > 0 for line in each)
-    (told,) = [line for line in trained(task, result) if line.startswith("  compression ")]
+    (told,) = [
+        line
+        for line in render_text(build_train_document(task, result)).splitlines()
+        if line.startswith("  compression ")
+    ]
     assert f"error {said.compression_error:.3g}, kept mass {said.compression_kept:.3g}" in told
 
 
@@ -42,4 +47,4 @@ def test_a_run_that_compresses_nothing_says_nothing_of_it(tmp_path, every_step_i
     assert result.summary.compression_ratio is None
     assert result.summary.compression_s is None
     assert "compression" not in (tmp_path / METRICS).read_text()
-    assert not [line for line in trained(task, result) if "compression" in line]
+    assert not [line for line in render_text(build_train_document(task, result)).splitlines() if "compression" in line]

@@ -7,8 +7,9 @@ import torch
 
 import manyhands as mh
 from manyhands import cli
-from manyhands.cli import summary
+from manyhands.cli.documents.run_summary import build_train_document
 from manyhands.errors import BadInput, InvalidPlan, NonFiniteLoss
+from manyhands.reports.terminal import render_text
 from manyhands.training.checkpoints import checkpoint
 
 MODEL = "perceptron(hidden=(12, 10))"
@@ -50,7 +51,7 @@ def test_a_cut_model_is_trained_as_the_whole_one(transport, axis):
         assert all(0 < idle < 1 for idle in said.bubble_by_worker)
         assert said.bubble_of_schedule == pytest.approx(1 / 9)
         assert said.bubble_of_flush == pytest.approx(1 / 9)
-        line = next(x for x in summary.trained(task(), part) if x.startswith("  bubble"))
+        line = next(x for x in render_text(build_train_document(task(), part)).splitlines() if x.startswith("  bubble"))
         assert line.endswith("by worker (medians); of the schedule 0.111, (p − 1)/(m + p − 1) = 0.111")
 
 

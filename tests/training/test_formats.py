@@ -12,7 +12,7 @@ import torch
 import manyhands as mh
 from manyhands import cli
 from manyhands.cli import options
-from manyhands.cli.request import requested
+from manyhands.cli.arguments.request import requested
 from manyhands.communication.compression.random_k import RandomK
 from manyhands.models.architectures.perceptron import perceptron
 from manyhands.plan.defaults import ROLES, Key, fill_defaults, iter_options, parse_defaults

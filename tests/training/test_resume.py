@@ -544,7 +544,8 @@ def test_a_tied_model_is_stored_once_and_resumes_exactly(tmp_path):
 
 def test_a_resume_on_another_number_of_workers_decides_anew_how_they_meet(tmp_path):
     """``plan.toml`` says what was decided for one worker: transport=single, all cores' threads."""
-    from manyhands.cli import options, request
+    from manyhands.cli import options
+    from manyhands.cli.arguments import request
 
     def asked(*typed):
         return request.requested(options.parse(["train", "--resume", "--out", str(tmp_path), *typed]))[1]

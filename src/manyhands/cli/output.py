@@ -8,36 +8,37 @@ import logging
 import os
 import shlex
 import sys
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator
 from dataclasses import dataclass
-from typing import Any
+from typing import TYPE_CHECKING
 
 from manyhands.errors import FactoryFailed, InvalidPlan, ManyhandsError, UnknownName, WorkerFailed, escape_controls
 from manyhands.launch import environment
 
+if TYPE_CHECKING:
+    from manyhands.reports.document import Document
+
+#: The exit status after Ctrl-C, as shells have it.
+INTERRUPTED = 130
+
 
 @dataclass(frozen=True)
 class Answer:
-    """A command's result: a document for ``--json``, lines for a person, and the exit status.
+    """A command's result and its exit status. Without a document nothing is printed."""
 
-    Without a document nothing is printed.
-    """
-
-    document: Mapping[str, Any] | None
-    lines: Callable[[], Sequence[str]] = tuple
+    document: Document | None
     status: int = 0
-    #: The lines have colours of their own, and their text is already escaped.
-    styled: bool = False
 
 
 def print_answer(answer: Answer, *, as_json: bool) -> None:
     """Write a result to standard output."""
-    from manyhands.training.logging.run_log import json_text
+    from manyhands.reports.json import render_json
+    from manyhands.reports.terminal import render_text
 
     if answer.document is None:
         return
-    text = json_text(answer.document, indent=2) if as_json else "\n".join(answer.lines())
-    sys.stdout.write((text if answer.styled and not as_json else escape_controls(text)) + "\n")
+    render = render_json if as_json else render_text
+    sys.stdout.write(render(answer.document) + "\n")
     sys.stdout.flush()
 
 

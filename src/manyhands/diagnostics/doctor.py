@@ -5,7 +5,6 @@ It looks at versions, cores, memory, transports and data. Each transport is trie
 
 from __future__ import annotations
 
-import dataclasses
 import importlib.metadata
 import importlib.util
 import os
@@ -22,6 +21,7 @@ import torch
 
 from manyhands._internal.host import cpus, futex, memory_file
 from manyhands._internal.host.quota import cpu_quota, memory_limit_B, shm_room, usable_memory_B
+from manyhands._internal.records import to_plain
 from manyhands.communication import transport_named
 from manyhands.communication.transports import default, processes, transports
 from manyhands.communication.transports.mpi import mpiexec
@@ -78,23 +78,7 @@ class Diagnosis:
 
     def as_dict(self) -> dict[str, Any]:
         """Plain values only."""
-        sections = {k: [dataclasses.asdict(f) for f in findings] for k, findings in self.sections.items()}
-        return {"works": self.works, "default_transport": self.default_transport, **sections}
-
-    def lines(self) -> list[str]:
-        """A line for each finding, with a mark, and below it how to fix a problem."""
-        width = max(len(f.name) for findings in self.sections.values() for f in findings)
-        text = []
-        for section, findings in self.sections.items():
-            text.append(section)
-            for f in findings:
-                mark = {True: "+", False: "-", None: " "}[f.ok]
-                text.append(f"  {mark} {f.name:<{width}}  {f.value}")
-                if f.cure:
-                    text.append(f"    {'':<{width}}  → {f.cure}")
-            text.append("")
-        verdict = "works" if self.works else "does NOT work"
-        return [*text, f"The default transport on this machine, {self.default_transport}, {verdict}."]
+        return {"works": self.works, "default_transport": self.default_transport, **to_plain(self.sections)}
 
 
 def examine(*, quick: bool = False, data_dir: Path | None = None) -> Diagnosis:

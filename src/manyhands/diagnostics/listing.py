@@ -12,7 +12,6 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from manyhands._internal.grammar import format_value
 from manyhands._internal.registry import Catalogue
 from manyhands.cluster import Cluster, clusters
 from manyhands.communication.compression import compressors
@@ -108,38 +107,11 @@ def names() -> dict[str, list[str]]:
     return {kind: list(catalogue) for kind, catalogue in KINDS.items()}
 
 
-def name_lines(names_by_kind: Mapping[str, Sequence[str]]) -> list[str]:
-    """The output of `names` as text."""
-    width = max(map(len, names_by_kind))
-    lines = [f"{kind:<{width}}  {', '.join(entries)}" for kind, entries in names_by_kind.items()]
-    return [*lines, "", "For details: manyhands list KIND. Give your own as my_pkg.module:name."]
-
-
 def details(kind: str) -> list[Entry]:
     """All entries of one kind, in the catalogue's order."""
     if kind not in KINDS:
         raise UnknownName("kind of entry", kind, KINDS)
     return [_entry(kind, name, KINDS[kind].load(name)) for name in KINDS[kind]]
-
-
-def detail_lines(kind: str, entries: Sequence[Entry]) -> list[str]:
-    """The output of `details` as text."""
-    lines = []
-    for e in entries:
-        lines.append(_signature(e))
-        lines.append(f"    {e.about}")
-        lines.extend(f"    {name}: {value}" for name, value in e.facts.items())
-        if e.paper:
-            lines.append(f"    {e.paper}" + (f" (survey §{e.survey})" if e.survey else ""))
-        lines.append("")
-    return [*lines, NOTES[kind]] if kind in NOTES else lines[:-1]
-
-
-def _signature(entry: Entry) -> str:
-    inner = [
-        name if default is ... else f"{name}={format_value(default)}" for name, default in entry.parameters.items()
-    ]
-    return f"{entry.name}({', '.join(inner)})" if inner else entry.name
 
 
 def _entry(kind: str, name: str, loaded: Any) -> Entry:

@@ -25,6 +25,7 @@ from torch.nn import functional as F
 
 from manyhands import api
 from manyhands._internal.number_checks import is_whole
+from manyhands._internal.records import JsonRecord
 from manyhands.api.common.resolve_plan import machine_facts
 from manyhands.communication import transport_named
 from manyhands.communication.communicator import Communicator
@@ -53,7 +54,7 @@ DEADLINE_S = 60.0
 
 
 @dataclass(frozen=True)
-class Row:
+class Row(JsonRecord):
     """The result of one strategy on one transport."""
 
     strategy: str
@@ -66,6 +67,8 @@ class Row:
     declared_B: float = 0.0
     sends_at_most: bool = False  # declared_B is an upper bound
     problem: str = ""
+
+    _json_keys = (..., "passed")
 
     @property
     def passed(self) -> bool:
@@ -87,30 +90,8 @@ class Verdict:
 
     def as_dict(self) -> dict[str, Any]:
         """Plain values only."""
-        rows = [{**dataclasses.asdict(r), "passed": r.passed} for r in self.rows]
+        rows = [row.as_dict() for row in self.rows]
         return {"passed": self.passed, "optimizer": self.optimizer, "tolerance": TOLERANCE, "rows": rows}
-
-    def lines(self) -> list[str]:
-        """The rows as a table."""
-        width = max((len(r.strategy) for r in self.rows), default=8)
-        text = [
-            f"{STEPS} steps of {self.optimizer} on batches of {BATCH} in float64, against plain torch:",
-            "",
-            f"{'strategy':<{width}}  {'transport':<9}  {'workers':>7}  {'promise':<12}  {'difference':>10}  replicas   "
-            "bytes a step  result",
-        ]
-        for r in self.rows:
-            replicas = {True: "identical", False: "DIFFER", None: "-"}[r.identical]
-            text.append(
-                f"{r.strategy:<{width}}  {r.transport:<9}  {r.workers:>7}  {r.promise or '-':<12}  {_offset(r):>10}  "
-                f"{replicas:<9}  {r.counted_B:>12,.0f}  {'ok' if r.passed else 'FAILED: ' + r.problem}"
-            )
-        failed = sum(not r.passed for r in self.rows)
-        text += [
-            "",
-            f"{failed} of {len(self.rows)} failed." if failed else f"All {len(self.rows)} kept their promises.",
-        ]
-        return text
 
 
 def verify(
@@ -261,10 +242,6 @@ def check(comm: Communicator, strategy: Strategy, optimizer: str) -> Row:
         sends_at_most=decided.sends_at_most,
     )
     return dataclasses.replace(row, problem=_problem(row))
-
-
-def _offset(row: Row) -> str:
-    return f"{row.difference:.1e}" if row.promise in ("exact", "approximate") else "-"
 
 
 def _problem(row: Row) -> str:

@@ -1,15 +1,22 @@
-"""The types of an analysis: sentences, verdicts on claims, tables and charts.
+"""The document model: what a result shows, independent of how it is rendered.
 
-`general`, `speedup`, `compare`, `compression` and `xin_ma` compute them, each by a pure function
-``analyse(study, rows, lines)``; `report` draws them.
+A `Document` is a sequence of blocks (sentences, tables, charts, sections) and the same result as plain data. The
+modules `terminal`, `json` and `html` render it. All strings are plain text; the renderers escape them.
+
+A study's analysis, a pure function ``analyse(study, rows, lines)``, returns an `Analysis`, whose parts become blocks.
 """
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-from typing import Literal
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any, Literal
 
-from manyhands._internal.statistics import Estimate
+from manyhands.reports.formatting import number
+from manyhands.reports.table import Table
+
+if TYPE_CHECKING:  # it imports NumPy, which `manyhands list` does without
+    from manyhands._internal.statistics import Estimate
 
 #: What the rows say about a claim.
 Outcome = Literal["supported", "not supported", "undecided"]
@@ -63,6 +70,18 @@ class Chart:
         head = ("series", self.x, self.y, "low", "high")
         return head, tuple((s.name, p.x, p.y, p.low, p.high) for s in self.series for p in s.points)
 
+    def format_table(self) -> Table:
+        """Format the data for a reader, without the ends of the interval if no point has one."""
+        head, rows = self.table()
+        has_intervals = any(p.low is not None or p.high is not None for s in self.series for p in s.points)
+        width = 5 if has_intervals else 3
+        body = [
+            ["" if value is None else value if isinstance(value, str) else number(value, 5) for value in row[:width]]
+            for row in rows
+        ]
+        has_named_x = any(isinstance(p.x, str) for s in self.series for p in s.points)
+        return Table(head[:width], body, left=frozenset({0, 1} if has_named_x else {0}))
+
 
 @dataclass(frozen=True)
 class Verdict:
@@ -97,3 +116,96 @@ class Analysis:
     left_out: str = ""  # what did not fit into the study's budget
     brief: tuple[str, ...] = ()  # if given, all that a terminal shows below the tables
     plan_names: tuple[str, ...] = ()  # if given, charts take their colours by these names instead of by strategy
+
+
+@dataclass(frozen=True)
+class Sentences:
+    """A list of findings. On a page, a ``lead`` list is set in large type."""
+
+    items: Sequence[str]
+    lead: bool = False
+
+
+@dataclass(frozen=True)
+class Remark:
+    """A sentence in small type, which may end in a command."""
+
+    text: str
+    command: str = ""
+
+
+@dataclass(frozen=True)
+class CodeBlock:
+    """Preformatted text, such as a command to copy."""
+
+    text: str
+    title: str = ""
+
+
+@dataclass(frozen=True)
+class Definitions:
+    """Pairs of a name and its value."""
+
+    pairs: Sequence[tuple[str, str]]
+    title: str = ""
+
+
+@dataclass(frozen=True)
+class FailureGroup:
+    """One reason why runs failed or were rejected, and the cells that it concerns."""
+
+    status: str
+    reason: str
+    cells: tuple[str, ...]
+    traceback: str = ""
+
+
+@dataclass(frozen=True)
+class Section:
+    """A heading and its blocks, which a terminal indents."""
+
+    title: str
+    blocks: Sequence[Element]
+    anchor: str = ""  # its id on a page, which links to it from the table of contents
+    indent: int = 2
+
+
+@dataclass(frozen=True)
+class Collapsed:
+    """Blocks that a page hides until the reader opens them."""
+
+    title: str
+    blocks: Sequence[Element]
+
+
+@dataclass(frozen=True)
+class SideBySide:
+    """Blocks that a wide page sets in columns."""
+
+    blocks: Sequence[Element]
+
+
+#: A block of a document. A string is a paragraph; an empty one is a blank line on a terminal, and nothing on a page.
+Element = (
+    str
+    | Sentences
+    | Remark
+    | CodeBlock
+    | Definitions
+    | Table
+    | Chart
+    | Verdict
+    | FailureGroup
+    | Section
+    | Collapsed
+    | SideBySide
+)
+
+
+@dataclass(frozen=True)
+class Document:
+    """A result as blocks for a reader, and as plain data for a program."""
+
+    blocks: Sequence[Element]
+    data: Mapping[str, Any] = field(default_factory=dict)
+    styled: bool = False  # a terminal gets styled tables, and text that is fitted to its width

@@ -2,14 +2,11 @@
 
     plan.strategy, task.model, measured.step_s.median, measured.versions.torch …
 
-A list stays in one column, as JSON. In CSV, a text that a spreadsheet would take for a formula gets a leading
-apostrophe, as `OWASP <https://owasp.org/www-community/attacks/CSV_Injection>`_ advises.
+A list stays in one column, as JSON.
 """
 
 from __future__ import annotations
 
-import csv
-import io
 import json
 import os
 from collections.abc import Iterable, Mapping, Sequence
@@ -17,12 +14,10 @@ from pathlib import Path
 from typing import Any
 
 from manyhands.errors import BadInput, ManyhandsError
+from manyhands.reports.csv import Value, as_csv
 from manyhands.studies.store import Row
 
-Value = str | int | float | bool | None
-
 SUFFIXES = (".csv", ".parquet")
-_FORMULA = ("=", "+", "-", "@", "\t", "\r")
 
 
 def export(rows: Sequence[Row], file: str | os.PathLike[str]) -> Path:
@@ -52,26 +47,6 @@ def flat(rows: Iterable[Row]) -> tuple[list[str], list[list[Value]]]:
     tables = [dict(_flat(row.as_dict())) for row in rows]
     head = list(dict.fromkeys(name for table in tables for name in table))
     return head, [[table.get(name) for name in head] for table in tables]
-
-
-def as_csv(head: Sequence[str], rows: Iterable[Sequence[Value]]) -> str:
-    """CSV text in which a spreadsheet finds no formulas. None is an empty cell."""
-    buffer = io.StringIO(newline="")
-    writer = csv.writer(buffer)  # lines end in \r\n (RFC 4180), so that a value with either character is quoted
-    writer.writerow([_safe(x) for x in head])
-    writer.writerows([_safe(x) for x in row] for row in rows)
-    return encodable(buffer.getvalue())
-
-
-def encodable(text: str) -> str:
-    """Escape lone surrogates, which file names may contain."""
-    return text.encode("utf-8", "backslashreplace").decode()
-
-
-def _safe(value: Value) -> Value:
-    if isinstance(value, bool):
-        return str(value).lower()
-    return f"'{value}" if isinstance(value, str) and value.startswith(_FORMULA) else value
 
 
 def _flat(table: Mapping[str, Any], prefix: str = "") -> Iterable[tuple[str, Value]]:

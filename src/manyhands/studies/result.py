@@ -18,16 +18,19 @@ from typing import Any
 from rich.console import Console
 
 from manyhands._internal import files
+from manyhands._internal.records import to_plain
 from manyhands.errors import BadInput, ManyhandsError
-from manyhands.reports.document import Analysis, Chart, Point, Series
+from manyhands.reports.document import Analysis, Chart, CodeBlock, Document, Element, Point, Remark, Series
 from manyhands.reports.formatting import counted
+from manyhands.reports.table import Table
+from manyhands.reports.terminal import format_blocks, print_styled, render_text
 from manyhands.studies.analysis.cell_summary import Line, summarize
 from manyhands.studies.grid import Study, parse
 from manyhands.studies.registry import analyses
+from manyhands.studies.report.cell_table import listed, table
 from manyhands.studies.runner import resolved_cells
 from manyhands.studies.runner.budget import left_out
 from manyhands.studies.store import STUDY, Row, read, write
-from manyhands.studies.text_table import Table, listed, safe_text, table
 
 REPORT, FIGURES = "report.html", "figures"
 
@@ -60,10 +63,7 @@ class StudyResult:
     @property
     def verdicts(self) -> tuple[str, ...]:
         """Each claim with its outcome and the reason."""
-        return tuple(
-            f"{v.claim}: {v.outcome}.\n" + "\n".join(f"    {line}" for line in v.why.splitlines())
-            for v in self.analysis.verdicts
-        )
+        return tuple(format_blocks([verdict]) for verdict in self.analysis.verdicts)
 
     @property
     def tables(self) -> tuple[Table, ...]:
@@ -76,7 +76,9 @@ class StudyResult:
     @property
     def table(self) -> str:
         """The tables as plain text, and the findings."""
-        return "\n".join([*(line for table in self.tables for line in (table.plain(), "")), *self._remarks()]).rstrip()
+        return format_blocks(
+            [*(block for table in self.tables for block in (table, "")), *_build_findings(self)]
+        ).rstrip()
 
     @property
     def report(self) -> Path:
@@ -92,24 +94,11 @@ class StudyResult:
 
     def show(self, console: Console) -> None:
         """Print tables, findings and the page's path: drawn on a terminal, else as plain text."""
-        for i, shown in enumerate(self.tables):
-            if i:
-                console.print()
-            if len(shown.body) > MOST_SHOWN:
-                text = f"{counted(len(shown.body), 'row')}: the table is in the report."
-                console.print(safe_text(f"{shown.title}, {text}" if shown.title else text), soft_wrap=True)
-            else:
-                shown.show(console)
-        gap = () if self.analysis.brief else ("",)
-        for sentence in ("", *self._remarks(), *gap, f"Report: {self.report}"):
-            console.print(safe_text(sentence), soft_wrap=not console.is_terminal)
+        print_styled(build_document(self), console)
 
     def lines(self) -> list[str]:
-        """What `show` prints, as lines."""
-        console = Console()
-        with console.capture() as captured:
-            self.show(console)
-        return captured.get().splitlines()
+        """Return what `show` prints, as lines."""
+        return render_text(build_document(self)).splitlines()
 
     def as_dict(self) -> dict[str, Any]:
         """Plain values, ready for JSON."""
@@ -119,24 +108,44 @@ class StudyResult:
             "report": str(self.report),
             "findings": list(self.findings),
             "sentences": list(self.analysis.sentences),
-            "verdicts": [dataclasses.asdict(verdict) for verdict in self.analysis.verdicts],
+            "verdicts": to_plain(list(self.analysis.verdicts)),
             "command": self.analysis.command,
             "left_out": self.analysis.left_out,
-            "tables": [dataclasses.asdict(listing) for listing in self.analysis.tables],
+            "tables": to_plain(list(self.analysis.tables)),
             "charts": [chart.name for chart in self.analysis.charts],
-            "cells": [_plain(line) for line in self.summary],
+            "cells": [_convert_line(line) for line in self.summary],
             "rows": [row.as_dict() for row in self.rows],
         }
 
-    def _remarks(self) -> list[str]:
-        if self.analysis.brief:
-            return list(self.analysis.brief)
-        engines = sorted({line.engine for line in self.summary if line.engine})
-        computed_by = [f"Engine: {', '.join(engines)}."] if engines else []
-        recommended = [f"Recommended: {self.analysis.command}"] if self.analysis.command else []
-        skipped = self.analysis.left_out
-        missing = [skipped, f"To continue: {command(self.folder, self.data_dir)}"] if skipped else []
-        return [*self.findings, *self.verdicts, *computed_by, *missing, *recommended]
+
+def build_document(result: StudyResult) -> Document:
+    """Build what the commands ``study`` and ``report`` print: tables, findings and the page's path."""
+    blocks: list[Element] = []
+    for shown in result.tables:
+        if len(shown.body) > MOST_SHOWN:
+            text = f"{counted(len(shown.body), 'row')}: the table is in the report."
+            blocks.append(f"{shown.title}, {text}" if shown.title else text)
+        else:
+            blocks.append(shown)
+        blocks.append("")
+    blocks += _build_findings(result)
+    if not result.analysis.brief:
+        blocks.append("")
+    return Document([*blocks, f"Report: {result.report}"], result.as_dict(), styled=True)
+
+
+def _build_findings(result: StudyResult) -> list[Element]:
+    analysis = result.analysis
+    if analysis.brief:
+        return list(analysis.brief)
+    blocks: list[Element] = [*result.findings, *analysis.verdicts]
+    if engines := sorted({line.engine for line in result.summary if line.engine}):
+        blocks.append(f"Engine: {', '.join(engines)}.")
+    if analysis.left_out:
+        blocks += [analysis.left_out, Remark("To continue:", command(result.folder, result.data_dir))]
+    if analysis.command:
+        blocks.append(CodeBlock(analysis.command, title="Recommended"))
+    return blocks
 
 
 def result_of(study: Study, folder: Path, rows: Iterable[Row]) -> StudyResult:
@@ -170,38 +179,28 @@ def report(folder: str | os.PathLike[str]) -> StudyResult:
 
 def write_page(result: StudyResult) -> None:
     """Write ``report.html`` and the figures, each file atomically."""
-    from manyhands.studies.report import html  # imports matplotlib, which is slow
+    from manyhands.studies.report.page import render_report  # imports matplotlib, which is slow
 
-    names = result.analysis.plan_names or [line.strategy for line in result.summary]
-    figures = html.figures(result.analysis.charts, names)
-    page = html.page(
-        result.study,
-        result.rows,
-        result.summary,
-        result.analysis,
-        figures,
-        result.drawn,
-        command=command(result.folder),
-    )
-    if figures:
+    page = render_report(result, command(result.folder))
+    if page.charts:
         try:
             (result.folder / FIGURES).mkdir(parents=True, exist_ok=True)
         except OSError as e:
             raise ManyhandsError(f"{result.folder / FIGURES} cannot be created ({e.strerror or e}).") from e
-    for figure in figures:
+    for figure in page.charts:
         write(result.folder / FIGURES, f"{figure.name}.svg", figure.wide)
         write(result.folder / FIGURES, f"{figure.name}.csv", figure.csv)
-    write(result.folder, REPORT, page)
+    write(result.folder, REPORT, page.text)
 
 
 def report_s(analysis: str) -> float:
     """The expected time of `write_page` on this machine as it is now, from drawing a small chart."""
-    from manyhands.studies.report import html
+    from manyhands.reports.html import draw_chart
 
     chart = Chart("trial", "", "x", "y", (Series("trial", tuple(Point(x, x) for x in range(5))),))
-    html.figures([chart])  # loads matplotlib and its fonts
+    draw_chart(chart, chart.name, {})  # loads matplotlib and its fonts
     began = time.monotonic()
-    html.figures([chart])
+    draw_chart(chart, chart.name, {})
     return SMALL_CHARTS_BY_ANALYSIS.get(analysis, SMALL_CHARTS) * (time.monotonic() - began)
 
 
@@ -211,7 +210,7 @@ def command(folder: Path, data_dir: str | os.PathLike[str] | None = None) -> str
     return shlex.join(["manyhands", "study", str(folder / STUDY), "--out", str(folder), *data])
 
 
-def _plain(line: Line) -> dict[str, Any]:
+def _convert_line(line: Line) -> dict[str, Any]:
     return {
         "cell": line.cell.id,
         "measure": line.cell.measure,
@@ -225,13 +224,13 @@ def _plain(line: Line) -> dict[str, Any]:
         "oversubscribed": line.oversubscribed,
         "repeats": line.repeats,
         "failures": line.failures,
-        "step_s": dataclasses.asdict(line.step_s) if line.step_s else None,
+        "step_s": to_plain(line.step_s),
         "predicted_step_s": line.predicted_step_s,
         "prediction_error": line.prediction_error,
         "prediction_off": line.prediction_off,
         "unpredicted": line.unpredicted,
         "simulated_on": line.simulated_on,
-        "step_parts_s": dataclasses.asdict(line.parts_s) if line.parts_s else None,
+        "step_parts_s": to_plain(line.parts_s),
         "samples_per_s": line.samples_per_s,
         "speed_up": line.speed_up,
         "speed_up_against": line.base.cell.id if line.base else None,

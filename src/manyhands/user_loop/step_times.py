@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import dataclasses
 import statistics
 import time
 from collections import deque
@@ -10,6 +9,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
+from manyhands._internal.records import JsonRecord
 from manyhands.interfaces import Spread
 from manyhands.training.logging.step_timer import WARM_UP
 
@@ -32,7 +32,7 @@ def remedy(parts_s: Mapping[str, float], workers: int) -> str | None:
 
 
 @dataclass(frozen=True)
-class LoopReport:
+class LoopReport(JsonRecord):
     """What a step has cost one worker: the time from one update to the next, and the means of its parts.
 
     - ``data_s``: waiting for prepared loaders
@@ -66,10 +66,6 @@ class LoopReport:
         if clause := remedy(self.parts_s, self.workers):
             return f"{clause[0].upper()}{clause[1:]}."
         return "Most of the step is forward and backward, which more workers divide; `manyhands advise` says how well."
-
-    def as_dict(self) -> dict[str, Any]:
-        """The figures as JSON can hold them."""
-        return dataclasses.asdict(self)
 
     def __str__(self) -> str:
         head = f"{self.strategy}, {self.workers} worker{'s' * (self.workers > 1)} on {self.transport}"

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import dataclasses
 from dataclasses import dataclass
-from typing import Any
+
+from manyhands._internal.records import JsonRecord
 
 
 @dataclass(frozen=True)
-class Footprint:
+class Footprint(JsonRecord):
     """Bytes of one worker at its peak, which occurs in ``phase``: loading, building or training."""
 
     rank: int
@@ -25,6 +25,8 @@ class Footprint:
     resident_B: int
     phase: str
 
+    _json_keys = (..., "tensors_B")
+
     @property
     def tensors_B(self) -> int:
         """Bytes that a device must hold: the model's tensors, without data set, process and allocator."""
@@ -37,16 +39,14 @@ class Footprint:
             + self.temporaries_B
         )
 
-    def as_dict(self) -> dict[str, Any]:
-        """Plain values."""
-        return {**dataclasses.asdict(self), "tensors_B": self.tensors_B}
-
 
 @dataclass(frozen=True)
-class Memory:
+class Memory(JsonRecord):
     """The workers of a plan; those that differ only in their batches are represented by one."""
 
     workers: tuple[Footprint, ...]
+
+    _json_keys = ("resident_B", "tensors_B", ...)
 
     @property
     def resident_B(self) -> int:
@@ -62,11 +62,3 @@ class Memory:
     def largest(self) -> Footprint:
         """The worker with the largest resident set."""
         return max(self.workers, key=lambda w: w.resident_B)
-
-    def as_dict(self) -> dict[str, Any]:
-        """Plain values, ready for JSON."""
-        return {
-            "resident_B": self.resident_B,
-            "tensors_B": self.tensors_B,
-            "workers": [w.as_dict() for w in self.workers],
-        }

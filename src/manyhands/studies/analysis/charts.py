@@ -2,7 +2,7 @@
 
 Each function takes contenders and returns one chart for each task that has the data for it. A title states the finding,
 computed from the same numbers as the points; a note says how to read the chart. Plans that use more cores than there
-are appear in no chart of speed. `manyhands.studies.report` draws the charts.
+are appear in no chart of speed. `manyhands.reports.charts` draws the charts.
 """
 
 from __future__ import annotations

@@ -1,4 +1,1 @@
-"""A study's report: one self-contained HTML file, and each of its figures as SVG and CSV.
-
-drawing.py draws the charts, html.py writes the page.
-"""
+"""The content of a study's report: its page, its table of cells, and the circumstances of its runs."""

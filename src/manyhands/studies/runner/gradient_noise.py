@@ -36,6 +36,7 @@ from torch import Tensor
 
 from manyhands import api, models
 from manyhands._internal.number_checks import is_whole
+from manyhands._internal.records import JsonRecord
 from manyhands.communication.transports import ALONE, SIMULATED
 from manyhands.errors import BadInput
 from manyhands.interfaces import Batch, Kept, load_state
@@ -57,7 +58,7 @@ JOB = f"{__name__}:job"
 
 
 @dataclass(frozen=True)
-class Noise:
+class Noise(JsonRecord):
     """The measured noise; squares are in the unit of the squared gradient, summed over all parameters."""
 
     batch: int  # samples of one step, over all workers
@@ -67,10 +68,6 @@ class Noise:
     mean_square: float
     square_of_mean: float  # unbiased, so that it can be negative if noise exceeds the gradient
     variance: float  # unbiased
-
-    def as_dict(self) -> dict[str, float]:
-        """Plain values, ready for JSON."""
-        return dataclasses.asdict(self)
 
 
 def measure(task: Task, plan: Plan, *, draws: int = DRAWS, data_dir: str | os.PathLike[str] | None = None) -> Noise:

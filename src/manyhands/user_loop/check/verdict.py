@@ -3,11 +3,8 @@
 from __future__ import annotations
 
 import dataclasses
-import textwrap
 from dataclasses import dataclass
 from typing import Any
-
-LINE_WIDTH = 110
 
 
 @dataclass(frozen=True)
@@ -45,24 +42,6 @@ class Verdict:
         """Return the verdict as JSON can hold it."""
         return {"equal": self.is_equal, **dataclasses.asdict(self)}
 
-    def format_lines(self) -> list[str]:
-        """Format the verdict for a terminal."""
-        subject = f"{self.command[0]} on {self.workers} workers and in one process"
-        if self.finding is None:
-            closeness = f"to {format_error(self.error)}" if self.error else "bit for bit"
-            lines = [f"{subject}: equal {closeness} after {self.steps} step{'s' * (self.steps != 1)}"]
-        else:
-            lines = [f"{subject}: NOT equal", "", *_wrap(self.finding.summary, "  ")]
-            lines += _wrap(self.finding.cause, "  Likely cause: ") + _wrap(self.finding.fix, "  Fix: ")
-        for title, items in (
-            ("Left out of the comparison, since these differ by design:", self.neutralized),
-            ("manyhands logged on the workers:", self.warnings),
-            ("Notes:", self.notes),
-        ):
-            if items:
-                lines += ["", title, *(line for item in items for line in _wrap(item, "  - "))]
-        return lines
-
 
 def format_error(error: float) -> str:
     """Format a relative error.
@@ -73,10 +52,3 @@ def format_error(error: float) -> str:
     if error < 1e-3:
         return f"{error:.0e}".replace("e-0", "e-")
     return f"{error:.1%}" if error < 0.1 else f"{error:.0%}"
-
-
-def _wrap(text: str, label: str) -> list[str]:
-    """Wrap the first line of ``text``; further ones are a script's output."""
-    first, *rest = text.splitlines() or [""]
-    options: dict[str, Any] = {"break_long_words": False, "break_on_hyphens": False, "subsequent_indent": "    "}
-    return textwrap.wrap(first, LINE_WIDTH, initial_indent=label, **options) + [f"    {line}" for line in rest]

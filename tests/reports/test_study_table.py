@@ -12,7 +12,7 @@ from manyhands.reports.formatting import in_bytes
 from manyhands.studies.analysis.cell_summary import summarize
 from manyhands.studies.analysis.plan_stats import contenders
 from manyhands.studies.analysis.sentences import fastest, surprises
-from manyhands.studies.text_table import listed, table
+from manyhands.studies.report.cell_table import listed, table
 from tests.studies.made import cell, measurement, row
 
 ONE, TWO, FOUR = (cell(workers=n) for n in (1, 2, 4))

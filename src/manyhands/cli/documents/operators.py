@@ -1,36 +1,39 @@
-"""Prints what ``manyhands operators`` measured and chose."""
+"""Present what ``manyhands operators`` measured and chose."""
 
 from __future__ import annotations
 
-from manyhands.cli.summary import align
 from manyhands.operators.tuning.deadline import Inference
 from manyhands.operators.tuning.selection import TunedLayer, Tuning
+from manyhands.reports.document import Document, Element, Section
 from manyhands.reports.formatting import counted, in_bytes, seconds
+from manyhands.reports.table import Table
 
 
-def tuned(model: str, tuning: Tuning) -> list[str]:
-    """Every algorithm of every layer, and the totals."""
+def build_tuning_document(model: str, tuning: Tuning) -> Document:
+    """Show every algorithm of every layer, and the totals."""
     if not tuning.layers:
-        return [f"{model} calls no layer that has a choice of algorithms; manyhands list operators names those."]
+        text = f"{model} calls no layer that has a choice of algorithms; manyhands list operators names those."
+        return Document([text], tuning.as_dict())
     passes = "forward and backward" if tuning.backward else "forward"
     ours, torchs = tuning.chosen, tuning.by_torch
     limit = "" if tuning.limit_B is None else f" of {in_bytes(tuning.limit_B)}"
     workspace = "" if tuning.limit_B is None else f", workspace={tuning.limit_B:_}"
-    return [
-        f"{model}: {passes} on {counted(tuning.threads, 'thread')}; {tuning.versions}",
-        *_layers(tuning),
+    blocks: list[Element] = [
+        Section(f"{model}: {passes} on {counted(tuning.threads, 'thread')}; {tuning.versions}", _layers(tuning)),
         "",
         f"These layers take {seconds(ours.seconds)} and a workspace of {in_bytes(ours.workspace_B)}{limit}. "
         f"Torch takes {torchs.seconds / ours.seconds:.2f} times as long, and {in_bytes(torchs.workspace_B)}.",
         *(["Stored measurements were used; --fresh measures again."] if tuning.from_cache else []),
         f"To use the choice: mh.operators.replace(model, inputs{workspace})",
     ]
+    return Document(blocks, tuning.as_dict())
 
 
-def within_deadline(model: str, result: Inference, *, has_weights: bool) -> list[str]:
-    """The batch sizes that were tried, the layers at the best one, and the answer."""
+def build_deadline_document(model: str, result: Inference, *, has_weights: bool) -> Document:
+    """Show the batch sizes that were tried, the layers at the best one, and the answer."""
     best = result.best
-    rows = [("", "batch", "median", "95 % within", "samples/s", "8-bit layers", "")]
+    head = ("", "batch", "median", "95 % within", "samples/s", "8-bit layers", "")
+    rows = []
     for setting in result.tried:
         rows.append(
             (
@@ -43,24 +46,25 @@ def within_deadline(model: str, result: Inference, *, has_weights: bool) -> list
                 "late" if setting.p95_s > result.deadline_s else "",
             )
         )
-    lines = [f"{model}: inference within {seconds(result.deadline_s)} on {counted(best.tuning.threads, 'thread')}"]
-    lines += [*_layers(best.tuning), "", *align(rows, "  "), "", *(f"Note: {note}." for note in best.tuning.notes)]
+    title = f"{model}: inference within {seconds(result.deadline_s)} on {counted(best.tuning.threads, 'thread')}"
+    blocks: list[Element] = [Section(title, [*_layers(best.tuning), "", Table(head, rows)])]
+    blocks += ["", *(f"Note: {note}." for note in best.tuning.notes)]
     if best.accuracy is not None:
-        lines.append(f"The test accuracy is {best.accuracy:.2%}, and {result.full_accuracy:.2%} in full precision.")
+        blocks.append(f"The test accuracy is {best.accuracy:.2%}, and {result.full_accuracy:.2%} in full precision.")
         if not has_weights:
-            lines.append("That is with the weights that the model was built with; --weights loads trained ones.")
+            blocks.append("That is with the weights that the model was built with; --weights loads trained ones.")
     if result.missing:
-        return [*lines, f"The deadline is not met. {result.missing}"]
-    return [
-        *lines,
-        f"Take batches of {best.batch_size}, and call this model under torch.no_grad():",
-        f"  mh.operators.replace(model, algorithms={result.algorithms}).eval()",
-    ]
+        blocks.append(f"The deadline is not met. {result.missing}")
+    else:
+        call = f"mh.operators.replace(model, algorithms={result.algorithms}).eval()"
+        blocks.append(Section(f"Take batches of {best.batch_size}, and call this model under torch.no_grad():", [call]))
+    return Document(blocks, result.as_dict())
 
 
-def _layers(tuning: Tuning) -> list[str]:
+def _layers(tuning: Tuning) -> list[Element]:
     """A row for each algorithm. A layer with the figures of an earlier one shows only its choice."""
-    rows = [("layer", "input", "  algorithm", "time", "workspace", "traffic")]
+    head = ("layer", "input", "  algorithm", "time", "workspace", "traffic")
+    rows = []
     for number, layer in enumerate(tuning.layers):
         others = sorted(set(layer.costs) - {layer.algorithm}, key=layer.costs.__getitem__)
         title = f"{layer.name} ({layer.kind})".strip()
@@ -76,9 +80,9 @@ def _layers(tuning: Tuning) -> list[str]:
         if all(layer.costs != earlier.costs for earlier in tuning.layers[:number]):
             rows += [("", "", f"  {name}", *_cost(layer, name), "") for name in others]
     if not any(layer.least_traffic_B for layer in tuning.layers):
-        return align([row[:-1] for row in rows], "  ")
-    legend = "  Traffic between the second-level cache and memory in forward is calculated, not measured."
-    return [*align(rows, "  "), legend]
+        return [Table(head[:-1], [row[:-1] for row in rows])]
+    legend = "Traffic between the second-level cache and memory in forward is calculated, not measured."
+    return [Table(head, rows), legend]
 
 
 def _cost(layer: TunedLayer, algorithm: str) -> tuple[str, str]:

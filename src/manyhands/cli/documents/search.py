@@ -1,4 +1,4 @@
-"""Prints a search: the best plans with reasons, ties, refused plans, and how many workers are worth it."""
+"""Present a search: the best plans with reasons, ties, refused plans, and how many workers are worth it."""
 
 from __future__ import annotations
 
@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING
 
 import torch
 
-from manyhands.cli.summary import align
 from manyhands.communication.topology import Mesh
 from manyhands.communication.transports import ALONE, SIMULATED
 from manyhands.communication.transports import default as default_transport
@@ -16,8 +15,10 @@ from manyhands.plan import Plan
 from manyhands.plan.engines import AUTO, EAGER
 from manyhands.prediction.search import ranking
 from manyhands.prediction.search.ranking import KNEE, SHOWN, Ranked, Ranking, Refused, bound, grouped
+from manyhands.reports.document import Document, Element, Section
 from manyhands.reports.formatting import counted, seconds
 from manyhands.reports.formatting import in_bytes as size
+from manyhands.reports.table import Table
 from manyhands.task import Task, described
 
 if TYPE_CHECKING:
@@ -29,23 +30,32 @@ APART, REASONS = 5, 8
 START_S = 1.0
 
 
-def lines(task: Task, result: Ranking, reached: Reached | None = None) -> list[str]:
-    """The whole answer, line by line: the advice, then the best plans."""
+def build_document(task: Task, result: Ranking, reached: Reached | None = None) -> Document:
+    """Show the advice, then the best plans."""
     took = f"{seconds(result.took_s)}, of which {seconds(result.measuring_s)} measuring steps"
     head = (
         f"{described(task.model)} on {described(task.data)}, batch {task.batch_size}, on {result.cluster}: "
         f"{result.looked_at:,} plans, {len(result.ranked):,} ranked, {len(result.apart):,} listed "
         f"separately, {len(result.refused):,} refused, in {took}"
     )
-    text = [head, *(["Interrupted: this is the best so far."] if result.interrupted else []), "", *_advice(result), ""]
+    blocks: list[Element] = [
+        head,
+        *(["Interrupted: this is the best so far."] if result.interrupted else []),
+        "",
+        _advice(result),
+        "",
+    ]
     if reached is not None and result.by == "target":
-        text.append(f"By the time to reach {reached.scale} {reached.target:.4g}, with as many samples as in the study:")
+        blocks.append(
+            f"By the time to reach {reached.scale} {reached.target:.4g}, with as many samples as in the study:"
+        )
     elif result.target is not None:
-        text.append(f"By the time to reach {result.target}, with as many samples as in a simulation with this seed:")
+        blocks.append(f"By the time to reach {result.target}, with as many samples as in a simulation with this seed:")
     elif result.ranked:
-        text.append("By the time of an epoch; all of these learn as much from a sample as one process does:")
-    text += _table(result.ranked[:SHOWN], result.by)
-    text += _comparison(result)
+        blocks.append("By the time of an epoch; all of these learn as much from a sample as one process does:")
+    if result.ranked:
+        blocks.append(_table(result.ranked[:SHOWN], result.by))
+    blocks.append(Section("", _comparison(result)))
     if result.apart:
         why = (
             "it is not known how much these learn from a sample; a --target that is reached, such as accuracy=0.97 "
@@ -53,23 +63,23 @@ def lines(task: Task, result: Ranking, reached: Reached | None = None) -> list[s
             if result.by == "epoch" and not any(entry.learning == "missed" for entry in result.apart)
             else "these are not known to reach the target"
         )
-        text += ["", f"Listed separately, by the time of an epoch: {why}.", *_table(result.apart[:APART], "epoch")]
-    text += _refused(result.refused)
-    return [*text, *_worker_counts(result), *(f"  {note}" for note in result.notes)]
+        blocks += ["", f"Listed separately, by the time of an epoch: {why}.", _table(result.apart[:APART], "epoch")]
+    blocks += _refused(result.refused)
+    return Document([*blocks, *_worker_counts(result), Section("", result.notes)], result.as_dict())
 
 
-def so_far(result: Ranking, before_s: float = 0.0) -> str:
-    """One line for an answer that may still change; the search began ``before_s`` after the command."""
+def format_best_so_far(result: Ranking, before_s: float = 0.0) -> str:
+    """Format one line for an answer that may still change; the search began ``before_s`` after the command."""
     assert result.choice is not None
     cost = "to the target" if result.by == "target" else "an epoch"
     plan, time = plan_text(result.choice.plan), seconds(ranking.key(result.choice)[0])
     return f"best after {before_s + result.took_s:.1f} s: {plan}: {time} {cost}"
 
 
-def _advice(result: Ranking) -> list[str]:
+def _advice(result: Ranking) -> Element:
     choice, alone = result.choice, result.alone
     if choice is None:
-        return ["No plan can be advised."]
+        return "No plan can be advised."
     # A run is compared only with a run: a model may be far off.
     alike = [entry for entry in result.ranked if (entry.timed is None) == (choice.timed is None)]
     rival = next((entry for entry in alike if (entry.plan.workers == 1) != (choice is alone)), None)
@@ -78,17 +88,17 @@ def _advice(result: Ranking) -> list[str]:
         untried = any(entry.plan.workers != choice.plan.workers for entry in result.ranked if entry.timed is None)
         untried |= any(each.why == "not looked at" for each in result.refused)
         other = "more workers" if choice is alone else "one worker"
-        text = [f"{take}; no plan with {other} was run." if untried and choice.timed else f"{take}."]
+        text = f"{take}; no plan with {other} was run." if untried and choice.timed else f"{take}."
     elif choice is alone:
         ratio = ranking.key(rival)[0] / ranking.key(choice)[0]
         why = f"takes {ratio:.2f} times as long" if ratio > 1.005 else "is not clearly faster"
-        text = [f"Stay with one worker: the best plan with more {why}."]
+        text = f"Stay with one worker: the best plan with more {why}."
     else:
-        text = [f"{take}: {ranking.key(rival)[0] / ranking.key(choice)[0]:.2f} times as fast as one."]
+        text = f"{take}: {ranking.key(rival)[0] / ranking.key(choice)[0]:.2f} times as fast as one."
         saved_s = _run_s(rival) - _run_s(choice)
         if choice.timed is not None and saved_s < START_S:
-            text[0] += f" A run of this length saves only {seconds(saved_s)}, less than it takes to start them."
-    return [*text, f"  Add to train: {options_text(choice.plan)}"]
+            text += f" A run of this length saves only {seconds(saved_s)}, less than it takes to start them."
+    return Section(text, [f"Add to train: {options_text(choice.plan)}"])
 
 
 def _run_s(entry: Ranked) -> float:
@@ -141,7 +151,7 @@ def plan_text(plan: Plan) -> str:
     return ", ".join(parts)
 
 
-def _table(ranked: Sequence[Ranked], by: str) -> list[str]:
+def _table(ranked: Sequence[Ranked], by: str) -> Table:
     criterion = "to target" if by == "target" else "epoch"
     rows = [("", "plan", criterion, "samples", "step", "largest part", "sent per step", "memory", "from")]
     for i, entry in enumerate(ranked, 1):
@@ -165,62 +175,71 @@ def _table(ranked: Sequence[Ranked], by: str) -> list[str]:
             )
         )
     filled_columns = [column for column in zip(*rows, strict=True) if any(column[1:])]
-    return align(list(zip(*filled_columns, strict=True)))
+    head, *body = zip(*filled_columns, strict=True)
+    return Table(head, body)
 
 
 def _comparison(result: Ranking) -> list[str]:
     choice = result.choice
     if choice is None:
-        return ["  no plan can be ranked; see below"]
+        return ["no plan can be ranked; see below"]
     remarks = []
     if result.regret is not None:
         remarks.append(
-            f"  measured: the plan that the model put first takes {result.regret:.1%} longer than the fastest one"
+            f"measured: the plan that the model put first takes {result.regret:.1%} longer than the fastest one"
         )
     if len(result.ranked) == 1:
         return remarks
     if not result.ties:
         return [
             *remarks,
-            f"  the first is faster than all others by more than the error bars: {plan_text(choice.plan)}",
+            f"the first is faster than all others by more than the error bars: {plan_text(choice.plan)}",
         ]
     others = "one other is" if len(result.ties) == 1 else f"{len(result.ties)} others are"
-    text = f"  {others} within the error bars of the first"
+    text = f"{others} within the error bars of the first"
     if choice.timed is None:
         text += ", so that predictions cannot tell which is faster" + ("; --measure 3 runs them" if result.here else "")
     fewest = min((choice, *result.ties), key=lambda entry: (entry.plan.workers or 1) * max(entry.plan.threads, 1))
-    cores = [] if fewest is choice else [f"  the one with the fewest cores: {plan_text(fewest.plan)}"]
+    cores = [] if fewest is choice else [f"the one with the fewest cores: {plan_text(fewest.plan)}"]
     return [*remarks, text, *cores]
 
 
-def _refused(refused: Sequence[Refused]) -> list[str]:
+def _refused(refused: Sequence[Refused]) -> list[Element]:
     if not refused:
         return []
     groups = grouped(refused)
-    text = ["", "Not ranked:"]
+    text = []
     for group in groups[:REASONS]:
         first = group[0]
         reason = " ".join(first.reason.split())
-        text.append(f"  {counted(len(group), 'plan')} ({first.why}): {reason} E.g. {plan_text(first.plan)}")
+        text.append(f"{counted(len(group), 'plan')} ({first.why}): {reason} E.g. {plan_text(first.plan)}")
     if len(groups) > REASONS:
         hidden = sum(map(len, groups[REASONS:]))
-        text.append(f"  {hidden:,} more, for {len(groups) - REASONS} other reasons (--json has all)")
-    return text
+        text.append(f"{hidden:,} more, for {len(groups) - REASONS} other reasons (--json has all)")
+    return ["", Section("Not ranked:", text)]
 
 
-def _worker_counts(result: Ranking) -> list[str]:
+def _worker_counts(result: Ranking) -> list[Element]:
     worth = result.worth
     if worth is None or len(worth.points) < 2:
         return []
     assert result.choice is not None
     priced = worth.points[0].price is not None
-    text = ["", f"How many workers are worth it, with {result.choice.plan.strategy}:"]
+    text = []
     for point in worth.points:
         gain = "" if point.gain is None else f", × {point.gain:.2f} per doubling"
         price = "" if point.price is None else f", {point.price:.3g} per epoch"
         workers = counted(point.workers, "worker")
-        text.append(f"  {workers:>14} × {point.plan.threads}: an epoch {seconds(point.epoch_s)}{gain}{price}")
+        text.append(f"{workers:>14} × {point.plan.threads}: an epoch {seconds(point.epoch_s)}{gain}{price}")
     knee, fastest, cheapest = (counted(p.workers, "worker") for p in (worth.knee, worth.fastest, worth.cheapest))
-    text.append(f"  knee: {knee}; up to there each doubling makes an epoch at least {KNEE} times as fast")
+    text.append(f"knee: {knee}; up to there each doubling makes an epoch at least {KNEE} times as fast")
     cost = "price" if priced else "worker-seconds"
-    return [*text, f"  fastest: {fastest}; lowest {cost} per epoch: {cheapest}"]
+    text.append(f"fastest: {fastest}; lowest {cost} per epoch: {cheapest}")
+    return ["", Section(f"How many workers are worth it, with {result.choice.plan.strategy}:", text)]
+
+
+def lines(task: Task, result: Ranking) -> list[str]:
+    """Return the lines of `build_document`."""
+    from manyhands.reports.terminal import render_text
+
+    return render_text(build_document(task, result)).splitlines()

@@ -1,12 +1,12 @@
-"""Prints a calibration: the host's figures, a line for each transport and number of ranks, and the notes."""
+"""Present a calibration: the host's figures, a line for each transport and number of ranks, and the notes."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 
-from manyhands.cli.summary import align
 from manyhands.cluster.measured import Curve
 from manyhands.prediction.calibration import Calibration
+from manyhands.reports.document import Definitions, Document, Section
 from manyhands.reports.formatting import in_bytes as size
 from manyhands.reports.formatting import seconds
 
@@ -14,8 +14,8 @@ from manyhands.reports.formatting import seconds
 _SHOWN = ("all_reduce", "send", "barrier")
 
 
-def lines(calibration: Calibration) -> list[str]:
-    """The machine's figures, the times of some operations, the notes, and where the file is."""
+def build_document(calibration: Calibration) -> Document:
+    """Show the machine's speeds, the times of some operations, the notes, and where the file is."""
     cluster = calibration.cluster
     measured, device, node = cluster.measured, cluster.device, cluster.node
     assert measured is not None
@@ -29,8 +29,9 @@ def lines(calibration: Calibration) -> list[str]:
     rows += _transports(measured.curves)
     rows.append(("tables", f"{len(measured.curves)} curves, {len(measured.operators):,} operators"))
     head = f"{cluster.about}, in {seconds(calibration.took_s)}"
-    notes = [f"  note: {note}" for note in measured.notes]
-    return [head, *align(rows, indent="  "), *notes, f"written to {calibration.path}"]
+    notes = [f"note: {note}" for note in measured.notes]
+    section = Section(head, [Definitions(rows), *notes])
+    return Document([section, f"written to {calibration.path}"], calibration.as_dict())
 
 
 def _transports(curves: tuple[Curve, ...]) -> Iterator[tuple[str, str]]:

@@ -1,25 +1,20 @@
-"""Tables of studies and analyses, as aligned plain text and, on a terminal, drawn by rich."""
+"""Build the tables of a study: one row for each cell, and those of its analysis."""
 
 from __future__ import annotations
 
 import functools
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
 
-from rich.console import Console
-from rich.table import Table as RichTable
-from rich.text import Text
-
-from manyhands.errors import escape_controls
 from manyhands.reports.document import Listing
 from manyhands.reports.formatting import NONE, counted, in_bytes, in_ms, or_none, percent
+from manyhands.reports.table import Table
 from manyhands.studies.analysis.cell_summary import Line, family
 from manyhands.studies.analysis.primary_metric import LOSS
 
 _SHOWN = ("plan.strategy", "plan.workers", "plan.transport")  # factors that always have a column
 _WORDS = ("strategy", "transport", "engine", "remark")  # columns of words, besides the first
 #: Columns that a narrow terminal leaves out, in this order; also for the table of `compare`.
-_DISPENSABLE = (
+_OPTIONAL_COLUMNS = (
     "compute + communicate + wait + update + fetch, ms",
     "sent/sample",
     "kept mass",
@@ -42,81 +37,22 @@ COMPRESSION: dict[str, Callable[[Line], str]] = {
 }
 
 
-def safe_text(text: str, style: str = "") -> Text:
-    """Wrap ``text`` for rich, with its control characters escaped."""
-    return Text(escape_controls(text), style=style)
-
-
-@dataclass(frozen=True)
-class Table:
-    """A table as text, with the remarks that explain it."""
-
-    head: tuple[str, ...]
-    body: tuple[tuple[str, ...], ...]
-    left: frozenset[int]  # columns of words, aligned left; numbers are aligned right
-    remarks: tuple[str, ...]
-    title: str = ""
-
-    def plain(self) -> str:
-        """The table as text, aligned by spaces."""
-        widths = [max(len(row[i]) for row in (self.head, *self.body)) for i in range(len(self.head))]
-
-        def joined(row: Sequence[str]) -> str:
-            cells = (
-                x.ljust(w) if i in self.left else x.rjust(w) for i, (x, w) in enumerate(zip(row, widths, strict=True))
-            )
-            return "  ".join(cells).rstrip()
-
-        title = [self.title, ""] if self.title else []
-        return "\n".join(
-            [
-                *title,
-                joined(self.head),
-                *(joined(row) for row in self.body),
-                *(("", *self.remarks) if self.remarks else ()),
-            ]
-        )
-
-    def show(self, console: Console) -> None:
-        """Print the table: drawn on a terminal, else as plain text (to a file or a pipe)."""
-        if not console.is_terminal:
-            console.print(safe_text(self.plain()), soft_wrap=True)
-            return
-        if self.title:
-            console.print(safe_text(self.title, style="bold"))
-        shown = self._fitting(console.width)
-        rich_table = RichTable(box=None, header_style="bold", pad_edge=False)
-        for i in shown:
-            rich_table.add_column(
-                safe_text(self.head[i]), justify="left" if i in self.left else "right", overflow="fold"
-            )
-        for row in self.body:
-            rich_table.add_row(*(safe_text(row[i]) for i in shown))
-        console.print(rich_table)
-        hidden = [title for i, title in enumerate(self.head) if i not in shown]
-        remarks = (*self.remarks, *([f"A wider terminal also shows {', '.join(hidden)}."] if hidden else []))
-        for remark in ("", *remarks) if remarks else ():
-            console.print(safe_text(remark, style="dim"))
-
-    def _fitting(self, width: int) -> list[int]:
-        """The columns that fit into ``width``."""
-        widths = [max(len(row[i]) for row in (self.head, *self.body)) for i in range(len(self.head))]
-        shown = list(range(len(self.head)))
-        for title in _DISPENSABLE:
-            if sum(widths[i] + 1 for i in shown) > width and title in self.head:
-                shown.remove(self.head.index(title))
-        return shown
-
-
 def listed(listing: Listing) -> Table:
-    """An analysis's table, ready to print."""
+    """Convert an analysis's listing into a table."""
     words = {i for i, title in enumerate(listing.head) if i == 0 or title in _WORDS}
     remarks = (listing.note,) if listing.note else ()
-    return Table(listing.head, listing.body, frozenset(words), remarks, listing.title)
+    return Table(
+        listing.head,
+        listing.body,
+        left=frozenset(words),
+        remarks=remarks,
+        title=listing.title,
+        optional_columns=_OPTIONAL_COLUMNS,
+    )
 
 
 def table(lines: Sequence[Line]) -> Table:
-    """A row for each line that trained, with a column for each factor that varies."""
+    """Build a row for each line that trained, with a column for each factor that varies."""
     lines = [line for line in lines if line.cell.measure == "train"]
     compressed = any(line.compression_s is not None for line in lines)
     predicted = any(line.predicted_step_s is not None for line in lines)
@@ -143,7 +79,14 @@ def table(lines: Sequence[Line]) -> Table:
     head = tuple(title for title, _ in columns)
     body = tuple(tuple(text(line) for _, text in columns) for line in lines)
     words = {i for i, title in enumerate(head) if title in _WORDS}
-    return Table(head, body, frozenset(words), _remarks(lines))
+    return Table(
+        head,
+        body,
+        left=frozenset(words),
+        remarks=_remarks(lines),
+        optional_columns=_OPTIONAL_COLUMNS,
+        row_statuses=tuple(line.status for line in lines),
+    )
 
 
 def _varying(lines: Sequence[Line]) -> list[str]:

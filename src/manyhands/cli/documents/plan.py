@@ -1,13 +1,14 @@
-"""Prints a plan: what was decided, and a table of what each worker holds and sends."""
+"""Present a plan: what was decided, and a table of what each worker holds and sends."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from pathlib import Path
 
-from manyhands.cli.summary import align
 from manyhands.errors import BadInput
+from manyhands.reports.document import Document, Element, Section
 from manyhands.reports.formatting import in_bytes as size
+from manyhands.reports.table import Table
 from manyhands.task import Task, described
 from manyhands.training.outline import Outline, Part
 
@@ -16,21 +17,20 @@ SHOWN = 16
 _HEAD = ("worker", "place", "parameters", "their size", "gradients", "optimizer", "strategy sends", "cut sends")
 
 
-def lines(task: Task, outline: Outline) -> list[str]:
-    """The plan, the notes, the table, and a pipeline's schedule."""
+def build_document(task: Task, outline: Outline) -> Document:
+    """Show the plan, the notes, the table, and a pipeline's schedule."""
     plan = outline.plan
-    text = [f"{described(task.model)} by {plan.strategy} on {plan.mesh}, {plan.workers} workers, {plan.transport}"]
-    text.append(f"  engine: {plan.engine}")
-    text += [f"  {note}" for note in outline.notes]
-    text += align([_HEAD, *map(_row, outline.parts[:SHOWN])], indent="  ")
+    title = f"{described(task.model)} by {plan.strategy} on {plan.mesh}, {plan.workers} workers, {plan.transport}"
+    table = Table(_HEAD, [_row(part) for part in outline.parts[:SHOWN]])
+    blocks: list[Element] = [f"engine: {plan.engine}", *outline.notes, table]
     if len(outline.parts) > SHOWN:
-        text.append(f"  … and {len(outline.parts) - SHOWN} more")
-    text.append("  bytes sent are the payload of a step; where memory is shared, several workers may use one copy")
+        blocks.append(f"… and {len(outline.parts) - SHOWN} more")
+    blocks.append("bytes sent are the payload of a step; where memory is shared, several workers may use one copy")
     if outline.schedule is not None:
         assert outline.bubble is not None
-        text += [f"  {plan.pipeline}: bubble {outline.bubble:.3f} with stages of equal cost"]
-        text += [f"  {line}" for line in str(outline.schedule).splitlines()]
-    return text
+        blocks.append(f"{plan.pipeline}: bubble {outline.bubble:.3f} with stages of equal cost")
+        blocks += str(outline.schedule).splitlines()
+    return Document([Section(title, blocks)], outline.as_dict())
 
 
 def _row(part: Part) -> Sequence[str]:
@@ -39,8 +39,8 @@ def _row(part: Part) -> Sequence[str]:
     return str(part.rank), where or "-", f"{part.parameters:,}", *map(size, sizes_B)
 
 
-def draw(outline: Outline, file: Path) -> None:
-    """Write the picture as SVG; refuses any other format."""
+def write_drawing(outline: Outline, file: Path) -> None:
+    """Write the picture as SVG; reject any other format."""
     from manyhands.reports import plan_picture
 
     if file.suffix != ".svg":

@@ -1,4 +1,4 @@
-"""The sentences, tables and charts of time and money to a result as workers grow."""
+"""Present the time and money to a result as workers grow."""
 
 from __future__ import annotations
 
@@ -7,19 +7,45 @@ from collections.abc import Callable, Iterator, Sequence
 
 from manyhands._internal.grouping import group_by
 from manyhands.prediction.search.ranking import KNEE
-from manyhands.reports.document import Analysis, Chart, Listing, Point, Series
+from manyhands.reports.document import (
+    Chart,
+    Document,
+    Element,
+    Point,
+    Section,
+    Sentences,
+    Series,
+)
 from manyhands.reports.formatting import counted, number, percent, seconds
+from manyhands.reports.html import PageFrame, render_page
+from manyhands.reports.table import Table
 from manyhands.simulation.scaling import Curve, Scaling, Size
 
 
-def analyse(scaling: Scaling) -> Analysis:
-    """All that is shown, on the terminal and on the page."""
-    return Analysis(
-        sentences=tuple(map(_sentence, scaling.curves)),
-        charts=_charts(scaling),
-        tables=tuple(map(_table, scaling.curves)),
-        notes=tuple(_notes(scaling)),
+def build_document(scaling: Scaling) -> Document:
+    """Show a sentence and a table for each strategy, then the assumptions."""
+    blocks: list[Element] = [f"{scaling.title}, simulated"]
+    for curve in scaling.curves:
+        table = _table(curve)
+        blocks += ["", Section(_sentence(curve), [Table(table.head, table.body), *table.remarks])]
+    return Document([*blocks, "", *list_assumptions(scaling)], scaling.as_dict())
+
+
+def render_scale_page(scaling: Scaling) -> str:
+    """Render the same with charts, as the text of an HTML file."""
+    sections = [
+        Section("Summary", [Sentences([_sentence(curve) for curve in scaling.curves], lead=True)], anchor="summary"),
+        Section("Figures", build_charts(scaling), anchor="figures"),
+        Section("Assumptions", [Sentences(list(list_assumptions(scaling)))], anchor="notes"),
+        Section("Tables", [_table(curve) for curve in scaling.curves], anchor="tables"),
+    ]
+    frame = PageFrame(
+        window_title=f"{scaling.title} · manyhands scale",
+        label="manyhands scale",
+        title="Time and cost as workers grow",
+        subtitle=f"{scaling.title} · simulated, not measured",
     )
+    return render_page(Document(sections), frame, series_names=[curve.strategy for curve in scaling.curves]).text
 
 
 def duration(time_s: float) -> str:
@@ -56,7 +82,7 @@ def _sentence(curve: Curve) -> str:
     return text
 
 
-def _table(curve: Curve) -> Listing:
+def _table(curve: Curve) -> Table:
     first = curve.sizes[0]
     head = ("workers", "time", _cost_name(first), "sites", "batch", "steps", "step", "downtime")
     body = tuple(
@@ -71,12 +97,12 @@ def _table(curve: Curve) -> Listing:
         for size in curve.sizes
     )
     approximations = dict.fromkeys(text for size in curve.sizes for text in size.approximations)
-    return Listing(
-        curve.strategy, head, body, f"≈ Approximated: {'; '.join(approximations)}." if approximations else ""
-    )
+    remarks = (f"≈ Approximated: {'; '.join(approximations)}.",) if approximations else ()
+    return Table(head, body, left=frozenset({0}), remarks=remarks, title=curve.strategy)
 
 
-def _charts(scaling: Scaling) -> tuple[Chart, ...]:
+def build_charts(scaling: Scaling) -> tuple[Chart, ...]:
+    """Chart time and cost against the number of workers."""
     curves, first = scaling.curves, scaling.curves[0].sizes[0]
     unit_s, unit = _unit(min(curve.knee.time_s for curve in curves))
     sizes = [size for curve in curves for size in curve.sizes]
@@ -106,7 +132,8 @@ def _knees(curves: Sequence[Curve], low: float, high: float) -> Iterator[Series]
         yield Series(f"{whose}knee at {workers:,}", (Point(workers, low), Point(workers, high)), "computed")
 
 
-def _notes(scaling: Scaling) -> Iterator[str]:
+def list_assumptions(scaling: Scaling) -> Iterator[str]:
+    """Yield what the simulation assumes, and which runs it left out."""
     yield f"Up to the knee, each doubling of the workers is at least {KNEE:g} times as fast."
     yield from scaling.assumptions
     if any(size.workers > size.global_batch for curve in scaling.curves for size in curve.sizes):

@@ -7,7 +7,8 @@ import sys
 import pytest
 
 from manyhands.errors import BadInput, ManyhandsError
-from manyhands.studies.export import as_csv, export, flat
+from manyhands.reports.csv import as_csv
+from manyhands.studies.export import export, flat
 from tests.studies.made import cell, row
 from tests.studies.reported import rows_of
 

@@ -1,13 +1,13 @@
-"""Prints the result of a training, a prediction or a simulation: a heading, and a line for each figure."""
+"""Present the result of a training, a prediction or a simulation: a heading, and a line for each figure."""
 
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING
 
 from manyhands.communication.topology import Mesh
 from manyhands.interfaces import Measurement, StepParts
+from manyhands.reports.document import Definitions, Document, Section
 from manyhands.reports.formatting import counted, seconds
 from manyhands.reports.formatting import in_bytes as size
 from manyhands.task import Task, described
@@ -45,8 +45,8 @@ _SIMULATED = {
 }
 
 
-def trained(task: Task, result: Result) -> list[str]:
-    """The main figures of ``summary.json``."""
+def build_train_document(task: Task, result: Result) -> Document:
+    """Show the main metrics of ``summary.json``."""
     run, mesh = result.summary, result.plan.mesh
     assert run is not None
     assert isinstance(mesh, Mesh)
@@ -73,11 +73,12 @@ def trained(task: Task, result: Result) -> list[str]:
         *_best(result),
         ("files", "none kept; --out DIR keeps them" if result.out is None else str(result.out)),
     ]
-    return _lines(f"{_head(run, f' as {mesh}' if cut else '')}, {run.transport}", rows)
+    title = f"{_head(run, f' as {mesh}' if cut else '')}, {run.transport}"
+    return Document([Section(title, [Definitions(rows)])], run.as_dict())
 
 
-def predicted(task: Task, result: Prediction) -> list[str]:
-    """What a plan is predicted to cost."""
+def build_predict_document(task: Task, result: Prediction) -> Document:
+    """Show what a plan is predicted to cost."""
     run = result.summary
     across = {"within": "within a node", "between": "between nodes"}
     levels = "".join(f", {across.get(level, level)}" for level in result.link_B)
@@ -99,11 +100,12 @@ def predicted(task: Task, result: Prediction) -> list[str]:
     ordered = sorted(result.sources.items(), key=lambda x: -x[1])
     sources = "; ".join(f"{share:.0%} {_SOURCES.get(name, name)}" for name, share in ordered if share >= 0.005)
     rows += [("based on", sources), ("predicted", f"in {seconds(result.took_s)}")]
-    return _lines(f"{_head(run)}, {run.transport}, on {result.cluster}", rows, result.notes)
+    title = f"{_head(run)}, {run.transport}, on {result.cluster}"
+    return Document([Section(title, [Definitions(rows), *result.notes])], result.as_dict())
 
 
-def simulated(task: Task, result: Simulation) -> list[str]:
-    """The main figures of a simulated run; all times but the last are virtual."""
+def build_simulate_document(task: Task, result: Simulation) -> Document:
+    """Show the main metrics of a simulated run; all times but the last are virtual."""
     run, rows = result.summary, Rows()
     if run.test_accuracy is not None:
         rows.append(("test accuracy", f"{run.test_accuracy:.2%}"))
@@ -129,7 +131,8 @@ def simulated(task: Task, result: Simulation) -> list[str]:
         at = seconds(record.get("wall_s", record["train_s"]))
         rows.append((f"at {at}", f"step {record['step']:,}: {loss}{accuracy}"))
     rows.append(("simulated", f"{_SIMULATED[result.how]}, in {seconds(result.took_s)}"))
-    return _lines(f"{_head(run)} on {result.cluster}", rows, result.notes)
+    title = f"{_head(run)} on {result.cluster}"
+    return Document([Section(title, [Definitions(rows), *result.notes])], result.as_dict())
 
 
 def in_parts(parts: StepParts) -> str:
@@ -139,16 +142,6 @@ def in_parts(parts: StepParts) -> str:
         del terms["fetch"]
     text = " + ".join(f"{name} {seconds(s)}" for name, s in terms.items())
     return f"{text} = {seconds(sum(terms.values()))} (means of worker 0)"
-
-
-def align(rows: Sequence[Sequence[str]], indent: str = "") -> list[str]:
-    """The lines of a table whose columns are aligned on the left."""
-    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-    return [indent + "  ".join(map(str.ljust, row, widths)).rstrip() for row in rows]
-
-
-def _lines(head: str, rows: Iterable[tuple[str, str]], notes: Iterable[str] = ()) -> list[str]:
-    return [head, *(f"  {name:<18}  {value}" for name, value in rows), *(f"  {note}" for note in notes)]
 
 
 def _head(run: Measurement, cut: str = "") -> str:
@@ -240,3 +233,10 @@ def _shares(batch: int, workers: int, shares: str) -> str:
         return "shares by speed" if shares == "auto" else f"shares of {shares.replace(',', ':')}"
     whole, rest = divmod(batch, workers)
     return f"{whole} or {whole + 1} each" if rest else f"{whole} each"
+
+
+def predicted(task: Task, result: Prediction) -> list[str]:
+    """Return the lines of `build_predict_document`."""
+    from manyhands.reports.terminal import render_text
+
+    return render_text(build_predict_document(task, result)).splitlines()

@@ -1,21 +1,25 @@
-"""``manyhands scale``: its own options, its table and its page. Declaring the options does not import torch."""
+"""``manyhands scale``: simulate time and money to a result as workers grow."""
 
 from __future__ import annotations
 
 import argparse
 import os
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from manyhands._internal import files
 from manyhands._internal.fast_import import importing
 from manyhands.cli import output
-from manyhands.cli.request import requested
-from manyhands.cli.values import integers, number
+from manyhands.cli.arguments.parser import Parser
+from manyhands.cli.arguments.request import requested
+from manyhands.cli.arguments.shared_options import (
+    add_file_options,
+    add_progress_option,
+    add_simulated_times,
+    add_task,
+)
+from manyhands.cli.arguments.values import integers, number
+from manyhands.cli.output import Answer
 from manyhands.errors import BadInput
-
-if TYPE_CHECKING:
-    from manyhands.simulation.scaling import Scaling
 
 #: Options that `api.scale` takes under the same name.
 _PASSED_ON = (
@@ -24,8 +28,9 @@ _PASSED_ON = (
 )
 
 
-def add_options(parser: argparse.ArgumentParser) -> None:
-    """Add the options that `simulate` does not have in this form."""
+def add_options(parser: Parser) -> None:
+    """Add the command's options."""
+    add_task(parser)
     about = "The result is what one worker reaches. Workers divide --batch-size, or each adds --batch-per-worker."
     add = parser.add_argument_group("how the run grows", about).add_argument
     add("--workers", metavar="N,…", type=integers, help="e.g. 1,8,64 (default: powers of two, up to 131072)")
@@ -33,10 +38,13 @@ def add_options(parser: argparse.ArgumentParser) -> None:
     add("--critical-batch", metavar="N", type=number, help="global batch that needs twice the samples of a small one")
     add("--price", metavar="P", dest="price_per_worker_hour", type=number, help="price of a worker for an hour")
     add("--out", metavar="FILE.html", type=Path, help="the page (default: scale.html)")
+    add_simulated_times(parser, "predicted")
+    add_file_options(parser.add_argument_group("the run"))
+    add_progress_option(parser)
 
 
-def scale(args: argparse.Namespace) -> output.Answer:
-    """Simulate time and money to a result as workers grow."""
+def execute(args: argparse.Namespace) -> Answer:
+    """Run the command."""
     given = dict(vars(args))
     out: Path = given.pop("out", Path("scale.html"))
     special = os.path.exists(out) and not os.path.isfile(out)  # the page would replace a device or a pipe
@@ -46,7 +54,7 @@ def scale(args: argparse.Namespace) -> output.Answer:
         )
     with importing():
         from manyhands import api
-        from manyhands.studies.scale.page import page
+        from manyhands.cli.documents.scale import build_document, render_scale_page
 
     settings = {name: given.pop(name) for name in _PASSED_ON if name in given}
     if "batch_per_worker" in given:
@@ -56,21 +64,9 @@ def scale(args: argparse.Namespace) -> output.Answer:
     status = 0
     try:
         with files.replacing(Path(os.path.realpath(out))) as file:
-            file.write(page(scaling))
+            file.write(render_scale_page(scaling))
         output.note(f"the page is in {out}")
     except OSError as e:
         output.note(f"the page {out} cannot be written: {e.strerror}")
         status = 1
-    return output.Answer(scaling.as_dict(), lambda: lines(scaling), status)
-
-
-def lines(scaling: Scaling) -> list[str]:
-    """A table for each strategy, then the assumptions."""
-    from manyhands.cli.summary import align
-    from manyhands.studies.scale.findings import analyse
-
-    analysis, text = analyse(scaling), [f"{scaling.title}, simulated"]
-    for sentence, table in zip(analysis.sentences, analysis.tables, strict=True):
-        text += ["", sentence, *align([table.head, *table.body], "  ")]
-        text += [f"  {table.note}"] if table.note else []
-    return [*text, "", *analysis.notes]
+    return Answer(build_document(scaling), status)

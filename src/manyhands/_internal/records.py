@@ -1,0 +1,47 @@
+"""Convert result dataclasses into dictionaries for JSON."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Mapping
+from types import EllipsisType
+from typing import Any, ClassVar
+
+
+class JsonRecord:
+    """A base for dataclasses that gives them `as_dict`.
+
+    ``_json_keys`` names the attributes that become keys, in order; ``...`` stands for all fields. The keys are part of
+    ``--json`` and of stored files, so renaming one of these attributes changes a format.
+    """
+
+    _json_keys: ClassVar[tuple[str | EllipsisType, ...]] = (...,)
+
+    def as_dict(self) -> dict[str, Any]:
+        """Return the record as plain values, ready for JSON."""
+        values: dict[str, Any] = {}
+        for key in self._json_keys:
+            values |= convert_fields(self) if key is ... else {key: to_plain(getattr(self, key))}
+        return values
+
+
+def convert_fields(record: Any) -> dict[str, Any]:
+    """Convert each field of a dataclass with `to_plain`."""
+    return {field.name: to_plain(getattr(record, field.name)) for field in dataclasses.fields(record)}
+
+
+def to_plain(value: Any) -> Any:
+    """Copy ``value``, with a dictionary in place of each record, dataclass and named tuple in it."""
+    if isinstance(value, JsonRecord):
+        return value.as_dict()
+    if dataclasses.is_dataclass(value) and not isinstance(value, type):
+        return convert_fields(value)
+    if isinstance(value, tuple) and hasattr(value, "_asdict"):
+        return to_plain(value._asdict())
+    if isinstance(value, Mapping):
+        return {key: to_plain(item) for key, item in value.items()}
+    if isinstance(value, list):
+        return [to_plain(item) for item in value]
+    if isinstance(value, tuple):
+        return tuple(to_plain(item) for item in value)
+    return value

@@ -1,0 +1,46 @@
+"""Act on parsed options in ways that several commands share."""
+
+from __future__ import annotations
+
+import argparse
+import os
+import sys
+from typing import Any
+
+from manyhands.cli import output
+from manyhands.launch import environment
+
+
+def get_given(args: argparse.Namespace, *names: str) -> dict[str, Any]:
+    """Return the options among ``names`` that were given, as keywords; the library has the defaults of the others."""
+    return {name: getattr(args, name) for name in names if getattr(args, name, None) is not None}
+
+
+def start_fork_server(args: argparse.Namespace) -> None:
+    """Import torch in the fork server while this process goes on, if worker processes will be forked."""
+    from manyhands._internal.host import cpus
+    from manyhands.communication import transport_named, transports
+    from manyhands.launch.groups import fork_server
+
+    given = vars(args)
+    transport = given.get("transport", "auto")
+    forked = transport == "auto" or (transport in transports and transport_named(transport).forked())
+    will_fork = forked and "config" not in given and "resume" not in given
+    if will_fork and cpus.cores() > 1 and given.get("workers") != 1 and environment.launched() is None:
+        fork_server.start()
+
+
+def get_dry_run_settings(args: argparse.Namespace) -> dict[str, Any]:
+    """Return what ``advise`` and ``check`` have in common. At a terminal, ask before files are put at risk."""
+    from manyhands.user_loop.dry_run import protection
+
+    settings: dict[str, Any] = {"unprotected": "unprotected" in args}
+    if "no_progress" not in args:
+        settings["progress"] = output.note
+    gap = protection.find_gap() if hasattr(os, "fork") and args.script.is_file() else None
+    if gap is not None and settings["unprotected"]:
+        output.note(f"--unprotected: {gap}")
+    elif gap is not None and all(stream is not None and stream.isatty() for stream in (sys.stdin, sys.stderr)):
+        output.note(f"what the Python code of {args.script} writes is discarded, but {gap}. Run it anyway? [y/N]")
+        settings["unprotected"] = sys.stdin.readline().strip().lower() in ("y", "yes")
+    return settings

@@ -1,0 +1,206 @@
+"""Declare the options that several commands have. Nothing here imports torch."""
+
+from __future__ import annotations
+
+import argparse
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+from manyhands.cli.arguments.parser import Parser
+from manyhands.cli.arguments.values import integer, name_list, number, when
+
+DRY_RUN = """\
+Existing files stay as they are: what the script writes is discarded, also downloads, and the kernel rejects writes by
+compiled code and other programs. Where it cannot (before Linux 6.2, on macOS), you are asked first. What the script
+sends over the network is sent."""
+
+
+def add_option(
+    group: Any,
+    name: str,
+    metavar: str,
+    help_text: str,
+    kind: Callable[[str], Any] = str,
+    *,
+    earlier_name: str = "",
+    **more: Any,
+) -> None:
+    """Add an option with a value; ``earlier_name`` is another spelling that keeps working."""
+    names = (name, earlier_name) if earlier_name else (name,)
+    group.add_argument(*names, metavar=metavar, help=help_text, type=kind, **more)
+
+
+def add_switch(group: Any, name: str, help_text: str, **more: Any) -> None:
+    """Add an option without a value."""
+    group.add_argument(name, action="store_true", help=help_text, **more)
+
+
+def add_task_fields(
+    task: argparse._ArgumentGroup, *, default: Callable[[str], str], without: str = "", is_time_limit: bool = False
+) -> None:
+    """Add the options of a task, ``without`` one of them; ``default`` turns a default value into help text.
+
+    ``is_time_limit`` says that ``--seconds`` limits the command itself, so that it is also called ``--time-limit``.
+    """
+    add_option(task, "--model", "MODEL", "a name, or name(option=value, …)" + default("perceptron"))
+    add_option(task, "--data", "DATA", "data set; auto is MNIST if its files are found, else digits" + default("auto"))
+    add_option(task, "--loss", "LOSS", "none if the model returns its own loss" + default("cross_entropy"))
+    add_option(task, "--optimizer", "OPT", "e.g. adamw(lr=1e-3)" + default("sgd(lr=0.1)"))
+    add_option(
+        task, "--schedule", "SCHED", "how the learning rate changes with the steps, e.g. cosine" + default("none")
+    )
+    add_option(task, "--clip", "NORM", "largest norm of the gradient" + default("none"), number)
+    size = task.add_mutually_exclusive_group()
+    add_option(size, "--batch-size", "N", "samples in a step, of all workers together" + default("100"), integer)
+    add_option(size, "--batch-per-worker", "N", "samples of each worker in a step", integer)
+    length = task.add_mutually_exclusive_group()
+    add_option(length, "--epochs", "N", "passes over the data" + default("1"), integer)
+    add_option(length, "--steps", "N", "number of steps, instead of epochs", integer)
+    if without != "--seconds":
+        names = ("--time-limit", "--seconds") if is_time_limit else ("--seconds",)
+        task.add_argument(*names, metavar="S", help="stop after this much training", type=number, dest="seconds")
+    add_option(task, "--target-accuracy", "A", "stop at this accuracy on the test set, from 0 to 1", number)
+    add_option(task, "--seed", "N", "seed of the first weights and of the order of samples" + default("0"), integer)
+    add_option(task, "--metrics", "M,…", "more metrics of the test set, e.g. f1,top5 (see: manyhands list metrics)")
+    add_option(
+        task, "--nonfinite", "WORD", "stop at a loss that is infinite or NaN, or skip the step" + default("stop")
+    )
+    add_option(task, "--ema", "D", "also keep an average of the weights, with this decay, e.g. 0.999", number)
+
+
+def add_task_and_plan(parser: Parser, *, is_time_limit: bool = False) -> None:
+    """Add an option for every field of `Task` and `Plan`."""
+    add_task(parser, is_time_limit=is_time_limit)
+    plan = parser.add_argument_group("how the work is split")
+    add_split_options(plan)
+    add_option(plan, "--pipeline", "SCHEDULE", "schedule and stages, e.g. \"gpipe(cut='b2')\" (default: one_f_one_b)")
+    add_switch(plan, "--recompute", "compute a pipeline's activations again to save memory (default: False)")
+    add_option(plan, "--micro-batches", "N", "micro-batches in a step (default: 1, of a pipeline 4 a stage)", integer)
+    add_placement_options(plan)
+    fetchers = "processes that fetch samples for each worker (default: auto, some if fetching is slow)"
+    add_option(plan, "--fetchers", "N", fetchers, when)
+    add_option(
+        plan, "--shares", "SHARES", "how workers divide a batch: equal, auto (by speed), e.g. 2,1 (default: equal)"
+    )
+    add_option(
+        plan, "--timeout", "SECONDS", "longest wait for another worker (default: 60.0)", number, dest="timeout_s"
+    )
+    add_precision_option(plan)
+
+
+def add_task(parser: Parser, *, without: str = "", is_time_limit: bool = False) -> None:
+    """Add the options of a task as a group, ``without`` one of them."""
+    task = parser.add_argument_group("what to learn")
+    add_task_fields(task, default=lambda value: f" (default: {value})", without=without, is_time_limit=is_time_limit)
+    add_option(task, "--lr", "RATE", "learning rate, instead of the optimizer's", number)
+
+
+def add_dry_run_options(parser: Parser) -> None:
+    """Add the options of a command that runs a script and discards what it writes."""
+    add_switch(parser, "--unprotected", "run the script even if this system cannot protect existing files from it")
+    add_progress_option(parser)
+    add_script(parser)
+
+
+def add_script(parser: Parser) -> None:
+    """Add the script and its own arguments; they must come last."""
+    parser.add_argument("script", type=Path, metavar="SCRIPT", help="a Python file")
+    parser.add_argument("arguments", nargs=argparse.REMAINDER, metavar="…", help="the script's own").required = False
+
+
+def add_simulated_times(parser: Parser, source: str) -> None:
+    """Add the options of a simulated cluster; ``source`` says where the default compute time comes from."""
+    cost = parser.add_argument_group("cluster and times")
+    add_option(cost, "--cluster", "NAME|FILE", "a cluster's name or its TOML file (default: ethernet_10g)")
+    add_option(cost, "--compute-s", "S", f"seconds of a worker's forward and backward (default: {source})", number)
+    add_option(
+        cost, "--update-s", "S", "seconds of its update, with --compute-s (default: 0; measured with it)", number
+    )
+    kinds = '"lognormal(sigma=0.3)", exponential, "pareto(alpha=2.5)" or "slow(workers=1, factor=3)"'
+    add_option(cost, "--stragglers", "KIND", f"slow workers: {kinds}; may be repeated", action="append")
+    add_option(
+        cost,
+        "--failures",
+        "F",
+        'failures of workers: "failures(mtbf_s=2.6e6, checkpoint_s=30, restart_s=120)"; every_s: time between '
+        "checkpoints",
+    )
+
+
+def add_file_options(group: argparse._ArgumentGroup) -> None:
+    """Add the options that name input files."""
+    add_option(group, "--config", "FILE", "TOML file with [task] and [plan]; options given here override it", Path)
+    add_option(group, "--data-dir", "DIR", "folder of the data (default: $MANYHANDS_DATA)", Path)
+
+
+def add_split_options(plan: argparse._ArgumentGroup, *, with_workers: bool = True) -> None:
+    """Add the options of a plan that mean the same in a script's own loop."""
+    add_option(plan, "--strategy", "STRATEGY", "how the workers agree on an update (default: synchronous)")
+    if with_workers:
+        add_option(plan, "--workers", "N", "number of workers (default: what the launcher started, or cores)", integer)
+    add_option(
+        plan, "--mesh", "AXES", "how workers divide data and model, e.g. data=2,tensor=2 (default: data=WORKERS)"
+    )
+    add_option(plan, "--tensor", "RULES", "how layers are cut, e.g. 'up=column, down=row', or a scheme (default: auto)")
+    add_option(
+        plan,
+        "--compress",
+        "COMPRESSOR",
+        "send compressed gradients: auto, or e.g. 'top_k(ratio=0.01)' (see: manyhands list compressors)",
+    )
+    add_option(
+        plan, "--buffers", "POLICY", "which buffers the model keeps: auto, average, rank0 or local (default: auto)"
+    )
+    add_option(
+        plan, "--shard", "STAGE", "what is divided: 1 optimizer state, 2 also gradients, 3 also parameters", integer
+    )
+    add_option(plan, "--threads", "N", "threads of each worker (default: 0, cores / workers)", integer)
+
+
+def add_precision_option(group: argparse._ArgumentGroup) -> None:
+    """Add ``--precision``."""
+    add_option(
+        group, "--precision", "P", "float32, bfloat16, float16, tf32 or flexpoint (simulated) (default: float32)"
+    )
+
+
+def add_placement_options(group: argparse._ArgumentGroup) -> None:
+    """Add the options for where a plan runs: transport, device, allocator, engine."""
+    transport = "how workers exchange data: auto, single, threads, shared, gloo, nccl or mpi (default: auto)"
+    add_option(group, "--transport", "T", transport)
+    add_option(group, "--device", "D", "auto, cpu or cuda (default: auto)")
+    add_option(group, "--allocator", "A", "tuned, or plain for glibc's malloc as it is (default: tuned)")
+    engines = "eager, native, compiled, graph, or auto: native where a rule expects a gain, else eager"
+    add_option(group, "--engine", "E", f"what computes gradients: {engines} (default: auto)")
+
+
+def add_cost_options(cost: argparse._ArgumentGroup) -> None:
+    """Add the options that choose how a step is predicted."""
+    add_option(
+        cost, "--cluster", "NAME|FILE", "a cluster's name or its TOML file (default: this machine, as calibrated)"
+    )
+    sources = "model steps from measured, operators or roofline, and do not run them (default: the best there is)"
+    add_option(cost, "--compute", "SOURCE", sources)
+    add_switch(cost, "--fresh", "measure again what was measured within the last day")
+
+
+def add_transports_option(parser: Parser, default: str) -> None:
+    """Add ``--transport`` as a list."""
+    add_option(parser, "--transport", "T,…", f"one or several (default: {default})", name_list, dest="transports")
+
+
+def add_trace_option(group: argparse._ArgumentGroup) -> None:
+    """Add ``--trace``."""
+    add_option(group, "--trace", "FILE.json", "record what each worker does when, for Perfetto", Path)
+
+
+def add_progress_option(parser: Any) -> None:
+    """Add ``--no-progress``."""
+    parser.add_argument("-q", "--no-progress", action="store_true", help="do not show progress")
+
+
+def add_accumulate_option(plan: argparse._ArgumentGroup) -> None:
+    """Add ``--accumulate``, which sets the plan's ``micro_batches`` for a user's loop."""
+    about = "batches of the loader that make one update (default: 1)"
+    add_option(plan, "--accumulate", "N", about, integer, earlier_name="--micro-batches", dest="micro_batches")

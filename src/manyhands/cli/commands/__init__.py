@@ -1,0 +1,84 @@
+"""The commands, one module each. Importing them does not import torch."""
+
+from __future__ import annotations
+
+import argparse
+from dataclasses import dataclass
+from typing import Protocol
+
+from manyhands.cli.arguments.parser import Parser
+from manyhands.cli.commands import (
+    add_worker,
+    advise,
+    calibrate,
+    check,
+    doctor,
+    list_names,
+    operators,
+    plan,
+    predict,
+    report,
+    run,
+    scale,
+    search,
+    simulate,
+    study,
+    train,
+    verify,
+)
+from manyhands.cli.output import Answer
+
+
+class CommandModule(Protocol):
+    """What the module of a command defines."""
+
+    def add_options(self, parser: Parser) -> None:
+        """Add the command's options."""
+
+    def execute(self, args: argparse.Namespace) -> Answer:
+        """Call the library, and return the result as a document."""
+
+
+@dataclass(frozen=True)
+class Command:
+    """A command's name, its module, and its line in ``--help``."""
+
+    name: str
+    module: CommandModule
+    summary: str
+
+
+#: The commands by their heading in ``--help``.
+GROUPS = {
+    "train": (
+        Command("train", train, "train a model with one plan, on this machine or under a launcher"),
+        Command("run", run, "run a script with its own training loop (mh.join) on several workers"),
+        Command("add-worker", add_worker, "add a worker to a run in progress on this machine"),
+        Command("join", add_worker, "the same as add-worker"),
+    ),
+    "estimate": (
+        Command("plan", plan, "show what each worker would hold and send, without training"),
+        Command("predict", predict, "predict what a plan costs before it runs: time of a step, bytes, memory"),
+        Command("simulate", simulate, "simulate a plan on a cluster that you do not have"),
+        Command("scale", scale, "simulate the time and money that a result takes as workers grow"),
+        Command("advise", advise, "time a training script and estimate its speed-up with more workers"),
+        Command("calibrate", calibrate, "measure this machine for predictions, in two minutes"),
+    ),
+    "compare": (
+        Command("study", study, "compare plans in a report; by default: how much faster than PyTorch, and how"),
+        Command("search", search, "find the fastest of many plans, and how many workers are worth it"),
+        Command(
+            "operators", operators, "choose the fastest algorithm for each layer, within a workspace or a deadline"
+        ),
+        Command("report", report, "write the report of a study again"),
+    ),
+    "diagnose": (
+        Command("check", check, "check that a training script learns on several workers what it does in one process"),
+        Command("doctor", doctor, "show what works on this machine, what is missing and how to get it"),
+        Command("verify", verify, "check that every strategy trains as one process does, on this machine"),
+        Command(
+            "list", list_names, "list the names of strategies, models, data sets and more; with a kind, its details"
+        ),
+    ),
+}
+COMMANDS = {command.name: command for group in GROUPS.values() for command in group}

@@ -1,0 +1,32 @@
+"""``manyhands add-worker``: add a worker to a run in progress."""
+
+from __future__ import annotations
+
+import argparse
+from pathlib import Path
+
+from manyhands.cli.arguments.parser import Parser
+from manyhands.cli.arguments.settings import get_given
+from manyhands.cli.arguments.shared_options import (
+    add_option,
+)
+from manyhands.cli.arguments.values import number
+from manyhands.cli.output import Answer
+
+
+def add_options(parser: Parser) -> None:
+    """Add the command's options."""
+    parser.add_argument("folder", type=Path, metavar="RUN", help="the run's folder, its --out")
+    add_option(
+        parser, "--timeout", "SECONDS", "longest wait for the new worker (default: 120)", number, dest="timeout_s"
+    )
+
+
+def execute(args: argparse.Namespace) -> Answer:
+    """Run the command."""
+    from manyhands.launch.add_worker_requests import request_worker
+    from manyhands.reports.document import Document
+
+    answer = request_worker(args.folder, **get_given(args, "timeout_s"))
+    line = "A worker has joined at step {step}, after a pause of {pause_s:.2f} s; there are {workers} now."
+    return Answer(Document([line.format(**answer)], answer))

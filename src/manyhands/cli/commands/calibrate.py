@@ -1,0 +1,35 @@
+"""``manyhands calibrate``: measure this machine and write a cluster file."""
+
+from __future__ import annotations
+
+import argparse
+from pathlib import Path
+
+from manyhands._internal.fast_import import importing
+from manyhands.cli.arguments.parser import Parser
+from manyhands.cli.arguments.settings import get_given
+from manyhands.cli.arguments.shared_options import (
+    add_option,
+    add_progress_option,
+    add_switch,
+    add_transports_option,
+)
+from manyhands.cli.output import Answer
+
+
+def add_options(parser: Parser) -> None:
+    """Add the command's options."""
+    add_option(parser, "--out", "FILE.toml", "write a cluster file (default: the user's cache)", Path)
+    add_switch(parser, "--quick", "take only 20 s: fewer sizes, two workers, no operators")
+    add_transports_option(parser, "those of shared,threads,gloo,mpi that work here")
+    add_progress_option(parser)
+
+
+def execute(args: argparse.Namespace) -> Answer:
+    """Run the command."""
+    with importing():
+        from manyhands import api
+    from manyhands.cli.documents.calibrate import build_document
+
+    calibrated = api.calibrate(progress="no_progress" not in args, **get_given(args, "out", "quick", "transports"))
+    return Answer(build_document(calibrated))

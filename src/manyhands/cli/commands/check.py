@@ -1,0 +1,55 @@
+"""``manyhands check``: compare a script on several workers with the same script in one process."""
+
+from __future__ import annotations
+
+import argparse
+
+from manyhands._internal.fast_import import importing
+from manyhands.cli.arguments.parser import Parser
+from manyhands.cli.arguments.settings import get_dry_run_settings, get_given, start_fork_server
+from manyhands.cli.arguments.shared_options import (
+    DRY_RUN,
+    add_accumulate_option,
+    add_dry_run_options,
+    add_option,
+    add_placement_options,
+    add_split_options,
+)
+from manyhands.cli.arguments.values import integer, number
+from manyhands.cli.output import Answer
+
+
+def add_options(parser: Parser) -> None:
+    """Add the command's options."""
+    parser.epilog = (
+        "The script runs as plain PyTorch and on the workers, from the same seed, and is killed after some steps.\n"
+        "Gradients and updates are compared. Dropout, BatchNorm statistics and random draws for each sample are made\n"
+        "the same in both runs. Strategies such as local, and compression, are not meant to equal one process.\n"
+        f"{DRY_RUN}\n"
+        "Exit status: 0 equal, 1 not equal or the script failed, 2 bad input."
+    )
+    add_option(parser, "--workers", "N", "number of workers; 3 also divides batches unevenly (default: 2)", integer)
+    add_option(parser, "--steps", "N", "steps to compare (default: 5)", integer)
+    add_option(
+        parser, "--seed", "N", "seed of torch, NumPy and random, unless the script sets one (default: 0)", integer
+    )
+    add_option(parser, "--timeout", "SECONDS", "longest time for each run (default: 300)", number, dest="timeout_s")
+    plan = parser.add_argument_group("how the work is split, as for manyhands run")
+    add_split_options(plan, with_workers=False)
+    add_accumulate_option(plan)
+    add_placement_options(plan)
+    add_dry_run_options(parser)
+
+
+def execute(args: argparse.Namespace) -> Answer:
+    """Run the command."""
+    start_fork_server(args)
+    with importing():
+        from manyhands.cli.documents.check import build_document
+        from manyhands.plan import Plan
+        from manyhands.user_loop.check import procedure as checking
+
+    plan_options = get_given(args, *(name for name in vars(Plan()) if name != "timeout_s"))
+    settings = get_given(args, "steps", "seed", "timeout_s") | get_dry_run_settings(args)
+    verdict = checking.check(args.script, args.arguments, plan_options, **settings)
+    return Answer(build_document(verdict), 0 if verdict.is_equal else 1)

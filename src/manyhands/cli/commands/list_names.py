@@ -1,0 +1,30 @@
+"""``manyhands list``: list the names in every registry, or one kind in detail."""
+
+from __future__ import annotations
+
+import argparse
+
+from manyhands.cli.arguments.parser import Parser
+from manyhands.cli.output import Answer
+
+#: The kinds that ``manyhands list`` can list.
+KINDS = (
+    *("strategies", "aggregations", "compressors", "transports", "models", "data", "losses", "metrics", "optimizers"),
+    *("schedules", "engines", "operators", "partitions", "schemes", "pipelines", "clusters", "formulas"),
+    *("stragglers", "failures"),
+)
+
+
+def add_options(parser: Parser) -> None:
+    """Add the command's options."""
+    parser.add_argument("kind", nargs="?", default=None, metavar="KIND", help=", ".join(KINDS))
+
+
+def execute(args: argparse.Namespace) -> Answer:
+    """Run the command."""
+    from manyhands.cli.documents.list_names import build_details_document, build_names_document
+    from manyhands.diagnostics import listing
+
+    if args.kind is None:
+        return Answer(build_names_document(listing.names()))
+    return Answer(build_details_document(args.kind, listing.details(args.kind)))

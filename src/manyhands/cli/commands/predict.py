@@ -1,0 +1,34 @@
+"""``manyhands predict``: predict what one plan costs."""
+
+from __future__ import annotations
+
+import argparse
+
+from manyhands._internal.fast_import import importing
+from manyhands.cli.arguments.parser import Parser
+from manyhands.cli.arguments.request import requested
+from manyhands.cli.arguments.settings import get_given
+from manyhands.cli.arguments.shared_options import (
+    add_cost_options,
+    add_file_options,
+    add_task_and_plan,
+)
+from manyhands.cli.output import Answer
+
+
+def add_options(parser: Parser) -> None:
+    """Add the command's options."""
+    add_task_and_plan(parser)
+    add_cost_options(parser.add_argument_group("cluster and times"))
+    add_file_options(parser.add_argument_group("the run"))
+
+
+def execute(args: argparse.Namespace) -> Answer:
+    """Run the command."""
+    with importing():
+        from manyhands import api
+    from manyhands.cli.documents.run_summary import build_predict_document
+
+    task, split, _ = requested(args)
+    prediction = api.predict(task, split, **get_given(args, "cluster", "compute", "fresh", "data_dir"))
+    return Answer(build_predict_document(task, prediction))

@@ -1,0 +1,31 @@
+"""``manyhands report``: write the report of a study's folder again."""
+
+from __future__ import annotations
+
+import argparse
+from pathlib import Path
+
+from manyhands.cli.arguments.parser import Parser
+from manyhands.cli.arguments.shared_options import (
+    add_option,
+)
+from manyhands.cli.output import Answer
+
+
+def add_options(parser: Parser) -> None:
+    """Add the command's options."""
+    parser.add_argument("folder", type=Path, metavar="DIR", help="folder of a study")
+    help_text = "also write the rows as .csv or .parquet; may be repeated"
+    add_option(parser, "--export", "FILE", help_text, Path, dest="exports", action="append")
+
+
+def execute(args: argparse.Namespace) -> Answer:
+    """Run the command."""
+    from manyhands.studies import result as reporting
+
+    result = reporting.report(args.folder)
+    for path in getattr(args, "exports", ()):
+        from manyhands.studies import export
+
+        export.export(result.rows, path)
+    return Answer(reporting.build_document(result))

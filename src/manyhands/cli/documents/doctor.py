@@ -1,0 +1,21 @@
+"""Present the findings of ``manyhands doctor``."""
+
+from manyhands.diagnostics.doctor import Diagnosis
+from manyhands.reports.document import Definitions, Document, Element, Section
+
+_MARKS = {True: "+", False: "-", None: " "}
+
+
+def build_document(diagnosis: Diagnosis) -> Document:
+    """Show each finding with a mark, and below it how to fix a problem."""
+    blocks: list[Element] = []
+    for title, findings in diagnosis.sections.items():
+        pairs = []
+        for finding in findings:
+            pairs.append((f"{_MARKS[finding.ok]} {finding.name}", finding.value))
+            if finding.cure:
+                pairs.append(("", f"→ {finding.cure}"))
+        blocks += [Section(title, [Definitions(pairs)]), ""]
+    outcome = "works" if diagnosis.works else "does NOT work"
+    blocks.append(f"The default transport on this machine, {diagnosis.default_transport}, {outcome}.")
+    return Document(blocks, diagnosis.as_dict())

@@ -1,0 +1,35 @@
+"""Present the result of ``manyhands verify``."""
+
+from manyhands.diagnostics.verify import BATCH, STEPS, Row, Verdict
+from manyhands.reports.document import Document
+from manyhands.reports.table import Table
+
+_HEAD = ("strategy", "transport", "workers", "promise", "difference", "replicas", "bytes a step", "result")
+_LEFT_ALIGNED = frozenset(map(_HEAD.index, ("strategy", "transport", "promise", "replicas", "result")))
+
+
+def build_document(verdict: Verdict) -> Document:
+    """Show a row for each strategy and transport, and how many failed."""
+    total = len(verdict.rows)
+    failed = sum(not row.passed for row in verdict.rows)
+    table = Table(
+        _HEAD,
+        [_format_row(row) for row in verdict.rows],
+        left=_LEFT_ALIGNED,
+        title=f"{STEPS} steps of {verdict.optimizer} on batches of {BATCH} in float64, against plain torch:",
+        remarks=(f"{failed} of {total} failed." if failed else f"All {total} kept their promises.",),
+    )
+    return Document([table], verdict.as_dict())
+
+
+def _format_row(row: Row) -> tuple[str, ...]:
+    return (
+        row.strategy,
+        row.transport,
+        str(row.workers),
+        row.promise or "-",
+        f"{row.difference:.1e}" if row.promise in ("exact", "approximate") else "-",
+        {True: "identical", False: "DIFFER", None: "-"}[row.identical],
+        f"{row.counted_B:,.0f}",
+        "ok" if row.passed else f"FAILED: {row.problem}",
+    )
