@@ -1,7 +1,7 @@
 """Result dataclasses as dictionaries."""
 
 from dataclasses import dataclass
-from typing import NamedTuple
+from typing import NamedTuple, get_type_hints
 
 from manyhands._internal.records import JsonRecord
 
@@ -34,3 +34,7 @@ def test_nested_records_are_copied_with_their_own_keys_in_order():
     assert list(values["layers"][0]) == ["count", "costs"]
     values["layers"].clear()
     assert len(network.layers) == 1
+
+
+def test_the_base_class_adds_no_type_hints():
+    assert list(get_type_hints(Network)) == ["layers", "shape"]

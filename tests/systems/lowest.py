@@ -16,9 +16,9 @@ TESTS = {
     "torch": "tests/systems/test_checkout.py",
     "numpy": "tests/data/test_digits_and_synthetic.py",
     "safetensors": "tests/training/test_checkpoint.py::test_a_checkpoint_round_trips",
-    "rich": "tests/training/test_progress.py tests/studies/test_table.py",
+    "rich": "tests/training/test_progress.py tests/reports/test_study_table.py",
     "jinja2": "tests/studies/test_report_page.py::test_every_string_is_escaped",
-    "matplotlib": "tests/studies/test_report_drawing.py::test_each_kind_of_chart_is_small_and_the_same_every_time "
+    "matplotlib": "tests/reports/test_charts.py::test_each_kind_of_chart_is_small_and_the_same_every_time "
     "tests/training/test_outline.py::test_from_the_command_line",
     "tomli-w": "tests/cluster/test_cluster.py",
     "jaxtyping": "tests/communication/test_graphs.py",
@@ -27,7 +27,7 @@ TESTS = {
     "mpi4py": "tests/systems/test_limits.py::test_mpi_opens_a_window_that_fits_and_refuses_one_that_does_not",
     "mpich": "tests/systems/test_limits.py::test_mpi_opens_a_window_that_fits_and_refuses_one_that_does_not",
     "tensorboard": "tests/training/test_metrics.py::test_tensorboard_is_not_written_at_every_step",
-    "pyarrow": "tests/studies/test_report_export.py",
+    "pyarrow": "tests/reports/test_export.py",
     "wandb": "tests/training/test_trackers.py",
     "mlflow-skinny": "tests/training/test_trackers.py",
     "hatchling": "",  # builds the package when it is installed

@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Mapping
 from types import EllipsisType
-from typing import Any, ClassVar
+from typing import TYPE_CHECKING, Any, ClassVar
 
 
 class JsonRecord:
@@ -15,7 +15,9 @@ class JsonRecord:
     ``--json`` and of stored files, so renaming one of these attributes changes a format.
     """
 
-    _json_keys: ClassVar[tuple[str | EllipsisType, ...]] = (...,)
+    if TYPE_CHECKING:  # a study's store makes a column of everything that `get_type_hints` finds in a record
+        _json_keys: ClassVar[tuple[str | EllipsisType, ...]]
+    _json_keys = (...,)
 
     def as_dict(self) -> dict[str, Any]:
         """Return the record as plain values, ready for JSON."""
