@@ -108,7 +108,7 @@ def _run_s(entry: Ranked) -> float:
 def options_text(plan: Plan) -> str:
     """The options of ``train`` for what a search has chosen, as a shell takes them.
 
-    >>> options_text(Plan(strategy="local(every=4)", workers=2, threads=1))
+    >>> options_text(Plan(strategy="local(every=4)", workers=2, mesh=Mesh(data=2), threads=1))
     '--workers 2 --threads 1 --strategy "local(every=4)"'
     """
     table, usual = plan.as_table(), Plan(mesh=Mesh(data=plan.workers or 1)).as_table()
