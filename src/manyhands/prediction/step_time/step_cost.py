@@ -29,8 +29,9 @@ from manyhands.prediction.profiles.profile import StepProfile
 from manyhands.simulation.costs.exchange import Prices
 from manyhands.simulation.faults.stragglers import Delays, Recorded
 from manyhands.simulation.replica import sizes_of
-from manyhands.simulation.result import Clocks, Outcome
+from manyhands.simulation.result import Outcome
 from manyhands.simulation.simulator import summed_up
+from manyhands.simulation.sized import lockstep
 from manyhands.simulation.sized import run as sizes
 from manyhands.simulation.spans import Spans
 
@@ -152,23 +153,13 @@ def _replay_in_lockstep(
 
     measured_s = profile.factors * (profile.compute_s + profile.rest_s) + in_model_s + profile.update_s
     steps, measured_ranks = measured_s.shape
-    clock = np.zeros(workers)
-    wait_s = np.zeros(workers)
-    ends = []
-    for step, step_s in enumerate(measured_s[:, np.arange(workers) % measured_ranks], start=1):
-        clock = clock + step_s
-        if period and step % period == 0:
-            wait_s += clock.max() - clock
-            clock = np.full(workers, clock.max() + exchange_s * period)
-        ends.append(float(clock[0]))
+    steps_s = measured_s[:, np.arange(workers) % measured_ranks]
 
     counted = [(op, times) for op, times in profile.exchanges if op.purpose in ("step", "cut")]
     sent_B = sum(reference_B(op.name, op.payload_B, op.size) * times for op, times in counted)
     sent_B += plan.micro_batches * profile.sent_here_B
-    clocks = Clocks(
-        ends=ends,
-        last=clock.tolist(),
-        wait_s=wait_s.tolist(),
+    clocks = replace(
+        lockstep.replay(steps_s, workers, period=period, exchange_s=exchange_s * period),
         compute_s=float(profile.compute_s * steps),
         communicate_s=(exchange_s + in_model_s) * steps,
         update_s=profile.update_s * steps,

@@ -9,10 +9,11 @@ in a step, then waits for all, and does the same in every step.
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import replace
 
 import numpy as np
+from numpy.typing import NDArray
 
 from manyhands.simulation.costs.exchange import Prices
 from manyhands.simulation.faults.stragglers import Delays
@@ -23,24 +24,44 @@ from manyhands.simulation.sized import run as sizes
 STEPS = 2
 
 
+def replay(steps_s: Iterable[NDArray[np.float64]], workers: int, *, period: int, exchange_s: float) -> Clocks:
+    """Advance the clocks of workers that wait for the slowest after every ``period`` steps, and then exchange.
+
+    ``steps_s``: for each step, the seconds that every worker is busy; those of rank 0 add up to ``compute_s``.
+    ``exchange_s``: the cost of one exchange. With a ``period`` of 0 the workers never wait.
+    """
+    clocks = Clocks()
+    synchronized_at = 0.0
+    busy_s = np.zeros(workers)  # since then
+    wait_s = np.zeros(workers)
+    for step, step_s in enumerate(steps_s, start=1):
+        busy_s += step_s
+        clocks.compute_s += float(step_s[0])
+        if period and step % period == 0:
+            slowest_s = float(busy_s.max())
+            wait_s += slowest_s - busy_s
+            synchronized_at += slowest_s + exchange_s
+            busy_s.fill(0.0)
+        clocks.ends.append(synchronized_at + float(busy_s[0]))
+    return replace(clocks, last=(synchronized_at + busy_s).tolist(), wait_s=wait_s.tolist())
+
+
 def run(sized: sizes.Sized, prices: Callable[[], Prices]) -> Outcome:
     """Simulates a run of a strategy that is in `lockstep`."""
     workers, (steps, samples) = sized.workers, sized.extent()
     idle = replace(sized.cost, compute_s=0.0, points=())
     first = sizes.run(replace(sized.cut_to(STEPS), cost=idle, delays=Delays((), workers, 0)), prices).clocks
-    times, rest_s = steps / STEPS, first.step_s[-1]
-    clocks = Clocks(
-        communicate_s=times * first.communicate_s, update_s=times * first.update_s, sent_B=round(times * first.sent_B)
-    )
     shares = functools.cache(functools.partial(sizes.samples_of_all, 1 if sized.strategy.whole_batch else workers))
-    now, wait_s = 0.0, np.zeros(workers)
-    for turn, factors in zip(sized.turns(), sized.delays.rows(), strict=False):
-        compute_s = sized.cost.compute(shares(turn.total)) * factors
-        slowest_s = float(compute_s.max())
-        wait_s += slowest_s - compute_s
-        now += slowest_s + rest_s
-        clocks.compute_s += float(compute_s[0])
-        clocks.ends.append(now)
-    clocks.last, clocks.wait_s = [now] * workers, wait_s.tolist()
+    steps_s = (
+        sized.cost.compute(shares(turn.total)) * factors
+        for turn, factors in zip(sized.turns(), sized.delays.rows(), strict=False)
+    )
+    times = steps / STEPS
+    clocks = replace(
+        replay(steps_s, workers, period=1, exchange_s=first.step_s[-1]),
+        communicate_s=times * first.communicate_s,
+        update_s=times * first.update_s,
+        sent_B=round(times * first.sent_B),
+    )
     repeated = "every step exchanges what the second does"
     return Outcome(clocks, steps, samples, samples / sized.samples, "vectors", approximations=[repeated])
