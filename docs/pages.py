@@ -6,6 +6,7 @@ and back are made to fit the site, where all pages lie side by side; a link to s
 
 from __future__ import annotations
 
+import inspect
 import re
 from pathlib import Path
 from typing import Any
@@ -22,23 +23,6 @@ FROM_ROOT = {
     "index.md": "README.md",
     **{name: name for name in ("CONTRIBUTING.md", "SECURITY.md", "CHANGELOG.md")},
 }
-#: Of `manyhands`, what is used most.
-FIRST = (
-    "accelerate",
-    "Task",
-    "Plan",
-    "train",
-    "join",
-    "predict",
-    "simulate",
-    "search",
-    "Result",
-    "Measurement",
-    "Mesh",
-    "gather",
-)
-#: What a program may use beside it.
-MODULES = ("api", "data", "testing", "interfaces", "errors")
 
 
 def on_files(files: Any, config: Any) -> Any:
@@ -59,17 +43,20 @@ def on_page_markdown(markdown: str, **_: Any) -> str:
 
 
 def library() -> str:
-    """The public names, as their docstrings tell them."""
-    names = [
-        *FIRST,
-        *(name for name in manyhands.__all__ if name not in (*FIRST, "operators") and not name.startswith("_")),
+    """Return the reference of the stable API: ``manyhands.__all__``, and ``__all__`` of each module that it lists."""
+    exports = [getattr(manyhands, name) for name in manyhands.__all__]
+    parts = [
+        "# Library",
+        "Only the names on this page and those of `manyhands.integrations` are stable. Other modules may change.",
     ]
-    parts = ["# Library", "## manyhands"]
-    parts += [f"::: manyhands.{name}" + "\n    options: {members: false}" * (name != "LoopWorker") for name in names]
-    parts += ["## manyhands.operators"]
-    parts += [f"::: {path.replace(':', '.')}" for path in manyhands.operators.operators.values()]
-    for module in MODULES:
-        parts += [f"## manyhands.{module}", f"::: manyhands.{module}\n    options: {{show_root_heading: false}}"]
+    for module in (manyhands, *filter(inspect.ismodule, exports)):
+        parts.append(f"## {module.__name__}")
+        for name in module.__all__:
+            value = getattr(module, name)
+            if not (inspect.ismodule(value) or name.startswith("_")):
+                shows_members = name == "LoopWorker" or module is manyhands.extend
+                options = "inherited_members: true" if shows_members else "members: false"
+                parts.append(f"::: {module.__name__}.{name}\n    options: {{{options}}}")
     return "\n\n".join(parts) + "\n"
 
 

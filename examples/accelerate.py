@@ -11,7 +11,6 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 import manyhands as mh
-from manyhands.data import load
 
 EPOCHS = 10
 WIDTH = 32
@@ -35,7 +34,7 @@ class ResidualBlock(nn.Module):
 def main():
     torch.manual_seed(0)
 
-    digits = load("digits")
+    digits = mh.data.load("digits")
     train_loader = DataLoader(digits.train, batch_size=64, shuffle=True)
     test_loader = DataLoader(digits.test, batch_size=120)
     model = nn.Sequential(

@@ -13,9 +13,7 @@ import math
 from dataclasses import dataclass
 
 import manyhands as mh
-from manyhands.errors import NonFiniteLoss, Problem, Vetoed
-from manyhands.interfaces import Reference, Strategy, Traffic, Worker
-from manyhands.testing import check_strategy
+from manyhands.extend import Problem, Strategy, Traffic, Worker
 
 
 @dataclass(frozen=True)
@@ -23,14 +21,12 @@ class AndMask(Strategy):
     """The description: its fields are the strategy's options."""
 
     name = "and_mask"
-    paper = Reference("Parascandolo et al.", "Learning explanations that are hard to vary", 2020, "arXiv:2009.00329")
     identical = True  # all workers hold the same parameters after every step
 
     threshold: float = 0.5
 
-    def __post_init__(self):
-        if not 0 <= self.threshold <= 1:
-            raise ValueError(f"threshold={self.threshold}: it must be between 0 and 1")
+    def start(self, replica, comm):
+        return AndMaskWorker(replica, comm, self.threshold)
 
     def exact(self, setting):
         """Return whether N workers learn what one does: only if nothing is masked."""
@@ -44,9 +40,6 @@ class AndMask(Strategy):
     def problems(self, setting):
         """Reject, before any process starts, what the worker does not implement."""
         return [Problem("and_mask with clip", "it does not clip gradients.", "Remove clip.")] if setting.clip else []
-
-    def start(self, replica, comm):
-        return AndMaskWorker(replica, comm, self.threshold)
 
 
 class AndMaskWorker(Worker):
@@ -64,8 +57,8 @@ class AndMaskWorker(Worker):
             self.comm.all_reduce(votes).wait()  # a sum
             try:
                 self.comm.all_reduce(piece.grad, weight=weight).wait()  # a mean, weighted by each worker's samples
-            except Vetoed:
-                raise NonFiniteLoss(self.comm.step) from None
+            except mh.errors.Vetoed:
+                raise mh.errors.NonFiniteLoss(self.comm.step) from None
             piece.grad.mul_(votes.abs() >= self.min_votes)
             self.replica.apply(piece, 0, piece.flat.numel())  # the optimizer's step
         return loss
@@ -74,7 +67,7 @@ class AndMaskWorker(Worker):
 def main():
     # Raises AssertionError if `identical`, `exact` or `traffic` is untrue, or if one worker differs from plain PyTorch.
     for strategy in (AndMask(threshold=0.0), AndMask()):
-        row = check_strategy(strategy, workers=2)
+        row = mh.testing.check_strategy(strategy, workers=2)
         print(f"threshold {strategy.threshold}: {row.counted_B:.0f} bytes sent, {row.declared_B:.0f} declared")
 
     task = mh.Task(model="perceptron", data="digits", optimizer="sgd(lr=0.5)", batch_size=64, epochs=15)

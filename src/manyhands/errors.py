@@ -36,6 +36,25 @@ import re
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
+__all__ = [
+    "BadInput",
+    "CommunicationError",
+    "DamagedFile",
+    "DamagedPayload",
+    "DeadlineExceeded",
+    "Deadlock",
+    "FactoryFailed",
+    "InvalidPlan",
+    "ManyhandsError",
+    "NonFiniteLoss",
+    "OutOfStep",
+    "PeerLost",
+    "Problem",
+    "UnknownName",
+    "Vetoed",
+    "WorkerFailed",
+]
+
 #: Longest line of a message; only an oversized value that it quotes makes it longer.
 MAX_LINE_LENGTH = 1500
 #: C0 and C1 controls except tab and newline, and the overrides of the writing direction.

@@ -23,6 +23,8 @@ from manyhands.launch.worker_process import Member
 from manyhands.plan import strategy_from
 from manyhands.strategies.parameter_server.server import serving
 
+__all__ = ["check_strategy", "run_ranks"]
+
 #: The default limit for one call on all ranks.
 DEADLINE_S = 60.0
 

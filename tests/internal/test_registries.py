@@ -24,6 +24,7 @@ CATALOGUES = {
     "manyhands.cluster": "clusters",
     "manyhands.communication.compression": "compressors",
     "manyhands.models": "models",
+    "manyhands.optim": "optimizer_classes",
     "manyhands.data": "datasets",
     "manyhands.strategies": "strategies",
     "manyhands.strategies.robust": "aggregations",

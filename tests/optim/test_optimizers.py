@@ -13,7 +13,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from manyhands.errors import BadInput
-from manyhands.models import optimizer_classes
+from manyhands.optim import optimizer_classes
 from manyhands.optim.optimizers import (
     ELEMENTWISE,
     SLICE,

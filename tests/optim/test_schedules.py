@@ -9,7 +9,7 @@ from torch.optim import Optimizer
 from torch.optim import lr_scheduler as lrs
 
 from manyhands.errors import BadInput
-from manyhands.models import schedule_classes
+from manyhands.optim import schedule_classes
 from manyhands.optim.schedules import build
 
 

@@ -1,4 +1,4 @@
-"""Models, losses, metrics, optimizers and learning-rate schedules by name.
+"""Models, losses and metrics by name.
 
 The models are those of the survey's source systems and a transformer, small enough to study parallel training on one
 machine. Each table below maps a name to ``module:attribute``; a new entry is one file and one line here. A plan names
@@ -54,51 +54,12 @@ metric_functions = Catalogue(
     },
 )
 
-optimizer_classes = Catalogue(
-    "optimizer",
-    {
-        "sgd": "torch.optim:SGD",
-        "adam": "torch.optim:Adam",
-        "adamw": "torch.optim:AdamW",
-        "adagrad": "torch.optim:Adagrad",
-        "rmsprop": "torch.optim:RMSprop",
-        "adadelta": "torch.optim:Adadelta",
-        "adamax": "torch.optim:Adamax",
-        "nadam": "torch.optim:NAdam",
-        "radam": "torch.optim:RAdam",
-        "rprop": "torch.optim:Rprop",
-        "asgd": "torch.optim:ASGD",
-        "adafactor": "torch.optim:Adafactor",
-        "muon": "torch.optim:Muon",
-        "sparse_adam": "torch.optim:SparseAdam",
-        "lbfgs": "torch.optim:LBFGS",
-    },
-)
-
-schedule_classes = Catalogue(
-    "schedule",
-    {
-        "constant": "torch.optim.lr_scheduler:ConstantLR",
-        "step": "torch.optim.lr_scheduler:StepLR",
-        "multistep": "torch.optim.lr_scheduler:MultiStepLR",
-        "linear": "torch.optim.lr_scheduler:LinearLR",
-        "exponential": "torch.optim.lr_scheduler:ExponentialLR",
-        "polynomial": "torch.optim.lr_scheduler:PolynomialLR",
-        "cosine": "torch.optim.lr_scheduler:CosineAnnealingLR",
-        "cosine_restarts": "torch.optim.lr_scheduler:CosineAnnealingWarmRestarts",
-        "cyclic": "torch.optim.lr_scheduler:CyclicLR",
-        "onecycle": "torch.optim.lr_scheduler:OneCycleLR",
-    },
-)
-
 __all__ = [
     "build",
     "loss_functions",
     "metric_functions",
     "models",
-    "optimizer_classes",
     "returns_loss",
-    "schedule_classes",
 ]
 
 

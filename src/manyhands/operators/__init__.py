@@ -8,8 +8,9 @@ algorithms; `library`, `kernels`, `chain` and `updates` call the native library.
 torch.
 """
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
+from manyhands._internal.lazy_exports import export_lazily
 from manyhands._internal.registry import Catalogue
 
 if TYPE_CHECKING:
@@ -52,12 +53,5 @@ operators = Catalogue(
     },
 )
 
-
-def __getattr__(name: str) -> Any:
-    if name not in operators:
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    return operators.load(name)
-
-
-def __dir__() -> list[str]:
-    return sorted({*globals(), *operators})
+if not TYPE_CHECKING:
+    export_lazily(__name__, operators.values())

@@ -24,7 +24,7 @@ from manyhands._internal.factories import call, label
 from manyhands._internal.grammar import parse_call
 from manyhands._internal.torch_compat import adding_groups_without_compiler
 from manyhands.errors import BadInput, Problem
-from manyhands.models import optimizer_classes
+from manyhands.optim import optimizer_classes
 
 OptimizerSpec = str | Callable[..., Optimizer]
 

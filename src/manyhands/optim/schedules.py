@@ -15,7 +15,7 @@ from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 from manyhands._internal.factories import call, label
 from manyhands._internal.grammar import parse_call
 from manyhands.errors import BadInput
-from manyhands.models import schedule_classes
+from manyhands.optim import schedule_classes
 
 ScheduleSpec = str | Callable[[Optimizer], LRScheduler]
 

@@ -26,7 +26,7 @@ A parameter server supports the first three (`rule_of`), an update in slices all
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 import torch
@@ -191,52 +191,26 @@ def asgd_(theta: Tensor, g: Tensor, state: Sequence[Tensor], t: int, group: Mapp
 
 
 @dataclass(frozen=True)
-class Rule:
-    """One of the functions above, and its number of state vectors."""
-
-    apply: Apply
-    slots: int
-
-
-@dataclass(frozen=True)
 class VectorRule:
-    """One of the functions above, and torch's names of its state: vectors, then numbers."""
+    """One of the functions above, with torch's names for its state: vectors, then scalars."""
 
     apply: Apply
     vectors: tuple[str, ...]
     numbers: tuple[str, ...] = ()
 
-
-def vector_rule_of(optimizer: torch.optim.Optimizer, group: int = 0, *, fused: bool = False) -> VectorRule | None:
-    """The rule that equals ``optimizer`` on flat vectors in this process; None if there is none.
-
-    With ``maximize`` the caller has to negate the gradient. Only torch's own classes qualify, because a subclass may do
-    anything. Forms that round differently are left to torch: ``fused``, ``foreach`` (except for SGD, where it is the
-    same), ``capturable``, ``differentiable``, and hyper-parameters that are tensors. A caller that runs the fused
-    kernel itself says ``fused``.
-    """
-    g, kind = optimizer.param_groups[group], type(optimizer)
-    if _has_hooks(optimizer) or g.get("capturable") or g.get("differentiable") or (g.get("fused") and not fused):
-        return None
-    if any(isinstance(x, Tensor) for name, x in g.items() if name != "params"):
-        return None
-    if any(isinstance(beta, Tensor) for beta in g.get("betas", ())):
-        return None
-    if kind is torch.optim.SGD:
-        return VectorRule(sgd_, ("momentum_buffer",) if g["momentum"] else ())
-    if g.get("foreach"):
-        return None
-    if kind in (torch.optim.Adam, torch.optim.AdamW):
-        return VectorRule(adam_, ("exp_avg", "exp_avg_sq", *(["max_exp_avg_sq"] if g["amsgrad"] else [])))
-    if kind is torch.optim.RMSprop:
-        buffer, mean = ["momentum_buffer"] if g["momentum"] > 0 else [], ["grad_avg"] if g["centered"] else []
-        return VectorRule(rmsprop_, ("square_avg", *buffer, *mean))
-    return _RULES_WITHOUT_OPTIONS.get(kind)
+    @property
+    def slots(self) -> int:
+        """The number of state vectors."""
+        return len(self.vectors)
 
 
-#: Rules whose state does not depend on options.
-_RULES_WITHOUT_OPTIONS: dict[type[torch.optim.Optimizer], VectorRule] = {
+#: The rule of each optimizer with default options. Subclasses have none, since they may override anything.
+_RULES: dict[type[torch.optim.Optimizer], VectorRule] = {
+    torch.optim.SGD: VectorRule(sgd_, ()),
     torch.optim.Adagrad: VectorRule(adagrad_, ("sum",)),
+    torch.optim.Adam: VectorRule(adam_, ("exp_avg", "exp_avg_sq")),
+    torch.optim.AdamW: VectorRule(adam_, ("exp_avg", "exp_avg_sq")),
+    torch.optim.RMSprop: VectorRule(rmsprop_, ("square_avg",)),
     torch.optim.Adadelta: VectorRule(adadelta_, ("square_avg", "acc_delta")),
     torch.optim.Adamax: VectorRule(adamax_, ("exp_avg", "exp_inf")),
     torch.optim.NAdam: VectorRule(nadam_, ("exp_avg", "exp_avg_sq"), ("mu_product",)),
@@ -244,33 +218,57 @@ _RULES_WITHOUT_OPTIONS: dict[type[torch.optim.Optimizer], VectorRule] = {
     torch.optim.Rprop: VectorRule(rprop_, ("prev", "step_size")),
     torch.optim.ASGD: VectorRule(asgd_, ("ax",), ("eta", "mu")),
 }
+#: The state vector that an option adds to a rule, in the order in which the rules expect them.
+_OPTIONAL_VECTORS: dict[Apply, dict[str, str]] = {
+    sgd_: {"momentum": "momentum_buffer"},
+    adam_: {"amsgrad": "max_exp_avg_sq"},
+    rmsprop_: {"momentum": "momentum_buffer", "centered": "grad_avg"},
+}
+#: The rules that a parameter server can apply.
+SERVER_RULES = (sgd_, adagrad_, adam_)
 
 
-def _has_hooks(optimizer: torch.optim.Optimizer) -> bool:
-    """Whether step hooks are registered, for this optimizer or for all."""
-    return has_step_hooks(optimizer) or has_global_step_hooks()
+def _find_rule(optimizer: torch.optim.Optimizer, options: Mapping[str, Any]) -> VectorRule | None:
+    """Return the rule for a parameter group; None if there is none, or if it would skip the optimizer's own hooks."""
+    rule = _RULES.get(type(optimizer))
+    if rule is None or has_step_hooks(optimizer) or options.get("differentiable"):
+        return None
+    if isinstance(options.get("lr"), Tensor):
+        return None
+    optional = [vector for option, vector in _OPTIONAL_VECTORS.get(rule.apply, {}).items() if options[option]]
+    return replace(rule, vectors=(*rule.vectors, *optional))
 
 
-def rule_of(optimizer: torch.optim.Optimizer, group: int = 0) -> Rule | None:
-    """The rule that a server applies instead of ``optimizer``; None if servers do not support it.
+def vector_rule_of(optimizer: torch.optim.Optimizer, group: int = 0, *, fused: bool = False) -> VectorRule | None:
+    """Return the rule that equals ``optimizer.step()`` in this process bit for bit; None if torch has to run the step.
 
-    Only torch's own classes qualify, because a subclass may do anything.
+    Torch runs it if there are global step hooks, and in the variants that round differently: ``fused``, ``foreach``
+    (except for SGD), ``capturable``, and hyperparameters that are tensors. A caller that runs the fused kernel itself
+    passes ``fused``. With ``maximize`` the caller has to negate the gradient.
     """
-    g = optimizer.param_groups[group]
-    if g.get("maximize") or g.get("amsgrad") or g.get("differentiable") or g.get("fused"):
+    options = optimizer.param_groups[group]
+    rule = _find_rule(optimizer, options)
+    if rule is None or has_global_step_hooks() or options.get("capturable") or (options.get("fused") and not fused):
         return None
-    if isinstance(g.get("lr"), Tensor) or has_step_hooks(optimizer):
+    hyperparameters = [*(value for name, value in options.items() if name != "params"), *options.get("betas", ())]
+    if any(isinstance(value, Tensor) for value in hyperparameters):
         return None
-    kind = type(optimizer)
-    if kind is torch.optim.SGD:
-        return Rule(sgd_, 1 if g["momentum"] else 0)
-    if kind is torch.optim.Adagrad:
-        return Rule(adagrad_, 1)
-    if kind in (torch.optim.Adam, torch.optim.AdamW):
-        return Rule(adam_, 2)
-    return None
+    return None if options.get("foreach") and rule.apply is not sgd_ else rule
+
+
+def rule_of(optimizer: torch.optim.Optimizer, group: int = 0) -> VectorRule | None:
+    """Return the rule that a parameter server applies instead of ``optimizer``; None if servers do not support it.
+
+    A server cannot fall back to torch's step, so it accepts ``foreach`` and ``capturable``, and global step hooks,
+    which it does not call.
+    """
+    options = optimizer.param_groups[group]
+    rule = _find_rule(optimizer, options)
+    if rule is None or rule.apply not in SERVER_RULES:
+        return None
+    return None if any(options.get(name) for name in ("maximize", "amsgrad", "fused")) else rule
 
 
 def served(optimizer: torch.optim.Optimizer) -> bool:
-    """Whether a parameter server can apply ``optimizer``."""
+    """Return whether a parameter server can apply ``optimizer``."""
     return all(rule_of(optimizer, i) is not None for i in range(len(optimizer.param_groups)))

@@ -15,7 +15,8 @@ from manyhands._internal.registry import Catalogue
 from manyhands.communication.compression import compressors
 from manyhands.data import datasets
 from manyhands.errors import BadInput
-from manyhands.models import loss_functions, models, optimizer_classes, schedule_classes
+from manyhands.models import loss_functions, models
+from manyhands.optim import optimizer_classes, schedule_classes
 from manyhands.parallelism import cut_strategies
 from manyhands.parallelism.pipeline import schedules
 from manyhands.parallelism.tensor import schemes

@@ -77,6 +77,4 @@ def check_name(engine: object) -> UnknownName | Problem | None:
         return Problem(f"engine={engine!r}", str(e), "E.g. engine=auto.")
     if isinstance(cls, type) and issubclass(cls, Engine):
         return None
-    return Problem(
-        f"engine={engine!r}", "an engine is a subclass of manyhands.engines.engine:Engine.", "E.g. engine=auto."
-    )
+    return Problem(f"engine={engine!r}", "an engine is a subclass of manyhands.extend.Engine.", "E.g. engine=auto.")

@@ -26,30 +26,27 @@ from manyhands.communication.communicator import Communicator
 from manyhands.communication.compression.common.layout import Layout
 from manyhands.communication.compression.compressor import Compressor
 from manyhands.engines import engines
+from manyhands.engines.engine import Forward
 from manyhands.errors import BadInput
-from manyhands.interfaces import BUCKET_B, Batch, Block, Piece, Ready, StateSlice, buffers_of, rows_of
+from manyhands.interfaces import BUCKET_B, Batch, Block, Piece, Ready, StateSlice, buffers_of
 from manyhands.interfaces.guard import LossScale
-from manyhands.models.loss_counts import counter, is_users, weight_of
-from manyhands.models.loss_terms import Terms, UsersLoss, own_loss
+from manyhands.models.loss_counts import is_users
+from manyhands.models.loss_terms import UsersLoss
 from manyhands.operators.common.user_code import find_user_method
 from manyhands.replica import views
 from manyhands.replica.buckets import Announcer, runs
-from manyhands.replica.flat_model import FlatModel
 from manyhands.replica.flex16 import Flex16
-from manyhands.replica.precision import AUTOCAST
+from manyhands.replica.parameter_usage import ParameterUsage
+from manyhands.replica.passes import LastPass as LastPass
+from manyhands.replica.passes import ModelWithLoss
+from manyhands.replica.passes import arguments as arguments
 from manyhands.replica.sparse_tables import take_gradient
-from manyhands.replica.updates.slice_update import Span
 from manyhands.replica.verified_step import CheckedStep
-from manyhands.replica.whole_batch import WholeBatch
 
 if TYPE_CHECKING:
     from manyhands.engines.tape.follower import Follower
-    from manyhands.parallelism.pipeline.runtime import Pipeline
 
 log = logging.getLogger(__name__)
-
-#: Called with the loss and its count right before the backward pass that makes gradients final.
-LastPass = Callable[[Tensor, float], None]
 
 #: Beyond this size, the calls for single parameters cost little, and one float32 sum loses accuracy.
 MAX_FLAT_NORM_ELEMENTS = 2**20
@@ -57,7 +54,7 @@ MAX_FLAT_NORM_ELEMENTS = 2**20
 _NOTHING = contextlib.nullcontext()
 
 
-class DataReplica(FlatModel):
+class DataReplica(ModelWithLoss):
     """A `FlatModel` that computes gradients from batches; `contract.Replica` describes its methods.
 
     - ``shares``: number of shares of a batch, by which a loss that is a sum is scaled (default: the mesh's data axis)
@@ -66,12 +63,13 @@ class DataReplica(FlatModel):
       rows with the others (see `whole_batch`); layers that communicate by themselves do not need it
     """
 
-    #: Runs micro-batches through this worker's stages, if the model is cut into stages.
-    pipeline: Pipeline | None = None
+    #: The runtime that a pipelined subclass runs its stages with; its type belongs to a higher layer.
+    pipeline: Any = None
     #: False if this replica moves parameters itself.
     parameters_stay = True
-    #: The fewest samples of a micro-batch: 2 if the model cannot normalise a single one.
-    fewest = 1
+    #: Whether a lone eager worker on a GPU may copy its gradients into the flat buffers after backward (see
+    #: `views.collecting`). A subclass that reads the flat gradients during its passes must set this to False.
+    supports_collected_gradients = True
 
     def __init__(
         self,
@@ -92,58 +90,49 @@ class DataReplica(FlatModel):
         engine: str = "eager",
         in_step: bool = False,
     ) -> None:
-        self._micro_batches = micro_batches
         self._format = Flex16(model) if precision == "flexpoint" else None
         super().__init__(
             model,
             optimizer,
+            loss,
             comm,
+            micro_batches=micro_batches,
+            precision=precision,
+            shares=shares,
+            in_step=in_step,
             # Rounding weights in shared memory would hide overflows from the other workers.
             common=common and self._format is None,
-            l2=float(getattr(loss, "l2", 0.0)),
             sparse=sparse,
             blocks=blocks,
             divided=divided,
         )
-        self.loss, self.clip = loss, clip
+        self.clip = clip
         #: Computes the whole model's outputs, if all ranks of a replica call it with the same inputs.
         self.answering: nn.Module = model
         self.compute_s = self.count = 0.0
-        self._shares = comm.mesh["data"] if shares is None else shares
-        self._counter = counter(loss, model)
-        #: The terms of a loss that names them.
-        self.terms = loss.terms if isinstance(loss, UsersLoss) else Terms(self._counter)
-        self._in_use: set[str] = set()  # parameters that a backward pass has reached: here or, once settled, anywhere
-        self._unsettled = set(range(len(self.pieces)))  # pieces that may have parameters not in use
-        self._warned = self._watches_every_step = False
+        self._usage = ParameterUsage(self.spans)
+        self._has_warned_of_unused = False
         self._bucket_B = bucket_B
         self._announcer: Announcer | None = None
-        self._whole = WholeBatch(model, comm, micro_batches=micro_batches, in_step=in_step)
-        self._autocast: Callable[[], Any] = lambda: _NOTHING
-        if precision in AUTOCAST:
-            device = next((p.device.type for p in model.parameters()), "cpu")
-            self._autocast = lambda: torch.autocast(device, dtype=AUTOCAST[precision])
         self.loss_scale = LossScale(self.pieces[0].flat.device) if precision == "float16" else None
         self._views = [(s.parameter, s.parameter.grad) for group in self.spans for s in group]
         self._view_cycle = itertools.cycle(self._views)
         self._homes = views.Homes(p for p, _ in self._views if self.parameters_stay)
         # A gradient that is sent during backward, or added to by further passes, must be in its vector at once.
-        one_pass = type(self) is DataReplica and comm.size == micro_batches == 1 and engine == "eager"
+        one_pass = self.supports_collected_gradients and comm.size == micro_batches == 1 and engine == "eager"
         collects = one_pass and not self._tables and self._format is None and self.pieces[0].flat.is_cuda
         self._dense_views = [(p, grad) for p, grad in self._views if grad is not None]
         self._always_collects = collects
-        self._callable_model: Callable[..., Any] = model
+        self._wrapped_forward: Forward | None = None
         self._engine: CheckedStep | None = None
         self._follower: Follower | None = None
         is_small = sum(piece.flat.numel() for piece in self.pieces) <= MAX_FLAT_NORM_ELEMENTS
         self._is_small_native = engine == "native" and is_small and not self._tables
         # Torch's calls cost more while a follower watches. A user's count may depend on the forward pass.
         self._counts_first = engine == "native" and not (loss is None or isinstance(loss, UsersLoss) or is_users(loss))
-        self._is_collecting = False
         self._buffer_tables: list[Mapping[str, Any]] = []
         self._searched_at = (0, 0)  # checked passes and buffers at the last search for buffers
         self._was_recorded = False  # whether all passes of the last step were
-        self._are_all_used = False  # whether the spans and `_in_use` say so
         if engine != "eager":
             self._start(engine)
 
@@ -154,8 +143,7 @@ class DataReplica(FlatModel):
         self.answering = program.answers or self.model
         self._follower = program.follower
         if program.wrap is not None:
-            plain, wrapped = self._forward, program.wrap(self._forward)
-            self._forward = lambda inputs, target: (plain if self._whole.is_used else wrapped)(inputs, target)  # type: ignore[method-assign]
+            self._wrapped_forward = program.wrap(self._forward_unwrapped)
         if program.step is not None:
             parameters = [s.parameter for group in self.spans for s in group]
             self._engine = CheckedStep(program.step, name, parameters, sums=self._sums(), warns=self._comm.rank == 0)
@@ -248,114 +236,15 @@ class DataReplica(FlatModel):
         norm: Tensor = torch.linalg.vector_norm(parts[0] if len(parts) == 1 else torch.cat(parts))
         return norm
 
-    def _passes(self, batch: Batch, last_pass: LastPass) -> tuple[Tensor, float]:
-        if batch.count == 0:
-            return torch.zeros(()), 1.0 if self._sums() else 0.0
-        if self._micro_batches > 1:
-            return self._many_passes(batch, last_pass)
-        early_count = self._weight(batch.inputs, batch.target, batch.count) if self._counts_first else None
-        result = self._forward(batch.inputs, batch.target)
-        if isinstance(result, Tensor):
-            count = self._weight(batch.inputs, batch.target, batch.count) if early_count is None else early_count
-            objective = _mean(result, count)
-            loss = objective.detach()
-        else:
-            total, counted = result
-            count = 1.0 if counted is None else self._whole.count(float(counted))
-            objective = self._summed(total) if counted is None else total / (count or 1.0)
-            loss = total.detach() / (count or 1.0)
-        self._whole.weight = count
-        if not self._whole.is_used:  # otherwise gradients would be sent between the exchanges within backward
-            last_pass(loss, count)
-        self._backward(objective)
-        return loss, count
-
-    def _weight(self, inputs: Any, target: Any, samples: int) -> float:
-        """The weight of a mean loss over ``samples`` samples in a mean over shares."""
-        return weight_of(self._counter, inputs, target, samples)
-
-    def _total(self, result: Any, inputs: Any, target: Any, samples: int) -> tuple[Tensor, float]:
-        """The loss summed over ``samples`` samples, and its count; ``result`` is what the loss returned for them."""
-        if isinstance(result, Tensor):
-            weight = self._weight(inputs, target, samples)
-            return _mean(result, weight) * weight, weight
-        total, counted = result
-        if counted is None:
-            self._summed(total)  # raises if the loss does not declare that it is a sum
-        return total, float(samples if counted is None else counted)
-
-    def _passes_for(self, batch: Batch) -> int:
-        """The number of micro-batches; where passes exchange rows, it must not depend on what the model needs."""
-        return min(self._micro_batches, max(batch.count // (1 if self._whole.exchanges else self.fewest), 1))
-
-    def _many_passes(self, batch: Batch, last_pass: LastPass) -> tuple[Tensor, float]:
-        """Forward and backward of (nearly) equal micro-batches in turn; gradients add up in place."""
-        n, m = batch.count, self._passes_for(batch)
-        loss, count, counts_itself = torch.zeros(()), 0.0, False
-        whole = self._weight(batch.inputs, batch.target, n)
-        for k in range(m):
-            lo, hi = k * n // m, (k + 1) * n // m
-            inputs, target = rows_of(batch.inputs, lo, hi), rows_of(batch.target, lo, hi)
-            result = self._forward(inputs, target)
-            if isinstance(result, Tensor):
-                weight = self._weight(inputs, target, hi - lo)
-                count += weight
-                if weight == 0:  # the mean of nothing is NaN
-                    del result
-                    continue
-                self._whole.weight, objective = whole, result * (weight / whole)
-                loss = loss + objective.detach()
-            else:
-                total, counted = result
-                counts_itself, self._whole.weight = counted is not None, 1.0  # gradients are divided at the end
-                objective = self._summed(total) if counted is None else total
-                loss, count = loss + total.detach(), count + float(counted) if counts_itself else 1.0
-                del total, counted
-            if k == m - 1 and not counts_itself and not self._whole.is_used:
-                last_pass(loss, count)
-            self._backward(objective)
-            del result, objective  # a CUDA graph cannot be captured while an earlier pass's nodes are alive
-        if counts_itself:
-            count = self._whole.count(count)
-            for i, piece in enumerate(self.pieces):
-                is_scattered = piece.width or self._is_collecting
-                for grad in [s.parameter.grad for s in self.spans[i]] if is_scattered else [piece.grad]:
-                    if grad is not None:  # None: the batch has not used this parameter
-                        grad.div_(count or 1.0)
-            loss = loss / (count or 1.0)
-        return loss, count
-
     def _forward(self, inputs: Any, target: Any) -> Any:
+        if self._wrapped_forward is None or self._whole.is_used:
+            return self._forward_unwrapped(inputs, target)
+        return self._wrapped_forward(inputs, target)
+
+    def _forward_unwrapped(self, inputs: Any, target: Any) -> Any:
         if self._follower is not None and not (self._whole.is_used or (self._engine and self._engine.is_comparing)):
             self._follower.begin()
-        with self._autocast():
-            if self.loss is not None:
-                return self.loss(self._callable_model(inputs), target)
-            outputs = self._callable_model(*arguments(inputs, target, self.loss))
-            return own_loss(outputs, target, self.terms)
-
-    def _sums(self) -> bool:
-        return getattr(self.loss, "reduction", "mean") == "sum"
-
-    def regroup(self, comm: Communicator) -> None:
-        self._comm, self._shares = comm, comm.size
-
-    def share(self, batch: Batch) -> float:
-        if self._sums() or batch.total is None:
-            return 1 / self._shares
-        return batch.count / batch.total
-
-    def _summed(self, total: Tensor) -> Tensor:
-        """A sum over a share, scaled so that the mean over shares is the sum over the batch.
-
-        The loss has to declare ``reduction='sum'``: a worker with an empty share never calls it, but must know this.
-        """
-        if not self._sums():
-            raise BadInput(
-                "the loss returned (total, None), a sum over samples, but it has no reduction='sum'. Give it that "
-                "attribute (my_loss.reduction = 'sum'), or return a mean or (total, count)."
-            )
-        return total * self._shares if self._shares > 1 else total
+        return super()._forward(inputs, target)
 
     def coded(self, compressor: Compressor, layout: Layout, encoded: float, decoded: float) -> None:
         """See `contract.Replica.coded`; does nothing, as real time needs no accounting."""
@@ -364,20 +253,12 @@ class DataReplica(FlatModel):
 
     @contextlib.contextmanager
     def _collect(self) -> Iterator[None]:
-        """Start the passes without gradients, so that none is set to zero first; replaces `_watch`."""
+        """Run the passes without existing gradients, so that none has to be zeroed first; replaces `_watch`."""
         with views.collecting(self._dense_views) as unused:
             yield
         if not self.watching:
             return
-        if unused or not self._are_all_used:
-            if self._watches_every_step:
-                self._in_use.clear()
-            missing = set(map(id, unused))
-            for s in itertools.chain.from_iterable(self.spans):
-                if id(s.parameter) not in missing:
-                    self._in_use.add(s.name)
-                s.unused = s.name not in self._in_use
-            self._are_all_used = False
+        self._usage.record_all_except(unused)
         # Searching all modules would take a twentieth of a small step. New modules make the follower record and check.
         state = self.checked_passes, sum(map(len, self._buffer_tables))
         if state != self._searched_at or not self._was_recorded:
@@ -387,32 +268,20 @@ class DataReplica(FlatModel):
 
     @contextlib.contextmanager
     def _watch(self) -> Iterator[None]:
-        """Find parameters that no backward pass has reached so far, and gradients that were replaced.
+        """Detect parameters that have had no gradient so far, and gradients that were replaced.
 
         Runs in every step as long as there are unused parameters, or after `watch_every_step`.
         """
-        self._are_all_used = False
-        if self._watches_every_step:
-            self._in_use.clear()
-        watch: Callable[[Span], Any] = lambda s: s.parameter.register_post_accumulate_grad_hook(  # type: ignore[no-untyped-call]  # noqa: E731
-            lambda _: self._in_use.add(s.name)
-        )
-        spans = [s for group in self.spans for s in group]
-        hooks = [watch(s) for s in spans]
-        try:
+        with self._usage.record_by_hooks():
             yield
-        finally:
-            for hook in hooks:
-                hook.remove()
-        for s, (parameter, view) in zip(spans, self._views, strict=True):
+        for parameter, view in self._views:
             if parameter.grad is not view and view is not None:
                 self._refuse_replaced(parameter)
-            s.unused = s.name not in self._in_use
         self.places = buffers_of(self.model)  # the first forward pass may have created some
 
     def watch_every_step(self) -> None:
-        """See `contract.Replica.watch_every_step`; no effect on a model whose code is all torch's or ours."""
-        self._watches_every_step = self._may_vary
+        """Track unused parameters in every step, unless all of the model's code is torch's or ours."""
+        self._usage.resets_every_step = self._may_vary
 
     @functools.cached_property
     def _may_vary(self) -> bool:
@@ -429,37 +298,29 @@ class DataReplica(FlatModel):
         )
 
     def reached(self) -> dict[int, Tensor]:
-        if self._are_all_used:
-            return {i: torch.ones(len(self.spans[i])) for i in sorted(self._unsettled)}
-        return {
-            i: torch.tensor([float(s.name in self._in_use) for s in self.spans[i]]) for i in sorted(self._unsettled)
-        }
+        return self._usage.get_masks()
 
     def settle(self, reached: Mapping[int, Tensor]) -> None:
-        if self._are_all_used and all(all(counts.tolist()) for counts in reached.values()):
+        usage = self._usage
+        if usage.are_all_used and all(all(counts.tolist()) for counts in reached.values()):
             return
         unused = []
         for i, counts in reached.items():
             self.set_used(i, counts.tolist())
-            self._in_use.update(s.name for s in self.spans[i] if not s.unused)
-            names = [s.name for s in self.spans[i] if s.unused]
-            if not names and not self._watches_every_step:
-                self._unsettled.discard(i)
-            unused += names
-        self.watching = bool(self._unsettled)
-        self._are_all_used = self._was_recorded and self._watches_every_step and not unused
-        if unused and not self._warned and self._comm.rank == 0:
+            unused += usage.merge_flags(i)
+        self.watching = bool(usage.tracked_pieces)
+        usage.are_all_used = self._was_recorded and usage.resets_every_step and not unused
+        if unused and not self._has_warned_of_unused and self._comm.rank == 0:
             log.warning("parameters are not updated while no worker's loss depends on them: %s", ", ".join(unused))
-        self._warned = True
+        self._has_warned_of_unused = True
 
     # -- state -----------------------------------------------------------------------------------------------------
 
     def load_optimizer_state(self, state: Sequence[StateSlice]) -> None:
         super().load_optimizer_state(state)
         if state:
-            self._are_all_used = False
-            self.watching, self._unsettled = True, set(range(len(self.pieces)))
-            self._in_use = {s.parameter for s in state}
+            self.watching = True
+            self._usage.restart(used={s.parameter for s in state})
 
     def format_state(self) -> dict[str, Any]:
         return {} if self._format is None else self._format.state_dict()
@@ -478,15 +339,5 @@ def _clear(piece: Piece) -> None:
         piece.entries = None
 
 
-def _mean(result: Tensor, weight: float) -> Tensor:
-    """The mean loss ``result``, or 0 where ``weight`` is 0, for which torch's mean is NaN."""
-    return result if weight else result.nan_to_num(0.0)
-
-
 def _ignore(loss: Tensor, count: float) -> None:
     return
-
-
-def arguments(inputs: Any, target: Any, loss: object) -> tuple[Any, ...]:
-    """The arguments for calling the model, which also gets the target if it computes its own loss."""
-    return (inputs,) if loss is not None or target is None else (inputs, target)

@@ -1,8 +1,12 @@
-"""The strategies: when and how the workers' replicas of a model agree (survey §VI-A).
+"""The strategies: when and how the workers' replicas of a model are synchronized (survey §VI-A).
 
-`strategies` lists them. A new strategy is one file, one line here and a row in the contract test.
+Each class is an attribute of this package, such as ``mh.strategies.Local``, and is imported on first use. A new
+strategy is one file and one line in `strategies`; an import in ``__init__.pyi`` shows it to type checkers.
 """
 
+import pkgutil
+
+from manyhands._internal.lazy_exports import export_lazily
 from manyhands._internal.registry import Catalogue
 
 strategies = Catalogue(
@@ -27,3 +31,6 @@ strategies = Catalogue(
         "asynchronous_gossip": "manyhands.strategies.asynchronous_gossip:AsynchronousGossip",
     },
 )
+
+# Strategies that partition the model have a registry of their own, in a package that this one does not depend on.
+export_lazily(__name__, [*strategies.values(), *pkgutil.resolve_name("manyhands.parallelism:cut_strategies").values()])

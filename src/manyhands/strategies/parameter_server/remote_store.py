@@ -70,7 +70,7 @@ class RemoteStore(Store, Rounds):
             "spans": [(u.lo - shard.lo, u.hi - shard.lo) for u in self.units[shard.units]],
         }
         if rule is not None:
-            description.update(rule=rule.apply.__name__, slots=rule.slots, first=self._first_value(shard.piece))
+            description.update(rule=rule.apply.__name__, vectors=rule.vectors, first=self._first_value(shard.piece))
         if self._parcels is not None:
             description.update(compress=str(self.compressor), shapes=layout_of(piece).shapes, lo=shard.lo, hi=shard.hi)
         return description

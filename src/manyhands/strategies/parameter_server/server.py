@@ -25,7 +25,7 @@ from manyhands.communication.compression.compressor import compressor_from
 from manyhands.communication.transports.single import SingleCommunicator
 from manyhands.errors import CommunicationError, DamagedPayload, NonFiniteLoss, PeerLost
 from manyhands.interfaces import Piece
-from manyhands.optim.update_rules import Rule, adagrad_, adam_, sgd_
+from manyhands.optim.update_rules import SERVER_RULES, VectorRule
 from manyhands.strategies.common.compressed import layout_for
 from manyhands.strategies.parameter_server.remote_board import Boards
 from manyhands.strategies.parameter_server.requests import (
@@ -44,7 +44,7 @@ from manyhands.strategies.parameter_server.rounds import Round
 from manyhands.strategies.parameter_server.shared_store import CommonStore
 from manyhands.strategies.robust.aggregation import aggregation_from
 
-RULES = {rule.__name__: rule for rule in (sgd_, adagrad_, adam_)}
+RULES = {rule.__name__: rule for rule in SERVER_RULES}
 
 
 @contextlib.contextmanager
@@ -131,8 +131,8 @@ class _ServerStore(CommonStore):
         self.flats = [values for _, _, values in self._frames]
         self._readers: dict[int, tuple[OneShot, Layout]] = {}
 
-    def _rule(self, i: int) -> Rule:
-        return Rule(RULES[self._descriptions[i]["rule"]], self._descriptions[i]["slots"])
+    def _rule(self, i: int) -> VectorRule:
+        return VectorRule(RULES[self._descriptions[i]["rule"]], tuple(self._descriptions[i]["vectors"]))
 
     def _first_value(self, i: int) -> float:
         return float(self._descriptions[i]["first"])

@@ -25,7 +25,7 @@ from torch import Tensor
 from manyhands.communication.communicator import NEVER, Board
 from manyhands.errors import DeadlineExceeded
 from manyhands.interfaces import Parameters
-from manyhands.optim.update_rules import Rule
+from manyhands.optim.update_rules import VectorRule
 from manyhands.strategies.parameter_server.rounds import END_OF_A_ROUND, Outcome, Round, Rounds, late_for_a_round
 from manyhands.strategies.parameter_server.shards import Shard, To
 from manyhands.strategies.parameter_server.store import Store
@@ -195,7 +195,7 @@ class CommonStore(Store):
         for lo, hi, t in self._runs(shard):
             rule.apply(flat[lo:hi], vector[lo:hi], [slot[lo:hi] for slot in slots], t, group)
 
-    def _rule_and_group(self, shard: Shard, late: int) -> tuple[Rule, Mapping[str, Any]]:
+    def _rule_and_group(self, shard: Shard, late: int) -> tuple[VectorRule, Mapping[str, Any]]:
         rule, group = self.rules[shard.piece], self._settings(shard.piece)
         assert rule is not None
         if self.scaled and late:

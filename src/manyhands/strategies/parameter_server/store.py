@@ -27,7 +27,7 @@ from torch import Tensor
 from manyhands.communication.communicator import Board, Communicator
 from manyhands.communication.compression.compressor import Compressor
 from manyhands.interfaces import Parameters, Replica
-from manyhands.optim.update_rules import Rule, rule_of
+from manyhands.optim.update_rules import VectorRule, rule_of
 from manyhands.strategies.common.compressed import Parcels, layout_of
 from manyhands.strategies.parameter_server.rounds import Rounds
 from manyhands.strategies.parameter_server.shards import Shard, Unit, bounds
@@ -91,7 +91,7 @@ class Store(ABC):
     def _look_up(self, i: int, rows: Tensor) -> None:
         """Pull the rows of piece ``i`` that a forward pass is about to look up."""
 
-    def _rule(self, i: int) -> Rule:
+    def _rule(self, i: int) -> VectorRule:
         assert self.optimizer is not None
         rule = rule_of(self.optimizer, self._group_of(i))
         assert rule is not None, "the plan has been checked"

@@ -1,0 +1,57 @@
+"""The bytes and messages that a strategy declares to send."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+
+
+@dataclass(frozen=True)
+class Traffic:
+    """Payload bytes and messages that one rank sends when workers exchange, under the operations' reference algorithms.
+
+    Workers exchange in the steps ``first``, ``first + every``, … (the first step is 1; ``first=0`` means ``every``: at
+    the end of each period). ``also`` holds exchanges of other periods; traffics can be added.
+
+        Traffic(100, 2, every=16).sent_B_in(steps=40) == 200
+    """
+
+    sent_B: int = 0
+    messages: int = 0
+    every: int = 1
+    first: int = 0
+    also: tuple[Traffic, ...] = ()
+
+    def __add__(self, other: Traffic) -> Traffic:
+        parts = [*self._parts(), *other._parts()]
+        periods = dict.fromkeys((part.every, part._first) for part in parts if part.sent_B or part.messages)
+        joined = [
+            Traffic(sum(p.sent_B for p in parts_of_period), sum(p.messages for p in parts_of_period), every, first)
+            for every, first in periods
+            for parts_of_period in [[p for p in parts if (p.every, p._first) == (every, first)]]
+        ]
+        return replace(joined[0], also=tuple(joined[1:])) if joined else Traffic()
+
+    @property
+    def sent_B_per_step(self) -> float:
+        """Bytes a step, as a mean over a long run."""
+        return sum(part.sent_B / part.every for part in self._parts())
+
+    def sent_B_in(self, steps: int, *, after: int = 0) -> int:
+        """Bytes sent in ``steps`` steps, after the first ``after`` ones."""
+        return sum(part.sent_B * part._exchanges(steps, after) for part in self._parts())
+
+    def messages_in(self, steps: int, *, after: int = 0) -> int:
+        """Messages sent in those steps."""
+        return sum(part.messages * part._exchanges(steps, after) for part in self._parts())
+
+    @property
+    def _first(self) -> int:
+        return self.first or self.every
+
+    def _parts(self) -> tuple[Traffic, ...]:
+        return (replace(self, also=()), *self.also)
+
+    def _exchanges(self, steps: int, after: int) -> int:
+        """How many of the steps ``after + 1 … after + steps`` are ``first + i · every``."""
+        counts = [max(0, (last - self._first) // self.every + 1) for last in (after + steps, after)]
+        return counts[0] - counts[1]

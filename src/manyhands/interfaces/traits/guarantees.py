@@ -1,0 +1,57 @@
+"""What a strategy guarantees about its updates. Plans rely on these, and `testing.check_strategy` checks some."""
+
+from __future__ import annotations
+
+from typing import ClassVar, Literal
+
+from manyhands.interfaces.traits.pattern import CommunicationPattern, Partners
+
+
+class Guarantees(CommunicationPattern):
+    """By default one worker equals plain PyTorch, runs are reproducible, and the declared traffic is exact."""
+
+    #: Whether all workers hold bit-identical parameters after every step.
+    identical: ClassVar[bool] = False
+
+    @property
+    def parameters(self) -> Literal["common", "own"]:
+        """Whether workers can share one copy of the parameters.
+
+        - ``common``: workers hold equal parameters whenever they compute, and each element has one writer, so one copy
+          in shared memory serves all.
+        - ``own``: every worker has its own copy.
+        """
+        return "own"
+
+    @property
+    def plain_alone(self) -> bool:
+        """Whether a single worker does exactly what the user's optimizer does; false if a second rule follows it."""
+        return True
+
+    @property
+    def deterministic(self) -> bool:
+        """Whether task and plan determine the result: there are no races, and a resume is exact bit for bit."""
+        return self._partners_are(Partners.ALL, Partners.NEIGHBOURS, Partners.STAGES)
+
+    @property
+    def averages_gradients(self) -> bool:
+        """Whether all workers average their gradients in every step and update with the mean.
+
+        The model may then have layers that workers compute together (dense layers partitioned along the data axis).
+        """
+        return False
+
+    @property
+    def joins_gradients(self) -> bool:
+        """Whether all workers update with the same gradient in every step, be it their mean or another aggregate."""
+        return self.averages_gradients
+
+    @property
+    def weighs_shares(self) -> bool:
+        """Whether workers are weighted by their samples, so that they may take unequal shares of a batch."""
+        return self.averages_gradients
+
+    @property
+    def sends_at_most(self) -> bool:
+        """Whether `Strategy.traffic` is only an upper bound, since it depends on who is late or has data to send."""
+        return False

@@ -1,0 +1,75 @@
+"""With whom a strategy's workers communicate, and how often."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from enum import Enum
+
+
+class Partners(Enum):
+    """With whom a worker communicates."""
+
+    ALL = "all workers, together"
+    NEIGHBOURS = "its neighbours in a graph"
+    SERVERS = "parameter servers, by itself"
+    ROUND = "a server that combines the workers' contributions to a round"
+    MEMORY = "nobody: all write into one memory"
+    STAGES = "other stages of the model, within forward and backward"
+    NODES = "other nodes of the model, by messages that are processed as they arrive"
+
+
+@dataclass(frozen=True)
+class Exchange:
+    """With whom workers communicate, and every how many steps; ``every=None`` means once, when training ends."""
+
+    partners: Partners = Partners.ALL
+    every: int | None = 1
+
+
+class CommunicationPattern:
+    """A strategy declares `exchange`, by default all workers in every step; the other members follow from it."""
+
+    @property
+    def exchange(self) -> Exchange:
+        """With whom workers communicate, and how often."""
+        return Exchange()
+
+    @property
+    def lockstep(self) -> bool:
+        """Whether all workers communicate in every step, so that an error stops all of them in the same step."""
+        return self._partners_are(Partners.ALL, Partners.STAGES, Partners.NODES) and self.exchange.every == 1
+
+    def period(self, workers: int, steps: int) -> int:
+        """Return the period, in steps, of the rarest exchange in a run of ``steps``; 1 if there is none."""
+        every = self.exchange.every or 1
+        return every if every <= steps else 1
+
+    @property
+    def by_itself(self) -> bool:
+        """Whether a worker's step depends on the others only through waiting, so that it can be profiled alone."""
+        return self._partners_are(Partners.SERVERS)
+
+    @property
+    def alike(self) -> bool:
+        """Whether all ranks send and receive the same amount, so that profiling one of them is enough."""
+        return self._partners_are(Partners.NEIGHBOURS)
+
+    @property
+    def updates_within(self) -> bool:
+        """Whether the partitioned model updates its parameters during forward and backward.
+
+        Nothing is then left to exchange or to update afterwards. See `parallelism.cut_strategies`.
+        """
+        return self._partners_are(Partners.STAGES, Partners.NODES)
+
+    @property
+    def scheduled(self) -> bool:
+        """Whether a partitioned model follows a schedule.
+
+        Otherwise messages are handled as they arrive: there are no micro-batches, and the order of a step's exchanges,
+        and so its time, is known only afterwards.
+        """
+        return not self._partners_are(Partners.NODES)
+
+    def _partners_are(self, *among: Partners) -> bool:
+        return self.exchange.partners in among

@@ -1,0 +1,51 @@
+"""Hooks through which a strategy checks and completes a plan before any worker starts."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Self
+
+from manyhands.errors import Problem
+
+
+@dataclass(frozen=True)
+class Setting:
+    """What a strategy may know of the plan it is part of, to check itself before anything starts."""
+
+    workers: int  # replicas of the model, each with batches of its own
+    transport: str
+    shares_memory: bool
+    elementwise: bool  # the optimizer updates element by element, so that an update may be cut anywhere
+    stateless: bool  # the optimizer keeps no state between steps (plain SGD)
+    clip: bool = False  # gradients are clipped by their global norm
+    served: bool = True  # a parameter server can apply the optimizer
+    one_sided: bool = False  # workers can access each other's memory
+
+    @property
+    def servers_in_memory(self) -> bool:
+        """Whether parameter servers are memory, shared or accessed one-sidedly, and need no ranks of their own."""
+        return self.shares_memory or self.one_sided
+
+
+class PlanHooks:
+    """By default a strategy accepts every plan, has no options to resolve and does not claim to be exact."""
+
+    def problems(self, setting: Setting) -> list[Problem]:
+        """Return what cannot work in this setting; the plan is rejected with these messages."""
+        return []
+
+    def exact(self, setting: Setting) -> bool:
+        """Return whether N workers equal one worker on the combined batch, up to the order of summation."""
+        return False
+
+    def resolve(self, setting: Setting) -> Self:
+        """Return this strategy with every ``auto`` option resolved."""
+        return self
+
+    def with_state_shared(self, shared: bool) -> Self | None:
+        """Return this strategy with its optimizer state sharded or replicated; None if it offers no such choice."""
+        return None
+
+    def after_warm_up(self) -> tuple[int, Self]:
+        """Return the number of warm-up steps, which all end with an exchange, and the strategy of the later steps."""
+        return 0, self
