@@ -148,8 +148,8 @@ def test_an_unknown_option_lists_the_known_ones():
 
 def test_listing_names_does_not_import_torch():
     code = (
-        "import sys, manyhands.models as m, manyhands.data as d;"
-        "list(m.models), list(m.loss_functions), list(d.datasets);"
+        "import sys, manyhands.models as m, manyhands.optim as o, manyhands.data as d;"
+        "list(m.models), list(m.loss_functions), list(o.optimizer_classes), list(o.schedule_classes), list(d.datasets);"
         "sys.exit('torch' in sys.modules)"
     )
     subprocess.run([sys.executable, "-c", code], check=True, cwd=Path(__file__).parent)

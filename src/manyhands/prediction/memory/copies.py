@@ -54,6 +54,8 @@ class Update:
 class _IdleReplica(DataReplica):
     """A replica that computes nothing."""
 
+    supports_collected_gradients = False
+
     def gradients(self, batch: Batch, ready: Ready | None = None) -> tuple[Tensor, float]:
         loss, self.count, self.watching = torch.zeros(()), float(batch.count), False
         for i, piece in enumerate(self.pieces):
