@@ -84,7 +84,7 @@ def test_a_listed_optimizer_updates_in_slices_to_the_same_bits(
 @pytest.mark.parametrize("cls", FUSED, ids=lambda c: c.__name__)
 @settings(max_examples=8)
 @given(st.data(), st.integers(2, 12), st.integers(0, SLICE - 1), st.integers(0, 2**30))
-def test_a_fused_optimizer_does_when_cuts_are_multiples_of_slice(
+def test_fused_optimizer_is_exact_on_aligned_slices(
     cls: type[Optimizer], data: st.DataObject, whole: int, rest: int, seed: int
 ):
     n = whole * SLICE + rest
@@ -159,7 +159,7 @@ def test_lr_given_apart_overrides_the_text():
         with_lr(no_lr, 0.5)
 
 
-def test_a_live_optimizer_is_refused_with_the_line_to_write():
+def test_optimizer_instance_is_rejected_with_the_factory_to_use():
     live = torch.optim.AdamW([nn.Parameter(torch.zeros(1))], lr=1e-3)
     with pytest.raises(BadInput) as e:
         build(live, [])  # type: ignore[arg-type]
@@ -178,7 +178,7 @@ def test_a_live_optimizer_is_refused_with_the_line_to_write():
         (0.1, "functools.partial(torch.optim.AdamW, lr=1e-3)"),
     ],
 )
-def test_an_optimizer_that_cannot_work_is_refused_in_words(spec: object, said: str):
+def test_invalid_optimizer_is_rejected_with_a_reason(spec: object, said: str):
     with pytest.raises(BadInput) as e:
         trial(spec)  # type: ignore[arg-type]
     assert said in str(e.value)

@@ -76,12 +76,12 @@ def live(optimizer: Optimizer) -> lrs.LRScheduler:
         (5, "functools.partial(torch.optim.lr_scheduler.StepLR"),
     ],
 )
-def test_a_schedule_that_cannot_work_is_refused_in_words(spec: object, said: str, optimizer: Optimizer):
+def test_invalid_schedule_is_rejected_with_a_reason(spec: object, said: str, optimizer: Optimizer):
     with pytest.raises(BadInput) as e:
         build(spec, optimizer)  # type: ignore[arg-type]
     assert said in str(e.value)
 
 
-def test_a_live_schedule_is_refused(optimizer: Optimizer):
+def test_schedule_instance_is_rejected(optimizer: Optimizer):
     with pytest.raises(BadInput, match="is a StepLR"):
         build(live(optimizer), optimizer)  # type: ignore[arg-type]

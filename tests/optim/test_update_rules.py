@@ -101,7 +101,7 @@ def test_a_rule_is_torchs_optimizer_bit_for_bit(name, dtype, seed, numel, steps)
 
 
 @pytest.mark.parametrize("name", RECIPES)
-def test_a_vector_may_be_cut_anywhere_at_multiples_of_64(name):
+def test_vector_may_be_split_at_any_multiple_of_64(name):
     start, g = torch.randn(1000), torch.randn(3, 1000)
     optimizer = RECIPES[name]([torch.nn.Parameter(start.clone())])
     rule, group = rule_of(optimizer), optimizer.param_groups[0]

@@ -30,7 +30,7 @@ def test_autoflex_foresees_the_exponent_from_the_maxima_of_the_last_writes():
     assert flex.overflows == 0
 
 
-def test_what_does_not_fit_is_cut_counted_and_fits_the_next_time():
+def test_overflow_is_clipped_and_counted_and_the_exponent_adapts():
     flex = Flex16(nn.Identity())
     flex.rounded("x", torch.ones(3))
     cut = flex.rounded("x", torch.tensor([9.0, -9.0, 0.5]))
@@ -43,7 +43,7 @@ def test_what_does_not_fit_is_cut_counted_and_fits_the_next_time():
     assert 1 <= rounds + flex.overflows <= 4
 
 
-def test_tensors_have_exponents_of_their_own_and_what_is_not_finite_stays_so():
+def test_exponents_are_per_tensor_and_nonfinite_values_are_kept():
     flex = Flex16(nn.Identity())
     for scale in (1.0, 1e-3):
         x = torch.rand(50) * scale
@@ -101,7 +101,7 @@ def test_a_resume_is_exact(tmp_path):
 
 
 @pytest.mark.parametrize("cut", [{"strategy": "hogwild"}, {"mesh": "tensor=2"}, {"shard": 3}], ids=str)
-def test_whoever_does_not_hold_whole_weights_alike_is_refused(cut):
+def test_plans_without_whole_identical_weights_are_rejected(cut):
     task = mh.Task(model="perceptron(hidden=20)", data="digits", steps=1)
     with pytest.raises(InvalidPlan, match="flexpoint"):
         mh.predict(task, mh.Plan(workers=2, precision="flexpoint", **cut))

@@ -65,7 +65,7 @@ def step(made, batch=BATCH):
 # -- gradients are local -----------------------------------------------------------------------------------------------
 
 
-def test_gradients_waits_for_nobody():
+def test_gradients_does_not_wait_for_other_workers():
     """A straggler's clock stays its own, and ranks may take unequal numbers of steps."""
 
     def run(comm):
@@ -80,7 +80,7 @@ def test_gradients_waits_for_nobody():
     assert SimulatedWorld(2).run(run) == [3.0, 105.0]
 
 
-def test_a_parameter_nobody_reached_stays_and_the_watch_goes_on_until_all_are_settled():
+def test_unused_parameter_is_unchanged_and_stays_tracked():
     model = Model()
     made = replica(model, optimizer=lambda m: torch.optim.SGD(m.parameters(), lr=0.1, weight_decay=0.5))
     before = model.spare.weight.detach().clone()
@@ -116,19 +116,19 @@ def forget(model, x):
     model.zero_grad()
 
 
-def test_zero_grad_in_a_forward_is_refused_by_the_parameters_name():
+def test_zero_grad_in_forward_raises_with_the_parameter_name():
     with pytest.raises(BadInput, match=r"first\.weight, such as zero_grad"):
         replica(Model(forget)).gradients(BATCH)
 
 
-def test_a_hook_that_takes_the_gradient_away_is_refused():
+def test_hook_that_removes_the_gradient_is_rejected():
     model = Model()
     model.last.bias.register_post_accumulate_grad_hook(lambda p: setattr(p, "grad", None))
     with pytest.raises(BadInput, match=r"last\.bias"):
         replica(model).gradients(BATCH)
 
 
-def test_a_gradient_replaced_later_is_found_within_as_many_steps_as_there_are_parameters():
+def test_gradient_replaced_later_is_detected_within_one_rotation():
     model = Model()
     made = replica(model)
     made.gradients(BATCH)
@@ -148,7 +148,7 @@ def test_a_gradient_replaced_later_is_found_within_as_many_steps_as_there_are_pa
 # -- parameters that the optimizer does not have -----------------------------------------------------------------------
 
 
-def test_trainable_parameters_that_the_optimizer_leaves_out_are_alike_and_drop_their_gradients(caplog):
+def test_unoptimized_parameters_stay_identical_and_drop_gradients(caplog):
     def run(comm):
         model = Model()
         with torch.no_grad():
@@ -167,7 +167,7 @@ def test_trainable_parameters_that_the_optimizer_leaves_out_are_alike_and_drop_t
     assert [r.message for r in caplog.records if "does not have" in r.message and "first.weight" in r.message]
 
 
-def test_an_optimizer_of_frozen_parameters_only_is_refused():
+def test_optimizer_with_only_frozen_parameters_is_rejected():
     model = Model()
     model.requires_grad_(False)
     with pytest.raises(BadInput, match="no trainable parameter"):
@@ -215,7 +215,7 @@ def test_every_worker_starts_with_rank_0s_buffers_of_any_dtype(value):
         assert torch.equal(found.resolve_conj(), value.resolve_conj())
 
 
-def test_a_buffer_that_cannot_be_shared_is_refused_by_name():
+def test_unshareable_buffer_is_rejected_by_name():
     def run(comm):
         replica(Model(table=torch.eye(3).to_sparse()), comm)
 
@@ -356,7 +356,7 @@ def test_a_number_of_an_older_checkpoint_is_read():
     assert next(iter(made._updates.slices[0, 0, 18]._clone.state.values()))["kept"] == 2.0
 
 
-def test_state_that_cannot_be_stored_is_named_once_and_refused_at_resume(caplog):
+def test_unstorable_state_warns_once_and_is_rejected_at_resume(caplog):
     made = replica(Model(), optimizer=lambda m: Keeps(m.parameters(), object()))
     step(made)
     with caplog.at_level(logging.WARNING):
@@ -372,7 +372,7 @@ def test_state_that_cannot_be_stored_is_named_once_and_refused_at_resume(caplog)
 # -- norms -------------------------------------------------------------------------------------------------------------
 
 
-def test_the_norm_leaves_out_the_l2_term_of_what_no_update_touches():
+def test_norm_excludes_the_l2_term_of_unused_parameters():
     class Loss:
         l2 = 0.1
 
@@ -422,7 +422,7 @@ def test_one_worker_lays_a_model_out_on_the_models_own_device():
     assert {t.device.type for p in made.pieces for t in (p.flat, p.grad, *made.model.parameters())} == {"meta"}
 
 
-def test_a_device_whose_memory_the_transport_does_not_move_is_refused():
+def test_device_that_the_transport_does_not_support_is_rejected():
     def run(comm):
         replica(Model().to("meta"), comm)
 

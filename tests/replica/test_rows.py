@@ -104,7 +104,7 @@ def test_a_table_that_is_looked_up_twice_gets_both_gradients(text):
     assert (mine - plain("sgd", 12, twice=True)).abs().max() < 1e-12
 
 
-def test_locks_for_rows_refuse_a_second_lookup_in_a_step():
+def test_row_locks_reject_a_second_lookup_in_a_step():
     with pytest.raises((BadInput, WorkerFailed), match="two lookups"):
         run_ranks(alone, 1, on="single", args=("hogwild(lock='coordinate')", "sgd", True))
 

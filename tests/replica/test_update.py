@@ -171,7 +171,7 @@ def test_slices_of_updates_are_the_whole_update_bit_for_bit(maker, cuts, grouped
 @makers(OF_EACH_CLASS)
 @given(first=cut_points, second=cut_points, at=st.integers(1, STEPS - 1))
 @settings(max_examples=15)
-def test_state_goes_on_exactly_under_another_cut(maker, first, second, at):
+def test_state_resumes_exactly_with_other_slice_bounds(maker, first, second, at):
     model = Model()
     before = replica_of(model, maker)
     for step in range(at):

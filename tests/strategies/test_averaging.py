@@ -300,7 +300,7 @@ def test_state_is_averaged_or_not():
         assert not torch.equal(a["parameters"][3], b["parameters"][3])
 
 
-def test_after_a_switch_the_steps_before_were_synchronous_ones_and_those_after_are_local():
+def test_steps_are_synchronous_before_the_switch_and_local_after():
     spec = problem(optimizer="adam", batches=STEPS, shares="uneven")
     synchronous = [r["parameters"][1:4] for r in run("synchronous(update='replicated')", "shared", 3, spec)]
     results = run("local(every=2, switch=3)", "shared", 3, spec)
@@ -310,7 +310,7 @@ def test_after_a_switch_the_steps_before_were_synchronous_ones_and_those_after_a
     assert alike == [True, True, True, True, False, True, False]
 
 
-def test_in_the_warm_up_parameters_meet_after_every_step():
+def test_warmup_averages_parameters_after_every_step():
     spec = problem(optimizer="momentum", batches=STEPS)
     each, results = (run(f"local({options})", "shared", 3, spec) for options in ("every=1", "every=3, warmup=2"))
     for mine, theirs in zip(results, each, strict=True):
@@ -322,7 +322,7 @@ def test_in_the_warm_up_parameters_meet_after_every_step():
 
 @pytest.mark.parametrize("on", [*TRANSPORTS, "gloo"])
 @pytest.mark.parametrize("text", ["local(every=1)", "local(every=1, state='average')", "diloco(inner=1)"])
-def test_a_step_in_which_nobody_has_a_sample_changes_nothing(text, on):
+def test_step_without_any_samples_changes_nothing(text, on):
     """Were all weights zero, the mean would be zero."""
     results = run(text, on, 3, problem(batches=(8, 0, 0, 8)))
     if text.startswith("diloco"):
@@ -364,7 +364,7 @@ def test_bytes_counted_are_bytes_declared_step_by_step(text, on, size):
         assert torch.equal(result["consensus"], result["final"])
 
 
-def test_a_switch_and_a_warm_up_declare_what_the_first_steps_send():
+def test_switch_and_warmup_declare_their_traffic():
     once = strategy_from("synchronous").traffic(1000, 4).sent_B
     for text in ("local(every=3, warmup=2)", "local(every=3, switch=2)"):
         traffic = strategy_from(text).traffic(1000, 4)
@@ -430,7 +430,7 @@ def test_diloco_is_the_naive_loop_with_torchs_nesterov_outside(inner, lr, moment
     assert torch.equal(results[0]["consensus"], results[0]["parameters"][-1])  # the centre, after a meeting
 
 
-def test_the_consensus_within_a_period_is_the_centre_of_a_meeting_now():
+def test_consensus_within_a_period_equals_an_outer_step_taken_now():
     spec = problem(optimizer="momentum", batches=STEPS)
     within, at = (run(f"diloco(inner={inner})", "shared", 3, spec) for inner in (16, 6))
     assert (within[0]["consensus"] - at[0]["consensus"]).abs().max() <= JOINED
@@ -603,7 +603,7 @@ def large_centre(comm):
 
 
 @pytest.mark.parametrize("on", TRANSPORTS)
-def test_parallel_sgd_is_p_models_that_know_nothing_of_each_other_and_then_their_mean(on):
+def test_parallel_sgd_averages_independently_trained_models(on):
     spec = problem(optimizer="momentum", batches=STEPS)
     naive = Naive(spec, 3)
     for _, shares in naive.steps():
@@ -671,7 +671,7 @@ def gradient_sum(model: nn.Module):
 
 
 @pytest.mark.parametrize("parts", [1, 2, 3, 7, 29])
-def test_the_gradient_in_parts_is_that_of_all_data_however_they_are_cut(parts):
+def test_reduced_gradient_does_not_depend_on_the_data_split(parts):
     ((inputs, target),) = jobs.batches(problem(batches=(29,)))
     model, _ = jobs.build(problem())
     nn.functional.cross_entropy(model(inputs), target).backward()
@@ -779,7 +779,7 @@ IN_PROCESSES = ("local(every=4)", "elastic(every=3, mode='round_robin')")
 @pytest.mark.parametrize(
     "strategy", [pytest.param(s, marks=[pytest.mark.slow] if "state=" in s or "switch" in s else []) for s in RESUMED]
 )
-def test_a_resume_within_a_period_and_at_a_meeting_is_exact(tmp_path, strategy, optimizer, stop):
+def test_resume_is_exact_within_and_at_the_end_of_a_period(tmp_path, strategy, optimizer, stop):
     """What is kept is the same on every transport; processes of their own have those that meet in another way."""
     options = {"optimizer": optimizer, "transport": "shared" if strategy in IN_PROCESSES else "threads"}
     whole = train(tmp_path, strategy, 18, **options)
@@ -838,7 +838,7 @@ def test_a_worker_that_looked_ahead_is_left_where_it_stood(text, on):
 
 
 @pytest.mark.parametrize("text", ["local(every=3)", "diloco(inner=3)", "elastic(every=3)", "local(every=3, warmup=1)"])
-def test_others_stop_at_the_next_meeting_and_name_worker_and_step(text):
+def test_others_stop_at_the_next_sync_and_name_worker_and_step(text):
     for result in run(text, "shared", 3, problem(batches=STEPS, poison=(1, 1))):
         step, message = result["raised"]
         assert step == 1
@@ -847,7 +847,7 @@ def test_others_stop_at_the_next_meeting_and_name_worker_and_step(text):
 
 
 @pytest.mark.parametrize("strategy", ["local(every=4)", "elastic(every=4, mode='round_robin')"])
-def test_the_error_says_what_to_change_and_where_the_last_good_state_is(tmp_path, strategy):
+def test_divergence_error_gives_a_hint_and_the_last_good_state(tmp_path, strategy):
     with pytest.raises(NonFiniteLoss) as e:
         mh.train(
             mh.Task(model=f"{HERE}:model", data=f"{HERE}:poisoned", optimizer="sgd(lr=0.1)", batch_size=8, steps=12),
@@ -884,7 +884,7 @@ BAD = {
 
 
 @pytest.mark.parametrize(("text", "said"), BAD.items())
-def test_a_value_out_of_range_is_refused_with_the_range(text, said):
+def test_out_of_range_option_is_rejected_with_the_range(text, said):
     with pytest.raises(BadInput) as e:
         strategy_from(text)
     assert said in str(e.value)
@@ -906,7 +906,7 @@ def setting(workers: int, *, elementwise: bool = True, stateless: bool = True, c
     )
 
 
-def test_springs_too_stiff_for_so_many_workers_are_refused_with_what_works():
+def test_unstable_alpha_is_rejected_with_a_working_value():
     strategy = strategy_from("elastic(alpha=0.9)")
     (found,) = strategy.problems(setting(4))
     assert "2/(workers + 1) = 0.4" in found.rule
@@ -919,12 +919,12 @@ def test_springs_too_stiff_for_so_many_workers_are_refused_with_what_works():
         mh.train(mh.Task(data="digits", steps=1), mh.Plan(strategy=strategy, workers=4), progress=False)
 
 
-def test_momentum_twice_is_refused():
+def test_double_momentum_is_rejected():
     (found,) = strategy_from("elastic(momentum=0.9)").problems(setting(2, stateless=False))
     assert "EAMSGD" in found.rule
 
 
-def test_state_that_has_no_average_is_refused():
+def test_state_that_cannot_be_averaged_is_rejected():
     (found,) = strategy_from("local(state='average')").problems(setting(2, elementwise=False))
     assert "reset" in found.cure
     assert not strategy_from("local(state='average')").problems(setting(1, elementwise=False))

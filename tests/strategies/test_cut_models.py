@@ -78,7 +78,7 @@ OPTIMIZERS = {
 
 
 @pytest.mark.parametrize(("text", "optimizer", "axis"), halved(BEARERS, OPTIMIZERS, ["tensor", "pipeline"]))
-def test_a_cut_model_trains_as_the_whole_one_does_on_as_many_replicas(text, optimizer, axis):
+def test_partitioned_model_trains_like_the_whole_model(text, optimizer, axis):
     arguments = text, OPTIMIZERS[optimizer], 0.5 if text.startswith("synchronous") else None
     whole = SimulatedWorld(2).run(trained, Mesh(data=2), *arguments)
     found_on = SimulatedWorld(4).run(trained, Mesh({"data": 2, axis: 2}), *arguments)

@@ -1,4 +1,4 @@
-"""With whom a strategy's workers exchange and when is said once; what follows from it is derived, or said otherwise."""
+"""A strategy declares its communication pattern once; other traits are derived from it unless they are overridden."""
 
 from dataclasses import dataclass
 from typing import ClassVar
@@ -7,7 +7,7 @@ import pytest
 
 from manyhands.interfaces import Exchange, Partners, Strategy, Traffic
 
-#: What holds where a strategy says no more than with whom its workers exchange.
+#: The traits that are true for a strategy that declares only its exchange.
 DERIVED = {
     Exchange(): {"lockstep", "deterministic", "scheduled"},
     Exchange(every=4): {"deterministic", "scheduled"},
@@ -32,16 +32,16 @@ class Plain(Strategy):
         raise NotImplementedError
 
 
-@pytest.mark.parametrize("said", DERIVED, ids=str)
-def test_what_follows_from_an_exchange(said):
+@pytest.mark.parametrize("declared", DERIVED, ids=str)
+def test_traits_are_derived_from_the_exchange(declared):
     class Mine(Plain):
-        exchange: ClassVar[Exchange] = said
+        exchange: ClassVar[Exchange] = declared
 
-    assert {name for name in set().union(*DERIVED.values()) if getattr(Mine(), name)} == DERIVED[said]
+    assert {name for name in set().union(*DERIVED.values()) if getattr(Mine(), name)} == DERIVED[declared]
 
 
-def test_a_strategy_may_say_each_of_them_itself():
-    """As all had to before there was `exchange`, by a class variable or a property."""
+def test_strategy_may_override_each_derived_trait():
+    """An override is a class variable or a property."""
 
     @dataclass(frozen=True)
     class Old(Plain):

@@ -48,7 +48,7 @@ def test_the_global_norm_counts_every_element_once_on_a_mesh_of_two_axes(sliced)
         assert torch.equal(norm, found[0][0])
 
 
-def test_weights_of_an_average_are_those_of_the_pieces_own_group():
+def test_average_is_weighted_within_each_buffers_group():
     def run(comm):
         made, _ = cut_replica(comm)
         worker = ReplicaAverage().start(made, comm)
@@ -117,7 +117,7 @@ def bucketed(comm, bucket_B, engine="eager"):
 
 
 @pytest.mark.parametrize(("size", "on"), [(3, "gloo"), (3, "simulated"), (5, "simulated")])
-def test_gradients_that_leave_in_buckets_count_as_one_all_reduce_a_piece(size, on):
+def test_buckets_count_as_one_all_reduce_per_flat_buffer(size, on):
     single, many = (run_ranks(bucketed, size, on=on, args=(bucket_B,)) for bucket_B in (2000, 1))  # of 2,288 bytes
     for result in (*single, *many):
         assert result["counted"] == result["declared"]

@@ -49,7 +49,7 @@ def kept(tmp_path):
     return {path.name: all(bool(v.isfinite().all()) for v in checkpoint.load(path).model.values()) for path in folders}
 
 
-def test_parameters_that_a_gradient_spoilt_are_not_called_a_good_state(tmp_path):
+def test_nonfinite_parameters_are_not_reported_as_a_good_state(tmp_path):
     error = train(tmp_path, workers=2)
     assert error.step == 1
     assert error.spoilt
@@ -58,7 +58,7 @@ def test_parameters_that_a_gradient_spoilt_are_not_called_a_good_state(tmp_path)
     assert kept(tmp_path) == {}
 
 
-def test_a_checkpoint_of_spoilt_parameters_is_passed_over_for_the_newest_good_one(tmp_path):
+def test_nonfinite_checkpoint_is_skipped_for_the_newest_good_one(tmp_path):
     error = train(tmp_path, workers=1)  # keeps a checkpoint of every step
     assert not any(kept(tmp_path).values())
     assert error.kept == ""

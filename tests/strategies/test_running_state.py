@@ -57,7 +57,7 @@ def test_what_workers_change_by_their_samples_becomes_the_weighted_mean(change, 
             )
 
 
-def test_what_all_compute_alike_is_not_touched_and_not_sent():
+def test_identical_buffers_are_neither_changed_nor_sent():
     third = torch.full((5,), 1 / 3)
 
     def change(model, rank, step):

@@ -63,7 +63,7 @@ def test_products_alone_give_the_same_direction(k, n, seed):
 
 
 @given(steps=st.integers(1, 9), parts=st.integers(1, 4), most=st.integers(1, 4), seed=st.integers(0, 2**31))
-def test_slices_of_the_history_make_slices_of_what_the_whole_one_makes(steps, parts, most, seed):
+def test_sliced_history_gives_slices_of_the_whole_direction(steps, parts, most, seed):
     generator = torch.Generator().manual_seed(seed)
     n, like = 12, torch.zeros(0, dtype=torch.float64)
     histories = [History(most, [n // parts], [like]) for _ in range(parts)]
@@ -347,7 +347,7 @@ def test_options_are_whole_numbers(options, said):
         Sandblaster(**options)
 
 
-def test_it_is_refused_without_common_memory_and_with_another_rule():
+def test_sandblaster_requires_shared_memory_and_plain_sgd():
     def refused(transport: str, shares: bool, stateless: bool, workers: int = 2) -> list[str]:
         setting = Setting(workers, transport, shares_memory=shares, elementwise=True, stateless=stateless)
         return [p.asked for p in Sandblaster().problems(setting)]

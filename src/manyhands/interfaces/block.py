@@ -1,9 +1,9 @@
-"""Which part of a tensor a worker holds when the model is cut (survey §V).
+"""Which part of a tensor a worker holds when the model is partitioned (survey §V).
 
-A cut takes ranges of indices along some dims and concatenates them: half the rows of a matrix, or half of each of the
-three matrices that are stacked in a fused projection. Sharded data parallelism takes a run of consecutive elements
-instead, regardless of rows; such a part is flat. Checkpoints, exports and optimizer state describe whole tensors, so
-none of them depends on the mesh.
+A partition takes ranges of indices along some dims and concatenates them: half the rows of a matrix, or half of each of
+the three matrices that are stacked in a fused projection. Sharded data parallelism takes a range of consecutive
+elements instead, regardless of rows; such a part is flat. Checkpoints, exports and optimizer state describe whole
+tensors, so none of them depends on the mesh.
 
 A worker may also hold *copies* of elements that it or another worker owns. They are trained like the originals and so
 stay equal to them, but they are neither saved nor counted in a norm.
@@ -20,7 +20,7 @@ from torch import Tensor
 
 Ranges = tuple[tuple[int, int], ...]
 
-#: Stands for a dim: the ranges count all elements in memory order.
+#: Used in place of a dim: the ranges then count all elements in memory order.
 FLAT = -1
 
 
@@ -46,12 +46,12 @@ class Block:
 
     @classmethod
     def of(cls, whole: Tensor, dim: int, ranges: Sequence[tuple[int, int]]) -> Block:
-        """The block of these ranges along one dim."""
+        """Return the block of these ranges along one dim."""
         return cls(tuple(whole.shape), ((dim, tuple((lo, hi) for lo, hi in ranges)),), order=_order(whole))
 
     @classmethod
     def run(cls, whole: Tensor, lo: int, hi: int, *, axis: str) -> Block:
-        """The block of elements ``[lo, hi)`` in memory order."""
+        """Return the block of elements ``[lo, hi)`` in memory order."""
         return cls(tuple(whole.shape), ((FLAT, ((lo, hi),)),), axis=axis, order=_order(whole))
 
     @property
@@ -69,7 +69,7 @@ class Block:
         return lengths[FLAT] if FLAT in lengths else math.prod((dict(enumerate(self.shape)) | lengths).values())
 
     def take(self, whole: Tensor) -> Tensor:
-        """This part of ``whole``, as a new contiguous tensor."""
+        """Return this block of ``whole`` as a new contiguous tensor."""
         if self.ranges and self.ranges[0][0] == FLAT:
             ((lo, hi),) = self.ranges[0][1]
             part = (whole.permute(self.order) if self.order else whole).reshape(-1)[lo:hi].clone()
@@ -85,18 +85,18 @@ class Block:
         whole.view(-1)[places[: self.own]] = part.reshape(-1)[: self.own]
 
     def whole_like(self) -> Tensor:
-        """A tensor without values that has the whole one's shape and memory order."""
+        """Return a meta tensor with the shape and memory order of the whole tensor."""
         return torch.empty_permuted(self.shape, self.order or tuple(range(len(self.shape))), device="meta")
 
     def places(self) -> Tensor:
-        """The index in the whole tensor's memory of each element, in the part's memory order: ``(numel,)``."""
+        """Return the index in the whole tensor's memory of each element, in the part's memory order: ``(numel,)``."""
         order = self.order or tuple(range(len(self.shape)))
         in_memory = torch.arange(math.prod(self.shape)).view([self.shape[d] for d in order])
         return self.take(in_memory.permute([order.index(d) for d in range(len(order))])).view(-1)
 
 
 def _order(whole: Tensor) -> tuple[int, ...]:
-    """The value of `Block.order`; empty for memory with gaps or overlaps, because a replica changes that layout."""
+    """Compute `Block.order`; empty for memory with gaps or overlaps, because a replica changes that layout."""
     if whole.is_contiguous():
         return ()
     order = sorted(range(whole.dim()), key=lambda d: whole.stride(d), reverse=True)

@@ -1,4 +1,4 @@
-"""The places for buffers in a model, where a forward pass may put another tensor, even of another shape."""
+"""References to a model's buffers that stay valid when a forward pass assigns a new tensor, even of another shape."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from torch import Tensor, nn
 from manyhands._internal.torch_compat import EXTRA_STATE_KEY, NormBase, foreach_copy_, own_buffers
 
 #: How a buffer is used.
-#: - ``statistic``: a normalisation keeps it for evaluations, each worker from its own samples; training never reads it.
+#: - ``statistic``: a normalization keeps it for evaluations, each worker from its own samples; training never reads it.
 #: - ``common``: the same, from the samples of all workers.
 #: - ``own``: a stream of random numbers that only this rank uses.
 #: - ``state``: anything else; a forward may read and change it.
@@ -23,10 +23,10 @@ OWN_STREAM = "random_state_of_rank"
 
 @dataclass(frozen=True, eq=False, slots=True)
 class Buffer:
-    """A place for a buffer in a module, whichever tensor is there at the moment."""
+    """A reference to a module's buffer by name, whichever tensor it currently holds."""
 
     name: str  # as in the model's `named_buffers`
-    holder: dict[str, Any]  # the module's
+    holder: dict[str, Any]  # the module's dict of buffers
     key: str
     use: Use
 
@@ -47,9 +47,9 @@ class Buffer:
 
 
 def buffers_of(model: nn.Module) -> list[Buffer]:
-    """All places for buffers in ``model``, including empty ones; a tensor in several places counts at the first.
+    """Return references to all buffers of ``model``, including those that are None; a shared tensor is listed once.
 
-    The order is that of `named_buffers`, which leaves out the empty ones.
+    The order is that of `named_buffers`, which omits those that are None.
     """
     seen: set[int] = set()
     result = []
@@ -66,7 +66,7 @@ def buffers_of(model: nn.Module) -> list[Buffer]:
 
 
 def load_state(model: nn.Module, values: Mapping[str, Tensor]) -> None:
-    """`load_state_dict`, for a model whose buffers training may have resized or created."""
+    """Call `load_state_dict` on a model whose buffers training may have resized or created."""
     modules = dict(model.named_modules())
     places = {b.name: b for b in buffers_of(model)}
     for name, value in values.items():
@@ -79,11 +79,11 @@ def load_state(model: nn.Module, values: Mapping[str, Tensor]) -> None:
 
 
 class Kept:
-    """A copy of the buffers' values, which reuses its memory from step to step."""
+    """A snapshot of the buffers' values that reuses its memory from step to step."""
 
     def __init__(self) -> None:
         self._places: Sequence[Buffer] = ()
-        self._statistics: list[tuple[dict[str, Any], str]] = []  # the places, if all belong to normalisations
+        self._statistics: list[tuple[dict[str, Any], str]] = []  # the places, if all belong to normalizations
         self._buffers: list[Buffer] = []
         self._values: list[Tensor] = []
 
@@ -109,7 +109,7 @@ class Kept:
 
 
 def takes(own: Tensor, value: Tensor) -> bool:
-    """Whether ``value`` can be copied into ``own``: equal shape, dtype and layout, no overlapping elements."""
+    """Return whether ``value`` can be copied into ``own``: equal shape, dtype and layout, no overlapping elements."""
     same_form = own.shape == value.shape and own.dtype == value.dtype and own.layout == value.layout
     if not same_form or own.is_inference():
         return False

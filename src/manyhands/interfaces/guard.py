@@ -4,7 +4,7 @@ A step *fails* if its loss or the norm that it is clipped by is not finite. Once
 may be skipped, all later ones fail too: the model stays as it was until the host reads the reports.
 
 In float16 the loss is scaled (Micikevicius et al. 2018, arXiv:1710.03740). A step whose scaled gradients *overflow* has
-not failed: its update is left out and the scale is halved, as by `torch.amp.GradScaler`.
+not failed: its update is skipped and the scale is halved, as by `torch.amp.GradScaler`.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ class LossScale:
         self._good_steps = torch.where(unless, self._good_steps, good_steps)
 
     def state(self) -> list[float]:
-        """The factor, and the number of steps since it changed."""
+        """Return the factor, and the number of steps since it last changed."""
         return [self.factor.item(), self._good_steps.item()]
 
     def load(self, state: Sequence[float]) -> None:
@@ -51,10 +51,13 @@ class LossScale:
 
 
 class Guard:
-    """The flags of the current step, each 0 or 1 in float32. ``skips`` steps in a row may fail."""
+    """Device-side flags, each 0 or 1 in float32, that stop the current step's update; ``skips`` steps in a row may
+    fail.
+    """
 
     def __init__(self, device: torch.device, skips: int, scale: LossScale | None) -> None:
-        self._skips, self._scale = skips, scale
+        self._skips = skips
+        self._scale = scale
         self.failed = torch.zeros((), dtype=torch.float32, device=device)
         #: Whether the update is left out, under the name that torch's fused optimizers use.
         self.found_inf = self.failed if scale is None else torch.zeros_like(self.failed)
@@ -63,7 +66,7 @@ class Guard:
         self._in_a_row, self._one = torch.zeros_like(self.failed), torch.ones_like(self.failed)
 
     def begin(self, gradients: list[Tensor]) -> None:
-        """Begin to judge a step, and take the loss scale out of its averaged ``gradients``."""
+        """Start checking a step, and unscale its averaged ``gradients``."""
         if self._skips:
             self._in_a_row.add_(1).mul_(self.failed)
             self.failed.copy_(self._in_a_row > self._skips)

@@ -18,7 +18,7 @@ class Spread:
 
     @classmethod
     def of(cls, values: Sequence[float]) -> Spread:
-        """The spread of ``values``; all zero if there are none."""
+        """Return the spread of ``values``; all zero if there are none."""
         if not values:
             return cls(0.0, 0.0, 0.0)
         ordered = sorted(values)
@@ -67,7 +67,7 @@ class Measurement:
     #: How many updates of other workers (under ssp: steps) the parameters of a gradient lacked; None: not counted.
     staleness_mean: float | None = None
     staleness_max: int | None = None
-    #: Pipelines only. ``bubble_by_worker``: the part of a step's time in which a worker computed nothing (neither
+    #: Pipelines only. ``bubble_by_worker``: the fraction of a step's time in which a worker computed nothing (neither
     #: forward, backward nor update), as the median over the steps, in rank order. ``bubble_of_schedule``: the same of
     #: the schedule with stages of equal cost. ``bubble_of_flush``: (p − 1)/(m + p − 1).
     bubble_by_worker: list[float] = field(default_factory=list)
@@ -92,11 +92,11 @@ class Measurement:
     engine: str | None = None
 
     def as_dict(self) -> dict[str, Any]:
-        """Plain values only, ready for JSON."""
+        """Return the fields as JSON-serializable values."""
         return dataclasses.asdict(self)
 
     @classmethod
     def from_dict(cls, values: dict[str, Any]) -> Measurement:
-        """The reverse of `as_dict`."""
+        """Create a measurement from the result of `as_dict`."""
         nested = {"step_s": Spread(**values["step_s"]), "step_parts_s": StepParts(**values["step_parts_s"])}
         return cls(**values | nested)

@@ -1,4 +1,4 @@
-"""What a strategy sees of a worker's model and optimizer: a sequence of pieces, and operations on them."""
+"""A strategy's view of a worker's model and optimizer: flat buffers of parameters, and operations on them."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from manyhands.interfaces.buffer import Buffer
 
 #: ``ready(i, lo, hi, loss, count)``; see `Replica.gradients`.
 Ready = Callable[[int, int, int, Tensor, float], None]
-#: Least number of bytes that a call of ``ready`` covers. Li et al. (2020, §5.2) found 10 to 25 MB best for NCCL and 5
+#: Minimum number of bytes that a call of ``ready`` covers. Li et al. (2020, §5.2) found 10 to 25 MB best for NCCL and 5
 #: MB for gloo.
 BUCKET_B = 4 * 2**20
 
@@ -38,19 +38,18 @@ class Batch:
 
 @dataclass(eq=False)
 class Piece:
-    """Some of the parameters, concatenated into one flat vector. Every parameter lies in exactly one piece.
+    """A flat buffer: some of the parameters, concatenated into one vector. Every parameter is in exactly one.
 
-    There is one piece for each (parameter group, axes, dtype), or several where parts of the model are gathered and
-    released.
+    There is one for each (parameter group, axes, dtype), or several where parts of the model are gathered and released.
 
     - ``flat``, ``grad``: parameters and gradient, with one dim and equal length.
     - ``replicated_over``: the mesh axes over which a strategy aggregates ``grad``, and no others.
     - ``group``: the optimizer's parameter group.
-    - ``spans``, ``shapes``: the bounds of the single parameters in the piece, and their shapes.
+    - ``spans``, ``shapes``: the bounds of each parameter in the buffer, and its shape.
 
-    A *sparse* piece is a table whose rows have ``width`` elements. ``rows`` are the numbers of the rows that the last
-    backward touched, each once and in ascending order, and ``grad`` holds only their gradients. Only strategies that
-    ask for sparse pieces get any.
+    A *sparse* buffer is an embedding table whose rows have ``width`` elements. ``rows`` has the unique, ascending
+    indices of the rows that the last backward pass touched, and ``grad`` holds only their gradients. Only strategies
+    that support sparse gradients get such buffers.
     """
 
     flat: Tensor
@@ -81,14 +80,17 @@ class StateSlice:
 
 
 class Replica(Protocol):
-    """A worker's model and optimizer, whole or cut. ``partition`` creates it, and all computing goes through it."""
+    """A worker's model and optimizer, whole or partitioned. A strategy does all its computing through it.
+
+    Any object with these members will do; it need not inherit from this class.
+    """
 
     pieces: list[Piece]
-    #: The model's buffers, by place.
+    #: A reference to each of the model's buffers.
     places: list[Buffer]
     #: For each tensor that is split among workers, by name: the part that is here.
     blocks: dict[str, Block]
-    #: The user's optimizer, with the hyper-parameters that the schedule has reached.
+    #: The user's optimizer, with the hyperparameters that the schedule has reached.
     optimizer: torch.optim.Optimizer
     #: Whether there may be parameters that no worker's backward has reached so far; see `reached`.
     watching: bool
@@ -106,14 +108,15 @@ class Replica(Protocol):
 
     @property
     def runs(self) -> int:
-        """How many portions `gradients` announces, so that some gradients are sent while others are computed.
+        """The number of buckets in which `gradients` reports gradients, so that some are sent while others are
+        computed.
 
-        1 where there are too few gradients for that: the last portion is sent when nothing is left to compute.
+        1 where there are too few gradients for that: the last bucket is sent when nothing is left to compute.
         """
         ...
 
     def gradients(self, batch: Batch, ready: Ready | None = None) -> tuple[Tensor, float]:
-        """Compute forward and backward over one share; the gradients overwrite those in the pieces. Local.
+        """Compute forward and backward over one share; the gradients overwrite those in the flat buffers. Local.
 
         Returns ``(loss, count)``: the local mean loss (0-dim, detached) and the weight with which loss and gradient
         enter the mean over workers (samples, or what the loss counted). A loss that is a *sum* over samples has count 1
@@ -122,23 +125,24 @@ class Replica(Protocol):
 
         ``ready(i, lo, hi, loss, count)`` is called during backward, in the same order on every worker, as soon as
         ``pieces[i].grad[lo:hi]`` is final. Its loss and count are those that `gradients` will return; by then all
-        pieces have been covered.
+        flat buffers have been covered.
         """
         ...
 
     def reached(self) -> dict[int, Tensor]:
-        """For each piece that is not settled, a number for each parameter: 1 if a backward has reached it.
+        """Return, for each flat buffer that may have unused parameters, a mask with 1 for those that have had a
+        gradient.
 
-        torch does not update a parameter that never had a gradient, so `apply` and `norm` leave out what this worker's
-        own backward did not reach. Workers that must update alike add these vectors over the ranks that hold the piece
-        and `settle` the sums, after `gradients` and while `watching`.
+        Torch does not update a parameter that never had a gradient, so `apply` and `norm` skip those that this worker's
+        backward passes did not reach. Workers that must apply identical updates sum these masks over the ranks that
+        hold the buffer and pass the sums to `settle`, after `gradients` and while `watching`.
         """
         ...
 
     def settle(self, reached: Mapping[int, Tensor]) -> None:
-        """Stop updating the parameters that are 0 in ``reached`` (or in a sum of such vectors).
+        """Stop updating the parameters that are 0 in the masks ``reached`` (or in a sum of such masks).
 
-        A piece without a 0 is settled for good.
+        A flat buffer whose mask has no 0 is no longer tracked.
         """
         ...
 
@@ -147,14 +151,16 @@ class Replica(Protocol):
         ...
 
     def before_lookup(self, piece: int, tell: Callable[[Tensor], None]) -> None:
-        """Call ``tell`` with the rows of a sparse piece that a training forward will look up, once each, in order."""
+        """Call ``tell`` with the rows of a sparse flat buffer that a training forward will look up, once each, in
+        order.
+        """
         ...
 
     def share(self, batch: Batch) -> float:
-        """This worker's weight in the mean over all workers, as far as it is known without communication.
+        """Return this worker's weight in the mean over all workers, as far as it is known without communication.
 
-        That is its part of the samples, or an equal part for a loss that is a sum. An approximation where the loss
-        counts something else.
+        That is its fraction of the samples, or an equal fraction for a loss that is a sum. It is an approximation if
+        the loss counts something other than samples.
         """
         ...
 
@@ -171,27 +177,29 @@ class Replica(Protocol):
         ...
 
     def norm(self, bounds: Sequence[tuple[int, int]]) -> Tensor:
-        """Two-norm over ``pieces[i].grad[lo:hi]`` for all i, 0-dim; over whole pieces it is torch's, bit for bit."""
+        """Return the 2-norm of ``pieces[i].grad[lo:hi]`` over all i (0-dim); for whole buffers it equals torch's bit
+        for bit.
+        """
         ...
 
     def own_norm(self) -> Tensor:
-        """Two-norm of all gradients of this replica. Collective among the ranks that hold parts of it."""
+        """Return the 2-norm of all gradients of this replica. Collective among the ranks that hold parts of it."""
         ...
 
     def coded(self, compressor: Compressor, layout: Layout, encoded: float, decoded: float) -> None:
-        """In a simulation, account for the time to compress ``encoded`` vectors and decompress ``decoded`` ones."""
+        """Account for the simulated time to compress ``encoded`` vectors and decompress ``decoded`` ones."""
         ...
 
     def any_of_us(self, flag: bool) -> bool:
-        """Whether ``flag`` is true on some rank of this replica. Collective among them."""
+        """Return whether ``flag`` is true on some rank of this replica. Collective among them."""
         ...
 
     def optimizer_state(self) -> list[StateSlice]:
-        """The optimizer state that this worker holds."""
+        """Return the optimizer state that this worker holds."""
         ...
 
     def format_state(self) -> dict[str, Any]:
-        """The state that a simulated number format keeps on this worker."""
+        """Return the state that a simulated number format keeps on this worker."""
         ...
 
     def load_format_state(self, state: Mapping[str, Any]) -> None:
@@ -199,7 +207,7 @@ class Replica(Protocol):
         ...
 
     def watch_every_step(self) -> None:
-        """Have the workers agree after every `gradients` on which parameters are in use, as long as `watching` is true.
+        """Make the workers synchronize which parameters are in use after every `gradients`, while `watching` is true.
 
         `watching` stays true for a model that may reach other parameters in each step. Parameters without a gradient
         are then not updated, as in torch.

@@ -1,4 +1,4 @@
-"""How tensors of any dtype are sent and sliced, and whether their numbers are finite.
+"""Helpers to send and slice tensors of any dtype, and to check that they are finite.
 
 Floating point is sent as it is, complex numbers as pairs, and the rest as int64.
 """
@@ -23,7 +23,7 @@ _WHOLE = (
 
 
 def carried(x: Tensor, name: str = "a buffer") -> Tensor:
-    """A contiguous copy of ``x`` in a dtype that every transport can send; `put_down` reverses it.
+    """Return a contiguous copy of ``x`` in a dtype that every transport can send; `put_down` reverses it.
 
     The result is floating point only if averaging makes sense: a complex number becomes its two parts, and 8-bit floats
     become float32.
@@ -43,7 +43,7 @@ def carried(x: Tensor, name: str = "a buffer") -> Tensor:
 
 
 def put_down(x: Tensor, like: Tensor) -> Tensor:
-    """The result of `carried` back in the dtype and shape of ``like``."""
+    """Convert a result of `carried` back to the dtype and shape of ``like``."""
     return torch.view_as_complex(x) if like.is_complex() else x.to(like.dtype).view(like.shape)
 
 
@@ -59,7 +59,7 @@ def rows_of(
 
 
 def is_finite(x: Tensor) -> bool:
-    """Whether all numbers of ``x`` are finite; true for a meta tensor, which has no numbers."""
+    """Return whether all elements of ``x`` are finite; true for a meta tensor, which has no data."""
     if x.is_meta:
         return True
     # A finite sum has finite summands and is quicker to check; a sum that is not finite may have overflowed.

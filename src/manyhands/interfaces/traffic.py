@@ -33,15 +33,15 @@ class Traffic:
 
     @property
     def sent_B_per_step(self) -> float:
-        """Bytes a step, as a mean over a long run."""
+        """The mean number of bytes per step over a long run."""
         return sum(part.sent_B / part.every for part in self._parts())
 
     def sent_B_in(self, steps: int, *, after: int = 0) -> int:
-        """Bytes sent in ``steps`` steps, after the first ``after`` ones."""
+        """Return the bytes sent in the ``steps`` steps that follow the first ``after``."""
         return sum(part.sent_B * part._exchanges(steps, after) for part in self._parts())
 
     def messages_in(self, steps: int, *, after: int = 0) -> int:
-        """Messages sent in those steps."""
+        """Return the messages sent in the ``steps`` steps that follow the first ``after``."""
         return sum(part.messages * part._exchanges(steps, after) for part in self._parts())
 
     @property
@@ -52,6 +52,6 @@ class Traffic:
         return (replace(self, also=()), *self.also)
 
     def _exchanges(self, steps: int, after: int) -> int:
-        """How many of the steps ``after + 1 … after + steps`` are ``first + i · every``."""
+        """Return how many of the steps ``after + 1 … after + steps`` are ``first + i · every``."""
         counts = [max(0, (last - self._first) // self.every + 1) for last in (after + steps, after)]
         return counts[0] - counts[1]

@@ -32,7 +32,7 @@ OptimizerSpec = str | Callable[..., Optimizer]
 #: scalars that are the same for all (step count, learning rate). The list was read from torch 2.13's source and tested
 #: by updating in slices. The default and ``foreach`` forms are bit-identical however the parameters are divided,
 #: ``fused`` ones if the bounds are multiples of `SLICE`. Left out: Adafactor (row and column means), Muon
-#: (orthogonalises a matrix), LBFGS (inner products), SparseAdam (sparse gradients). A subclass may do anything, so its
+#: (orthogonalizes a matrix), LBFGS (inner products), SparseAdam (sparse gradients). A subclass may do anything, so its
 #: own ``elementwise`` attribute decides.
 ELEMENTWISE: frozenset[type[Optimizer]] = frozenset(
     {
@@ -100,7 +100,7 @@ def build(spec: OptimizerSpec, params: Iterable[Any] | nn.Module, *, lr: float |
 
 
 def with_lr(spec: OptimizerSpec, lr: float | None) -> OptimizerSpec:
-    """``spec`` with another learning rate; unchanged if ``lr`` is None."""
+    """Return ``spec`` with the learning rate ``lr``; unchanged if ``lr`` is None."""
     _refuse_live(spec, "optimizer")
     if lr is None:
         return spec
@@ -136,7 +136,7 @@ def _refuse_live(spec: Any, name: str) -> None:
 
 
 def _parameters_of(factory: Callable[..., Any]) -> list[str]:
-    """The required parameters of a factory, and ``named_parameters``."""
+    """Return the required parameters of a factory, and ``named_parameters``."""
     try:
         parameters = inspect.signature(factory).parameters.values()
     except (TypeError, ValueError):
@@ -151,7 +151,7 @@ def _declares_elementwise(factory: Any) -> bool:
 
 
 def trial(spec: OptimizerSpec, model: Callable[[], nn.Module] | None = None) -> Optimizer:
-    """An optimizer built from ``spec`` only to read its properties, before there is a model.
+    """Build a throwaway optimizer from ``spec``, to read its properties before there is a model.
 
     Its parameters are those of a temporary layer with a 2×2 matrix. If a user's factory fails with that, because it
     counts its parameters or looks for names, it gets those of ``model``.
@@ -165,17 +165,17 @@ def trial(spec: OptimizerSpec, model: Callable[[], nn.Module] | None = None) -> 
 
 
 def is_elementwise(optimizer: Optimizer) -> bool:
-    """Whether a slice of the parameters can be updated alone: a class in `ELEMENTWISE`, or one that declares it."""
+    """Return whether a slice of the parameters can be updated alone, by `ELEMENTWISE` or by declaration."""
     return type(optimizer) in ELEMENTWISE or getattr(optimizer, "elementwise", False) is True
 
 
 def is_stateless(optimizer: Optimizer) -> bool:
-    """Whether an update depends only on parameter and gradient, as in plain SGD without momentum."""
+    """Return whether an update depends only on parameter and gradient, as in plain SGD without momentum."""
     return type(optimizer) is torch.optim.SGD and all(g["momentum"] == 0 for g in optimizer.param_groups)
 
 
 def is_adaptive(optimizer: Optimizer) -> bool:
-    """Whether an optimizer scales each element's step by past gradients, as Adam, RMSprop and Adagrad do.
+    """Return whether an optimizer scales each element's step by past gradients, as Adam, RMSprop and Adagrad do.
 
     True for all optimizers that are not torch's.
     """
@@ -183,7 +183,7 @@ def is_adaptive(optimizer: Optimizer) -> bool:
 
 
 def gradients_problem(optimizer: Optimizer) -> Problem | None:
-    """The problem if an optimizer needs other gradients than a step computes, else None."""
+    """Return a problem if the optimizer needs gradients that a step does not compute, else None."""
     if isinstance(optimizer, torch.optim.SparseAdam):
         return Problem(
             "optimizer SparseAdam",

@@ -21,7 +21,7 @@ ScheduleSpec = str | Callable[[Optimizer], LRScheduler]
 
 
 def build(spec: ScheduleSpec | None, optimizer: Optimizer, *, steps: int | None = None) -> LRScheduler | None:
-    """The schedule that ``spec`` describes, for ``optimizer``; None if ``spec`` is None.
+    """Return the schedule that ``spec`` describes, for ``optimizer``; None if ``spec`` is None.
 
         build("cosine(T_max=100)", optimizer)
         build("onecycle(max_lr=0.1)", optimizer, steps=600)

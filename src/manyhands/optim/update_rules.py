@@ -40,7 +40,7 @@ Apply = Callable[[Tensor, Tensor, Sequence[Tensor], int, Mapping[str, Any]], Non
 
 
 def _apply_decay(theta: Tensor, g: Tensor, group: Mapping[str, Any]) -> Tensor:
-    """The gradient plus weight decay; if decay is decoupled, θ is scaled down instead."""
+    """Return the gradient plus weight decay; if decay is decoupled, scale θ down instead."""
     if group["weight_decay"] == 0:
         return g
     if group.get("decoupled_weight_decay"):
@@ -50,7 +50,7 @@ def _apply_decay(theta: Tensor, g: Tensor, group: Mapping[str, Any]) -> Tensor:
 
 
 def sgd_(theta: Tensor, g: Tensor, state: Sequence[Tensor], t: int, group: Mapping[str, Any]) -> None:
-    """SGD: plain, with momentum, or Nesterov's. State: the momentum, if there is one."""
+    """Apply SGD: plain, with momentum, or Nesterov's. State: the momentum, if there is one."""
     g = _apply_decay(theta, g, group)
     momentum = group["momentum"]
     if momentum != 0:
@@ -64,7 +64,7 @@ def sgd_(theta: Tensor, g: Tensor, state: Sequence[Tensor], t: int, group: Mappi
 
 
 def adagrad_(theta: Tensor, g: Tensor, state: Sequence[Tensor], t: int, group: Mapping[str, Any]) -> None:
-    """Adagrad. State: the sum of squares."""
+    """Apply Adagrad. State: the sum of squares."""
     g = _apply_decay(theta, g, group)
     (squares,) = state
     if t == 1 and group["initial_accumulator_value"]:
@@ -75,26 +75,26 @@ def adagrad_(theta: Tensor, g: Tensor, state: Sequence[Tensor], t: int, group: M
 
 
 def _moments(g: Tensor, first: Tensor, second: Tensor, group: Mapping[str, Any]) -> None:
-    """Adam's running means of the gradient and of its square."""
+    """Update Adam's running means of the gradient and of its square."""
     beta1, beta2 = group["betas"]
     first.lerp_(g, 1 - beta1)
     second.mul_(beta2).addcmul_(g, g, value=1 - beta2)
 
 
 def adam_(theta: Tensor, g: Tensor, state: Sequence[Tensor], t: int, group: Mapping[str, Any]) -> None:
-    """Adam, or AdamW if the group has decoupled decay. State: two means; with AMSGrad also the largest."""
+    """Apply Adam, or AdamW if the group has decoupled decay. State: two means; with AMSGrad also the largest."""
     (beta1, beta2), lr = group["betas"], group["lr"]
     g = _apply_decay(theta, g, group)
     first, second, *largest = state
     _moments(g, first, second, group)
-    for most in largest:
-        second = torch.maximum(most, second, out=most)
+    for max_second in largest:
+        second = torch.maximum(max_second, second, out=max_second)
     correction1, correction2 = 1 - beta1 ** float(t), 1 - beta2 ** float(t)
     theta.addcdiv_(first, (second.sqrt() / correction2**0.5).add_(group["eps"]), value=-(lr / correction1))
 
 
 def rmsprop_(theta: Tensor, g: Tensor, state: Sequence[Tensor], t: int, group: Mapping[str, Any]) -> None:
-    """RMSprop. State: the mean square; with momentum its buffer; if centered the mean."""
+    """Apply RMSprop. State: the mean square; with momentum its buffer; if centered the mean."""
     g = _apply_decay(theta, g, group)
     squares, *further = state
     squares.mul_(group["alpha"]).addcmul_(g, g, value=1 - group["alpha"])
@@ -110,8 +110,9 @@ def rmsprop_(theta: Tensor, g: Tensor, state: Sequence[Tensor], t: int, group: M
 
 
 def adadelta_(theta: Tensor, g: Tensor, state: Sequence[Tensor], t: int, group: Mapping[str, Any]) -> None:
-    """Adadelta. State: the mean squares of gradients and of changes."""
-    g, rho, eps = _apply_decay(theta, g, group), group["rho"], group["eps"]
+    """Apply Adadelta. State: the mean squares of gradients and of changes."""
+    g = _apply_decay(theta, g, group)
+    rho, eps = group["rho"], group["eps"]
     squares, changes = state
     squares.mul_(rho).addcmul_(g, g, value=1 - rho)
     change = changes.add(eps).sqrt_().div_(squares.add(eps).sqrt_()).mul_(g)
@@ -120,8 +121,9 @@ def adadelta_(theta: Tensor, g: Tensor, state: Sequence[Tensor], t: int, group: 
 
 
 def adamax_(theta: Tensor, g: Tensor, state: Sequence[Tensor], t: int, group: Mapping[str, Any]) -> None:
-    """Adamax. State: the mean and the largest gradient."""
-    (beta1, beta2), g = group["betas"], _apply_decay(theta, g, group)
+    """Apply Adamax. State: the mean and the largest gradient."""
+    beta1, beta2 = group["betas"]
+    g = _apply_decay(theta, g, group)
     first, largest = state
     first.lerp_(g, 1 - beta1)
     torch.maximum(largest.mul_(beta2), g.abs().add_(group["eps"]), out=largest)
@@ -129,7 +131,7 @@ def adamax_(theta: Tensor, g: Tensor, state: Sequence[Tensor], t: int, group: Ma
 
 
 def nadam_(theta: Tensor, g: Tensor, state: Sequence[Tensor], t: int, group: Mapping[str, Any]) -> None:
-    """NAdam. State: Adam's two vectors, and the product of all μ so far."""
+    """Apply NAdam. State: Adam's two vectors, and the product of all μ so far."""
     (beta1, beta2), lr, decay = group["betas"], group["lr"], group["momentum_decay"]
     g = _apply_decay(theta, g, group)
     first, second, product = state
@@ -145,36 +147,38 @@ def nadam_(theta: Tensor, g: Tensor, state: Sequence[Tensor], t: int, group: Map
 
 
 def radam_(theta: Tensor, g: Tensor, state: Sequence[Tensor], t: int, group: Mapping[str, Any]) -> None:
-    """RAdam. State: Adam's two vectors. While the mean square covers at most 5 gradients (ρ), it is not used."""
+    """Apply RAdam. State: Adam's two vectors. While the mean square covers at most 5 gradients (ρ), it is not used."""
     (beta1, beta2), step = group["betas"], float(t)
     g = _apply_decay(theta, g, group)
     first, second = state
     _moments(g, first, second, group)
     correction2 = 1 - beta2**step
     change = (first / (1 - beta1**step)).mul_(group["lr"])
-    most = 2 / (1 - beta2) - 1
-    covered = most - 2 * step * (beta2**step) / correction2
-    if covered > 5.0:
-        rectified = ((covered - 4) * (covered - 2) * most / ((most - 4) * (most - 2) * covered)) ** 0.5
+    rho_inf = 2 / (1 - beta2) - 1
+    rho = rho_inf - 2 * step * (beta2**step) / correction2
+    if rho > 5.0:
+        rectified = ((rho - 4) * (rho - 2) * rho_inf / ((rho_inf - 4) * (rho_inf - 2) * rho)) ** 0.5
         change.mul_((correction2**0.5) / second.sqrt().add_(group["eps"])).mul_(rectified)
     theta.add_(change, alpha=-1.0)
 
 
 def rprop_(theta: Tensor, g: Tensor, state: Sequence[Tensor], t: int, group: Mapping[str, Any]) -> None:
-    """Rprop. State: the previous gradient, 0 where its sign had changed, and each element's step size."""
+    """Apply Rprop. State: the previous gradient, 0 where its sign had changed, and each element's step size."""
     before, step = state
     if t == 1:
         step.fill_(group["lr"])
-    (less, more), (least, most) = group["etas"], group["step_sizes"]
+    (eta_minus, eta_plus), (min_step, max_step) = group["etas"], group["step_sizes"]
     agreement = g * before
-    turned = agreement < 0
-    step.mul_(torch.ones_like(g).masked_fill_(agreement > 0, more).masked_fill_(turned, less)).clamp_(least, most)
-    before.copy_(g).masked_fill_(turned, 0)
+    sign_changed = agreement < 0
+    step.mul_(torch.ones_like(g).masked_fill_(agreement > 0, eta_plus).masked_fill_(sign_changed, eta_minus)).clamp_(
+        min_step, max_step
+    )
+    before.copy_(g).masked_fill_(sign_changed, 0)
     theta.addcmul_(before.sign(), step, value=-1)
 
 
 def asgd_(theta: Tensor, g: Tensor, state: Sequence[Tensor], t: int, group: Mapping[str, Any]) -> None:
-    """ASGD. State: the mean of θ; then two numbers, this update's learning rate and the weight of θ in the mean."""
+    """Apply ASGD. State: the mean of θ; then two scalars, the current learning rate and the weight of θ in the mean."""
     lr, shrinking = group["lr"], group["lambd"]
     mean, rate, weight = state
     if t == 1:

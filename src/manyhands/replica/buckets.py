@@ -1,6 +1,6 @@
-"""Announces final gradients during backward, in buckets worth sending (Li et al. 2020, arXiv:2006.15704, §3.2.3).
+"""Report final gradients during backward, in buckets worth sending (Li et al. 2020, arXiv:2006.15704, §3.2.3).
 
-Backward reaches the last layers first, so buckets are cut from the end of the flat gradient. Every worker announces
+Backward reaches the last layers first, so buckets are formed from the end of the flat gradient. Every worker announces
 them in that order, even if backward finishes them in another, because exchanges are matched by their order.
 """
 
@@ -17,7 +17,7 @@ from manyhands.replica.updates.slice_update import Span
 def cut_into_buckets(
     pieces: Sequence[Piece], spans: Sequence[Sequence[Span]], bucket_B: int = BUCKET_B
 ) -> list[tuple[int, int, int]]:
-    """Buckets ``(piece, lo, hi)`` of at least ``bucket_B`` that end at parameter bounds; last parameters first."""
+    """Return buckets ``(piece, lo, hi)`` of at least ``bucket_B`` that end at parameter bounds, in reverse order."""
     buckets = []
     for i in reversed(range(len(pieces))):
         hi, itemsize = pieces[i].flat.numel(), pieces[i].flat.element_size()
@@ -29,7 +29,7 @@ def cut_into_buckets(
 
 
 def runs(pieces: Sequence[Piece], spans: Sequence[Sequence[Span]], bucket_B: int = BUCKET_B) -> int:
-    """The number of buckets; 1 if all gradients fit into one."""
+    """Return the number of buckets; 1 if all gradients fit into one."""
     if sum(piece.grad.nbytes for piece in pieces) <= bucket_B:
         return 1
     return len(cut_into_buckets(pieces, spans, bucket_B))

@@ -1,10 +1,11 @@
-"""Computes a worker's gradients on its share of each batch, for a whole model (survey §V-A, data or pattern
-parallelism) or one with cut layers (§V-B).
+"""The replica that computes a worker's gradients on its share of each batch, with torch or with an engine.
 
-Code that replaces a parameter's ``.grad`` is refused, because only the original view is exchanged. The first steps
-check all parameters; each later step checks one, in turn.
+The model is whole (survey §V-A, data or pattern parallelism) or has partitioned layers (§V-B).
 
-Unused parameters are watched for only until all have been reached, so a model that uses all pays in its first step.
+Code that replaces a parameter's ``.grad`` is rejected, because only the original view is exchanged. The first steps
+check all parameters; each later step checks one, in rotation.
+
+Unused parameters are tracked only until all have had a gradient, so a model that uses all pays only in its first step.
 After a recorded step, the next needs no hooks for that: it starts without gradients, and unused ones stay None.
 """
 
@@ -55,7 +56,7 @@ _NOTHING = contextlib.nullcontext()
 
 
 class DataReplica(ModelWithLoss):
-    """A `FlatModel` that computes gradients from batches; `contract.Replica` describes its methods.
+    """The standard implementation of `interfaces.Replica`, which documents its methods.
 
     - ``shares``: number of shares of a batch, by which a loss that is a sum is scaled (default: the mesh's data axis)
     - ``engine``: name of the engine that computes the gradients (`manyhands.engines`); float32 only
@@ -118,7 +119,7 @@ class DataReplica(ModelWithLoss):
         self._views = [(s.parameter, s.parameter.grad) for group in self.spans for s in group]
         self._view_cycle = itertools.cycle(self._views)
         self._homes = views.Homes(p for p, _ in self._views if self.parameters_stay)
-        # A gradient that is sent during backward, or added to by further passes, must be in its vector at once.
+        # A gradient that is sent during backward, or accumulated over passes, must be in its flat buffer at once.
         one_pass = self.supports_collected_gradients and comm.size == micro_batches == 1 and engine == "eager"
         collects = one_pass and not self._tables and self._format is None and self.pieces[0].flat.is_cuda
         self._dense_views = [(p, grad) for p, grad in self._views if grad is not None]
@@ -132,7 +133,7 @@ class DataReplica(ModelWithLoss):
         self._counts_first = engine == "native" and not (loss is None or isinstance(loss, UsersLoss) or is_users(loss))
         self._buffer_tables: list[Mapping[str, Any]] = []
         self._searched_at = (0, 0)  # checked passes and buffers at the last search for buffers
-        self._was_recorded = False  # whether all passes of the last step were
+        self._was_recorded = False  # whether all passes of the last step were recorded
         if engine != "eager":
             self._start(engine)
 
@@ -187,7 +188,7 @@ class DataReplica(ModelWithLoss):
         return engine.check(batch, self._passes_for(batch), self._shares, lambda: self._by_torch(batch, None))
 
     def announcing(self, ready: Ready) -> Announcer:
-        """Begin a step in which ``ready`` hears of final gradients."""
+        """Start a step that calls ``ready`` for each bucket of final gradients."""
         self._announcer = self._announcer or Announcer(self.pieces, self.spans, self._bucket_B)
         self._announcer.begin(ready)
         return self._announcer
@@ -228,7 +229,7 @@ class DataReplica(ModelWithLoss):
         return 0 if self._follower is None else self._follower.statistics.checks
 
     def norm(self, bounds: Sequence[tuple[int, int]]) -> Tensor:
-        """See `contract.Replica.norm`. For a small recorded model it is one call a piece, not one a parameter."""
+        """Return the gradients' norm; for a small recorded model by one call instead of one per parameter."""
         # The choice must be the same on all ranks and after a resume, since it changes the rounding.
         if not (self._is_small_native and self._may_vary) or any(s.unused for group in self.spans for s in group):
             return super().norm(bounds)
@@ -247,7 +248,7 @@ class DataReplica(ModelWithLoss):
         return super()._forward(inputs, target)
 
     def coded(self, compressor: Compressor, layout: Layout, encoded: float, decoded: float) -> None:
-        """See `contract.Replica.coded`; does nothing, as real time needs no accounting."""
+        """Do nothing: only a simulation has to account for the time of compression."""
 
     # -- which parameters the loss depends on ------------------------------------------------------------------------
 

@@ -1,10 +1,10 @@
-"""A model whose parameters lie end to end in flat vectors, and their updates; a part of `contract.Replica`.
+"""A model whose parameters are concatenated in flat buffers, and their updates; a part of `interfaces.Replica`.
 
 Parameters of one group and dtype that the same workers hold share a flat vector, and so do their gradients. The model's
 parameters become views into it, so backward writes each gradient where the exchange needs it. Views keep the strides of
 the parameters: a convolution in channels-last memory stays so.
 
-This takes no memory beyond the model's; parameters in common memory exist once for all workers.
+This takes no memory beyond the model's; parameters in shared memory exist once for all workers.
 """
 
 from __future__ import annotations
@@ -50,8 +50,9 @@ class FlatModel:
 
     - ``common``: one copy of the parameters may serve all workers, as the strategy keeps them equal
     - ``l2``: factor of the L2 penalty, which is added to gradients and not to the loss
-    - ``sparse``: tables with sparse gradients become separate pieces if the optimizer allows it (see `sparse_tables`)
-    - ``blocks``: the model's tensors that are cut along an axis of the mesh, see `tensor`
+    - ``sparse``: tables with sparse gradients become separate flat buffers if the optimizer allows it (see
+      `sparse_tables`)
+    - ``blocks``: the model's tensors that are partitioned along a mesh axis, see `parallelism.tensor`
     - ``divided``: axes of the mesh along which ranks have no parameter in common
 
     Collective: every worker starts with rank 0's parameters and buffers.
@@ -82,17 +83,19 @@ class FlatModel:
         self.watching = True
         self.loss_scale: LossScale | None = None  # used only under a guard, which takes it out again
         self._backward: Callable[[Tensor], None] = backward
-        self._comm, self._divided, self._l2 = comm, divided, l2
+        self._comm = comm
+        self._divided = divided
+        self._l2 = l2
         self._decayed = False  # whether this step's gradients include the L2 term already
-        #: For each piece, where its parameters lie.
+        #: For each flat buffer, where its parameters lie.
         self.spans: list[list[Span]] = []
         self._updates = Updates(optimizer, self.pieces, self.spans)
-        self._tables: dict[int, nn.Module] = {}  # for each sparse piece, the module that looks up rows in it
+        self._tables: dict[int, nn.Module] = {}  # for each sparse flat buffer, the module that looks up rows in it
         self._index: dict[int, int] = {}
         self._left_out: list[nn.Parameter] = []
         self._rests = False
         _separate_elements(model)
-        #: All places for buffers, including empty ones.
+        #: References to all of the model's buffers, including those that are None.
         self.places: list[Buffer] = buffers_of(model)
         self._lay_out(common, tables(model) if sparse and not l2 else {})
         self._start_alike()
@@ -104,7 +107,7 @@ class FlatModel:
 
     @property
     def buffers(self) -> list[Tensor]:
-        """See `contract.Replica.buffers`; looked up at every call, as a forward pass may have replaced some."""
+        """The model's buffers, looked up at every call, as a forward pass may have replaced some."""
         return [x for b in self.places if (x := b.tensor) is not None]
 
     def adopt(self, buffers: Sequence[Tensor]) -> None:
@@ -153,14 +156,14 @@ class FlatModel:
             self.spans.append(spans)
 
     def _axes(self, name: str) -> frozenset[str]:
-        """The axes of the mesh along which workers hold the same part of the tensor ``name``."""
-        cut = self._divided | ({self.blocks[name].axis} if name in self.blocks else set())
-        return frozenset(a for a in self._comm.mesh if a not in cut)
+        """Return the axes of the mesh along which workers hold the same part of the tensor ``name``."""
+        partitioned = self._divided | ({self.blocks[name].axis} if name in self.blocks else set())
+        return frozenset(a for a in self._comm.mesh if a not in partitioned)
 
     def _allocate(
         self, holders: Communicator, numel: int, dtype: torch.dtype, device: torch.device, *, common: bool
     ) -> Tensor:
-        """Memory on the model's device that collectives can work on."""
+        """Allocate memory on the model's device that collectives can work on."""
         if device.type == "cuda" and self._comm.size == 1:  # its transport would keep unused memory on the host
             return torch.zeros(numel, dtype=dtype, device=device)
         memory = holders.allocate(numel, dtype, common=common)
@@ -179,7 +182,9 @@ class FlatModel:
         return torch.zeros(numel, dtype=dtype, device=device)
 
     def _start_alike(self) -> None:
-        """Copy from rank 0 what lies in no piece: buffers, and parameters that are frozen or not updated."""
+        """Broadcast from rank 0 what is in no flat buffer: module buffers, and parameters that are frozen or not
+        optimized.
+        """
         in_pieces = {id(s.parameter) for group in self.spans for s in group}
         others = [(name, p) for name, p in self.model.named_parameters() if id(p) not in in_pieces]
         self._left_out = [p for _, p in others if p.requires_grad]
@@ -214,13 +219,13 @@ class FlatModel:
             self.observe("update", t0)
 
     def obey(self, guard: Guard) -> bool:
-        """Work under ``guard`` from the first step on; returns whether `apply` leaves out updates by itself."""
+        """Put all steps under the control of ``guard``; return whether `apply` then skips failed updates by itself."""
         if (scale := self.loss_scale) is not None:
             self._backward = lambda loss: backward(loss * scale.factor)
         return self._updates.fuse(guard.found_inf)
 
     def set_used(self, piece: int, used: Sequence[float]) -> None:
-        """From now on update only those parameters of a piece whose entry in ``used`` is not 0."""
+        """Restrict updates of a flat buffer to the parameters whose entry in ``used`` is not 0."""
         for span, is_used in zip(self.spans[piece], used, strict=True):
             span.unused = not is_used
         self._updates.look_again(piece)
@@ -258,7 +263,7 @@ class FlatModel:
         return torch.nn.utils.get_total_norm(ordered) if ordered else zero
 
     def _inner(self) -> Communicator:
-        """The ranks that hold parts of this replica."""
+        """Return the ranks that hold parts of this replica."""
         return self._comm.over(frozenset(self._comm.mesh) - {"data"})
 
     def own_norm(self) -> Tensor:
@@ -295,7 +300,7 @@ class FlatModel:
         self._meet_where_common()
 
     def _meet_where_common(self) -> None:
-        """Wait until each worker has written its slice of common memory, which the others read."""
+        """Wait until each worker has written its slice of shared memory, which the others read."""
         if any(self._comm.is_common(piece.flat) for piece in self.pieces):
             self._comm.barrier()
 

@@ -47,7 +47,7 @@ class Flex16:
         return sum(int(state.numbers["overflows"]) for state in self._states.values())
 
     def rounded(self, name: str, x: Tensor) -> Tensor:
-        """A copy of ``x``, rounded as the tensor ``name``, whose exponent may change afterwards."""
+        """Return a copy of ``x`` rounded with the exponent of the tensor ``name``, and update that exponent."""
         if not x.numel() or not is_finite(x):
             return x.clone()
         values = x.detach().to("cpu", torch.float64 if x.dtype == torch.float64 else torch.float32).reshape(-1)
@@ -76,7 +76,7 @@ class Flex16:
             yield
 
     def _round_output(self, name: str, module: nn.Module, inputs: Any, output: Any) -> Any:
-        """A forward hook that rounds activations now, and their gradients in the backward pass."""
+        """Round a module's output now, and its gradient in the backward pass; a forward hook."""
         if isinstance(output, tuple):
             return tuple(self._round_output(f"{name}.{i}", module, inputs, x) for i, x in enumerate(output))
         if isinstance(output, Tensor) and output.is_floating_point():
@@ -84,7 +84,7 @@ class Flex16:
         return output
 
     def state_dict(self) -> dict[str, Any]:
-        """Autoflex's state for every tensor."""
+        """Return Autoflex's state for every tensor."""
         return {name: state.state_dict() for name, state in self._states.items()}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:

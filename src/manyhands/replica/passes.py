@@ -81,11 +81,13 @@ class ModelWithLoss(FlatModel):
         return loss, count
 
     def _weight(self, inputs: Any, target: Any, samples: int) -> float:
-        """The weight of a mean loss over ``samples`` samples in a mean over shares."""
+        """Return the weight of a mean loss over ``samples`` samples in a mean over shares."""
         return weight_of(self._counter, inputs, target, samples)
 
     def _total(self, result: Any, inputs: Any, target: Any, samples: int) -> tuple[Tensor, float]:
-        """The loss summed over ``samples`` samples, and its count; ``result`` is what the loss returned for them."""
+        """Return the loss summed over ``samples`` samples, and its count; ``result`` is what the loss returned for
+        them.
+        """
         if isinstance(result, Tensor):
             weight = self._weight(inputs, target, samples)
             return _mean(result, weight) * weight, weight
@@ -95,11 +97,11 @@ class ModelWithLoss(FlatModel):
         return total, float(samples if counted is None else counted)
 
     def _passes_for(self, batch: Batch) -> int:
-        """The number of micro-batches; where passes exchange rows, it must not depend on what the model needs."""
+        """Return the number of micro-batches. If passes exchange rows, it must not depend on `fewest`."""
         return min(self._micro_batches, max(batch.count // (1 if self._whole.exchanges else self.fewest), 1))
 
     def _many_passes(self, batch: Batch, last_pass: LastPass) -> tuple[Tensor, float]:
-        """Forward and backward of (nearly) equal micro-batches in turn; gradients add up in place."""
+        """Run forward and backward on (nearly) equal micro-batches, accumulating gradients in place."""
         n, m = batch.count, self._passes_for(batch)
         loss, count, counts_itself = torch.zeros(()), 0.0, False
         whole = self._weight(batch.inputs, batch.target, n)
@@ -155,7 +157,7 @@ class ModelWithLoss(FlatModel):
         return batch.count / batch.total
 
     def _summed(self, total: Tensor) -> Tensor:
-        """A sum over a share, scaled so that the mean over shares is the sum over the batch.
+        """Scale a sum over a share, so that the mean over shares is the sum over the batch.
 
         The loss has to declare ``reduction='sum'``: a worker with an empty share never calls it, but must know this.
         """
@@ -168,10 +170,10 @@ class ModelWithLoss(FlatModel):
 
 
 def _mean(result: Tensor, weight: float) -> Tensor:
-    """The mean loss ``result``, or 0 where ``weight`` is 0, for which torch's mean is NaN."""
+    """Return the mean loss ``result``, or 0 where ``weight`` is 0, for which torch's mean is NaN."""
     return result if weight else result.nan_to_num(0.0)
 
 
 def arguments(inputs: Any, target: Any, loss: object) -> tuple[Any, ...]:
-    """The arguments for calling the model, which also gets the target if it computes its own loss."""
+    """Return the arguments for calling the model, which also gets the target if it computes its own loss."""
     return (inputs,) if loss is not None or target is None else (inputs, target)

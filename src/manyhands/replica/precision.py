@@ -1,4 +1,4 @@
-"""What the words of ``precision`` switch on in torch."""
+"""The torch settings that correspond to the values of the option ``precision``."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ AUTOCAST = {"bfloat16": torch.bfloat16, "float16": torch.float16}
 
 @contextlib.contextmanager
 def matrix_products_in(precision: str) -> Iterator[None]:
-    """With ``tf32``, GPUs multiply float32 matrices in TensorFloat-32 inside. Convolutions do by torch's default."""
+    """Enable TensorFloat-32 matmuls on GPUs in the block if ``precision`` is tf32; convolutions use it anyway."""
     matmul = torch.backends.cuda.matmul
     # torch has a newer switch, too. Setting the older one sets both; reading it raises if they differ.
     newer = getattr(matmul, "fp32_precision", None)

@@ -1,8 +1,8 @@
 """Updates only those rows of a large table that a batch uses; the others have no gradient.
 
 A table is the weight of an ``nn.Embedding`` or ``nn.EmbeddingBag`` made with ``sparse=True``. It becomes a separate
-piece; after backward ``piece.rows`` lists the rows and ``piece.grad`` holds their gradients, one after the other. No
-work is done for unused rows, so a step takes as long for a table of a gigabyte as for a small one.
+flat buffer; after backward ``piece.rows`` lists the rows and ``piece.grad`` holds their gradients, one after the other.
+No work is done for unused rows, so a step takes as long for a table of a gigabyte as for a small one.
 
 The result is exact. Rows are used only with optimizers that leave all other rows unchanged: plain SGD and Adagrad, both
 without weight decay. With any other optimizer the table is dense like every parameter.
@@ -21,7 +21,7 @@ from manyhands.interfaces import Piece, StateSlice
 
 
 def tables(model: nn.Module) -> dict[int, nn.Module]:
-    """The modules that look up rows in a weight with sparse gradients, by the weight's id."""
+    """Return the modules that look up rows in a weight with sparse gradients, by the weight's id."""
     modules: dict[int, nn.Module] = {}
     for module in model.modules():
         if isinstance(module, nn.Embedding | nn.EmbeddingBag) and module.sparse:
@@ -30,7 +30,7 @@ def tables(model: nn.Module) -> dict[int, nn.Module]:
 
 
 def updates_rows_alone(optimizer: torch.optim.Optimizer, group: int) -> bool:
-    """Whether the optimizer leaves rows without a gradient unchanged, and `RowUpdate` can update the others."""
+    """Return whether the optimizer leaves rows without a gradient unchanged, and `RowUpdate` can update the others."""
     options = optimizer.param_groups[group]
     if type(optimizer) not in (torch.optim.SGD, torch.optim.Adagrad) or isinstance(options["lr"], Tensor):
         return False
@@ -39,7 +39,7 @@ def updates_rows_alone(optimizer: torch.optim.Optimizer, group: int) -> bool:
 
 
 def take_gradient(piece: Piece, parameter: nn.Parameter) -> None:
-    """Move the gradient that backward has stored in ``parameter.grad`` into the piece."""
+    """Move the gradient that backward has stored in ``parameter.grad`` into the flat buffer."""
     gradient, parameter.grad = parameter.grad, None
     if gradient is None:
         piece.rows, piece.grad = piece.flat.new_empty(0, dtype=torch.int64), piece.flat.new_empty(0)
@@ -51,7 +51,7 @@ def take_gradient(piece: Piece, parameter: nn.Parameter) -> None:
 
 
 def before_lookup(module: nn.Module, tell: Callable[[Tensor], None]) -> None:
-    """Before every training forward, call ``tell`` with the rows that it will look up, each listed once."""
+    """Register a hook that calls ``tell`` before every training forward, with the unique rows that it will look up."""
 
     def report_rows(module: nn.Module, inputs: tuple[Any, ...]) -> None:
         if module.training and torch.is_grad_enabled():
@@ -69,7 +69,7 @@ class RowUpdate:
         self._steps = 0
 
     def __call__(self) -> None:
-        """Update once by the piece's gradient."""
+        """Update once by the flat buffer's gradient."""
         piece, group = self._piece, self._optimizer.param_groups[self._piece.group]
         assert piece.rows is not None
         table, values = piece.flat.view(-1, piece.width), piece.grad.view(-1, piece.width)
@@ -85,7 +85,7 @@ class RowUpdate:
         table.index_add_(0, piece.rows, values / squares[piece.rows].sqrt_().add_(group["eps"]), alpha=-rate)
 
     def state(self) -> list[StateSlice]:
-        """The state in the form of torch's Adagrad."""
+        """Return the state in the form of torch's Adagrad."""
         if self._squares is None:
             return [StateSlice(self._parameter, "used", -1, -1, torch.ones(()))] if self._steps else []
         return [

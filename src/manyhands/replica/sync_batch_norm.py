@@ -33,12 +33,12 @@ class Together(Protocol):
     weight: float
 
     def sum_(self, x: Tensor) -> Tensor:
-        """``x ← Σ_p x``."""
+        """Replace ``x`` by its sum over the workers."""
         ...
 
 
 def normalise(norm: nn.SyncBatchNorm, x: Tensor, step: Together) -> Tensor:
-    """``x`` normalised by ``norm`` over all workers' samples in training; updates its running statistics."""
+    """Normalize ``x`` by the statistics of all workers' samples, and update the running statistics of ``norm``."""
     check_input_dim(norm, x)
     mean, variance, count = _moments(x.detach(), step)
     if norm.track_running_stats:
@@ -58,7 +58,7 @@ def track_statistics(norm: BatchNormBase, mean: Tensor, variance: Tensor, count:
 
 
 def _moments(x: Tensor, step: Together) -> tuple[Tensor, Tensor, int]:
-    """Mean and biased variance of each channel over all workers, in float64, and the number of values in it."""
+    """Return mean and biased variance of each channel over all workers, in float64, and the number of values in it."""
     channels, count = x.shape[1], x.numel() // max(x.shape[1], 1)
     variance, mean = torch.var_mean(_wide(x), _others(x), correction=0) if count else x.new_zeros(2, channels)
     rows = torch.zeros(step.group.size, 2 * channels + 1, dtype=torch.float64, device=x.device)
@@ -108,7 +108,7 @@ class _Normalised(torch.autograd.Function):
 
 
 def _others(x: Tensor) -> list[int]:
-    """All dims except the channels'."""
+    """Return all dims except the channels'."""
     return [0, *range(2, x.dim())]
 
 

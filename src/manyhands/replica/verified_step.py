@@ -19,8 +19,9 @@ from manyhands.interfaces import Batch, rows_of
 log = logging.getLogger(__name__)
 
 #: Relative differences that near-ties and rounding may cause: in the norm of a parameter's gradient, and in the loss.
-GRADIENT, LOSS = 0.05, 1e-3
-#: A parameter's gradient below this part of the norm of all gradients is rounding.
+GRADIENT = 0.05
+LOSS = 1e-3
+#: A parameter's gradient below this fraction of the norm of all gradients is rounding.
 SMALL = 1e-5
 #: Number of batches in which the engine may disagree before it is given up.
 TRIES = 3
@@ -29,7 +30,7 @@ Passes = Callable[[], tuple[Tensor, float]]
 
 
 class CheckedStep:
-    """Runs the engine's ``step``; call `check` instead until the step has ``agreed`` with torch's passes."""
+    """Runs an engine's ``step``; call `check` instead until it has been verified against torch (`agreed`)."""
 
     def __init__(self, step: WholeStep, engine: str, parameters: Sequence[Tensor], *, sums: bool, warns: bool) -> None:
         self._step, self._engine, self._parameters, self._sums, self._warns = step, engine, parameters, sums, warns
@@ -78,7 +79,7 @@ class CheckedStep:
     def check(self, batch: Batch, micro_batches: int, shares: int, by_torch: Passes) -> tuple[Tensor, float] | None:
         """Compute a batch both ways. Use the engine's gradients if they agree with torch's, otherwise torch's.
 
-        Returns None for a batch that the step does not take, as a call does: a resumed run must treat it alike.
+        Returns None for a batch that the step does not take, as a call does: a resumed run must treat it the same.
         """
         why = "" if self._is_prepared else self._step.prepare(batch.inputs)
         self._is_prepared = True

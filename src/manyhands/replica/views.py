@@ -1,4 +1,4 @@
-"""Keep parameters and gradients views of their flat vectors, where a pass puts them elsewhere."""
+"""Keep parameters and gradients as views of their flat buffers, even if a pass moves them to other storage."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ View = tuple[Tensor, Tensor]
 
 
 class Homes:
-    """Where the values of some parameters lie now.
+    """Tracks the storage of some parameters, to detect when they leave their flat buffer.
 
     A forward pass moves them by ``weight.data = …``, and on a GPU by an RNN's ``flatten_parameters()``. Updates would
     then go to a vector that the model does not read.
@@ -26,9 +26,9 @@ class Homes:
         self._addresses = [home.data_ptr() for home in self._homes]
 
     def bring_back(self) -> None:
-        """Copy the values of the parameters that have moved, and let them lie where they did.
+        """Copy each parameter that has moved back into its original storage, and point it there again.
 
-        A parameter that has changed its dtype or device stays away.
+        A parameter that has changed its dtype or device is left where it is.
         """
         if list(map(Tensor.data_ptr, self._parameters)) == self._addresses:
             return
@@ -37,17 +37,17 @@ class Homes:
                 parameter.data = home.copy_(parameter.data)
 
     def have_changed_form(self) -> bool:
-        """Whether a parameter has another dtype, device or shape than its place in the flat vector."""
+        """Return whether a parameter has another dtype, device or shape than its place in the flat vector."""
         pairs = zip(self._parameters, self._homes, strict=True)
         return any((p.dtype, p.device, p.shape) != (home.dtype, home.device, home.shape) for p, home in pairs)
 
 
 @contextlib.contextmanager
 def collecting(grads: Sequence[View]) -> Iterator[list[Tensor]]:
-    """Let a backward pass inside put gradients where it likes; afterwards copy all into their views at once.
+    """Let backward passes in the block allocate their own gradients, then copy all into their views at once.
 
-    Adding each into a view that was set to zero takes a kernel for each parameter, which a GPU's small steps feel. A
-    recorded step writes into the views itself. Yields a list that afterwards holds the parameters without a gradient.
+    Accumulating into zeroed views takes one kernel per parameter, which slows down small steps on a GPU. A recorded
+    step writes into the views itself. Yields a list that afterwards holds the parameters without a gradient.
     """
     for parameter, _ in grads:
         parameter.grad = None

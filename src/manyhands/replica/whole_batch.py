@@ -4,7 +4,7 @@
 
 ∂_p is the gradient of worker p's own loss, which enters the mean over workers with weight w_p: its number of samples,
 or the workers' mean count if losses count by themselves. The strategy multiplies worker q's gradient by w_q, so the
-mean is the gradient of the whole batch's loss. Guarantee: equal to one worker on the joined batch, up to the order of
+mean is the gradient of the whole batch's loss. Guarantee: equal to one worker on the combined batch, up to the order of
 summation.
 
 Payload per rank: 2(P−1)/P · n forward and again backward, for n elements in the whole batch's rows; counted as ``cut``.
@@ -82,7 +82,7 @@ class WholeBatch:
             del norm.__dict__["forward"]
 
     def follow(self) -> None:
-        """After this worker's last pass, contribute zeros to the others' exchanges until all are done."""
+        """Contribute zeros to the other workers' exchanges until all are done; called after this worker's last pass."""
         while self._short:
             active, numel, kind = self._announce(0, 0, 0)
             if not active:
@@ -91,7 +91,7 @@ class WholeBatch:
                 self.group.all_reduce(torch.zeros(numel // active, dtype=DTYPES[kind // active])).wait()
 
     def sum_(self, x: Tensor) -> Tensor:
-        """``x ← Σ_p x``; contiguous."""
+        """Replace the contiguous ``x`` by its sum over the workers."""
         if self._short:
             self._announce(1, x.numel(), DTYPES.index(x.dtype))
         with self.group.counting("cut"):
@@ -106,7 +106,7 @@ class WholeBatch:
         return result
 
     def count(self, counted: float) -> float:
-        """The divisor of this worker's total loss, which is also its weight: what its loss has ``counted``.
+        """Return the divisor of this worker's total loss, which is also its weight: what its loss has ``counted``.
 
         If workers exchange rows it is the mean of all workers' counts: a worker whose own loss counts nothing may have
         rows that matter to the others.
@@ -117,7 +117,7 @@ class WholeBatch:
         return float(total / workers)
 
     def gather(self, x: Tensor) -> Tensor:
-        """See `gather`."""
+        """Gather the rows of ``x`` from all workers, differentiably; see `manyhands.gather`."""
         self._check("mh.gather")
         if not x.dim():
             raise BadInput("mh.gather of a single number: it joins rows, one or more for each sample.")
@@ -176,7 +176,7 @@ _under_way: ContextVar[WholeBatch | str | None] = ContextVar("manyhands_step", d
 
 @contextlib.contextmanager
 def provided_by(source: WholeBatch | str) -> Iterator[None]:
-    """Inside, `gather` takes its rows from ``source``; a string is the reason why it raises in training instead."""
+    """Make `gather` use ``source`` in the block; if it is a string, `gather` raises in training with that reason."""
     before = _under_way.get()
     _under_way.set(source)
     try:
@@ -186,7 +186,7 @@ def provided_by(source: WholeBatch | str) -> Iterator[None]:
 
 
 def gather(x: Tensor) -> Tensor:
-    """The rows of the whole batch, in its order, from every worker's ``x``; for a model's forward or a loss.
+    """Gather the rows of the whole batch, in order, from every worker's ``x``; call it in a model's forward or a loss.
 
         similarity = z @ mh.gather(z).T   # this worker's samples compared with the whole batch
 

@@ -6,7 +6,7 @@ A gradient is applied to parameters that others have changed since it was comput
 staleness, P − 1 on average; it is measured. ``staleness_aware`` divides the learning rate of an update by 1 + its
 staleness (Zhang, Gupta, Lian & Liu 2016, arXiv:1511.05950). The servers apply the user's optimizer, so its state exists
 once. Each push is a whole update, and P workers make P of them in the time of one step, so a learning rate that is
-right in lock-step may be P times too large here.
+right in lockstep may be P times too large here.
 
 Payload per rank and step: n elements pushed and n pulled. Of a table with sparse gradients only the rows that a batch
 looks up are pulled, at the lookup, and pushed, each with its row number, so the cost of a step does not depend on the

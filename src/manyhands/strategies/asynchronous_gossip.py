@@ -1,13 +1,13 @@
-"""Asynchronous gossip, AD-PSGD: after each gradient a worker averages with one neighbour, which goes on computing
+"""Asynchronous gossip, AD-PSGD: after each gradient a worker averages with one neighbor, which goes on computing
 (survey §VI-A).
 
     worker p, whenever it has Δ = u(θ_p, g_p) − θ_p:   m = (θ_p + θ_q) / 2;   θ_q ← m;   θ_p ← m + Δ
 
 θ_p are the parameters of worker p, u its optimizer, and g_p the gradient at θ_p as it was when the step began. q is a
-neighbour in the graph, drawn anew for every exchange from the seed. By the time Δ is added, others may have averaged
+neighbor in the graph, redrawn for every exchange from the seed. By the time Δ is added, others may have averaged
 with θ_p: gradients are stale by a few exchanges, and no worker waits for another's gradient.
 
-Parameters lie in memory that neighbours can reach: shared memory, or windows over MPI. Each worker has a row with a
+Parameters lie in memory that neighbors can reach: shared memory, or windows over MPI. Each worker has a row with a
 lock. Every exchange takes its two locks in rank order, so no deadlock is possible and the paper's bipartite graph of
 active and passive workers is not needed. Locks are held while three vectors are written, never during a gradient.
 Without such memory a worker would have to check for requests while it computes; use `gossip(graph='matching')` there.
@@ -42,7 +42,7 @@ Choice = Literal["complete", "ring", "torus", "random_regular"]
 
 
 def partner(neighbours: Sequence[int], rank: int, exchange: int, seed: int) -> int:
-    """The neighbour with whom ``rank`` averages in its own exchange number ``exchange``."""
+    """Return the neighbor with whom ``rank`` averages in its own exchange number ``exchange``."""
     return random.Random(f"{seed} {rank} {exchange}").choice(neighbours)
 
 
@@ -54,7 +54,7 @@ def average_pair_(own: Tensor, other: Tensor, delta: Tensor) -> None:
 
 @dataclass(frozen=True)
 class AsynchronousGossip(OverGraph):
-    """Every ``every`` steps a worker averages with one neighbour in ``graph``, which goes on computing."""
+    """Every ``every`` steps a worker averages with one neighbor in ``graph``, which goes on computing."""
 
     name: ClassVar[str] = "asynchronous_gossip"
     paper: ClassVar[Reference] = Reference(
@@ -74,11 +74,11 @@ class AsynchronousGossip(OverGraph):
     graph: Choice = "complete"
 
     def traffic(self, numel: int, size: int, itemsize: int = 4) -> Traffic:
-        """n elements fetched and n put back."""
+        """Return the traffic of fetching n elements and writing n back."""
         return Traffic() if size == 1 else Traffic(2 * numel * itemsize, 2, every=self.every)
 
     def problems(self, setting: Setting) -> list[Problem]:
-        """Checks that the graph exists for so many workers, and that neighbours can reach each other's memory."""
+        """Check that the graph exists for so many workers, and that neighbors can reach each other's memory."""
         problems = super().problems(setting)
         if setting.shares_memory or setting.one_sided or setting.workers == 1:
             return problems
@@ -94,7 +94,7 @@ class AsynchronousGossip(OverGraph):
 
 
 class AsynchronousGossipWorker(IndependentWorker):
-    """Computes on a copy of its row of parameters; neighbours read and write the row itself."""
+    """Computes on a copy of its row of parameters; neighbors read and write the row itself."""
 
     def __init__(self, replica: Replica, comm: Communicator, strategy: AsynchronousGossip) -> None:
         super().__init__(replica, comm)
@@ -118,9 +118,12 @@ class AsynchronousGossipWorker(IndependentWorker):
             self._publish()
         before = [self._fetch(i) for i in range(len(self.groups))]
         loss = self.own_step(batch)
-        meets = self.steps % self._strategy.every == 0
+        is_exchange_due = self.steps % self._strategy.every == 0
         for i, start in enumerate(before):
-            self._exchange(i, start) if meets else self._put(i, start)
+            if is_exchange_due:
+                self._exchange(i, start)
+            else:
+                self._put(i, start)
         return loss
 
     def _publish(self) -> None:
@@ -132,14 +135,14 @@ class AsynchronousGossipWorker(IndependentWorker):
         self._published = True
 
     def _fetch(self, i: int) -> Tensor:
-        """Copy this worker's row, which neighbours may have changed, into the model; returns another copy."""
+        """Copy this worker's row, which neighbors may have changed, into the model; return another copy."""
         flat, rank = self.replica.pieces[i].flat, self.groups[i].rank
         with self._locks[i][rank]:
             flat.copy_(self._rows[i].get(rank))
         return flat.clone()
 
     def _put(self, i: int, start: Tensor) -> None:
-        """Add the optimizer's change to the row, which neighbours may have changed meanwhile."""
+        """Add the optimizer's change to the row, which neighbors may have changed meanwhile."""
         flat, rank, rows = self.replica.pieces[i].flat, self.groups[i].rank, self._rows[i]
         with self._locks[i][rank]:
             row = rows.get(rank).add_(flat.sub_(start))
@@ -161,7 +164,7 @@ class AsynchronousGossipWorker(IndependentWorker):
             flat.copy_(own_row)
 
     def consensus(self) -> Parameters:
-        """The mean of the rows, once all workers have stopped writing."""
+        """Return the mean of the rows, once all workers have stopped writing."""
         if self._published:
             with self.comm.counting("consensus"):
                 self.comm.barrier()
@@ -179,13 +182,13 @@ class AsynchronousGossipWorker(IndependentWorker):
                 piece.flat.copy_(rows.get(group.rank))
 
     def regroup(self, comm: Communicator) -> None:
-        """Each worker keeps its row. The row of a lost worker is lost, with what others had averaged into it."""
+        """Keep each surviving worker's row. A lost worker's row is dropped, with what others had averaged into it."""
         self._adopt_row()
         super().regroup(comm)
         self._lay_out()
 
     def state_dict(self) -> dict[str, Any]:
-        """The parameters are those of the worker's row. Called while no worker trains."""
+        """Return the state, with the parameters of this worker's row. Called while no worker trains."""
         self._adopt_row()
         return super().state_dict()
 

@@ -19,7 +19,8 @@ A round is decided as a whole, so there is one server: memory under a lock (a wi
 
 Payload per rank and step: n elements pushed (also if they arrive late, which is only known on arrival) and n pulled.
 Approximation with a robust rule, and for b > 0, where a race decides which samples count. b = 0 equals one worker on
-the joined batch up to summation order. Rounds do not wait for workers that have finished; they use the remaining ones.
+the combined batch up to summation order. Rounds do not wait for workers that have finished; they use the remaining
+ones.
 """
 
 from __future__ import annotations
@@ -48,7 +49,7 @@ log = logging.getLogger(__name__)
 
 @dataclass(frozen=True)
 class BackupWorkers(OnServers):
-    """Synchronous rounds without the ``backups`` slowest workers; ``aggregate`` is the rule that joins gradients."""
+    """Synchronous rounds without the ``backups`` slowest workers; ``aggregate`` is the rule that combines gradients."""
 
     name: ClassVar[str] = "backup_workers"
     paper: ClassVar[Reference] = Synchronous.paper
@@ -67,7 +68,7 @@ class BackupWorkers(OnServers):
 
     @property
     def weighs_shares(self) -> bool:
-        """Unless a robust rule replaces the mean."""
+        """True unless a robust rule replaces the mean."""
         return self.aggregate == "mean"
 
     @property
@@ -76,15 +77,15 @@ class BackupWorkers(OnServers):
         return aggregation_from(self.aggregate)
 
     def waited_for(self, workers: int) -> int:
-        """The number of gradients that complete a round."""
+        """Return the number of gradients that complete a round."""
         return max(1, workers - self.backups)
 
     def exact(self, setting: Setting) -> bool:
-        """True if all workers are waited for, their mean is taken, and workers do not clip their own gradients."""
+        """Return True if rounds take the mean of all workers, and these do not clip their own gradients."""
         return setting.workers == 1 or (self.backups == 0 and self.aggregate == "mean" and not setting.clip)
 
     def problems(self, setting: Setting) -> list[Problem]:
-        """Checks that a round waits for at least one worker, and for as many as a robust rule needs."""
+        """Check that a round waits for at least one worker, and for as many as a robust rule needs."""
         problems = super().problems(setting)
         if setting.workers > 1 and self.backups >= setting.workers:
             problems.append(
@@ -117,14 +118,14 @@ class BackupWorkersWorker(ServedWorker):
         self.in_time = self.late = 0
 
     def step(self, batch: Batch) -> Tensor:
-        loss, usable, wrong = self.own_gradient(batch)
+        loss, usable, nonfinite = self.own_gradient(batch)
         replica = self.replica
         gradients = [piece.grad for piece in replica.pieces]
-        if usable and self._robust and not wrong and not is_row_finite([g[None] for g in gradients], 0):
-            wrong = "gradient"
-        if wrong and not self._robust:
-            self.diverge(wrong)
-        if wrong == "loss":  # then its gradient means nothing, even if it is finite
+        if usable and self._robust and not nonfinite and not is_row_finite([g[None] for g in gradients], 0):
+            nonfinite = "gradient"
+        if nonfinite and not self._robust:
+            self.diverge(nonfinite)
+        if nonfinite == "loss":  # then its gradient means nothing, even if it is finite
             for gradient in gradients:
                 gradient.fill_(math.nan)
         if not usable and replica.count:  # a sum over no samples is 0 and enters the mean
@@ -132,11 +133,11 @@ class BackupWorkersWorker(ServedWorker):
         late, outcome = self.rounds.bring(gradients, replica.count, votes=usable)
         self.late += bool(late)
         self.in_time += not late
-        if wrong:
+        if nonfinite:
             if outcome is Outcome.SPOILT:
-                self.diverge(wrong)
+                self.diverge(nonfinite)
             self._warn_once(
-                wrong, f"the {wrong} of worker {self.comm.rank} is not finite, so {self.rule} leaves it out"
+                nonfinite, f"the {nonfinite} of worker {self.comm.rank} is not finite, so {self.rule} leaves it out"
             )
             replica.count = 0.0  # leaves its loss out of the mean, as for a worker without samples
             return torch.zeros(())
@@ -154,15 +155,15 @@ class BackupWorkersWorker(ServedWorker):
         self._warned.add(key)
 
     def meet(self) -> None:
-        """See `Worker.meet`. Rounds do not wait for a worker that has called it, because it may finish early."""
+        """Synchronize with the other workers. Rounds do not wait for this one meanwhile, as it may finish early."""
         self.rounds.aside(1)
         super().meet()
         self.rounds.aside(-1)
         with self.comm.counting("control"):
-            self.comm.barrier()  # no round may begin while another worker is still aside
+            self.comm.barrier()  # no round may begin while another worker is still excused from rounds
 
     def state_dict(self) -> dict[str, Any]:
-        """The server's state and two counters. A round that was under way begins anew."""
+        """Return the server's state and two counters. A round that was under way starts over."""
         return super().state_dict() | {"in_time": self.in_time, "late": self.late}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:

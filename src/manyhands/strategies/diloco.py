@@ -1,24 +1,24 @@
 """DiLoCo: workers train alone for many steps; their average change is then the gradient for a second optimizer, which
-updates the centre (survey §VI-A).
+updates the center (survey §VI-A).
 
-    θ_p ← u(θ_p, g_p)                              in every step; H = ``inner`` steps from one meeting to the next
-    Δ = c − Σ_p n_p θ_p / Σ_p n_p                  at a meeting
+    θ_p ← u(θ_p, g_p)                              in every step; H = ``inner`` steps between synchronizations
+    Δ = c − Σ_p n_p θ_p / Σ_p n_p                  at a synchronization
     v ← μ v + Δ;   c ← c − η (Δ + μ v);   θ_p ← c
 
 θ_p are the parameters of worker p, u the user's optimizer, g_p the gradient of its share, n_p its samples (or what the
-loss counts) since the last meeting, c the centre, v its velocity, η = ``lr`` and μ = ``momentum`` of Nesterov's SGD
-(Douillard et al. 2023, DiLoCo, arXiv:2311.08105, algorithm 1). Each worker keeps its inner optimizer's state. With
-η = 1 and μ = 0 the centre is the mean, and this is `local`. The paper trains language models with H = 500 steps of
+loss counts) since the last synchronization, c the center, v its velocity, η = ``lr`` and μ = ``momentum`` of Nesterov's
+SGD (Douillard et al. 2023, DiLoCo, arXiv:2311.08105, algorithm 1). Each worker keeps its inner optimizer's state. With
+η = 1 and μ = 0 the center is the mean, and this is `local`. The paper trains language models with H = 500 steps of
 AdamW, η = 0.7 and μ = 0.9; the default H here is for runs of hundreds of steps rather than of 88,000.
 
 ``compress`` sends compressed changes instead of parameters: θ_p − c plus the residual, see `local`. The outer step then
 follows what has been sent: Δ = −(1/P) Σ_p C(s_p (θ_p − c) + e_p), the same bits on every worker.
 
-The consensus is the centre as an outer step taken now would leave it. At a meeting that is the centre itself. Between
-two meetings it includes what workers have learned since, so nothing is lost if a period is cut short.
+The consensus is the center as an outer step taken now would leave it. At a synchronization that is the center itself.
+Between two synchronizations it includes what workers have learned since, so nothing is lost if a period is cut short.
 
 Payload per rank: 2(P−1)/P · n elements in every H-th step; with compression what the compressor declares, which is an
-upper bound where it depends on the values. Memory: the centre and its velocity, 2n.
+upper bound where it depends on the values. Memory: the center and its velocity, 2n.
 Guarantee: none. It is an approximation, also with one worker, since a second rule works on top of the user's optimizer.
 """
 
@@ -40,7 +40,7 @@ from manyhands.strategies.common.option_checks import check_whole
 
 
 def outer_step(centre: Tensor, mean: Tensor, velocity: Tensor, lr: float, momentum: float) -> tuple[Tensor, Tensor]:
-    """``(c, v)`` after one step of Nesterov's SGD, whose gradient is the workers' mean distance from the centre."""
+    """Return ``(c, v)`` after one Nesterov step, whose gradient is the workers' mean distance from the center."""
     delta = centre - mean
     velocity = momentum * velocity + delta
     return centre - lr * (delta + momentum * velocity), velocity
@@ -93,7 +93,7 @@ class DiLoCo(Compressing):
         return not self.lockstep
 
     def traffic_of(self, shapes: Sequence[Shape], size: int, itemsize: int = 4) -> Traffic:
-        """In every ``inner``-th step an all-reduce of n elements, or what a compressor sends for it."""
+        """Return the traffic of one (compressed) all-reduce of n elements every ``inner`` steps."""
         return Traffic(*self.mean_B(shapes, size, itemsize), every=self.inner)
 
     def start(self, replica: Replica, comm: Communicator) -> Worker:
@@ -101,7 +101,7 @@ class DiLoCo(Compressing):
 
 
 class DiLoCoWorker(IndependentWorker):
-    """Trains alone, and takes an outer step every ``inner`` steps; every worker keeps the same centre."""
+    """Trains alone, and takes an outer step every ``inner`` steps; every worker keeps the same center."""
 
     def __init__(self, replica: Replica, comm: Communicator, strategy: DiLoCo) -> None:
         super().__init__(replica, comm, compressor_of(strategy))
@@ -131,12 +131,12 @@ class DiLoCoWorker(IndependentWorker):
         ]
 
     def consensus(self) -> Parameters:
-        """The centre as an outer step taken now would leave it; see the file's head."""
+        """Return the center as an outer step taken now would leave it."""
         mean = self.mean(self.seen)
         return mean if self.alike or not self._centre else tuple(c for c, _ in self._outer_steps(mean))
 
     def state_dict(self) -> dict[str, Any]:
-        """Also the centre and its velocity."""
+        """Return the state, including the center and its velocity."""
         return {**super().state_dict(), "centre": self._centre, "velocity": self._velocity}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
@@ -144,7 +144,7 @@ class DiLoCoWorker(IndependentWorker):
         self._load_centre(state)
 
     def take_over(self, state: Mapping[str, Any], *, is_new: bool) -> None:
-        """The period goes on, without an outer step; a new worker starts from worker 0's parameters."""
+        """Continue the period without an outer step; a new worker starts from worker 0's parameters."""
         super().take_over(state, is_new=is_new)
         copy_all_(self.flats, state["parameters"])
         self.samples = 0.0 if is_new else state["samples"]

@@ -77,7 +77,7 @@ class Downpour(OnShards):
         return self.server
 
     def traffic_of(self, shapes: Sequence[Shape], size: int, itemsize: int = 4) -> Traffic:
-        """A pull every ``fetch`` steps, and a (compressed) push every ``push`` steps."""
+        """Return the traffic of a pull every ``fetch`` steps and a (compressed) push every ``push`` steps."""
         pulls = shards.traffic(shapes, size, itemsize, self.shards, every=self.fetch)
         return pulls + self.push_traffic(shapes, size, itemsize, every=self.push)
 
@@ -94,13 +94,13 @@ class Downpour(OnShards):
 
 
 def due(step: int, period: int) -> bool:
-    """Whether something done every ``period`` steps is due after ``step``, counted from 1 over the whole run."""
+    """Return whether something done every ``period`` steps is due after ``step``, counted from 1 over the whole run."""
     return step % period == 0
 
 
 @functools.lru_cache
 def _trial(server: str) -> torch.optim.Optimizer:
-    """An instance of the servers' optimizer, from which its kind and hyper-parameters are read."""
+    """Return an instance of the servers' optimizer, from which its kind and hyperparameters are read."""
     try:
         return optimizers.trial(server)
     except BadInput as e:
@@ -139,7 +139,7 @@ class DownpourWorker(ServedWorker):
         return loss
 
     def state_dict(self) -> dict[str, Any]:
-        """Also the gradients summed up so far, and this worker's own optimizer."""
+        """Return the state, including the gradients summed up so far, and this worker's own optimizer."""
         optimizer_state = [[s.parameter, s.key, s.lo, s.hi, s.values] for s in self.replica.optimizer_state()]
         accrued = [x.clone() for x in self.accrued]
         return super().state_dict() | {"accrued": accrued, "pending": self.pending, "optimizer": optimizer_state}
@@ -149,7 +149,7 @@ class DownpourWorker(ServedWorker):
         self._load_own(state)
 
     def take_over(self, state: Mapping[str, Any], *, is_new: bool) -> None:
-        """Gradients that have not been pushed stay with the worker that computed them."""
+        """Restore the state; gradients that have not been pushed stay with the worker that computed them."""
         super().take_over(state, is_new=is_new)
         if not is_new:
             self._load_own(state)

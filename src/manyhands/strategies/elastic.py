@@ -1,20 +1,20 @@
-"""Elastic averaging SGD: a spring ties every worker to a centre, and the centre to the workers (survey §VI-A).
+"""Elastic averaging SGD: a spring ties every worker to a center, and the center to the workers (survey §VI-A).
 
     x_p ← u(x_p, g_p) − α (x_p − c)                c ← c + α Σ_p (x_p − c)
 
 Both use the *old* x_p and c, in every k-th step; in the others x_p ← u(x_p, g_p). x_p are the parameters of worker p, c
-the centre, u the user's optimizer, g_p the gradient of its share, k = ``every`` (the paper's τ), and α the stiffness
+the center, u the user's optimizer, g_p the gradient of its share, k = ``every`` (the paper's τ), and α the stiffness
 (its ηρ). By default α is 0.9/P, as in the paper's experiments (β = Pα = 0.9). The springs conserve the sum Σ x_p + c,
-so the centre is dragged along as one more worker, and all advance at only P/(P + 1) of the speed of SGD.
+so the center is dragged along as one more worker, and all advance at only P/(P + 1) of the speed of SGD.
 
-``centre_first`` moves the centre first, and pulls the workers towards the new one. The centre then weighs only 1 − Pα
+``centre_first`` moves the center first, and pulls the workers towards the new one. The center then weighs only 1 − Pα
 of a worker (1 − α with ``round_robin``). This is not in the paper. It is the default, unless ``alpha`` or ``momentum``
 is given.
 
-    synchronous   all workers at once: one all-reduce, and every worker keeps the same centre
-    round_robin   one after the other: the centre goes from worker to worker in rank order. Each does
+    synchronous   all workers at once: one all-reduce, and every worker keeps the same center
+    round_robin   one after the other: the center goes from worker to worker in rank order. Each does
                   x_p ← … − α (x_p − c), c ← c + α (x_p − c), passes it on and continues to train. A worker whose
-                  loss is not finite passes it on unchanged; the others learn of it when all next `meet`
+                  loss is not finite passes it on unchanged; the others learn of it when all next call `meet`
 
 ``momentum`` δ > 0 makes it EAMSGD, Nesterov's momentum on each worker (with a user's optimizer that has none):
 
@@ -23,13 +23,13 @@ is given.
 Zhang, Choromanska & LeCun 2015, Deep learning with elastic averaging SGD, NeurIPS, arXiv:1412.6651, algorithms 1 and 2.
 
 Stability on a quadratic of curvature 1 at learning rate η requires α ≤ (4 − 2η)/(4 − η) if workers pull one by one, and
-Pα ≤ (4 − 2η − 2α)/(2 − η) if they pull together (the larger eigenvalue of mean and centre stays above −1). Both bounds
+Pα ≤ (4 − 2η − 2α)/(2 − η) if they pull together (the larger eigenvalue of mean and center stays above −1). Both bounds
 are weakest as η → 0: α ≤ 1 and α ≤ 2/(P + 1) are necessary at any learning rate, and plans are checked for these.
 
 ``compress`` (only with ``synchronous``) sends compressed pulls, of α (x_p − c) plus the residual e_p. A worker moves by
-its whole pull and the centre by what has arrived, so the sum is conserved with Σ e_p (`strategies.common.compressed`).
+its whole pull and the center by what has arrived, so the sum is conserved with Σ e_p (`strategies.common.compressed`).
 
-The consensus is the centre. Payload per rank in every k-th step: 2(P−1)/P · n elements with ``synchronous``, n with
+The consensus is the center. Payload per rank in every k-th step: 2(P−1)/P · n elements with ``synchronous``, n with
 ``round_robin``; with compression what the compressor declares, which is an upper bound where it depends on the values.
 Guarantee: none; it is an approximation. A single worker has no spring.
 """
@@ -57,18 +57,18 @@ BETA = 0.9
 
 
 def pull(x: Tensor, centre: Tensor, alpha: float) -> Tensor:
-    """The vector that a spring subtracts from a worker and adds to the centre."""
+    """Return the vector that a spring subtracts from a worker and adds to the center."""
     return alpha * (x - centre)
 
 
 def stretch(xs: Sequence[Tensor], centre: Tensor, alpha: float) -> tuple[list[Tensor], Tensor]:
-    """Workers and centre after all springs have pulled at once, without gradients."""
+    """Return the workers and the center after one simultaneous elastic update, without gradients."""
     pulls = [pull(x, centre, alpha) for x in xs]
     return [x - p for x, p in zip(xs, pulls, strict=True)], centre + sum(pulls)
 
 
 def stable_alpha(lr: float, workers: int, *, together: bool) -> float:
-    """The largest stable α on a quadratic of curvature 1 (see the file's head); ``lr`` from 0 to below 2."""
+    """Return the largest stable α on a quadratic of curvature 1 (see the module docstring), for 0 ≤ ``lr`` < 2."""
     if not together:
         return (4 - 2 * lr) / (4 - lr)
     return (4 - 2 * lr) / (workers * (2 - lr) + 2)
@@ -76,9 +76,9 @@ def stable_alpha(lr: float, workers: int, *, together: bool) -> float:
 
 @dataclass(frozen=True)
 class Elastic(Compressing):
-    """Every ``every`` steps springs pull workers towards a common centre, and the centre towards them; options:
+    """Every ``every`` steps springs pull workers towards a common center, and the center towards them; options:
     ``alpha`` (the springs' stiffness), ``mode`` (all workers at once or one after the other), ``momentum`` (above 0:
-    EAMSGD), ``compress`` (what is sent instead of the pulls), ``centre_first`` (the centre moves before the workers).
+    EAMSGD), ``compress`` (what is sent instead of the pulls), ``centre_first`` (the center moves before the workers).
     """
 
     name: ClassVar[str] = "elastic"
@@ -124,20 +124,20 @@ class Elastic(Compressing):
 
     @property
     def lockstep(self) -> bool:
-        """False with ``round_robin``."""
+        """Whether all workers exchange together in every step; never with ``round_robin``."""
         return super().lockstep and self.mode == "synchronous"
 
     @property
     def pulls_to_new_centre(self) -> bool:
-        """``centre_first``, or its default."""
+        """Whether the center moves before the workers: the option ``centre_first``, or its default."""
         return self.alpha is None and not self.momentum if self.centre_first is None else self.centre_first
 
     def stiffness(self, size: int) -> float:
-        """α for ``size`` workers."""
+        """Return α for ``size`` workers."""
         return BETA / size if self.alpha is None else self.alpha
 
     def traffic_of(self, shapes: Sequence[Shape], size: int, itemsize: int = 4) -> Traffic:
-        """In every ``every``-th step a (compressed) all-reduce of n elements, or a message with the centre."""
+        """Return the traffic of a (compressed) all-reduce, or of sending the center, every ``every`` steps."""
         if size == 1:
             return Traffic()
         if self.mode == "round_robin":
@@ -145,11 +145,11 @@ class Elastic(Compressing):
         return Traffic(*self.mean_B(shapes, size, itemsize), every=self.every)
 
     def exact(self, setting: Setting) -> bool:
-        """True for a single worker without ``momentum``."""
+        """Return True for a single worker without ``momentum``."""
         return setting.workers == 1 and self.momentum == 0
 
     def problems(self, setting: Setting) -> list[Problem]:
-        """Checks that the springs are not too stiff for so many workers, and that momentum is not applied twice."""
+        """Check that the springs are not too stiff for so many workers, and that momentum is not applied twice."""
         problems = []
         if self.compresses and self.mode == "round_robin":
             problems.append(
@@ -188,7 +188,7 @@ class Elastic(Compressing):
 
 
 class ElasticWorker(IndependentWorker):
-    """Trains alone; every few steps all springs pull at once. Every worker keeps the same centre."""
+    """Trains alone; every few steps all springs pull at once. Every worker keeps the same center."""
 
     def __init__(self, replica: Replica, comm: Communicator, strategy: Elastic) -> None:
         super().__init__(replica, comm, compressor_of(strategy))
@@ -230,7 +230,7 @@ class ElasticWorker(IndependentWorker):
             piece.flat.add_(velocity, alpha=self._strategy.momentum)
 
     def _exchange(self, flats: Sequence[Tensor]) -> list[Tensor]:
-        """Move the centre, and return what the springs subtract from this worker."""
+        """Move the center, and return what the springs subtract from this worker."""
         weight = math.inf if self.stands_still else 1.0
         centre_first = self._strategy.pulls_to_new_centre
         pulls = [] if centre_first and self.compressed_mean is None else self._pulls(flats)
@@ -250,13 +250,13 @@ class ElasticWorker(IndependentWorker):
         return [pull(x, c, alpha) for x, c, alpha in zip(flats, self._centre, self._alphas, strict=True)]
 
     def consensus(self) -> Parameters:
-        """The centre; for a single worker, its parameters."""
+        """Return the center; for a single worker, its parameters."""
         if self.comm.size == 1 or not self._centre:
             return Worker.consensus(self)
         return tuple(centre.clone() for centre in self._centre)
 
     def state_dict(self) -> dict[str, Any]:
-        """Also the centre and the velocity."""
+        """Return the state, including the center and the velocity."""
         return {**super().state_dict(), "centre": self._centre, "velocity": self._velocity}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
@@ -266,15 +266,15 @@ class ElasticWorker(IndependentWorker):
 
 
 class RoundRobinWorker(ElasticWorker):
-    """The centre passes from worker to worker, and returns from the last to the first while that one trains."""
+    """The center passes from worker to worker, and returns from the last to the first while that one trains."""
 
     def __init__(self, replica: Replica, comm: Communicator, strategy: Elastic) -> None:
         super().__init__(replica, comm, strategy)
-        self._centre_away = False  # on the first worker: the last one still has the centre
-        self._returning: list[Work] = []  # on the last worker: sends of the centre to the first
+        self._centre_away = False  # on the first worker: the last one still has the center
+        self._returning: list[Work] = []  # on the last worker: sends of the center to the first
 
     def _exchange(self, flats: Sequence[Tensor]) -> list[Tensor]:
-        """Receive the centre, move it, pass it on, and return what the spring subtracts from this worker.
+        """Receive the center, move it, pass it on, and return what the spring subtracts from this worker.
 
         A worker that has stopped updating passes it on unchanged.
         """
@@ -295,7 +295,7 @@ class RoundRobinWorker(ElasticWorker):
         return pulls
 
     def _await_centre(self) -> None:
-        """Wait until the first worker has the centre."""
+        """Wait until the first worker has the center."""
         for i, (centre, group) in enumerate(zip(self._centre, self.groups, strict=False)):
             if self._centre_away and group.rank == 0:
                 group.recv(centre, group.size - 1, tag=i)
@@ -308,7 +308,7 @@ class RoundRobinWorker(ElasticWorker):
         super().meet()
 
     def consensus(self) -> Parameters:
-        """The first worker's centre; for a single worker, its parameters."""
+        """Return the first worker's center; for a single worker, its parameters."""
         self._await_centre()
         centre = super().consensus()
         if self.comm.size > 1 and self._centre:

@@ -1,4 +1,4 @@
-"""Gossip, or decentralised SGD: each worker averages only with its neighbours in a graph (survey §VI-A).
+"""Gossip, or decentralized SGD: each worker averages only with its neighbors in a graph (survey §VI-A).
 
     θ_p ← u(θ_p, g_p),   then every ``every`` steps   θ_q ← Σ_p W_qp θ_p
 
@@ -22,28 +22,28 @@ centralized algorithms?, arXiv:1705.09056. One peer at a time: B. Ying, K. Yuan,
 Exponential graph is provably efficient for decentralized deep training, arXiv:2110.13363. Pairs: X. Lian, W. Zhang, C.
 Zhang & J. Liu (2018), Asynchronous decentralized parallel stochastic gradient descent, arXiv:1710.06952.
 
-``compress`` is CHOCO-SGD. All neighbours of p keep the same estimate x̂_p of its parameters, and each exchange is
+``compress`` is CHOCO-SGD. All neighbors of p keep the same estimate x̂_p of its parameters, and each exchange is
 
     q_p = s C(θ_p − x̂_p), sent;   x̂_p ← x̂_p + q_p;   m_p ← m_p + Σ_j W_pj q_j;   θ_p ← θ_p + γ (m_p − x̂_p)
 
-with m_p = Σ_j W_pj x̂_j, so that a worker keeps two vectors however many neighbours it has (A. Koloskova, S. U. Stich &
+with m_p = Σ_j W_pj x̂_j, so that a worker keeps two vectors however many neighbors it has (A. Koloskova, S. U. Stich &
 M. Jaggi 2019, Decentralized stochastic optimization and gossip algorithms with compressed communication,
 arXiv:1902.00340, algorithms 2 and 6). What is not sent remains in θ_p − x̂_p, so no other residual is needed. Since W
-is doubly stochastic, Σ_p (m_p − x̂_p) = 0, and an exchange conserves Σ_p θ_p whatever C leaves out. All neighbours must
+is doubly stochastic, Σ_p (m_p − x̂_p) = 0, and an exchange conserves Σ_p θ_p whatever C leaves out. All neighbors must
 receive every q_p, so the graph has to stay the same, and a lost worker ends the run. The less C sends, the smaller
 ``gamma`` (γ) has to be. By default it is twice the fraction of values that is sent (`ratio`, `most`), and at most 0.4,
 also for schemes that send all values. s is 1, or 1/(1 + ω) for schemes that are unbiased with variance ω, which makes
 them contractions.
 
-When a worker p is killed, the others go on, and a neighbour q adds the share W_qp to its own. On graphs whose edges go
+When a worker p is killed, the others go on, and a neighbor q adds the share W_qp to its own. On graphs whose edges go
 both ways, W stays doubly stochastic. On ``exponential`` and ``one_peer``, whose edges go one way, the rows still add up
-to 1, so the parameters of q remain a mean. The columns do not until the next meeting, where the graph is drawn anew:
-workers that sent to p count for less and workers that received from p for more (½ and 1½ in a round of ``one_peer``).
-``torus``, ``matching`` and graphs of a given ``degree`` do not always exist for one worker fewer, so there the run
-ends.
+to 1, so the parameters of q remain a mean. The columns do not until the next synchronization, where the graph is
+redrawn: workers that sent to p count for less and workers that received from p for more (½ and 1½ in a round of
+``one_peer``). ``torus``, ``matching`` and graphs of a given ``degree`` do not always exist for one worker fewer, so
+there the run ends.
 
 Payload per rank and exchange: d · n elements, where d is the graph's degree; with compression d payloads.
-Guarantee: an exchange conserves Σ_p θ_p, up to rounding. It approximates lock-step SGD.
+Guarantee: an exchange conserves Σ_p θ_p, up to rounding. It approximates lockstep SGD.
 """
 
 from __future__ import annotations
@@ -71,12 +71,12 @@ Choice = Literal["ring", "torus", "exponential", "complete", "random_regular", "
 
 
 def mix_(own: Tensor, rank: int, others: Mapping[int, Tensor], shares: Mapping[int, float]) -> None:
-    """``own ← Σ_p shares[p] θ_p`` in rank order, where θ_rank is ``own`` and the rest are ``others``."""
+    """Set ``own`` to ``Σ_p shares[p] θ_p``, summed in rank order; θ_rank is ``own`` and the rest are ``others``."""
     reduce_into(own, [own if p == rank else others[p] for p in shares], list(shares.values()))
 
 
 def left_of(shares: Mapping[int, float], rank: int, lost: Collection[int]) -> dict[int, float]:
-    """Row ``rank`` of W without the ``lost`` workers; its own share grows by theirs, so the row still sums to 1.
+    """Return row ``rank`` of W without the ``lost`` workers, whose shares go to ``rank`` so that it still sums to 1.
 
     If W is symmetric, the matrix of the remaining rows is symmetric and doubly stochastic, too.
     """
@@ -87,7 +87,7 @@ def left_of(shares: Mapping[int, float], rank: int, lost: Collection[int]) -> di
 
 @dataclass(frozen=True)
 class Gossip(Compressing, OverGraph):
-    """Every ``every`` steps workers average with their neighbours in ``graph``; options: ``degree`` and ``seed`` (of
+    """Every ``every`` steps workers average with their neighbors in ``graph``; options: ``degree`` and ``seed`` (of
     random_regular), ``compress`` (what is sent instead of parameters), ``gamma`` (the step size of compressed
     averaging).
     """
@@ -122,23 +122,23 @@ class Gossip(Compressing, OverGraph):
 
     @property
     def survives(self) -> bool:
-        """False with compression, because only the neighbours of a lost worker know what it has sent so far."""
+        """False with compression, because only the neighbors of a lost worker know what it has sent so far."""
         return not self.compresses and super().survives
 
     @property
     def joinable(self) -> bool:
-        """True where a lost worker is survived: the graph must exist for any number of workers."""
+        """Whether a worker can be added; as for `survives`, the graph must exist for any number of workers."""
         return self.survives
 
     def traffic_of(self, shapes: Sequence[Shape], size: int, itemsize: int = 4) -> Traffic:
-        """For each exchange d messages of n elements, or d payloads, where a worker sends to d ranks."""
+        """Return the traffic of d messages or payloads per exchange, where a worker sends to d ranks."""
         dense = OverGraph.traffic(self, sum(map(math.prod, shapes)), size, itemsize)
         if not self.compresses:
             return dense
         return replace(dense, sent_B=dense.messages * self.compressor.payload_B(layout_for(shapes, itemsize)))
 
     def problems(self, setting: Setting) -> list[Problem]:
-        """Checks that the graph exists for so many workers; compression also needs a graph that does not change."""
+        """Check that the graph exists for so many workers; compression also needs a graph that does not change."""
         problems, asked = OverGraph.problems(self, setting), f"compress={self.compress} with {self.name}"
         if not self.compresses:
             return problems
@@ -151,9 +151,9 @@ class Gossip(Compressing, OverGraph):
                     "Use graph=ring, torus, exponential, random_regular or complete.",
                 )
             )
-        refused = self.problems_of_compressor(setting)
-        problems += refused
-        if not refused and not approaches(self.compressor):
+        compressor_problems = self.problems_of_compressor(setting)
+        problems += compressor_problems
+        if not compressor_problems and not approaches(self.compressor):
             problems.append(
                 Problem(
                     asked,
@@ -169,7 +169,7 @@ class Gossip(Compressing, OverGraph):
 
 
 #: γ if all values are sent, and the largest default. Of the values from 0.01 to 1 it was stable for schemes that
-#: quantise, on a ring, an exponential and a complete graph of 8. For top-k 2δ was stable, with δ = 0.01 and 0.1 (it
+#: quantize, on a ring, an exponential and a complete graph of 8. For top-k 2δ was stable, with δ = 0.01 and 0.1 (it
 #: breaks at 4δ to 10δ).
 MOST_GAMMA = 0.4
 #: Unbiased schemes with a larger variance become contractions that are too weak for `MOST_GAMMA`.
@@ -177,18 +177,18 @@ MOST_VARIANCE = 10.0
 
 
 def approaches(compressor: Compressor) -> bool:
-    """Whether repeated differences bring the receiver's copy closer to the sender's parameters."""
+    """Return whether repeated differences bring the receiver's copy closer to the sender's parameters."""
     return compressor.approaches or (compressor.unbiased and compressor.variance(1 << 20) <= MOST_VARIANCE)
 
 
 def gamma_for(compressor: Compressor) -> float:
-    """The default for γ."""
+    """Return the default for γ."""
     inner = compressor_from(getattr(compressor, "of", compressor))
     return min(MOST_GAMMA, 2 * getattr(inner, "ratio", getattr(inner, "most", 1.0)))
 
 
 class GossipWorker(NeighbourWorker):
-    """Averages its parameters with those of its neighbours, weighted by its row of W."""
+    """Averages its parameters with those of its neighbors, weighted by its row of W."""
 
     def mix(self, i: int, mixing: Mixing) -> None:
         own, rank = self.replica.pieces[i].flat, self.groups[i].rank
@@ -198,7 +198,7 @@ class GossipWorker(NeighbourWorker):
 
 
 class ChocoWorker(NeighbourWorker):
-    """Sends compressed differences between its parameters and the estimate that its neighbours have of them."""
+    """Sends compressed differences between its parameters and the estimate that its neighbors have of them."""
 
     def __init__(self, replica: Replica, comm: Communicator, strategy: Gossip) -> None:
         super().__init__(replica, comm, strategy)
@@ -236,7 +236,7 @@ class ChocoWorker(NeighbourWorker):
         own.add_(mean - known, alpha=self._gamma)
 
     def state_dict(self) -> dict[str, Any]:
-        """Also the estimates x̂ and their mean."""
+        """Return the state, including the estimates x̂ and their mean."""
         choco = {"known": self._known, "mean": self._mean, "compression": self._parcels.state_dict()}
         return {**super().state_dict(), **choco}
 

@@ -54,7 +54,7 @@ from manyhands.interfaces import (
 from manyhands.strategies.common.independent import IndependentWorker
 from manyhands.strategies.common.option_checks import check_choice
 
-#: The most locks of a table. Rows of a larger one share locks: row r has lock r mod this number.
+#: Maximum number of locks for a table. Rows of a larger one share locks: row r has lock r mod this number.
 MOST_LOCKS = 4096
 
 
@@ -87,14 +87,14 @@ class Hogwild(Strategy):
         return "it would hold a lock while the loop's code runs, which may wait for other workers." if holds else ""
 
     def traffic(self, numel: int, size: int, itemsize: int = 4) -> Traffic:
-        """Nothing is sent."""
+        """Return no traffic: workers write into shared memory."""
         return Traffic()
 
     def exact(self, setting: Setting) -> bool:
         return setting.workers == 1
 
     def problems(self, setting: Setting) -> list[Problem]:
-        """Checks that all workers share memory."""
+        """Check that all workers share memory."""
         if setting.shares_memory:
             return []
         return [
@@ -145,7 +145,7 @@ class HogwildWorker(IndependentWorker):
         self._turn += 1
 
     def consensus(self) -> Parameters:
-        """The one copy, once all workers have stopped writing."""
+        """Return the shared parameters, once all workers have stopped writing."""
         with self.comm.counting("consensus"):
             self.comm.barrier()
         return tuple(piece.flat for piece in self.replica.pieces)

@@ -4,10 +4,10 @@
     θ_p ← Σ_q n_q θ_q / Σ_q n_q             after every k-th
 
 θ_p are the parameters of worker p, u the optimizer, g_p the gradient of its share, n_p its samples (or what the loss
-counts) since the last meeting, and k = ``every`` (Stich 2019, Local SGD converges fast and communicates little,
+counts) since the last synchronization, and k = ``every`` (Stich 2019, Local SGD converges fast and communicates little,
 arXiv:1805.09767).
 
-``state`` decides what happens to the optimizer's state (momentum, Adam's moments) at a meeting:
+``state`` decides what happens to the optimizer's state (momentum, Adam's moments) at a synchronization:
 
     local     every worker keeps its own
     average   it is averaged like parameters; numbers that belong to a parameter as a whole, such as Adam's step
@@ -15,13 +15,14 @@ arXiv:1805.09767).
               Adam) and is counted separately, under the purpose ``state``
     reset     it is discarded
 
-``compress`` sends compressed changes instead of parameters: each worker's change since all last agreed on a, plus its
-residual (Basu, Data, Karakus & Diggavi 2019, Qsparse-local-SGD, arXiv:1906.02367; `strategies.common.compressed`):
+``compress`` sends compressed changes instead of parameters: each worker's change from a, the last synchronized
+parameters, plus its residual (Basu, Data, Karakus & Diggavi 2019, Qsparse-local-SGD, arXiv:1906.02367;
+`strategies.common.compressed`):
 
     θ_p ← a + (1/P) Σ_q C(s_q (θ_q − a) + e_q)
 
 All workers end with the same bits. Thresholds are in units of changes of parameters, not of gradients. A consensus
-between two meetings is exact and changes nothing.
+between two synchronizations is exact and changes nothing.
 
 ``switch=N`` is post-local SGD (Lin, Stich, Patel & Jaggi 2020, Don't use large mini-batches, use local SGD,
 arXiv:1808.07217): N steps exactly as in `synchronous`, then local ones. ``warmup=N``, from the same paper, averages
@@ -30,9 +31,9 @@ parameters after each of the first N steps. Buffers such as BatchNorm's statisti
 
 Payload per rank: 2(P−1)/P · n elements in every k-th step, and in each of the first N; with compression what the
 compressor declares, which is an upper bound where it depends on the values.
-Guarantee: for k = 1 and plain SGD, N workers equal one on the joined batch up to summation order; with momentum too if
-state is averaged. Otherwise an approximation, because between meetings each worker sees only its own shares. With
-compression, what has been sent plus the residuals equals the workers' changes, up to rounding.
+Guarantee: for k = 1 and plain SGD, N workers equal one on the combined batch up to summation order; with momentum too
+if state is averaged. Otherwise an approximation, because between synchronizations each worker sees only its own shares.
+With compression, what has been sent plus the residuals equals the workers' changes, up to rounding.
 """
 
 from __future__ import annotations
@@ -104,19 +105,19 @@ class Local(Compressing):
 
     @property
     def survives(self) -> bool:
-        """True unless workers exchange in every step; a loss in the first ``switch`` steps ends the run, too."""
+        """True unless workers exchange in every step; losing a worker in the first ``switch`` steps ends the run."""
         return not self.lockstep
 
     def after_warm_up(self) -> tuple[int, Local]:
         return max(self.warmup, self.switch), replace(self, warmup=0, switch=0)
 
     def meets(self, steps: int) -> bool:
-        """Whether all workers hold the same parameters after ``steps`` steps."""
+        """Return whether all workers hold the same parameters after ``steps`` steps."""
         first = max(self.warmup, self.switch)
         return steps <= first or (steps - first) % self.every == 0
 
     def traffic_of(self, shapes: Sequence[Shape], size: int, itemsize: int = 4) -> Traffic:
-        """For each average 2(P−1)/P · n elements, or what the compressor sends for it."""
+        """Return the traffic of the averages: 2(P−1)/P · n elements each, or what the compressor sends."""
         sent_B, messages = self.mean_B(shapes, size, itemsize)
         first = max(self.warmup, self.switch)
         later = Traffic(sent_B, messages, every=self.every, first=first + self.every)
@@ -126,12 +127,12 @@ class Local(Compressing):
         return Traffic(sent_B, messages) + Traffic(-sent_B, -messages, first=first + 1) + later
 
     def exact(self, setting: Setting) -> bool:
-        """True with every=1, if the update is stateless and workers do not clip their own gradients."""
+        """Return True with every=1, if the update is stateless and workers do not clip their own gradients."""
         sums = self.every == 1 and setting.stateless and not setting.clip
         return setting.workers == 1 or (sums and self.compressor.lossless)
 
     def problems(self, setting: Setting) -> list[Problem]:
-        """Checks that the optimizer's state can be averaged, element by element."""
+        """Check that the optimizer's state can be averaged, element by element."""
         problems = super().problems(setting)
         if self.state != "average" or setting.elementwise or setting.workers == 1:
             return problems
@@ -164,7 +165,8 @@ class LocalWorker(IndependentWorker):
         if self.compressed_mean is not None and not self._agreed:
             self._agreed = self.copy_of_parameters()
         if self.steps < strategy.switch:
-            self.steps, self.alike = self.steps + 1, True
+            self.steps += 1
+            self.alike = True
             return self._synchronous.step(batch)
         if self.alike and self.steps > strategy.switch:
             self._renew_optimizer_state()
@@ -186,9 +188,9 @@ class LocalWorker(IndependentWorker):
         self._synchronous = ReplicatedWorker(self.replica, comm)
 
     def _renew_optimizer_state(self) -> None:
-        """Average or reset the optimizer's state after a meeting; done when the next step begins.
+        """Average or reset the optimizer's state after a synchronization; done when the next step begins.
 
-        So a checkpoint at a meeting holds the state from before it, and a resume repeats this.
+        So a checkpoint at a synchronization holds the state from before it, and a resume repeats this.
         """
         if self._strategy.state == "average":
             self._check_for_losses()
@@ -198,11 +200,11 @@ class LocalWorker(IndependentWorker):
         self.samples = 0.0
 
     def consensus(self) -> Parameters:
-        """The mean that an uncompressed meeting would give now."""
+        """Return the mean that an uncompressed synchronization would give now."""
         return self.mean(self.seen)
 
     def state_dict(self) -> dict[str, Any]:
-        """With compression also the parameters of the last meeting."""
+        """Return the state, which with compression includes the last synchronized parameters."""
         if self.compressed_mean is None:
             return super().state_dict()
         return {**super().state_dict(), "agreed": self._agreed}

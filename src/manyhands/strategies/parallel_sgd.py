@@ -9,8 +9,8 @@
 divides the variance of the result by P and does not change its bias. Networks that have moved far apart may have no
 useful mean.
 
-The paper gives each machine a part of the data for one pass. Here a worker's share is drawn anew in every epoch, so an
-epoch is the paper's pass. For separate jobs that cannot talk even at the end, see `map_reduce.average_models`.
+The paper gives each machine a part of the data for one pass. Here a worker's share is redrawn in every epoch, so an
+epoch is the paper's pass. For separate jobs that cannot communicate even at the end, see `map_reduce.average_models`.
 
 Payload: none in any step; each average, at the end or for an evaluation, is counted as ``consensus``.
 Guarantee: only for one worker; otherwise an approximation.
@@ -41,7 +41,7 @@ class ParallelSGD(Strategy):
     )
 
     def traffic(self, numel: int, size: int, itemsize: int = 4) -> Traffic:
-        """Nothing before the end."""
+        """Return no traffic: nothing is sent before the end."""
         return Traffic()
 
     def exact(self, setting: Setting) -> bool:

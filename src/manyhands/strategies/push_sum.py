@@ -19,10 +19,10 @@ time-varying directed graphs, arXiv:1406.2075.
 When a worker is killed, the others go on. Its parameters, and what had already been sent to it, are lost together with
 their weight. A sender that finds its receiver lost keeps the share and its weight. So the columns of A over the
 remaining workers add up to 1, and a worker's z is a mean as before; that Σ_p w_p is no longer P does not matter. At the
-next meeting the graph is drawn anew. With a ``degree``, which may be too large for fewer workers, the run ends.
+next synchronization the graph is redrawn. With a ``degree``, which may be too large for fewer workers, the run ends.
 
 Payload per rank and exchange: d · n elements to d receivers; the weight travels in the same message and is not counted.
-Guarantee: an exchange conserves Σ_p x_p and Σ_p w_p, up to rounding. It approximates lock-step SGD.
+Guarantee: an exchange conserves Σ_p x_p and Σ_p w_p, up to rounding. It approximates lockstep SGD.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ Choice = Literal["one_peer", "exponential", "directed_ring", "random_directed"]
 
 
 def gather_(own: Tensor, rank: int, weight: float, others: Mapping[int, tuple[Tensor, float]]) -> float:
-    """``own`` becomes Σ x_p / Σ w_p, in rank order, and the new weight Σ w_p is returned.
+    """Set ``own`` to Σ x_p / Σ w_p, summed in rank order, and return the new weight Σ w_p.
 
     ``own`` and ``weight`` are the share that ``rank`` kept for itself, ``others`` those that arrived.
     """
@@ -56,7 +56,7 @@ def gather_(own: Tensor, rank: int, weight: float, others: Mapping[int, tuple[Te
 
 
 def own_shares(mixing: Mixing, rank: int, lost: Collection[int]) -> int:
-    """The number of equal shares that ``rank`` keeps: its own, and those for ``lost`` workers."""
+    """Return the number of equal shares that ``rank`` keeps: its own, and those for ``lost`` workers."""
     return 1 + sum(q in lost for q in mixing.receivers(rank))
 
 
@@ -88,7 +88,7 @@ class PushSum(OverGraph):
 
 
 class PushSumWorker(NeighbourWorker):
-    """Keeps a weight for each piece; its parameters are the de-biased ones."""
+    """Keeps a weight for each flat buffer; its parameters are the de-biased ones."""
 
     def __init__(self, replica: Replica, comm: Communicator, strategy: PushSum) -> None:
         super().__init__(replica, comm, strategy)
@@ -114,7 +114,7 @@ class PushSumWorker(NeighbourWorker):
         self.weights[i] = gather_(z, rank, shares * pushed, arrived)
 
     def consensus(self) -> Parameters:
-        """Σ x_p / Σ w_p: the mean of z, weighted by w."""
+        """Return Σ x_p / Σ w_p, the mean of z weighted by w."""
         if self.comm.size == 1:
             return super().consensus()
         mean = self.copy_of_parameters()
@@ -125,7 +125,7 @@ class PushSumWorker(NeighbourWorker):
         return tuple(mean)
 
     def state_dict(self) -> dict[str, Any]:
-        """Also the weights."""
+        """Return the state, including the weights."""
         return {**super().state_dict(), "weights": list(self.weights)}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:

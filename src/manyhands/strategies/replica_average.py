@@ -8,9 +8,10 @@ The course project used MPI's Scatter and Allgather only, so every worker receiv
 averaging itself: (P−1)·n elements per rank and step against 2(P−1)/P·n for `synchronous`. It is kept as the baseline
 that the project measured; use ``--batch-per-worker`` for weak scaling, ``--batch-size`` for strong scaling.
 
-Guarantee: replicas are bit-identical. Averaging gradients equals one worker on the joined batch up to summation order,
-as does averaging parameters after one step of plain SGD. Averaging parameters is an approximation with momentum or
-Adam, since each worker's state follows its own gradients, and with clipping, since each worker clips by its own norm.
+Guarantee: replicas are bit-identical. Averaging gradients equals one worker on the combined batch up to summation
+order, as does averaging parameters after one step of plain SGD. Averaging parameters is an approximation with momentum
+or Adam, since each worker's state follows its own gradients, and with clipping, since each worker clips by its own
+norm.
 """
 
 from __future__ import annotations
@@ -58,11 +59,13 @@ class ReplicaAverage(Strategy):
         return self.what == "gradients"
 
     def traffic(self, numel: int, size: int, itemsize: int = 4) -> Traffic:
-        """(P−1) · n elements: an all-gather of P vectors."""
+        """Return the traffic of an all-gather of P vectors: (P−1) · n elements."""
         return Traffic(reference_B("all_gather", size * numel * itemsize, size), size - 1)
 
     def exact(self, setting: Setting) -> bool:
-        """True for gradients; for parameters only if the update is stateless and workers do not clip by themselves."""
+        """Return True for gradients; for parameters only if the update is stateless and workers do not clip by
+        themselves.
+        """
         return self.what == "gradients" or (setting.stateless and not setting.clip) or setting.workers == 1
 
     def start(self, replica: Replica, comm: Communicator) -> Worker:
@@ -70,7 +73,7 @@ class ReplicaAverage(Strategy):
 
 
 class ReplicaAverageWorker(Worker):
-    """Holds a matrix of P rows per piece; row p is worker p's vector."""
+    """Holds a matrix of P rows per flat buffer; row p is worker p's vector."""
 
     def __init__(self, replica: Replica, comm: Communicator, what: str) -> None:
         super().__init__(replica, comm)
@@ -102,7 +105,7 @@ class ReplicaAverageWorker(Worker):
         return loss
 
     def state_dict(self) -> dict[str, Any]:
-        """If parameters are averaged, this worker's optimizer state, which follows its own gradients."""
+        """Return this worker's optimizer state if parameters are averaged, since it then follows local gradients."""
         own = self.replica.optimizer_state() if self._averages_parameters else []
         return {"optimizer": [[s.parameter, s.key, s.lo, s.hi, s.values] for s in own]} if own else {}
 

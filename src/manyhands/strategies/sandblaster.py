@@ -21,7 +21,7 @@ on the gradient's norm (clip) applies to the direction, since clipped gradients 
 curvature.
 
 Payload per rank and step: ``units`` · n elements pulled (slice p of all units' gradients, where slices are multiples of
-64 elements), and (P−1)/P · n for the all-gather of θ. Memory: P · ``units`` · n elements in common memory for the
+64 elements), and (P−1)/P · n for the all-gather of θ. Memory: P · ``units`` · n elements in shared memory for the
 units' gradients, so that they are added in unit order; (2 · history + 3) · n/P for each worker's history.
 Guarantee: P workers equal one up to summation order (with any number of workers it approximates the user's optimizer).
 Replicas are bit-identical, and results and resume are exact bit for bit for a model that draws no random numbers.
@@ -78,7 +78,7 @@ class Sandblaster(Strategy):
         check_whole("backups", self.backups, 0, "how often a unit may be done again")
 
     def traffic(self, numel: int, size: int, itemsize: int = 4) -> Traffic:
-        """A slice of every unit's gradient, and an all-gather of slices."""
+        """Return the traffic of pulling a slice of every unit's gradient, and of an all-gather of slices."""
         if size == 1:
             return Traffic()
         lo, hi = slices(numel, size)[0]
@@ -87,7 +87,7 @@ class Sandblaster(Strategy):
         return Traffic(pulled_B + gathered_B, messages=1 + (size - 1))
 
     def problems(self, setting: Setting) -> list[Problem]:
-        """Checks that workers share memory, and that the optimizer is plain SGD, since L-BFGS replaces its update."""
+        """Check that workers share memory, and that the optimizer is plain SGD, since L-BFGS replaces its update."""
         problems = []
         if setting.workers > 1 and not setting.shares_memory:
             problems.append(
@@ -126,7 +126,7 @@ class SandblasterWorker(Worker):
         )
         self._losses = comm.allocate(most, torch.float64, common=True)
         self._counts = comm.allocate(most, torch.float64, common=True)
-        #: For each piece, one row per unit for its gradient. Only the worker whose result counts writes the row.
+        #: For each flat buffer, one row per unit for its gradient. Only the worker whose result counts writes the row.
         self._results = [
             comm.allocate(most * p.flat.numel(), p.flat.dtype, common=True).view(most, -1).to(p.flat.device)
             for p in pieces
@@ -168,7 +168,7 @@ class SandblasterWorker(Worker):
         return loss
 
     def _work(self, batch: Batch, units: int) -> bool:
-        """Compute units until none are left; returns whether all losses were finite."""
+        """Compute units until none are left; return whether all losses were finite."""
         rank, replica = self.comm.rank, self.replica
         if rank < units:
             unit: int | None = self._units.own(rank)
@@ -192,7 +192,7 @@ class SandblasterWorker(Worker):
         return True
 
     def _join(self, units: int) -> Tensor:
-        """Write this worker's slices of the joined gradient, in unit order, into ``grad``; returns the joined loss."""
+        """Write this worker's slices of the combined gradient, in unit order, into ``grad``; return the loss."""
         counts = self._counts[:units].tolist()
         total = 1.0 if self._sums else sum(counts)
         factors = [count / total if total else 0.0 for count in counts]
@@ -208,7 +208,7 @@ class SandblasterWorker(Worker):
         self._history.clear()
 
     def state_dict(self) -> dict[str, Any]:
-        """This worker's slice of the history, and the products, which are the same on all workers."""
+        """Return this worker's slice of the history, and the products, which are the same on all workers."""
         history = self._history
         return {"rows": history.rows, "products": history.products, "kept": history.pair_count}
 

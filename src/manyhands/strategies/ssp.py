@@ -6,8 +6,8 @@
     write    the servers' θ ← θ + δ;   c ← c + 1
 
 s = ``staleness``, w_p is the worker's part of the global batch, and u the user's optimizer on the worker. A fast worker
-waits only for one that is s steps behind. So random delays, each of which would make all workers wait in lock-step,
-even out. s = 0 is lock-step, s = ∞ asynchronous. Each read asserts that no clock which the worker sees is below c − s,
+waits only for one that is s steps behind. So random delays, each of which would make all workers wait in lockstep,
+even out. s = 0 is lockstep, s = ∞ asynchronous. Each read asserts that no clock which the worker sees is below c − s,
 and records the staleness. (The gap between *completed* steps may reach s + 1, because the fast worker may finish the
 step that it was allowed to begin.)
 
@@ -21,7 +21,7 @@ read a worker sees the whole of its own δ.
 
 Payload per rank and step: n elements pushed, or what the compressor makes of δ; at most n pulled, and only once in
 s + 1 steps if workers keep pace.
-Approximation for s > 0; results differ from run to run. s = 0 equals one worker on the joined batch up to summation
+Approximation for s > 0; results differ from run to run. s = 0 equals one worker on the combined batch up to summation
 order where the update is stateless (plain SGD). A resume restores clocks, own parameters and optimizer state.
 """
 
@@ -42,12 +42,12 @@ from manyhands.strategies.parameter_server.strategy import OnShards
 
 
 def needed(clock: int, staleness: int) -> int:
-    """The clock that every worker must have reached before a worker at ``clock`` may compute: c − s."""
+    """Return the clock that every worker must have reached before a worker at ``clock`` may compute: c − s."""
     return clock - staleness
 
 
 def must_read(seen: int, clock: int, staleness: int) -> bool:
-    """Whether a cache that holds all updates stamped below ``seen`` is too old to compute with at ``clock``."""
+    """Return whether a cache that holds all updates stamped below ``seen`` is too old to compute with at ``clock``."""
     return seen < needed(clock, staleness)
 
 
@@ -88,7 +88,7 @@ class StaleSynchronous(OnShards):
         return self.cached
 
     def exact(self, setting: Setting) -> bool:
-        """True with staleness=0, if the update is stateless and workers do not clip their own gradients."""
+        """Return True with staleness=0, if the update is stateless and workers do not clip their own gradients."""
         sums = self.staleness == 0 and setting.stateless and not setting.clip
         return setting.workers == 1 or (sums and self.compressor.lossless)
 
@@ -117,10 +117,10 @@ class StaleSynchronousWorker(IndependentWorker):
         self._read(clock)
         copy_all_(self._before, self.flats)
         loss = self.own_step(batch)
-        part = self.replica.share(batch)
+        fraction = self.replica.share(batch)
         changes = []
         for before, flat in zip(self._before, self.flats, strict=True):
-            change = (flat - before).mul_(part)
+            change = (flat - before).mul_(fraction)
             flat.copy_(before).add_(change)
             changes.append(change)
         if self._reads is not None:
@@ -146,7 +146,7 @@ class StaleSynchronousWorker(IndependentWorker):
         return self._staleness
 
     def consensus(self) -> Parameters:
-        """The servers' parameters."""
+        """Return the servers' parameters."""
         return super().consensus() if self.comm.size == 1 else self.store.snapshot()
 
     def regroup(self, comm: Communicator) -> None:
@@ -159,7 +159,7 @@ class StaleSynchronousWorker(IndependentWorker):
         self.store.rebase()
 
     def state_dict(self) -> dict[str, Any]:
-        """The parameters are the cache with this worker's changes; also the age of the cache."""
+        """Return the state: the cached parameters with this worker's changes, and the age of the cache."""
         age = {"behind": self.steps - self._offset - self._seen}
         return super().state_dict() | age | self.store.residuals()
 
@@ -171,6 +171,6 @@ class StaleSynchronousWorker(IndependentWorker):
         self.store.load_residuals(state)
 
     def take_over(self, state: Mapping[str, Any], *, is_new: bool) -> None:
-        """Clocks begin again at 0, with a fresh cache."""
+        """Restart the clocks at 0, with a fresh cache."""
         super().take_over(state, is_new=is_new)
         self._offset = self.steps

@@ -10,7 +10,7 @@ of:
                  On shared memory θ exists once and the all-gather is a barrier.
     replicated   all-reduce ḡ; every worker updates everything. Where exchanges can overlap with backward, gradients of
                  several buckets are sent as they become final (Li et al. 2020, arXiv:2006.15704). They count as one
-                 all-reduce for each piece, and bucket by bucket under the purpose ``buckets``.
+                 all-reduce for each flat buffer, and bucket by bucket under the purpose ``buckets``.
 
 ``aggregate`` replaces the mean by a rule of `robust`: ``synchronous(aggregate=krum(f=1))`` tolerates one worker that
 sends arbitrary values. Every worker then gathers all gradients and updates everything; see `robust.lockstep`.
@@ -24,8 +24,8 @@ exchange per step, however many there are.
 
 Payload per rank and step: 2(P−1)/P · n elements for both kinds of update; (P−1) · n with a robust rule; with
 compression what the compressor declares, which is an upper bound where it depends on the values.
-Guarantee: N workers equal one worker on the joined batch up to summation order, and replicas are bit-identical. With a
-robust rule it is an approximation, since all workers have the same weight, as it is with lossy compression.
+Guarantee: N workers equal one worker on the combined batch up to summation order, and replicas are bit-identical. With
+a robust rule it is an approximation, since all workers have the same weight, as it is with lossy compression.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ from manyhands.strategies.robust.lockstep import RobustWorker
 @dataclass(frozen=True)
 class Synchronous(Compressing, Strategy):
     """All workers average their gradients in every step; options: ``update`` (who applies the mean), ``aggregate`` (the
-    rule that joins gradients), ``compress`` (what is sent instead of gradients).
+    rule that combines gradients), ``compress`` (what is sent instead of gradients).
     """
 
     name: ClassVar[str] = "synchronous"
@@ -84,12 +84,12 @@ class Synchronous(Compressing, Strategy):
 
     @property
     def averages_gradients(self) -> bool:
-        """Unless a robust rule replaces the mean."""
+        """True unless a robust rule replaces the mean."""
         return self.aggregate == "mean"
 
     @property
     def weighs_shares(self) -> bool:
-        """Unless a robust rule or a vote of signs replaces the mean."""
+        """True unless a robust rule or a vote of signs replaces the mean."""
         return self.aggregate == "mean" and not self.compressor.votes
 
     @property
@@ -99,7 +99,7 @@ class Synchronous(Compressing, Strategy):
 
     @property
     def sparse(self) -> bool:
-        """Only with compression, and not if the scheme's momentum has to reach all rows."""
+        """Whether gradients may be row-sparse: only with compression, and not if its momentum has to reach all rows."""
         return self.compresses and not self.compressor.replaces_optimizer
 
     @property
@@ -114,13 +114,13 @@ class Synchronous(Compressing, Strategy):
         return "own" if alone else "common"
 
     def traffic_of(self, shapes: Sequence[Shape], size: int, itemsize: int = 4) -> Traffic:
-        """As `traffic`; with compression, what the compressor sends for tensors of these shapes."""
+        """Return `traffic`, or with compression what the compressor sends for tensors of these shapes."""
         if not self.compresses:
             return super().traffic_of(shapes, size, itemsize)
         return Traffic(*self.mean_B(shapes, size, itemsize))
 
     def traffic(self, numel: int, size: int, itemsize: int = 4) -> Traffic:
-        """2(P−1)/P · n elements, as reduce-scatter and all-gather or as all-reduce; (P−1) · n under a robust rule."""
+        """Return the traffic of 2(P−1)/P · n elements for either kind of update; (P−1) · n under a robust rule."""
         if self.compresses:
             return self.traffic_of(((numel,),), size, itemsize)
         n_B = numel * itemsize
@@ -131,13 +131,13 @@ class Synchronous(Compressing, Strategy):
         return Traffic(reference_B("reduce_scatter", n_B, size) + reference_B("all_gather", n_B, size), 2 * (size - 1))
 
     def exact(self, setting: Setting) -> bool:
-        """True with the mean and a lossless compressor, and for a single worker with a robust rule."""
+        """Return True with the mean and a lossless compressor, and for a single worker with a robust rule."""
         if setting.workers == 1:
             return self.plain_alone
         return self.aggregate == "mean" and self.compressor.lossless
 
     def problems(self, setting: Setting) -> list[Problem]:
-        """Checks that the optimizer can update slices, a robust rule has enough workers, and options are compatible."""
+        """Check that the optimizer can update slices, a robust rule has enough workers, and options are compatible."""
         if self.compresses:
             return list(self._problems_of_compressor(setting))
         if self.aggregate != "mean":
@@ -198,7 +198,7 @@ class Synchronous(Compressing, Strategy):
         return replace(self, update="sharded" if sharded else "replicated")
 
     def with_state_shared(self, shared: bool) -> Synchronous:
-        """Set ``update`` accordingly."""
+        """Return this strategy with ``update`` set to sharded or replicated."""
         return replace(self, update="sharded" if shared else "replicated")
 
     def start(self, replica: Replica, comm: Communicator) -> Worker:
@@ -210,7 +210,7 @@ class Synchronous(Compressing, Strategy):
 
 
 class ShardedWorker(Worker):
-    """Reduce-scatter, update a slice, all-gather."""
+    """Reduce-scatters gradients, updates its slice, and all-gathers the parameters."""
 
     def __init__(self, replica: Replica, comm: Communicator) -> None:
         super().__init__(replica, comm)
@@ -261,7 +261,7 @@ class ReplicatedWorker(Worker):
         return loss
 
     def _compute_and_send(self, batch: Batch, exchange: Ready) -> tuple[Tensor, float]:
-        """`Replica.gradients`, with a call of ``exchange`` for each bucket or piece."""
+        """Compute the gradients, and call ``exchange`` for each bucket or flat buffer."""
         replica = self.replica
         if self._overlap:
             with self.comm.counting("buckets"):
@@ -277,7 +277,7 @@ class ReplicatedWorker(Worker):
         return loss, count
 
     def _count_pieces(self) -> None:
-        """Count one all-reduce for each piece, as the plan declares; buckets are counted separately."""
+        """Count one all-reduce for each flat buffer, as the plan declares; buckets are counted separately."""
         comm = self.comm
         tally = comm.counters.tallies[comm.context.purpose]["all_reduce"]
         for piece, group in zip(self.replica.pieces, self._groups, strict=True):

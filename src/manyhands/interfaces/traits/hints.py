@@ -19,7 +19,7 @@ class MessageHints(CommunicationPattern):
 
     @property
     def recipient(self) -> str:
-        """Who receives a worker's payload: "a server" or "a neighbour"; empty if all payloads are averaged."""
+        """Who receives a worker's payload: "a server" or "a neighbor"; empty if all payloads are averaged."""
         if self._partners_are(Partners.SERVERS, Partners.ROUND):
             return "a server"
         return "a neighbour" if self._partners_are(Partners.NEIGHBOURS) else ""

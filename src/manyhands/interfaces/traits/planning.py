@@ -10,12 +10,12 @@ from manyhands.errors import Problem
 
 @dataclass(frozen=True)
 class Setting:
-    """What a strategy may know of the plan it is part of, to check itself before anything starts."""
+    """The facts about a plan that a strategy may check before any worker starts."""
 
     workers: int  # replicas of the model, each with batches of its own
     transport: str
     shares_memory: bool
-    elementwise: bool  # the optimizer updates element by element, so that an update may be cut anywhere
+    elementwise: bool  # the optimizer updates element by element, so that an update may be split anywhere
     stateless: bool  # the optimizer keeps no state between steps (plain SGD)
     clip: bool = False  # gradients are clipped by their global norm
     served: bool = True  # a parameter server can apply the optimizer

@@ -62,7 +62,7 @@ class ClonedUpdate(SliceUpdate):
         self._clone.step(_no_closure)
 
     def rest(self) -> bool:
-        """See `SliceUpdate.rest`; schedule-free optimizers have `train` and `eval`, as modules do."""
+        """Call ``eval()`` on an optimizer that has modes, as schedule-free ones do; return whether it has."""
         if self._has_modes:
             self._clone.eval()  # type: ignore[attr-defined]
         return self._has_modes
@@ -81,7 +81,7 @@ class ClonedUpdate(SliceUpdate):
             clone_group[key], self._known_options[key] = copy.deepcopy(value), copy.deepcopy(value)
 
     def _changed_options(self, group: dict[str, Any]) -> dict[str, Any]:
-        """The options of ``group`` that differ from those last copied to the clone."""
+        """Return the options of ``group`` that differ from those last copied to the clone."""
         known = self._known_options
         return {k: v for k, v in group.items() if k != "params" and (k not in known or not _same(v, known[k]))}
 
@@ -121,7 +121,7 @@ class ClonedUpdate(SliceUpdate):
 
 
 class OptimizerState(ClonedUpdate):
-    """The state that the user's optimizer itself holds for a piece, in the same form; it is not for updating."""
+    """The state that the user's optimizer itself holds for a flat buffer, in the same form; it is not for updating."""
 
     def __init__(self, optimizer: torch.optim.Optimizer, piece: Piece, spans: Sequence[Span]) -> None:
         SliceUpdate.__init__(self, optimizer, piece, spans, 0, piece.flat.numel())
@@ -129,7 +129,7 @@ class OptimizerState(ClonedUpdate):
         self._known_options = optimizer.param_groups[0]
 
     def load(self, state: Sequence[StateSlice]) -> None:
-        """Replace the state. Where ``state`` has none, the optimizer begins anew."""
+        """Replace the state. Where ``state`` has none, the optimizer starts over."""
         state = [dataclasses.replace(s, values=s.values.clone()) for s in state if s.key != "used"]
         for part in self._parts:
             self._clone.state.pop(part, None)
@@ -144,7 +144,7 @@ def _no_closure() -> Any:
 
 
 def has_modes(optimizer: torch.optim.Optimizer) -> bool:
-    """Whether the optimizer has separate weights for training and evaluation and must be switched between them."""
+    """Return whether the optimizer has separate weights for training and evaluation, to be switched between."""
     return all(callable(getattr(optimizer, name, None)) for name in ("train", "eval"))
 
 

@@ -19,7 +19,7 @@ from manyhands.replica.updates.vector_update import Run, VectorUpdate
 
 
 def fused_rule_for(optimizer: torch.optim.Optimizer, piece: Piece) -> VectorRule | None:
-    """The rule of ``piece``, if it has a fused kernel and the user has not said ``fused=False``."""
+    """Return the rule of ``piece``, if it has a fused kernel and the user has not said ``fused=False``."""
     if optimizer.param_groups[piece.group].get("fused") is False:
         return None
     rule = vector_rule_of(optimizer, piece.group, fused=True)

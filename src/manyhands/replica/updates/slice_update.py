@@ -1,12 +1,12 @@
 """Updates of a slice of the parameters by any torch optimizer that works element by element.
 
-Workers that share an update each update a slice ``[lo, hi)`` of a piece and hold optimizer state only for it, so that
-all workers together hold one copy (Rajbhandari et al. 2020, ZeRO stage 1, arXiv:1910.02054). There are two ways:
+Workers that share an update each update a slice ``[lo, hi)`` of a flat buffer and hold optimizer state only for it, so
+that all workers together hold one copy (Rajbhandari et al. 2020, ZeRO stage 1, arXiv:1910.02054). There are two ways:
 
     vector_update    a rule on flat vectors updates many parameters at once; for torch's element-by-element optimizers
     cloned_update    a clone of any other optimizer gets the slice as one tensor per model parameter it touches
 
-Both read hyper-parameters from the user's own optimizer at every update, so learning-rate schedules work on that one.
+Both read hyperparameters from the user's own optimizer at every update, so learning-rate schedules work on that one.
 
 Guarantee: identical to calling ``optimizer.step()`` on the whole parameters, for element-by-element optimizers.
 A parameter whose gradient no worker has computed in a step is skipped, as torch skips ``grad=None``. With a parameter
@@ -31,7 +31,7 @@ from manyhands.replica.updates.state_packing import PACKED, whole_values
 
 @dataclass(eq=False)
 class Span:
-    """Where a model parameter lies in its piece: elements ``[start, stop)`` of ``flat``, in memory order."""
+    """Where a model parameter lies in its flat buffer: elements ``[start, stop)`` of ``flat``, in memory order."""
 
     name: str
     parameter: torch.nn.Parameter
@@ -40,12 +40,12 @@ class Span:
     unused: bool = False  # no worker has had a gradient for it yet
 
     def within(self, lo: int, hi: int) -> tuple[int, int]:
-        """Its overlap with elements ``[lo, hi)`` of the piece, as bounds (start, stop); empty if start ≥ stop."""
+        """Return the bounds of this parameter's overlap with ``[lo, hi)``; empty if start ≥ stop."""
         return max(lo, self.start), min(hi, self.stop)
 
 
 class SliceUpdate(ABC):
-    """Updates elements ``[lo, hi)`` of one piece with the optimizer of one parameter group."""
+    """Updates elements ``[lo, hi)`` of one flat buffer with the optimizer of one parameter group."""
 
     def __init__(self, optimizer: torch.optim.Optimizer, piece: Piece, spans: Sequence[Span], lo: int, hi: int) -> None:
         self.piece, self.lo, self.hi = piece, lo, hi
@@ -54,21 +54,21 @@ class SliceUpdate(ABC):
 
     @abstractmethod
     def __call__(self, gradients: Sequence[Tensor] | None = None) -> None:
-        """Update once, by the piece's gradient or by ``gradients``: one whole gradient per parameter, in order."""
+        """Step once, by the flat buffer's gradient or by ``gradients``: one whole gradient per parameter, in order."""
 
     @abstractmethod
     def state(self) -> list[StateSlice]:
-        """The optimizer state of this slice, per parameter and under torch's names."""
+        """Return the optimizer state of this slice, per parameter and under torch's names."""
 
     def rest(self) -> bool:
-        """Switch to the weights for evaluation; returns whether they differ from the trained ones."""
+        """Switch to the weights for evaluation; return whether they differ from the trained ones."""
         return False
 
     def wake(self) -> None:  # noqa: B027 - most have nothing to do
         """Switch back to the weights that are trained."""
 
     def look_again(self) -> None:  # noqa: B027
-        """Take note that the set of parameters in use has changed."""
+        """Handle a change in the set of parameters that are in use."""
 
     def load(self, state: Sequence[StateSlice]) -> None:
         """Load this slice's part of ``state``, which may be divided at any bounds."""
@@ -112,7 +112,9 @@ class SliceUpdate(ABC):
 
 
 def strides_of(parameter: Tensor) -> tuple[int, ...]:
-    """The strides of a parameter's view into a flat vector: its own if they fill memory densely, else contiguous."""
+    """Return the strides of a parameter's view into a flat vector: its own if they fill memory densely, else
+    contiguous.
+    """
     dense = sorted((st, n) for st, n in zip(parameter.stride(), parameter.shape, strict=True) if n > 1)
     expected = 1
     for stride, extent in dense:
@@ -123,12 +125,12 @@ def strides_of(parameter: Tensor) -> tuple[int, ...]:
 
 
 def shaped(flat: Tensor, parameter: Tensor) -> Tensor:
-    """A view of ``flat``, which is as long as the parameter, in the parameter's shape."""
+    """Return a view of ``flat``, which is as long as the parameter, in the parameter's shape."""
     return flat.as_strided(parameter.shape, strides_of(parameter), flat.storage_offset())
 
 
 def in_memory_order(value: Tensor, like: Tensor) -> Tensor:
-    """``value`` as one dim in the memory order of ``like``; a view where their strides agree."""
+    """Flatten ``value`` in the memory order of ``like``; the result is a view if their strides are equal."""
     if value.stride() == like.stride():
         return value.as_strided((value.numel(),), (1,), value.storage_offset())
     flat = torch.empty(value.numel(), dtype=value.dtype, device=value.device)

@@ -1,4 +1,5 @@
-"""Keeps the updates of a replica's pieces for the bounds that strategies ask for, which may change from step to step.
+"""Keeps the updates of a replica's flat buffers for the bounds that strategies ask for, which may change from step to
+step.
 
 When the bounds change, optimizer state moves with its elements into the new updates. State from a checkpoint is kept
 until an update asks for its elements.
@@ -24,32 +25,32 @@ log = logging.getLogger(__name__)
 
 
 class Updates:
-    """The updates of all pieces. Pieces and their spans may be added later."""
+    """The updates of all flat buffers. Flat buffers and their spans may be added later."""
 
     def __init__(
         self, optimizer: torch.optim.Optimizer, pieces: Sequence[Piece], spans: Sequence[Sequence[Span]]
     ) -> None:
         self._optimizer, self._pieces, self._spans = optimizer, pieces, spans
-        self.slices: dict[tuple[int, int, int], SliceUpdate] = {}  # by piece and bounds
-        self.rows: dict[int, RowUpdate] = {}  # by sparse piece
+        self.slices: dict[tuple[int, int, int], SliceUpdate] = {}  # by flat buffer and bounds
+        self.rows: dict[int, RowUpdate] = {}  # by sparse flat buffer
         self._found_inf: Tensor | None = None
         self._saved: Sequence[StateSlice] = ()
         self._lost: set[tuple[str, str]] = set()  # optimizer state that no checkpoint can hold and a warning has named
 
     def __call__(self, i: int, lo: int, hi: int) -> None:
-        """Update elements ``[lo, hi)`` of piece ``i``, or the rows of a sparse piece that have a gradient."""
+        """Update elements ``[lo, hi)`` of flat buffer ``i``, or the rows of a sparse one that have a gradient."""
         update = self.rows.get(i) or self.of(i, lo, hi)
         update()
 
     def of(self, i: int, lo: int, hi: int) -> SliceUpdate:
-        """The update of elements ``[lo, hi)`` of dense piece ``i``, kept until other bounds are asked for."""
+        """Return the update of elements ``[lo, hi)`` of dense flat buffer ``i``, cached until the bounds change."""
         try:
             return self.slices[i, lo, hi]
         except KeyError:
             return self._carve(i, lo, hi)
 
     def rest(self) -> bool:
-        """Switch to the weights for evaluation; returns whether they differ from the trained ones."""
+        """Switch to the weights for evaluation; return whether they differ from the trained ones."""
         return any([update.rest() for update in self.slices.values()])
 
     def wake(self) -> None:
@@ -58,13 +59,15 @@ class Updates:
             update.wake()
 
     def look_again(self, i: int) -> None:
-        """Take note that the set of parameters in use has changed in piece ``i``."""
+        """Handle a change in the set of parameters that are in use in flat buffer ``i``."""
         for (piece, _, _), update in self.slices.items():
             if piece == i:
                 update.look_again()
 
     def fuse(self, found_inf: Tensor) -> bool:
-        """Before the first update: use fused kernels, which ``found_inf`` stops. Returns whether all pieces do."""
+        """Switch to fused kernels, which ``found_inf`` can stop, before the first update; return whether all updates
+        do.
+        """
         self._found_inf = found_inf
         return not self.slices and all(fused_rule_for(self._optimizer, piece) for piece in self._pieces)
 
@@ -118,7 +121,7 @@ class Updates:
                 )
 
     def state(self) -> list[StateSlice]:
-        """The optimizer state that is here."""
+        """Return the optimizer state that this worker holds."""
         state = [x for update in self.rows.values() for x in update.state()]
         if not self.slices:  # none since `load`
             tables = {s.parameter for s in state}

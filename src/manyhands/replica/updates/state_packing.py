@@ -17,7 +17,7 @@ PACKED, LOST, _NUMBER = ":packed", ":lost", ":number"
 
 
 def pack(key: str, value: Any) -> dict[str, Tensor]:
-    """``value`` as tensors; a value that cannot be stored is replaced by a marker."""
+    """Encode ``value`` as tensors; a value that cannot be stored is replaced by a marker."""
     tensors: list[Tensor] = []
     try:
         text = json.dumps(_jsonable(value, tensors)).encode()
@@ -61,7 +61,7 @@ def _unpack(key: str, values: Mapping[str, Tensor], device: torch.device) -> Any
 
 
 def whole_values(parameter: str, saved: Mapping[str, Tensor], device: torch.device) -> dict[str, Any]:
-    """The saved state that belongs to a parameter as a whole, by key, in the optimizer's own form."""
+    """Return the saved state that belongs to a parameter as a whole, by key, in the optimizer's own form."""
     values: dict[str, Any] = {}
     for key, tensor in saved.items():
         if key.endswith(LOST):

@@ -1,6 +1,6 @@
 """Updates by rules on flat vectors: one pass over a run of parameters instead of one for each parameter.
 
-A run consists of neighbours that have had the same number of updates, which usually is the whole slice. What torch
+A run consists of neighbors that have had the same number of updates, which usually is the whole slice. What torch
 keeps for each parameter, such as its count of steps, is kept once a run; `state` gives it per parameter, as torch does.
 """
 
@@ -19,12 +19,12 @@ from manyhands.optim.update_rules import Apply, VectorRule, sgd_, vector_rule_of
 from manyhands.replica.updates.slice_update import SliceUpdate, Span, shaped
 
 #: Number of elements that torch updates at once, per thread. This was the fastest of 8192 to a million on one core, for
-#: AdamW, Adadelta, RAdam and Rprop alike.
+#: AdamW, Adadelta, RAdam and Rprop.
 PART = 131072
 
 
 def rule_for(optimizer: torch.optim.Optimizer, piece: Piece) -> VectorRule | None:
-    """The rule that updates ``piece``, or None if the optimizer itself has to.
+    """Return the rule that updates ``piece``, or None if the optimizer itself has to.
 
     Rules other than SGD's are for the CPU only: on other devices torch's own implementations round differently.
     """
@@ -55,7 +55,7 @@ Part = tuple[Tensor, Tensor, list[Tensor]]
 
 @dataclass(eq=False)
 class Run:
-    """Elements ``[start, stop)`` of a piece, divided into ``parts`` that are updated in turn."""
+    """Elements ``[start, stop)`` of a flat buffer, divided into ``parts`` that are updated in turn."""
 
     start: int
     stop: int
@@ -81,7 +81,7 @@ class VectorUpdate(SliceUpdate):
         self._is_sgd = rule.apply is sgd_
         self._flat, self._grad = piece.flat[lo:hi], piece.grad[lo:hi]
         self._vectors: dict[str, Tensor] = {}  # by torch's names, each of the slice's length
-        self._past: dict[str, _Past] = {}  # by parameter; neighbours of one run share theirs
+        self._past: dict[str, _Past] = {}  # by parameter; neighbors of one run share theirs
         self._runs: list[Run] | None = None  # None: to be computed again
         self._unused = {s.name for s in self._spans if s.unused}
         self._load_initial_state()
@@ -155,7 +155,7 @@ class VectorUpdate(SliceUpdate):
     # -- plain SGD, which is a single torch operation --------------------------------------------------------------
 
     def _is_plain(self, group: dict[str, Any]) -> bool:
-        """Whether an update only adds the gradient."""
+        """Return whether an update only adds the gradient."""
         return group["momentum"] == group["weight_decay"] == 0 and not group["maximize"] and not self._unused
 
     def _add_gradient(self, gradients: Sequence[Tensor] | None, rate: float) -> None:
@@ -225,5 +225,5 @@ class VectorUpdate(SliceUpdate):
 
 
 def _number(value: float) -> Tensor:
-    """A scalar as torch's optimizers keep it: float64 only if that is the default dtype."""
+    """Return a scalar as torch's optimizers keep it: float64 only if that is the default dtype."""
     return torch.tensor(value, dtype=torch.float64 if torch.get_default_dtype() == torch.float64 else torch.float32)

@@ -1,7 +1,7 @@
-"""How workers agree on a model's buffers (BatchNorm's statistics, masks, tables) for evaluation, checkpoints and
+"""How workers synchronize a model's buffers (BatchNorm's statistics, masks, tables) for evaluation, checkpoints and
 export. Each worker updates buffers from its own share. The policies are:
 
-    auto      statistics of batch normalisation are averaged over workers, others taken from rank 0
+    auto      statistics of batch normalization are averaged over workers, others taken from rank 0
     average   floating-point and complex buffers are averaged over workers, others taken from rank 0
     rank0     all are taken from rank 0
     local     every worker keeps its own; rank 0's are exported
@@ -34,7 +34,7 @@ Form = list[Any]
 
 
 def agree(buffers: Sequence[Buffer], comm: Communicator, policy: Policy) -> list[Tensor]:
-    """The agreed values of ``buffers``, as new tensors in their order, leaving out empty ones.
+    """Return the synchronized values of ``buffers`` as new tensors, in order, omitting those that are None.
 
     Collective, unless ``buffers`` is empty.
     """
@@ -63,16 +63,16 @@ def agree(buffers: Sequence[Buffer], comm: Communicator, policy: Policy) -> list
 
 
 def form_of(tensor: Tensor) -> Form:
-    """Dtype and shape, for `empty`."""
+    """Return a tensor's dtype and shape in a JSON-serializable form, which `empty` accepts."""
     return [str(tensor.dtype).removeprefix("torch."), list(tensor.shape)]
 
 
 def empty(form: Form, like: Tensor | None = None) -> Tensor:
-    """Zeros of that dtype and shape, on the device of ``like``."""
+    """Return zeros of the dtype and shape in ``form``, on the device of ``like``."""
     return torch.zeros(form[1], dtype=getattr(torch, form[0]), device=None if like is None else like.device)
 
 
 def _longest(forms: Sequence[Form | None]) -> int:
-    """The first rank with the largest tensor."""
+    """Return the first rank with the largest tensor."""
     sizes = [-1 if form is None else math.prod(form[1]) for form in forms]
     return sizes.index(max(sizes))

@@ -3,8 +3,8 @@
     g ← g · min(1, c / (‖g‖ + 1e-6))
 
 The norm is that of the *averaged* gradient, L2 term included, so clipping comes between exchange and update. Where each
-worker holds a slice of the average, or a piece is divided along some axis of the mesh, the squares are added over the
-workers: one number each, counted separately as ``control``. On one worker, and wherever every worker holds all
+worker holds a slice of the average, or a flat buffer is divided along some axis of the mesh, the squares are added over
+the workers: one number each, counted separately as ``control``. On one worker, and wherever every worker holds all
 gradients, the result equals ``torch.nn.utils.clip_grad_norm_`` bit for bit.
 
 A norm that is not finite stops every worker before anything is applied.
@@ -25,9 +25,9 @@ from manyhands.interfaces import Replica
 
 
 def clip_(replica: Replica, comm: Communicator, bounds: Sequence[tuple[int, int]], *, sliced: bool) -> None:
-    """Scale ``grad[lo:hi]`` of each piece in place, if the replica has a limit for the norm.
+    """Scale ``grad[lo:hi]`` of each flat buffer in place, if the replica has a limit for the norm.
 
-    ``sliced``: each worker has its own part of the pieces, so squares are summed over workers.
+    ``sliced``: each worker has its own part of the flat buffers, so squares are summed over workers.
     """
     if replica.clip is None:
         return
@@ -50,12 +50,12 @@ def update_all(replica: Replica) -> None:
 
 
 def whole_bounds(replica: Replica) -> list[tuple[int, int]]:
-    """The bounds that cover each piece."""
+    """Return the bounds that cover each flat buffer."""
     return [(0, piece.flat.numel()) for piece in replica.pieces]
 
 
 def clip_own_(replica: Replica) -> bool:
-    """Clip this replica's gradients by their own norm, if it is finite; returns whether it is."""
+    """Clip this replica's gradients by their local norm if that is finite, and return whether it is."""
     if replica.clip is None:
         return True
     bounds = whole_bounds(replica)
@@ -64,16 +64,17 @@ def clip_own_(replica: Replica) -> bool:
 
 
 def global_norm(replica: Replica, comm: Communicator, bounds: Sequence[tuple[int, int]], *, sliced: bool) -> Tensor:
-    """‖g‖ over all workers. Collective if some worker does not hold all of g.
+    """Compute the gradient's norm over all workers. Collective if some worker does not hold the whole gradient.
 
-    Each worker adds the square of each of its pieces, divided by the number of workers that hold the same elements.
+    Each worker adds the square of each of its flat buffers, divided by the number of workers that hold the same
+    elements.
     """
     if comm.size == 1:
         return replica.norm(bounds)
     mesh = comm.mesh
     if not sliced and all(mesh[a] == 1 or a in piece.replicated_over for piece in replica.pieces for a in mesh):
         return replica.norm(bounds)
-    bounds_by_holders: dict[int, list[tuple[int, int]]] = {}  # by number of holders: the bounds of their pieces
+    bounds_by_holders: dict[int, list[tuple[int, int]]] = {}  # by number of holders: the bounds of their flat buffers
     for i, piece in enumerate(replica.pieces):
         holders = 1 if sliced else math.prod(mesh[a] for a in mesh if a in piece.replicated_over)
         bounds_by_holders.setdefault(holders, [(0, 0)] * len(bounds))[i] = bounds[i]

@@ -1,10 +1,10 @@
-"""Compressed exchanges: means over all workers, and payloads for one server or neighbour (survey §VI-B).
+"""Compressed exchanges: means over all workers, and payloads for one server or neighbor (survey §VI-B).
 
     a mean     x̄ = (1/P) Σ_p C(s_p x_p + e_p),   s_p = P n_p / Σ n        `CompressedMean`
-    a payload  C(x_p + e_p), sent to a server or a neighbour              `Parcels`
+    a payload  C(x_p + e_p), sent to a server or a neighbor              `Parcels`
 
 x_p is what worker p contributes: a gradient under `synchronous` and on servers; the change of its parameters since
-workers last agreed under `local`, `diloco` and `ssp` (Basu, Data, Karakus & Diggavi 2019, Qsparse-local-SGD,
+the last synchronization under `local`, `diloco` and `ssp` (Basu, Data, Karakus & Diggavi 2019, Qsparse-local-SGD,
 arXiv:1906.02367); the pull of its spring under `elastic`. C is a compressor with residuals e_p
 (`communication.compression`). A worker's share s_p is 1 if all have the same weight, so thresholds are in units of a
 worker's own vector, however many workers there are.
@@ -14,7 +14,7 @@ bytes each. At this point a loss or gradient that is not finite stops all of the
 Clipping and the L2 term come after the mean.
 
 Guarantee: all workers get the same bits of a mean. A resume is exact, because the state contains the residuals and all
-other state of the compressor. Meta tensors, which have no values, go through the same operations, see `rehearsal`.
+other state of the compressor. Meta tensors, which have no values, go through the same operations, see `size_only`.
 
 Compressing begins when backward is over: none of its time is hidden, but thresholds and top-k see the whole gradient.
 """
@@ -71,31 +71,33 @@ class Compressing(Strategy):
 
     @property
     def sends_at_most(self) -> bool:
-        """Also true if a payload's length depends on the values."""
+        """Whether the declared traffic is an upper bound, as it is if a payload's length depends on the values."""
         return self.compressor.variable or super().sends_at_most
 
     def traffic(self, numel: int, size: int, itemsize: int = 4) -> Traffic:
-        """As `traffic_of`, for one vector."""
+        """Return `traffic_of` for a single vector."""
         return self.traffic_of(((numel,),), size, itemsize)
 
     def problems(self, setting: Setting) -> list[Problem]:
-        """Also checks the compressor."""
+        """Check the base class's conditions and the compressor."""
         return [*super().problems(setting), *self.problems_of_compressor(setting)]
 
     def problems_of_compressor(self, setting: Setting) -> list[Problem]:
-        """Why the compressor cannot work with this strategy or in this setting."""
+        """Return why the compressor cannot work with this strategy or in this setting."""
         if not self.compresses:
             return []
         asked = f"compress={self.compress} with {self.name}"
         return list(problems_of(self.compressor, asked, setting, recipient=self.recipient, moves=self.moves))
 
     def _read_compress(self) -> None:
-        """Normalise the text, so that equal compressors have equal text."""
+        """Normalize the option ``compress``, so that equal compressors have equal text."""
         if self.compresses:
             object.__setattr__(self, "compress", str(self.compressor))
 
     def mean_B(self, shapes: Sequence[Shape], size: int, itemsize: int) -> tuple[int, int]:
-        """Bytes and messages that a rank sends for a mean over ``size`` ranks of one piece of these ``shapes``."""
+        """Return bytes and messages that a rank sends for a mean over ``size`` ranks of one flat buffer of these
+        ``shapes``.
+        """
         if not self.compresses:
             n_B = sum(map(math.prod, shapes)) * itemsize
             return reference_B("all_reduce", n_B, size), 2 * (size - 1)
@@ -104,26 +106,26 @@ class Compressing(Strategy):
 
 
 def compressor_of(strategy: Strategy) -> Compressor | None:
-    """The compressor of any strategy; None if it sends dense vectors."""
+    """Return the compressor of any strategy; None if it sends dense vectors."""
     return None if strategy.compressed_by == "none" else compressor_from(strategy.compressed_by)
 
 
 def layout_for(shapes: Sequence[Shape], itemsize: int) -> Layout:
-    """The layout of tensors whose elements have ``itemsize`` bytes."""
+    """Return the layout of tensors whose elements have ``itemsize`` bytes."""
     return Layout(shapes, torch.float64 if itemsize == 8 else torch.float32)
 
 
 def layout_of(piece: Piece) -> Layout:
-    """The layout of the tensors in a piece."""
+    """Return the layout of the tensors in a flat buffer."""
     return Layout(piece.shapes or ((piece.flat.numel(),),), piece.flat.dtype)
 
 
 def problems_of(
     compressor: Compressor, asked: str, setting: Setting, *, recipient: str = "", moves: str = ""
 ) -> Iterator[Problem]:
-    """Why this compressor cannot work in a setting; ``asked`` is what the user asked for.
+    """Return why this compressor cannot work in a setting; ``asked`` is what the user asked for.
 
-    ``recipient`` and ``moves``: see `contract.Strategy`.
+    ``recipient`` and ``moves``: see `interfaces.Strategy`.
     """
     if recipient and not parcel.travels(compressor):
         why = (
@@ -163,7 +165,7 @@ class Residuals:
     _states: list[State]
 
     def state_dict(self) -> list[dict[str, Any]]:
-        """The compressor's state for each vector."""
+        """Return the compressor's state for each vector."""
         return [state.state_dict() for state in self._states]
 
     def load_state_dict(self, state: Sequence[Mapping[str, Any]]) -> None:
@@ -173,7 +175,7 @@ class Residuals:
 
 
 class CompressedMean(Residuals):
-    """Compressed means of one vector for each piece, over the workers that hold it; keeps the residuals."""
+    """Compressed means of one vector for each flat buffer, over the workers that hold it; keeps the residuals."""
 
     def __init__(
         self, replica: Replica, comm: Communicator, compressor: Compressor, axes: Sequence[frozenset[str]]
@@ -190,8 +192,8 @@ class CompressedMean(Residuals):
     def average_(self, vectors: Sequence[Tensor], weights: Sequence[float]) -> list[Tensor | None]:
         """Replace each vector by its mean over the workers, weighted by ``weights`` (one per rank). Collective.
 
-        Vectors and weights must be finite. The gradient of a sparse piece becomes that of all rows that some worker
-        has. Returns for each mean the indices of its nonzero elements if these are few, else None.
+        Vectors and weights must be finite. The gradient of a sparse flat buffer becomes that of all rows that some
+        worker has. Returns for each mean the indices of its nonzero elements if these are few, else None.
         """
         compressor, pieces = self._compressor, self._replica.pieces
         for x, piece, group, members, state in zip(
@@ -213,7 +215,7 @@ class CompressedMean(Residuals):
 
 
 class Parcels(Residuals):
-    """A worker's payloads for others, one for each of several vectors; keeps the residuals."""
+    """Compresses a worker's vectors into payloads for a server or neighbor, and keeps the residuals."""
 
     def __init__(
         self,
@@ -234,7 +236,9 @@ class Parcels(Residuals):
         ]
 
     def pack_(self, i: int, x: Tensor, *, copies: int = 1) -> Tensor:
-        """The payload for vector ``i``, to be sent to ``copies`` others; ``x`` becomes what the payload decodes to."""
+        """Return the payload for vector ``i``, to be sent to ``copies`` others; ``x`` becomes what the payload decodes
+        to.
+        """
         self._replica.coded(self._compressor, self._states[i].layout, 1.0, 1.0)
         return parcel.pack_(x, self._compressor, self._comm, self._states[i], copies=copies)
 
@@ -278,7 +282,7 @@ class CompressedWorker(Worker):
         return loss
 
     def state_dict(self) -> dict[str, Any]:
-        """The compressor's state for each piece."""
+        """Return the compressor's state for each flat buffer."""
         return {"compression": self._mean.state_dict()}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:

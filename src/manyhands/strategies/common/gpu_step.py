@@ -20,7 +20,7 @@ from manyhands.strategies.synchronous import ReplicatedWorker, Synchronous
 
 
 def can_guard(strategy: Strategy, workers: int) -> bool:
-    """Whether a `GuardedWorker` computes the same as the resolved ``strategy``. A subclass may do anything."""
+    """Return whether a `GuardedWorker` computes the same as the resolved ``strategy``. A subclass may do anything."""
     if type(strategy) is not Synchronous or strategy.compresses or not strategy.averages_gradients:
         return False
     return workers == 1 or strategy.parameters == "own"
@@ -58,7 +58,7 @@ class GuardedWorker(ReplicatedWorker):
         return loss
 
     def _on_device(self, loss: Tensor) -> Tensor:
-        """``loss`` as the guard needs it: without dims, and in float32 at least."""
+        """Convert ``loss`` to what the guard needs: a 0-dim tensor on its device, in float32 or float64."""
         if loss.is_cpu:  # that of an empty share
             return torch.full_like(self._guard.failed, loss.item())
         return (loss if loss.dtype is torch.float64 else loss.float()).reshape(())

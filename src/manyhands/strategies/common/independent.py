@@ -1,10 +1,11 @@
-"""Common parts of the strategies whose workers train parameters of their own and meet every few steps (survey §VI-A).
+"""Common parts of the strategies whose workers train parameters of their own and synchronize every few steps (survey
+§VI-A).
 
-    θ_p ← u(θ_p, g_p)      between meetings: the user's optimizer, on this worker's share alone
+    θ_p ← u(θ_p, g_p)      between synchronizations: the user's optimizer, on this worker's share alone
 
 Parameters and optimizer state differ from worker to worker, so each worker saves its own. A worker whose loss is not
-finite stops updating. At the next meeting it enters with infinite weight, and then all workers stop (`NonFiniteLoss`
-names the step in which it happened).
+finite stops updating. At the next synchronization it enters with infinite weight, and then all workers stop
+(`NonFiniteLoss` names the step in which it happened).
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ _QUANTITIES = ("loss", "gradient", "change of the parameters")
 
 
 class UncoupledWorker(Worker):
-    """A worker that is not in lock-step, so that the others learn of its divergence only when all meet."""
+    """A worker that is not in lockstep, so that the others learn of its divergence only when all synchronize."""
 
     def __init__(self, replica: Replica, comm: Communicator) -> None:
         super().__init__(replica, comm)
@@ -42,11 +43,11 @@ class UncoupledWorker(Worker):
 
     @property
     def flats(self) -> list[Tensor]:
-        """This worker's parameters, one vector for each piece."""
+        """This worker's parameters, one vector for each flat buffer."""
         return [piece.flat for piece in self.replica.pieces]
 
     def copy_of_parameters(self) -> list[Tensor]:
-        """`flats` as they are now."""
+        """Return a copy of this worker's flat parameters."""
         return [flat.detach().clone() for flat in self.flats]
 
     @property
@@ -68,13 +69,13 @@ class UncoupledWorker(Worker):
 
 
 class IndependentWorker(UncoupledWorker):
-    """Updates its own parameters; a subclass says when and how workers meet. ``compressor`` is for their means."""
+    """Updates its own parameters; a subclass decides when and how to synchronize. ``compressor`` is for means."""
 
     def __init__(self, replica: Replica, comm: Communicator, compressor: Compressor | None = None) -> None:
         super().__init__(replica, comm)
         self.groups = replicas_of(comm, replica)
-        self.samples = 0.0  # samples (or what the loss counts) since the last meeting: its weight there
-        self.alike = False  # all workers still have the parameters of the last meeting
+        self.samples = 0.0  # samples (or what the loss counts) since the last synchronization: its weight there
+        self.alike = False  # all workers still have the parameters of the last synchronization
         self._count = 0.0  # the weight of the current gradient; 0: there is none to apply
         self._mean_compressor = compressor
         self.compressed_mean = self._new_compressed_mean()
@@ -86,15 +87,15 @@ class IndependentWorker(UncoupledWorker):
         return CompressedMean(self.replica, self.comm, self._mean_compressor, axes)
 
     def own_step(self, batch: Batch) -> Tensor:
-        """Compute the gradient of this worker's share and update by it; returns the local loss. No communication."""
+        """Compute the gradient of this worker's share and update by it; return the local loss. No communication."""
         loss = self.own_gradient(batch)
         self.own_update()
         return loss
 
     def lock_step(self, batch: Batch) -> Tensor:
-        """`own_step` for workers that exchange in every step. Collective.
+        """Take a local step in lockstep with the other workers. Collective.
 
-        Before any worker updates, all raise if some loss is not finite, and agree on which parameters are in use.
+        Before any worker updates, all raise if some loss is not finite, and synchronize which parameters are in use.
         """
         loss = self.own_gradient(batch, together=True)
         self.raise_what_diverged()
@@ -102,7 +103,7 @@ class IndependentWorker(UncoupledWorker):
         return loss
 
     def own_gradient(self, batch: Batch, *, together: bool = False) -> Tensor:
-        """The first half of `own_step`: compute and clip the gradient; returns the local loss."""
+        """Compute and clip the local gradient, and return the local loss; the first half of `own_step`."""
         replica = self.replica
         self.steps += 1
         self.alike, self._count = False, 0.0
@@ -125,7 +126,7 @@ class IndependentWorker(UncoupledWorker):
         return loss
 
     def own_update(self) -> None:
-        """The second half of `own_step`: update, if there is a gradient."""
+        """Apply the local gradient, if there is one; the second half of `own_step`."""
         if self._count:
             update_all(self.replica)
             self.samples += self._count
@@ -141,16 +142,17 @@ class IndependentWorker(UncoupledWorker):
 
     @property
     def seen(self) -> float:
-        """This worker's samples since the last meeting; never 0, so that a mean always exists."""
+        """This worker's samples since the last synchronization; never 0, so that a mean always exists."""
         return self.samples or NEXT_TO_NOTHING
 
     @property
     def weight(self) -> float:
-        """This worker's weight in the mean at a meeting; infinity is a veto."""
+        """This worker's weight in the mean at a synchronization; infinity is a veto."""
         return self.seen if self._diverged is None else math.inf
 
     def average_(self, vectors: list[Tensor], weight: float) -> None:
-        """Replace each of ``vectors`` (one for each piece) by its weighted mean over the workers that hold the piece.
+        """Replace each of ``vectors`` (one for each flat buffer) by its weighted mean over the workers that hold the
+        flat buffer.
 
         Collective. After a veto all workers raise `NonFiniteLoss`.
         """
@@ -165,7 +167,7 @@ class IndependentWorker(UncoupledWorker):
     def average_parameters(self, since: Sequence[Tensor]) -> None:
         """Set parameters to the workers' weighted mean. Collective. After a veto all workers raise `NonFiniteLoss`.
 
-        With compression that is ``since``, the last parameters that all agreed on, plus the mean of the changes.
+        With compression that is ``since``, the last synchronized parameters, plus the mean of the changes.
         """
         if self.compressed_mean is None:
             self.average_(self.flats, self.weight)
@@ -176,7 +178,7 @@ class IndependentWorker(UncoupledWorker):
             flat.copy_(start).add_(change)
 
     def agreed_weights(self, changes: Sequence[Tensor], weight: float) -> list[float]:
-        """The weights of all workers, exchanged before anything enters a residual. Collective.
+        """Return the weights of all workers, exchanged before anything enters a residual. Collective.
 
         After a veto, or if some worker's ``changes`` are not finite, all workers raise `NonFiniteLoss`.
         """
@@ -189,11 +191,13 @@ class IndependentWorker(UncoupledWorker):
         return weights
 
     def consensus(self) -> Parameters:
-        """The mean of all workers' parameters, with equal weights."""
+        """Return the mean of all workers' parameters, with equal weights."""
         return self.mean(1.0)
 
     def mean(self, weight: float) -> Parameters:
-        """The weighted mean of all workers' parameters, which do not change. Collective, counted as ``consensus``."""
+        """Return the weighted mean of all workers' parameters, which do not change. Collective, counted as
+        ``consensus``.
+        """
         if self.comm.size == 1 or self.alike:
             return super().consensus()
         mean = self.copy_of_parameters()
@@ -212,7 +216,7 @@ class IndependentWorker(UncoupledWorker):
         self.replica.load_optimizer_state([StateSlice(*entry) for entry in state["optimizer"]])
 
     def state_dict(self) -> dict[str, Any]:
-        """This worker's parameters, optimizer state and residuals, and its progress in the current period."""
+        """Return this worker's parameters, optimizer state and residuals, and its progress in the current period."""
         optimizer_state = [[s.parameter, s.key, s.lo, s.hi, s.values] for s in self.replica.optimizer_state()]
         period = {"steps": self.steps, "samples": self.samples, "alike": self.alike}
         residuals = {} if self.compressed_mean is None else {"compression": self.compressed_mean.state_dict()}
@@ -226,15 +230,16 @@ class IndependentWorker(UncoupledWorker):
             self.compressed_mean.load_state_dict(state["compression"])
 
 
-def copy_all_(places: Sequence[Tensor], values: Sequence[Tensor]) -> None:
-    """Copy each of ``values`` to its place."""
-    for place, value in zip(places, values, strict=True):
+def copy_all_(destinations: Sequence[Tensor], values: Sequence[Tensor]) -> None:
+    """Copy each of ``values`` into the corresponding tensor of ``destinations``."""
+    for place, value in zip(destinations, values, strict=True):
         place.copy_(value)
 
 
 def replicas_of(comm: Communicator, replica: Replica) -> list[Communicator]:
-    """For each piece, the group of ranks that hold the same piece in the other replicas of the model.
+    """Return, for each flat buffer, the group of ranks that hold it in the replicas of the model.
 
-    Ranks of one replica apply equal updates to the elements that they share, so they need not agree along other axes.
+    Ranks of one replica apply equal updates to the elements that they share, so they need no averaging along other
+    axes.
     """
     return [comm.over(piece.replicated_over & {"data"}) for piece in replica.pieces]

@@ -25,12 +25,12 @@ LEAST_COSINE = 1e-8
 
 
 def is_curved(sy: float, ss: float, yy: float) -> bool:
-    """Whether a pair with these products (sᵀy, sᵀs, yᵀy) may be kept: the function curves upwards along s."""
+    """Return whether a pair with these products (sᵀy, sᵀs, yᵀy) may be kept: the function curves upwards along s."""
     return sy > LEAST_COSINE * math.sqrt(ss * yy)
 
 
 def two_loop(grad: Tensor, pairs: Sequence[tuple[Tensor, Tensor]]) -> Tensor:
-    """``H · grad`` for pairs (s, y), oldest first; vectors have one dim. The reference for `combination`."""
+    """Compute ``H · grad`` from pairs (s, y) of 1-dim vectors, oldest first; the reference for `combination`."""
     q, alphas = grad.clone(), []
     for s, y in reversed(pairs):
         alphas.append(s.dot(q) / y.dot(s))
@@ -44,7 +44,8 @@ def two_loop(grad: Tensor, pairs: Sequence[tuple[Tensor, Tensor]]) -> Tensor:
 
 
 def combination(products: Tensor) -> Tensor:
-    """The coefficients c with ``H g = Σ_i c_i b_i``, for the vectors b = (s_1, …, s_k, y_1, …, y_k, g), oldest first.
+    """Return the coefficients c with ``H g = Σ_i c_i b_i``, for the vectors b = (s_1, …, s_k, y_1, …, y_k, g), oldest
+    first.
 
     ``products``: b_iᵀb_j, of shape (2k + 1, 2k + 1), float64.
     """
@@ -81,7 +82,7 @@ class History:
         return [rows[2 * self._most] for rows in self.rows]
 
     def add_gradient(self, gradients: Sequence[Tensor]) -> Tensor:
-        """Store slices of a new gradient; returns this slice's part of the products of the three newest vectors with
+        """Store slices of a new gradient; return this slice's part of the products of the three newest vectors with
         all vectors.
 
         Shape (3, 2 · most + 3), float64. The caller adds the parts of all slices.
@@ -94,7 +95,7 @@ class History:
         return part
 
     def direction(self, newest: Tensor) -> list[Tensor]:
-        """Slices of H g, from the summed results of `add_gradient`; keeps the newest pair if it `is_curved`."""
+        """Return slices of H g, from the summed results of `add_gradient`; keeps the newest pair if it `is_curved`."""
         m = self._most
         if is_curved(float(newest[0, -2]), float(newest[0, -3]), float(newest[1, -2])):
             slot = self.pair_count % m

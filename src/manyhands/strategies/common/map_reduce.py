@@ -7,8 +7,9 @@ tasks, and a lost part is computed again (survey §V-A).
 s is a statistic of one sample and n_i the number of samples in part i. This is the *summation form* (Chu, Kim, Lin, Yu,
 Bradski, Ng & Olukotun 2006, Map-reduce for machine learning on multicore, NeurIPS). If s is the gradient at θ, the step
 θ ← θ − η S/n is gradient descent on all data. If s is the result of SGD over a part, always from the same start and
-with n_i = 1, S/n is the average of Zinkevich et al. (2010). So `parallel_sgd` runs on tasks that cannot talk: the map
-is an ordinary `train` on a part of the data, with the same model and seed in each task; the reduce is `average_models`.
+with n_i = 1, S/n is the average of Zinkevich et al. (2010). So `parallel_sgd` runs on tasks that cannot communicate:
+the map is an ordinary `train` on a part of the data, with the same model and seed in each task; the reduce is
+`average_models`.
 
 A failed task is run again, and a slow one may be run twice; its part counts once, however many results arrive. Results
 are added in task order.
@@ -42,7 +43,7 @@ class Partial:
 
 
 def reduce_parts(partials: Iterable[Partial], tasks: int) -> tuple[Tensor, float]:
-    """The reduce: ``(Σ S_i, Σ n_i)`` over tasks 0 … ``tasks`` − 1, in any order and with any repetitions."""
+    """Compute ``(Σ S_i, Σ n_i)`` over tasks 0 … ``tasks`` − 1, from results in any order and with any repetitions."""
     parts = _one_per_task(((partial.task, partial) for partial in partials), tasks)
     total = torch.empty_like(parts[0].total)
     reduce_into(total, [part.total for part in parts])
@@ -50,7 +51,7 @@ def reduce_parts(partials: Iterable[Partial], tasks: int) -> tuple[Tensor, float
 
 
 def average_models(results: Iterable[tuple[int, Mapping[str, Any]]], tasks: int) -> dict[str, Any]:
-    """The mean of the models of tasks 0 … ``tasks`` − 1, from pairs of a task's number and its ``state_dict``.
+    """Return the mean of the models of tasks 0 … ``tasks`` − 1, from pairs of a task's number and its ``state_dict``.
 
         model.load_state_dict(average_models([(1, second.state), (0, first.state)], tasks=2))
 
@@ -71,7 +72,7 @@ def average_models(results: Iterable[tuple[int, Mapping[str, Any]]], tasks: int)
 
 
 def _one_per_task(results: Iterable[tuple[int, T]], tasks: int) -> list[T]:
-    """The first result of each task, in task order."""
+    """Return the first result of each task, in task order."""
     by_task: dict[int, T] = {}
     for task, result in results:
         if not 0 <= task < tasks:

@@ -51,7 +51,7 @@ def _average(
     weight: float,
     device: torch.device,
 ) -> list[StateSlice]:
-    """One all-reduce over all ``places``, concatenated; this worker adds zeros for what it does not hold."""
+    """Average the state at all ``places`` in one all-reduce; this worker contributes zeros where it has none."""
     lengths = [hi - lo for _, _, lo, hi in places]
     flat = torch.zeros(sum(lengths), dtype=dtype, device=device)
     parts = torch.split(flat, lengths)
@@ -67,12 +67,12 @@ def _place(s: StateSlice) -> Place:
 
 
 def _description(s: StateSlice) -> list[Any]:
-    """The description that other workers need; for a number that belongs to a parameter as a whole, also its value."""
+    """Describe a state slice for the other workers; per-parameter scalars include their value."""
     return [*_place(s), str(s.values.dtype).removeprefix("torch."), s.values.tolist() if s.lo < 0 else None]
 
 
 def _vectors(descriptions: Sequence[Sequence[Any]]) -> dict[Place, str]:
-    """The places where some worker holds a vector, with its dtype; in the same order on every worker."""
+    """Return the places where some worker holds a vector, with its dtype; in the same order on every worker."""
     return {
         (parameter, key, lo, hi): dtype
         for state in descriptions
@@ -82,7 +82,7 @@ def _vectors(descriptions: Sequence[Sequence[Any]]) -> dict[Place, str]:
 
 
 def _numbers(descriptions: Sequence[Sequence[Any]]) -> list[StateSlice]:
-    """The numbers of each parameter, from the first worker that has any."""
+    """Return the scalar state of each parameter, from the first worker that has any."""
     by_parameter: dict[str, list[StateSlice]] = {}
     for worker_state in descriptions:
         worker_numbers: dict[str, list[StateSlice]] = {}

@@ -1,25 +1,25 @@
-"""Common parts of the strategies whose workers exchange only with their neighbours in a graph (survey §VI-A).
+"""Common parts of the strategies whose workers exchange only with their neighbors in a graph (survey §VI-A).
 
-    every ``every`` steps: send to the neighbours, receive from the neighbours, mix
+    every ``every`` steps: send to the neighbors, receive from the neighbors, mix
 
 A worker waits only for those from which it receives in that exchange. All messages are sent before the first is
 received, so no deadlock is possible.
 
-Every message also carries news. When a worker's loss is not finite, the worker stops updating, and its messages name
-the exchange by which every worker will know; the graph bounds that. After that exchange all workers meet and stop.
-Until then the worker passes on its last parameters, which are finite. News and a scalar weight are not counted as
-payload.
+Every message also carries a status header. When a worker's loss is not finite, the worker stops updating, and its
+headers name the exchange by which every worker will know; the graph bounds that. After that exchange all workers
+synchronize and stop. Until then the worker passes on its last parameters, which are finite. The header, which includes
+a scalar weight, is not counted as payload.
 
-A worker that is killed drops out of the graph (`Strategy.survives`): its neighbours notice that their edges to it are
-broken. Nobody else needs to know, and nobody waits for it. The subclass decides what happens to the share that would
+A worker that is killed drops out of the graph (`Strategy.survives`): its neighbors notice that their edges to it are
+broken. No other worker needs to know, and none waits for it. The subclass decides what happens to the share that would
 have crossed the edge. A message that arrived only in part is dropped.
 
-At the next meeting the graph is drawn anew for the remaining workers. Until then its diameter may be larger than
-before, or it may be disconnected, so the exchange by which news reach every worker is unknown. So once a worker is
-known to be lost, news wait for that meeting, too. Messages also carry whether one is known to be lost. Neighbours
-decide by what they have exchanged, not by what one of them has learned since, so they decide alike. (If a worker dies
-in the very exchanges in which news travel, in a graph that is not complete, the news may reach only some of the others.
-These then wait for each other until the deadline.)
+At the next synchronization the graph is rebuilt for the remaining workers. Until then its diameter may be larger than
+before, or it may be disconnected, so the exchange by which a status reaches every worker is unknown. Once a worker is
+known to be lost, a stop therefore waits for that synchronization too. Headers also state whether a worker is known to
+be lost. Neighbors decide by what they have exchanged, not by what one of them has learned since, so they reach the same
+decision. (If a worker dies during the exchanges that spread a stop, in a graph that is not complete, the stop may reach
+only some of the others. These then wait for each other until the deadline.)
 """
 
 from __future__ import annotations
@@ -78,20 +78,20 @@ class OverGraph(Strategy):
 
     @property
     def exchange(self) -> Exchange:
-        """Neighbours in the graph, every ``every`` steps."""
+        """Neighbors in the graph, every ``every`` steps."""
         return Exchange(Partners.NEIGHBOURS, self.every)
 
     def period(self, workers: int, steps: int) -> int:
-        """Each round of ``one_peer`` reaches twice as far, on slower links; other graphs' rounds are alike."""
+        """Return the period in steps; it spans all rounds of ``one_peer``, which use ever slower links."""
         rounds = max(1, (workers - 1).bit_length()) if self.graph == "one_peer" else 1
         return self.every * rounds if self.every <= steps else 1
 
     def rounds(self, size: int) -> Graph:
-        """The graph for ``size`` ranks."""
+        """Return the graph for ``size`` ranks."""
         return _build_graph(self.graph, size, self.degree, self.seed)
 
     def traffic(self, numel: int, size: int, itemsize: int = 4) -> Traffic:
-        """For each exchange d messages of n elements, where d is the number of ranks that a worker sends to."""
+        """Return the traffic of d messages of n elements per exchange, where a worker sends to d ranks."""
         if size == 1:
             return Traffic()
         d = len(self.rounds(size)[0].receivers(0))
@@ -101,7 +101,7 @@ class OverGraph(Strategy):
         return setting.workers == 1
 
     def problems(self, setting: Setting) -> list[Problem]:
-        """Checks that the graph exists for so many workers."""
+        """Check that the graph exists for so many workers."""
         why = graphs.objection(self.graph, setting.workers, self.degree)
         return [] if why is None else [Problem(f"{self} with workers={setting.workers}", *why)]
 
@@ -120,18 +120,18 @@ class NeighbourWorker(IndependentWorker):
         self._renew_graphs()
 
     def allocate_messages(self, likes: Sequence[Tensor]) -> None:
-        """Allocate messages for `swap`, one for each piece, that hold vectors like ``likes``."""
+        """Allocate messages for `swap`, one for each flat buffer, that hold vectors like ``likes``."""
         self._outboxes = [_Parcel(like) for like in likes]
         self._inboxes: list[list[_Parcel]] = [[] for _ in likes]
 
     def _renew_graphs(self) -> None:
         """Create the graph for the remaining workers."""
         self.graphs = [self._strategy.rounds(group.size) for group in self.groups]
-        #: For each piece, the lost neighbours.
+        #: For each flat buffer, the lost neighbors.
         self.broken: list[set[int]] = [set() for _ in self.groups]
-        # If the model is split among workers, only `meet` carries news between its parts.
-        self._due = math.inf  # the exchange after which all meet, because one of them has stopped updating
-        self._peer_lost = False  # a sender knew of a lost worker; then all wait for the next planned meeting
+        # If the model is split among workers, only `meet` spreads a stop between its parts.
+        self._due = math.inf  # the exchange after which all synchronize, because one of them has stopped updating
+        self._peer_lost = False  # a sender knew of a lost worker; then all wait for the next planned synchronization
         undivided = all(group.size == self.comm.size for group in self.groups)
         self._spread = graphs.reach(self.graphs[0]) if undivided else None
 
@@ -144,13 +144,13 @@ class NeighbourWorker(IndependentWorker):
 
     @abstractmethod
     def mix(self, i: int, mixing: Mixing) -> None:
-        """Exchange piece ``i`` in this round by `swap`, and mix what arrives into the parameters."""
+        """Exchange flat buffer ``i`` in this round by `swap`, and mix what arrives into the parameters."""
 
     def _exchange(self, k: int) -> None:
         """Do exchange number ``k`` of the run, counted from 1."""
         if self.stands_still and self._spread is not None:
             self._due = min(self._due, k + self._spread - 1)
-        if any(self.broken) or (self._due < math.inf and self.comm.lost()):  # checked only if a meeting is due
+        if any(self.broken) or (self._due < math.inf and self.comm.lost()):  # checked only if a synchronization is due
             self._peer_lost = True
         for i, graph in enumerate(self.graphs):
             self.mix(i, graph[(k - 1) % len(graph)])
@@ -158,7 +158,7 @@ class NeighbourWorker(IndependentWorker):
             self.meet()
 
     def swap(self, i: int, mixing: Mixing, vector: Tensor, weight: float = 1.0) -> dict[int, tuple[Tensor, float]]:
-        """Send ``vector`` and ``weight`` to the neighbours; returns what arrived, by rank, valid until the next swap.
+        """Send ``vector`` and ``weight`` to the neighbors; return what arrived, by rank, valid until the next swap.
 
         Nothing is sent to or received from ranks that are `broken`.
         """
@@ -184,7 +184,7 @@ class NeighbourWorker(IndependentWorker):
         return arrived
 
     def swap_payloads(self, i: int, mixing: Mixing, payload: Tensor, most_B: int) -> dict[int, Tensor]:
-        """Send bytes to the neighbours; returns what arrived, by rank, at most ``most_B`` bytes each.
+        """Send bytes to the neighbors; return what arrived, by rank, at most ``most_B`` bytes each.
 
         Lengths may differ. Only for strategies that end when a worker is lost.
         """
@@ -207,14 +207,14 @@ class NeighbourWorker(IndependentWorker):
         return arrived
 
     def _count_sent(self, sent: int, vector: Tensor) -> None:
-        """Count the vectors as payload, but not the news that is sent with them."""
+        """Count the sent vectors as payload, without their headers."""
         tally = self.comm.counters.tallies[self.comm.context.purpose]["send"]
         tally.calls += sent
         tally.messages += sent
         tally.sent_B += sent * vector.nbytes
 
     def _over_edge(self, i: int, peer: int, do: Callable[[], T]) -> T | None:
-        """The result of ``do``, or None if the edge to ``peer`` is broken or breaks during the call."""
+        """Call ``do`` and return its result; None if the edge to ``peer`` is broken or breaks during the call."""
         if peer in self.broken[i]:
             return None
         try:
@@ -232,7 +232,7 @@ class NeighbourWorker(IndependentWorker):
 
 
 class _Parcel:
-    """A message: three numbers, then a vector like ``like``."""
+    """A message to a neighbor: a header of three numbers, then a vector like ``like``."""
 
     def __init__(self, like: Tensor) -> None:
         head_B = 3 * torch.float64.itemsize
@@ -246,7 +246,9 @@ class _Parcel:
         self.body.copy_(vector)
 
     def news(self) -> tuple[float, float, float]:
-        """The three numbers. A message of a meta tensor has no values, so it reports no news."""
+        """Return the header: when a stop is due, whether a peer is lost, and the weight. Meta tensors give the
+        defaults.
+        """
         if self.whole.is_meta:
             return math.inf, 0.0, 1.0
         due, peer_lost, weight = self.head.tolist()

@@ -8,12 +8,12 @@ from manyhands._internal.number_checks import is_whole
 
 
 def check_whole(name: str, value: object, least: int, meaning: str) -> None:
-    """Refuse all but whole numbers from ``least``; ``meaning`` tells the user what the option counts."""
+    """Raise unless ``value`` is an integer of at least ``least``; ``meaning`` describes the option in the message."""
     if not is_whole(value, least):
         raise ValueError(f"{name}={value!r}: it must be a whole number of at least {least}, {meaning}")
 
 
 def check_choice(name: str, value: object, choices: Sequence[str]) -> None:
-    """Refuse all but one of ``choices``."""
+    """Raise unless ``value`` is one of ``choices``."""
     if value not in choices:
         raise ValueError(f"{name}={value!r}: it must be {', '.join(choices[:-1])} or {choices[-1]}")

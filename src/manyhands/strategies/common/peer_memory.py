@@ -1,6 +1,6 @@
-"""Memory of each worker that all others can read and write: common memory, or a window (survey §VI-A).
+"""Memory of each worker that all others can read and write: shared memory, or a window (survey §VI-A).
 
-The caller holds the lock. Transfers through windows are counted as ``service``; common memory needs none.
+The caller holds the lock. Transfers through windows are counted as ``service``; shared memory needs none.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ class ServiceWindow:
 
 
 class Rows:
-    """A row of ``numel`` elements for each worker, 0 at first. Collective; needs common memory or one-sided access."""
+    """A row of ``numel`` elements for each worker, 0 at first. Collective; needs shared memory or one-sided access."""
 
     def __init__(self, comm: Communicator, numel: int, dtype: torch.dtype) -> None:
         self._window: ServiceWindow | None = None
@@ -39,7 +39,9 @@ class Rows:
             self._rows = comm.allocate(comm.size * numel, dtype, common=True).view(comm.size, -1)
 
     def get(self, rank: int) -> Tensor:
-        """The row of ``rank``, to be read, or changed and `put`; valid until the next `get` of another worker's row."""
+        """Return the row of ``rank``, to be read, or changed and `put`; valid until the next `get` of another worker's
+        row.
+        """
         if self._window is not None:
             self._window.get(rank, (0, self._rows[rank]))
         return self._rows[rank]

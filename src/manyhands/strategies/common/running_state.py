@@ -2,16 +2,16 @@
 
     b ← Σ_p n_p b_p / Σ_p n_p        b_p after worker p's forward pass, n_p its samples; b is the same before each step
 
-Guarantee: if b is linear in a mean over samples, as a moving average is, one worker on the joined batch would have the
-same b, up to rounding. It is an approximation if b is a sum over samples (a share has fewer), a quotient (a codebook)
-or written in places (a queue). With `gather` in the forward pass workers compute these alike, too.
+Guarantee: if b is linear in a mean over samples, as a moving average is, one worker on the combined batch would have
+the same b, up to rounding. It is an approximation if b is a sum over samples (a share has fewer), a quotient (a
+codebook) or written in places (a queue). With `gather` in the forward pass workers compute these identically, too.
 
-Buffers that all workers have computed alike stay as they are, bit for bit: tables, masks, a power iteration. So does a
-buffer whose shape differs between workers, such as a table that each makes as long as it needs. Whole numbers (a
+Buffers that all workers have computed identically stay as they are, bit for bit: tables, masks, a power iteration. So
+does a buffer whose shape differs between workers, such as a table that each makes as long as it needs. Integers (a
 position in a queue) are taken from worker 0, since it always has samples.
 
 Payload per rank and step: two numbers, plus one for each such buffer, counted as ``control``; where workers differ,
-2(P−1)/P · n elements in float64, counted as ``state``. Models whose only buffers are those of normalisations have no
+2(P−1)/P · n elements in float64, counted as ``state``. Models whose only buffers are those of normalizations have no
 cost.
 """
 
@@ -34,7 +34,8 @@ log = logging.getLogger(__name__)
 
 #: ``x.data.add_()`` can be detected only by the values. They are compared in the first ``LOOKED_AT`` steps, then every
 #: ``THEN_EVERY`` steps.
-LOOKED_AT, THEN_EVERY = 8, 64
+LOOKED_AT = 8
+THEN_EVERY = 64
 #: A buffer that has had more shapes than this follows the batch, so it is a table.
 SHAPES = 3
 
@@ -52,17 +53,17 @@ class RunningState:
         self._before: dict[str, tuple[Tensor, int, Tensor | None]] = {}
 
     def begin(self) -> None:
-        """Call before a step."""
-        looks = self._steps < LOOKED_AT or self._steps % THEN_EVERY == 0
+        """Record the buffers' versions before a step, and in some steps their values."""
+        compares_values = self._steps < LOOKED_AT or self._steps % THEN_EVERY == 0
         self._steps += 1
         self._before = {
-            name: (x, _version(x), x.detach().clone() if looks else None)
+            name: (x, _version(x), x.detach().clone() if compares_values else None)
             for name, x in self._present().items()
             if name not in self._kept_equal and name not in self._kept_apart
         }
 
     def join(self, samples: int) -> None:
-        """Call after a step in which this worker had ``samples`` samples. Collective."""
+        """Synchronize the buffers after a step in which this worker had ``samples`` samples. Collective."""
         present = self._present()
         changed = [name for name, x in present.items() if self._has_changed(name, x)]
         sums = self._checksums(present, changed, samples)
@@ -85,7 +86,7 @@ class RunningState:
         return {name: x for name, x in places if x is not None and x.layout is torch.strided and not x.is_quantized}
 
     def _like(self, name: str, present: dict[str, Tensor]) -> Tensor:
-        """This worker's value of a shared buffer; zeros if only others have it."""
+        """Return this worker's value of a shared buffer; zeros if only others have it."""
         return present[name] if name in present else empty(self._kept_equal[name], next(iter(present.values()), None))
 
     def _has_changed(self, name: str, x: Tensor) -> bool:
@@ -93,11 +94,11 @@ class RunningState:
             return False
         if name in self._kept_equal:
             return self._kept_equal[name] != form_of(x)
-        then, version, value = self._before.get(name, (None, 0, None))
-        return x is not then or _version(x) != version or (value is not None and not torch.equal(value, x))
+        previous, version, value = self._before.get(name, (None, 0, None))
+        return x is not previous or _version(x) != version or (value is not None and not torch.equal(value, x))
 
     def _checksums(self, present: dict[str, Tensor], changed: Sequence[str], samples: int) -> Tensor:
-        """For each worker: whether it has detected new buffers, its samples, and checksums of its buffers.
+        """Gather one row per worker: whether it has detected new buffers, its samples, and its buffers' checksums.
 
         The numbers' bits are returned as int64, in which NaN equals NaN.
         """
@@ -107,12 +108,12 @@ class RunningState:
             return rows_of_all(row, self._group)
 
     def _different(self, sums: Tensor) -> list[str]:
-        """The buffers that differ between workers."""
+        """Return the buffers that differ between workers."""
         differs = (sums != sums[0]).any(0).tolist()[2:]
         return [name for name, d in zip(self._kept_equal, differs, strict=True) if d]
 
     def _settle(self, present: dict[str, Tensor], changed: Sequence[str]) -> None:
-        """Agree on which buffers are kept equal from now on. Collective."""
+        """Decide together which buffers are kept equal from now on. Collective."""
         with self._group.counting("control"):
             reports = values_of_all([changed, {name: form_of(x) for name, x in present.items()}], self._group)
         for name in sorted({name for reported, _ in reports for name in reported}):
@@ -125,7 +126,7 @@ class RunningState:
                 self._kept_equal[name] = forms[0]
 
     def _means(self, names: Sequence[str], present: dict[str, Tensor], samples: int) -> dict[str, Tensor]:
-        """The means over workers, in float64, in which the mean of equal float32 numbers is exact. Collective."""
+        """Average over workers in float64, in which the mean of equal float32 numbers is exact. Collective."""
         likes = [self._like(name, present) for name in names]
         parts = [carried(like) for like in likes]
         flat = torch.cat([*(part.double().view(-1) for part in parts), parts[0].new_ones(1, dtype=torch.float64)])
@@ -139,7 +140,7 @@ class RunningState:
         }
 
     def _first(self, name: str, present: dict[str, Tensor]) -> Tensor:
-        """Worker 0's value. Collective."""
+        """Broadcast worker 0's value of a buffer. Collective."""
         like = self._like(name, present)
         shared = carried(like)
         with self._group.counting("state"):
@@ -158,7 +159,7 @@ class RunningState:
 
 
 def running_state(buffers: Callable[[], Sequence[Buffer]], group: Communicator, policy: str) -> RunningState | None:
-    """The `RunningState` for workers that step together; None if the model has no buffers that need it."""
+    """Return the `RunningState` for workers that step together; None if the model has no buffers that need it."""
     if policy != "auto" or group.size == 1 or not any(b.use == "state" for b in buffers()):
         return None
     return RunningState(buffers, group)
@@ -174,7 +175,7 @@ def _version(x: Tensor) -> int:
 
 
 def _sum(x: Tensor) -> float:
-    """A checksum of all elements. Rows have different weights, so that it detects a different order."""
+    """Return a checksum of all elements. Rows have different weights, so that it detects a different order."""
     real = x.detach() if x.dtype in (torch.float32, torch.float64) else carried(x)
     if not real.numel():
         return 0.0

@@ -26,7 +26,7 @@ class Slicing(Strategy):
     uncompressed: ClassVar[str] = "its workers gather slices of parameters, and compression would change those."
 
     def traffic(self, numel: int, size: int, itemsize: int = 4) -> Traffic:
-        """(P−1)/P · n elements: an all-gather of slices."""
+        """Return the traffic of an all-gather of slices: (P−1)/P · n elements."""
         return Traffic(reference_B("all_gather", numel * itemsize, size), size - 1)
 
     def exact(self, setting: Setting) -> bool:
@@ -36,7 +36,7 @@ class Slicing(Strategy):
         return SlicingWorker(replica, comm, own_batch=not self.whole_batch)
 
     def problems(self, setting: Setting) -> list[Problem]:
-        """Checks that the optimizer works element by element, which updating a slice needs."""
+        """Check that the optimizer works element by element, which updating a slice needs."""
         if setting.workers == 1 or setting.elementwise:
             return []
         return [

@@ -21,7 +21,7 @@ from manyhands.interfaces import Batch, Replica
 
 
 def gradients_together(replica: Replica, comm: Communicator, batch: Batch) -> tuple[Tensor, float]:
-    """`Replica.gradients` for workers that step together, and so must `agree_on_unused`. Collective."""
+    """Call `Replica.gradients`, then synchronize which parameters are in use, for workers in lockstep. Collective."""
     loss, count = replica.gradients(batch)
     if replica.watching:
         agree_on_unused(replica, comm)
@@ -29,7 +29,7 @@ def gradients_together(replica: Replica, comm: Communicator, batch: Batch) -> tu
 
 
 def agree_on_unused(replica: Replica, comm: Communicator) -> None:
-    """Have all workers agree on which parameters are in use. Collective, counted as ``control``.
+    """Synchronize which parameters are in use among all workers. Collective, counted as ``control``.
 
     Workers that step together call it after `Replica.gradients` while ``replica.watching``: normally only in the first
     step, but in every step of a model that may use other parameters each time. Call it after everything that backward
@@ -44,12 +44,13 @@ def agree_on_unused(replica: Replica, comm: Communicator) -> None:
 
 
 def weight_of(loss: Tensor, count: float) -> float:
-    """This worker's weight in a mean: ``count``, or infinity (a veto) if its loss is not finite."""
+    """Return this worker's weight in a mean: ``count``, or infinity (a veto) if its loss is not finite."""
     return count if math.isfinite(loss.item()) else math.inf
 
 
 def gather_weights(comm: Communicator, loss: Tensor, count: float, *, what: str = "loss") -> list[float]:
-    """The weights of all workers in rank order, for strategies without a weighted exchange. Counted as ``control``.
+    """Return the weights of all workers in rank order, for strategies without a weighted exchange. Counted as
+    ``control``.
 
     An infinite ``count`` is a veto, too; ``what`` names what was not finite. It returns only after all workers have
     called it, so by then all have finished reading the parameters for this step.
@@ -61,7 +62,7 @@ def gather_weights(comm: Communicator, loss: Tensor, count: float, *, what: str 
 
 
 def weights_of_all(comm: Communicator, weight: float) -> list[float]:
-    """The ``weight`` of each worker, in rank order. Collective, counted as ``control``."""
+    """Return the ``weight`` of each worker, in rank order. Collective, counted as ``control``."""
     if comm.size == 1:
         return [weight]
     with comm.counting("control"):
@@ -70,12 +71,12 @@ def weights_of_all(comm: Communicator, weight: float) -> list[float]:
 
 
 def ranks_over(comm: Communicator, axes: frozenset[str]) -> list[int]:
-    """The ranks of ``comm.over(axes)``, in that group's order."""
+    """Return the ranks of ``comm.over(axes)``, in that group's order."""
     return next(ranks for ranks in comm.mesh.groups(axes) if comm.rank in ranks)
 
 
 def rows_of_all(row: Tensor, comm: Communicator) -> Tensor:
-    """The ``row`` of each rank, in rank order. Rows are equally long, of int64 or float64. Collective."""
+    """Return the ``row`` of each rank, in rank order. Rows are equally long, of int64 or float64. Collective."""
     return gather_rows_(torch.zeros(comm.size, row.numel(), dtype=row.dtype), row, comm)
 
 
@@ -88,7 +89,9 @@ def gather_rows_(rows: Tensor, row: Tensor, comm: Communicator) -> Tensor:
 
 
 def values_of_all(value: Any, comm: Communicator) -> list[Any]:
-    """The ``value`` of each rank, in rank order. It must fit into JSON. Collective; sends little if all are equal."""
+    """Return the ``value`` of each rank, in rank order. It must fit into JSON. Collective; sends little if all are
+    equal.
+    """
     text = json.dumps(value).encode()
     digest = int.from_bytes(hashlib.sha256(text).digest()[:8], "little") >> 1
     if len(set(rows_of_all(torch.tensor([digest]), comm).flatten().tolist())) == 1:

@@ -6,7 +6,7 @@ backup tasks). It lies in memory that the caller provides, and is accessed only 
     own       worker p begins with unit p
     take      the first unit that nobody has begun; if there is none, an unfinished one that has been
               begun least often, at most 1 + ``backups`` times
-    finish    the first result of a unit counts; a later worker is told to drop its result
+    finish    the first result of a unit counts; a later worker drops its result
 
 Guarantee: exactly one result of each unit counts, in whatever order workers come.
 """
@@ -55,7 +55,7 @@ class WorkUnits:
             return free
 
     def finish(self, unit: int) -> bool:
-        """Mark ``unit`` as finished; returns whether this is its first result, the one that counts."""
+        """Mark ``unit`` as finished; return whether this is its first result, the one that counts."""
         with self._lock:
             first = not self._finished[unit]
             self._finished[unit] = 1

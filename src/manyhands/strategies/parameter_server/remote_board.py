@@ -1,4 +1,4 @@
-"""A board of counters on the first server, by which workers wait until others are far enough.
+"""Progress counters on the first server, by which a worker waits until others have advanced far enough.
 
 It does over messages what the transport `shared` does in memory: a worker that has to wait gets a second answer later.
 """
@@ -20,7 +20,9 @@ OTHERS, ANY = -1, -2
 
 
 def far_enough(counters: Sequence[int], least: int, of: int, me: int) -> bool:
-    """Whether the counters of all ``OTHERS`` than ``me``, of ``ANY`` rank, or of rank ``of`` are at least ``least``."""
+    """Return whether the counters of all ``OTHERS`` than ``me``, of ``ANY`` rank, or of rank ``of`` are at least
+    ``least``.
+    """
     if of == ANY:
         return any(least <= c < NEVER for c in counters)
     return not _late_ranks(counters, least, of, me)
@@ -31,7 +33,7 @@ def _late_ranks(counters: Sequence[int], least: int, of: int, me: int) -> list[i
 
 
 class RemoteBoard:
-    """See `communicator.Board`: the counters lie on the first server."""
+    """A `communicator.Board` whose counters are on the first server."""
 
     def __init__(self, comm: Communicator, number: int) -> None:
         assert comm.servers is not None

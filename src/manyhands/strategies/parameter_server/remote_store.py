@@ -1,8 +1,8 @@
 """The workers' side of servers that are ranks: shards are sent as messages, over gloo (survey §VI-A).
 
-Shard j of every piece lies on server j, the rank P + j of ``comm.servers``; `server` describes its work. A worker sends
-its requests to all servers at once and receives the answers in the servers' order, so no two of them can wait for each
-other.
+Shard j of every flat buffer lies on server j, the rank P + j of ``comm.servers``; `server` describes its work. A worker
+sends its requests to all servers at once and receives the answers in the servers' order, so no two of them can wait for
+each other.
 
 Payload is counted as ``push`` and ``pull``, as in `CommonStore`; the messages that carry it, with their headers, as
 ``service``. If a server dies, waiting workers raise a `PeerLost` with its rank.
@@ -61,7 +61,7 @@ class RemoteStore(Store, Rounds):
                 self._command([rank], *json_request(Ask.OPEN, description))
 
     def _describe(self, shard: Shard) -> dict[str, Any]:
-        """All that a server needs to hold a shard, update it, and decode payloads for it."""
+        """Describe a shard, so that a server can hold it, update it, and decode payloads for it."""
         piece, rule = self.replica.pieces[shard.piece], self.rules[shard.piece]
         description: dict[str, Any] = {
             "numel": shard.hi - shard.lo,
@@ -101,7 +101,7 @@ class RemoteStore(Store, Rounds):
                 self._receive(rank, message, beginning)
 
     def _receive(self, rank: int, message: Tensor, beginning: Tensor) -> tuple[int, int]:
-        """Receive an answer into a `frame`; returns version and lateness."""
+        """Receive an answer into a `frame`; return version and lateness."""
         self._world.recv(message, rank, ANSWER)
         version, late, stopped = beginning.tolist()
         self._stopped |= bool(stopped)
@@ -119,11 +119,11 @@ class RemoteStore(Store, Rounds):
         return self._world.recv(torch.zeros(n, dtype=torch.int64), rank, ANSWER).tensor
 
     def _packed(self, payload: Tensor) -> int:
-        """The value of ``packed`` in `requests.header`."""
+        """Return the value of ``packed`` in `requests.header`."""
         return 0 if self._parcels is None else 1 + payload.numel()
 
     def _send_parts(self, what: Ask, parts: Sequence[Tensor]) -> None:
-        """SET or ADD one part for each shard."""
+        """Send a SET or ADD request with one of ``parts`` for each shard."""
         with self._asking() as ask:
             for s, (rank, i) in self._places.items():
                 ask(rank, header(what, i, packed=self._packed(parts[s]) if what == Ask.ADD else 0), parts[s])
@@ -131,7 +131,7 @@ class RemoteStore(Store, Rounds):
                 self._answer_of(s)
 
     def _fetch(self, into: Mapping[int, Tensor]) -> dict[int, int]:
-        """Pull the shards for which ``into`` has a place; returns their versions."""
+        """Pull the shards for which ``into`` has a place; return their versions."""
         for values in into.values():
             self.comm.access("pull", values)
         with self._asking() as ask:
@@ -207,7 +207,7 @@ class RemoteStore(Store, Rounds):
         self._send_parts(Ask.ADD, packed)
 
     def _parameters_in(self, *shards: int) -> list[int]:
-        """The parameter of each unit of these shards."""
+        """Return the parameter of each unit of these shards."""
         return [unit.parameter for s in shards for unit in self.units[self.shards[s].units]]
 
     def _join_use(self, used: Tensor) -> Tensor:
@@ -232,7 +232,7 @@ class RemoteStore(Store, Rounds):
 
     @property
     def stopped(self) -> bool:
-        """True once an answer to this worker has said so."""
+        """Whether a server's response to this worker has reported a stop."""
         return self._stopped
 
     def board(self) -> Board:

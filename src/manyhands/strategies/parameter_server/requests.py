@@ -3,7 +3,7 @@
     OPEN       rank 0 describes the shards and their updates; earlier shards are dropped
     SET        the values of a shard
     PULL       → values
-    PUSH       a gradient, the version it was computed at, hyper-parameters → its lateness[, values]
+    PUSH       a gradient, the version it was computed at, hyperparameters → its lateness[, values]
     LOOK_UP    rows of a table → their values;  PUSH_ROWS pushes their gradients
     ADD        a change, to be added
     USE        which parameters this worker's backward has reached → which any worker's has
@@ -11,10 +11,10 @@
     POST       the worker's counter on a board;  WAIT → all counters, and again once the awaited ones are high enough
     ROUNDS     start rounds, and how they join gradients;  ASIDE: rounds do not wait for this worker, or do again
     BRING      a gradient for the current round → the last round of each worker, and the shards once the round has ended
-    STOP       from now on answers say that the workers are to meet
+    STOP       from now on answers ask the workers to synchronize
     LEAVE      this worker sends no more requests
 
-A request is a `header` of float64, which represents every count and hyper-parameter exactly, and then the payload that
+A request is a `header` of float64, which represents every count and hyperparameter exactly, and then the payload that
 it announces. An answer begins with three numbers: version, lateness, stopped. So do answers to LOOK_UP, but not those
 to USE, KEEP and WAIT. In the answer to BRING the second number is the lateness, or minus the round's outcome.
 """
@@ -43,7 +43,7 @@ HYPERPARAMETERS = (
     "initial_accumulator_value",
     "decoupled_weight_decay",
 )
-#: Numbers in a header before the hyper-parameters.
+#: Numbers in a header before the hyperparameters.
 FIXED = 6
 HEADER = FIXED + len(HYPERPARAMETERS) + 2
 ANSWERED_B = 3 * 8
@@ -66,7 +66,7 @@ def header(
     packed: int = 0,
     group: Mapping[str, Any] | None = None,
 ) -> Tensor:
-    """The first part of a request.
+    """Build the header of a request.
 
     ``count``    for OPEN, USE and rows: how many elements follow; for PUSH: whether to return values; for WAIT: whom;
                  for BRING: whether the worker has a vote
@@ -83,17 +83,17 @@ def header(
 
 
 def json_request(what: Ask, content: Mapping[str, Any]) -> tuple[Tensor, Tensor]:
-    """Header and payload of OPEN and ROUNDS."""
+    """Build the header and JSON payload of an OPEN or ROUNDS request."""
     payload = torch.frombuffer(bytearray(json.dumps(content).encode()), dtype=torch.uint8)
     return header(what, count=len(payload)), payload
 
 
 def frame(numel: int, dtype: torch.dtype) -> tuple[Tensor, Tensor, Tensor]:
-    """Memory for an answer with ``numel`` values: all of it as bytes, the first three numbers, and the values."""
+    """Allocate a response with ``numel`` values; return it as bytes, and views of its three numbers and its values."""
     message = torch.zeros(ANSWERED_B + numel * dtype.itemsize, dtype=torch.uint8)
     return message, message[:ANSWERED_B].view(torch.float64), message[ANSWERED_B:].view(dtype)
 
 
 def group_of(numbers: Sequence[float]) -> dict[str, Any]:
-    """The hyper-parameters in a header, as a parameter group."""
+    """Return the hyperparameters in a header, as a parameter group."""
     return dict(zip(HYPERPARAMETERS, numbers, strict=False)) | {"betas": tuple(numbers[len(HYPERPARAMETERS) :])}

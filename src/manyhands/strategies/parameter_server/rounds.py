@@ -1,14 +1,14 @@
-"""A round joins several workers' gradients at one version of the shards into one update (survey §VI-A).
+"""A round combines several workers' gradients at one version of the shards into one update (survey §VI-A).
 
     ḡ = Σ_p n_p g_p / Σ_p n_p   over the first n to come,   or A(g_1, …, g_n) by a rule of `robust`
 
-Rounds do not wait for workers that are *aside* (at an evaluation, or finished): a round ends with min(n, all remaining
+Rounds do not wait for workers that are *excused* (at an evaluation, or finished): a round ends with min(n, all remaining
 workers). The mean is accumulated, which takes one vector; a rule needs all n vectors. A rule treats vectors that are
 not finite, and too few vectors, as in `robust.lockstep`. A round is decided as a whole: which gradients are in time
 and, by Krum's rule, which of them counts, is the same for all shards. So they lie on one server.
 
-`Round` has the state and the arithmetic. It lies in memory that the caller provides: common memory under a lock
-(`common_store`), a window (`window_store`), or a server rank's own memory (`server`).
+`Round` has the state and the arithmetic. It lies in memory that the caller provides: shared memory under a lock
+(`shared_store`), a window (`window_store`), or a server rank's own memory (`server`).
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from manyhands.interfaces import Piece
 from manyhands.strategies.robust.aggregation import Aggregation, is_row_finite
 
 #: Indices in ``counts``: how many workers have come, how many of them with a vote, how many with a vector but no vote;
-#: how many workers are aside; and, for the outcomes FEW and SPOILT, the number of the last such round plus 1.
+#: how many workers are excused; and, for the outcomes FEW and SPOILT, the number of the last such round plus 1.
 CAME, VOTES, IDLE, ASIDE, FEW, SPOILT = range(6)
 
 #: What a waiting worker is doing, for error messages.
@@ -43,7 +43,7 @@ class Rounds(ABC):
 
     @abstractmethod
     def bring(self, vectors: Sequence[Tensor], weight: float, *, votes: bool) -> tuple[int, Outcome]:
-        """Send one gradient for each piece to the round whose parameters this worker has, then pull all shards.
+        """Send one gradient for each flat buffer to the round whose parameters this worker has, then pull all shards.
 
         Returns how many rounds it was late, and if it was in time (0), the outcome of the round once that has ended.
         For ``weight`` and ``votes`` see `Round.take`.
@@ -51,7 +51,7 @@ class Rounds(ABC):
 
     @abstractmethod
     def aside(self, by: int) -> None:
-        """From now on rounds do not wait for this worker (1), or wait for it again (−1)."""
+        """Stop rounds from waiting for this worker (``by=1``), or make them wait for it again (``by=-1``)."""
 
 
 class Round:
@@ -88,7 +88,7 @@ class Round:
         self.counts[VOTES if votes else IDLE] += 1
 
     def row(self, *, votes: bool) -> int:
-        """The row of the next vector: 0 for a mean; else votes are at the beginning, others at the end."""
+        """Return the row of the next vector: 0 for a mean; else votes are at the beginning, others at the end."""
         if self._averages:
             return 0
         return int(self.counts[VOTES]) if votes else self._needed - 1 - int(self.counts[IDLE])
@@ -111,7 +111,7 @@ class Round:
         return arrived > 0 and arrived >= min(self._needed, self._workers - int(self.counts[ASIDE]))
 
     def end(self, number: int) -> list[Tensor] | None:
-        """End the round and begin the next; returns the joined vectors (the round's memory), or None for no update."""
+        """End the round and begin the next; return the combined vectors (the round's memory), or None for no update."""
         votes, idle, weight = int(self.counts[VOTES]), int(self.counts[IDLE]), float(self.weight)
         arrived = int(self.counts[CAME])
         self.counts[: IDLE + 1] = 0
@@ -137,7 +137,7 @@ class Round:
         return combined
 
     def outcome(self, number: int) -> Outcome:
-        """The outcome of round ``number``, which has ended; valid until a later round has the same outcome."""
+        """Return the outcome of round ``number``, which has ended; valid until a later round has the same outcome."""
         for outcome, index in ((Outcome.FEW, FEW), (Outcome.SPOILT, SPOILT)):
             if self.counts[index] == number + 1:
                 return outcome
@@ -145,11 +145,14 @@ class Round:
 
 
 def naming_late_ranks(e: DeadlineExceeded, ranks: Sequence[int], doing: str) -> DeadlineExceeded:
-    """The timeout ``e`` of waiting for a server, with the ``ranks`` for which that server was waiting."""
+    """Return a copy of the timeout ``e`` that names the ``ranks`` for which the server was waiting."""
     names = f"rank{'s' if len(ranks) > 1 else ''} {', '.join(map(str, ranks))}"
     return DeadlineExceeded(e.rank, names, e.step, e.seconds, doing)
 
 
 def late_for_a_round(e: DeadlineExceeded, number: int, last_rounds: Sequence[int]) -> DeadlineExceeded:
-    """The timeout ``e`` of round ``number``; ``last_rounds``: each worker's last round plus 1, `NEVER` if aside."""
+    """Return a copy of the timeout ``e`` that names the workers who are late for round ``number``.
+
+    ``last_rounds`` has each worker's last round plus 1, or `NEVER` if it is excused.
+    """
     return naming_late_ranks(e, [p for p, last in enumerate(last_rounds) if last <= number], END_OF_A_ROUND)

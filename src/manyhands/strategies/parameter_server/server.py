@@ -49,8 +49,10 @@ RULES = {rule.__name__: rule for rule in SERVER_RULES}
 
 @contextlib.contextmanager
 def serving(world: Communicator, servers: int) -> Iterator[Communicator | None]:
-    """The workers' group, whose `servers` reaches the last ``servers`` ranks of ``world``; ``world`` itself if there
-    are none. On a server it yields None, after serving has ended. Collective.
+    """Run the last ``servers`` ranks of ``world`` as servers, and yield the group of the other ranks. Collective.
+
+    The group's `servers` reaches them. Without servers it is ``world`` itself. A server yields None, after it has
+    finished serving.
     """
     if not servers:
         yield world
@@ -111,7 +113,7 @@ def _receive_json(world: Communicator, worker: int, size_B: int) -> Any:
 
 
 class _ServerStore(CommonStore):
-    """One server's shards: each is a piece of its own, stored in a frame that can be sent directly."""
+    """One server's shards: each is a flat buffer of its own, stored in a frame that can be sent directly."""
 
     def __init__(self, world: Communicator, description: Mapping[str, Any]) -> None:
         self._world = world
@@ -198,7 +200,7 @@ class _ServerStore(CommonStore):
                 raise CommunicationError(f"server {self._world.rank} got the unknown request {kind} from rank {worker}")
 
     def _begin_update(self, s: int, read: int, hyperparameters: Sequence[float], *, in_use: bool) -> int:
-        """Adopt the settings of a push to shard ``s``, and count a new version; returns how late the push is."""
+        """Adopt the settings of a push to shard ``s``, and count a new version; return how late the push is."""
         used = self._used[self.shards[s].units]  # a parameter here is a unit
         if in_use:
             used[:] = 1
@@ -237,7 +239,7 @@ class _ServerStore(CommonStore):
         self._end_round()
 
     def _end_round(self) -> None:
-        """If the round has ended, answer the workers that wait for its end."""
+        """Respond to the workers that wait for the round, if it has ended."""
         number = self.version
         if not self.finish(self._round):
             return
@@ -272,7 +274,7 @@ class _ServerStore(CommonStore):
         return unpacked(self._receive(worker, length, torch.uint8), compressor, layout)
 
     def _reader(self, s: int) -> tuple[OneShot, Layout]:
-        """The compressor and layout that decode payloads of shard ``s``."""
+        """Return the compressor and layout that decode payloads of shard ``s``."""
         description = self._descriptions[s]
         shapes = [tuple(shape) for shape in description["shapes"]]
         compressor = compressor_from(description["compress"])

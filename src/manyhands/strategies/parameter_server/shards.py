@@ -1,6 +1,7 @@
-"""How pieces are divided into shards, one for each server (survey §VI-A).
+"""How flat buffers are divided into shards, one for each server (survey §VI-A).
 
-Every piece is divided into equal slices, so that all servers have equal work; a table is divided between its rows.
+Every flat buffer is divided into equal slices, so that all servers have equal work; a table is divided between its
+rows.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ class Shard(NamedTuple):
     width: int  # of the rows of a table; 0: dense
 
     def of(self, vectors: Sequence[Tensor]) -> Tensor:
-        """This shard's part of ``vectors``, of which there is one for each piece."""
+        """Return this shard's part of ``vectors``, of which there is one for each flat buffer."""
         return vectors[self.piece][self.lo : self.hi]
 
     @property
@@ -41,7 +42,7 @@ class Shard(NamedTuple):
         return self.lo // self.width
 
     def among(self, rows: Tensor) -> slice:
-        """The range of ``rows``, which are in order, that lies in this shard."""
+        """Return the range of ``rows``, which are in order, that lies in this shard."""
         return slice(*torch.searchsorted(rows, rows.new_tensor([self.first_row, self.hi // self.width])).tolist())
 
 
@@ -50,17 +51,19 @@ class Unit(NamedTuple):
 
     lo: int
     hi: int
-    parameter: int  # counted over all pieces
+    parameter: int  # counted over all flat buffers
 
 
 class To(Enum):
-    """An access to a shard: READ its values and version, ADD to the values, or UPDATE the optimizer's state, too."""
+    """The kind of access to a shard: READ values and version, ADD to the values, or UPDATE optimizer state too."""
 
     READ, ADD, UPDATE = range(3)
 
 
 def bounds(numel: int, servers: int, width: int = 0) -> list[tuple[int, int]]:
-    """The bounds of a piece's shards; a table is divided between its rows, and small pieces have fewer shards."""
+    """Return the bounds of a flat buffer's shards; a table is divided between its rows, and small flat buffers have
+    fewer shards.
+    """
     if width:
         cuts = [numel // width * s // servers * width for s in range(servers + 1)]
         return [(lo, hi) for lo, hi in itertools.pairwise(cuts) if hi > lo]
@@ -76,8 +79,8 @@ def traffic(
     every: int = 1,
     compressor: Compressor | None = None,
 ) -> Traffic:
-    """The traffic of pulling or pushing all shards of a piece once in ``every`` steps: n elements, or one payload for
-    each shard.
+    """Return the traffic of pulling or pushing all shards of a flat buffer once in ``every`` steps: n elements, or one
+    payload for each shard.
 
     A single worker sends nothing.
     """

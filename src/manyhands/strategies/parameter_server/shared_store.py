@@ -33,7 +33,7 @@ from manyhands.strategies.robust.aggregation import Aggregation
 
 
 class CommonStore(Store):
-    """Shards in common memory, each under a lock."""
+    """Shards in shared memory, each under a lock."""
 
     def _lay_out(self) -> None:
         comm, pieces = self.comm, self.replica.pieces
@@ -65,7 +65,7 @@ class CommonStore(Store):
                     slot.fill_(self._first_value(i))
 
     def _holding(self, s: int, to: To, rows: Tensor | None = None) -> AbstractContextManager[None]:
-        """Exclusive access of kind ``to`` to shard ``s``, or to some ``rows`` of its table."""
+        """Acquire exclusive access of kind ``to`` to shard ``s``, or to some ``rows`` of its table."""
         return self._locks[s]
 
     def rebase(self) -> None:
@@ -121,7 +121,7 @@ class CommonStore(Store):
                     self.read[s] = int(self._versions[s])
 
     def _push_rows(self, s: int, vectors: Sequence[Tensor]) -> None:
-        """Push the rows of a sparse piece that lie in shard ``s``."""
+        """Push the rows of a sparse flat buffer that lie in shard ``s``."""
         shard = self.shards[s]
         own_rows, gradient = self._touched_rows(shard, vectors)
         if not len(own_rows):
@@ -157,7 +157,7 @@ class CommonStore(Store):
         return int(self._versions[0])
 
     def finish(self, round: Round) -> bool:
-        """Apply ``round`` if it is complete; returns whether it was. Its number is the shards' version until then."""
+        """Apply ``round`` if it is complete; return whether it was. Its number is the shards' version until then."""
         if not round.complete:
             return False
         vectors = round.end(self.version)
@@ -203,7 +203,9 @@ class CommonStore(Store):
         return rule, group
 
     def _runs(self, shard: Shard) -> list[tuple[int, int, int]]:
-        """``(lo, hi, t)``: ranges of parameters in use that are now updated for the t-th time; counts the update."""
+        """Count an update, and return ``(lo, hi, t)`` for each range of used parameters that is updated for the t-th
+        time.
+        """
         updates = self._updates[shard.units]
         if not self.replica.watching and (updates == updates[0]).all():
             updates += 1
@@ -253,7 +255,7 @@ class CommonStore(Store):
 
 
 class CommonRounds(Rounds):
-    """Rounds in memory that all workers share: the last worker to come applies the joined gradients."""
+    """Rounds in memory that all workers share: the last worker to come applies the combined gradients."""
 
     def __init__(self, store: CommonStore, round: Round) -> None:
         comm = store.comm
@@ -291,7 +293,7 @@ class CommonRounds(Rounds):
             self._finish()
 
     def _holding(self, to: To) -> AbstractContextManager[object]:
-        """Exclusive access to READ or UPDATE the current round; no other worker changes the shards meanwhile."""
+        """Acquire exclusive access to READ or UPDATE the current round; no other worker may change the shards."""
         return self._lock
 
     def _finish(self) -> None:

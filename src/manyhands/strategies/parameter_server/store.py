@@ -8,7 +8,7 @@ Li et al., "Scaling distributed machine learning with the parameter server", OSD
 and version are DistBelief's (Dean et al. 2012). The *staleness* of a push is the number of updates since its worker's
 pull.
 
-The shards lie in memory that all workers share (`common_store`), in the workers' own memory, which the others access
+The shards lie in memory that all workers share (`shared_store`), in the workers' own memory, which the others access
 one-sidedly (`window_store`), or on ranks of their own (`server`, seen through `remote_store`).
 """
 
@@ -36,10 +36,10 @@ from manyhands.strategies.robust.aggregation import Aggregation
 
 @dataclass(eq=False, repr=False)
 class Store(ABC):
-    """One worker's interface to the servers, which divide each piece into ``servers`` shards. Created by all workers
-    together.
+    """One worker's interface to the servers, which divide each flat buffer into ``servers`` shards. Created by all
+    workers together.
 
-    ``optimizer`` is applied by a push, with its current hyper-parameters; without one there is only `add`. ``scaled``:
+    ``optimizer`` is applied by a push, with its current hyperparameters; without one there is only `add`. ``scaled``:
     the learning rate is divided by 1 + staleness (Zhang et al. 2016, arXiv:1511.05950). With a ``compressor`` one
     payload for each shard is pushed or added, and the residuals are kept here. Rows of tables are not compressed.
     """
@@ -59,7 +59,7 @@ class Store(ABC):
         self.shards: list[Shard] = []
         self.units: list[Unit] = []
         self.parameters = 0
-        self._parameters_of: list[slice] = []  # for each piece, the numbers of its parameters
+        self._parameters_of: list[slice] = []  # for each flat buffer, the numbers of its parameters
         for i, piece in enumerate(replica.pieces):
             spans = list(piece.spans) or [(0, piece.flat.numel())]
             for server, (lo, hi) in enumerate(bounds(piece.flat.numel(), self.servers, piece.width)):
@@ -89,7 +89,7 @@ class Store(ABC):
 
     @abstractmethod
     def _look_up(self, i: int, rows: Tensor) -> None:
-        """Pull the rows of piece ``i`` that a forward pass is about to look up."""
+        """Pull the rows of flat buffer ``i`` that a forward pass is about to look up."""
 
     def _rule(self, i: int) -> VectorRule:
         assert self.optimizer is not None
@@ -98,24 +98,24 @@ class Store(ABC):
         return rule
 
     def _first_value(self, i: int) -> float:
-        """The initial value of the optimizer's state for piece ``i``; Adagrad's squares may begin above 0."""
+        """Return the initial optimizer state for flat buffer ``i``; Adagrad's squares may begin above 0."""
         return float(self._settings(i).get("initial_accumulator_value", 0.0))
 
     def _group_of(self, i: int) -> int:
-        """The optimizer's parameter group of piece ``i``; a server's own optimizer has only one."""
+        """Return the optimizer's parameter group of flat buffer ``i``; a server's own optimizer has only one."""
         return self.replica.pieces[i].group if self.optimizer is self.replica.optimizer else 0
 
     def _settings(self, i: int) -> Mapping[str, Any]:
-        """The optimizer's current settings for piece ``i``."""
+        """Return the optimizer's current settings for flat buffer ``i``."""
         assert self.optimizer is not None
         return self.optimizer.param_groups[self._group_of(i)]
 
     def _own_values(self, shard: Shard) -> Tensor:
-        """This worker's copy of ``shard``."""
+        """Return this worker's copy of ``shard``."""
         return self.replica.pieces[shard.piece].flat[shard.lo : shard.hi]
 
     def _touched_rows(self, shard: Shard, vectors: Sequence[Tensor]) -> tuple[Tensor, Tensor]:
-        """The rows of ``shard`` that the last backward has touched, and their gradients in ``vectors``."""
+        """Return the rows of ``shard`` that the last backward has touched, and their gradients in ``vectors``."""
         rows = self.replica.pieces[shard.piece].rows
         assert rows is not None
         here = shard.among(rows)
@@ -134,10 +134,12 @@ class Store(ABC):
 
     @abstractmethod
     def _join_use(self, used: Tensor) -> Tensor:
-        """Tell the servers which parameters this worker uses (1 or 0 for each); returns which any worker does."""
+        """Report which parameters this worker uses (1 or 0 for each), and return which any worker uses."""
 
     def _pack(self, vectors: Sequence[Tensor]) -> tuple[list[Tensor], Sequence[Tensor]]:
-        """The messages to all shards for ``vectors`` (one for each piece), and the vectors that they decode to."""
+        """Return the messages to all shards for ``vectors`` (one for each flat buffer), and the vectors that they
+        decode to.
+        """
         if self._parcels is None:
             return [s.of(vectors) for s in self.shards], vectors
         sent = [x if piece.width else x.clone() for x, piece in zip(vectors, self.replica.pieces, strict=True)]
@@ -146,15 +148,17 @@ class Store(ABC):
 
     @abstractmethod
     def pull(self) -> None:
-        """Copy all shards into the replica's pieces."""
+        """Copy all shards into the replica's flat buffers."""
 
     @abstractmethod
     def push(self, vectors: Sequence[Tensor], *, pull: bool = False) -> None:
-        """Have the servers' optimizer apply a gradient for each piece; with ``pull`` also copy the updated shards."""
+        """Have the servers' optimizer apply a gradient for each flat buffer; with ``pull`` also copy the updated
+        shards.
+        """
 
     @abstractmethod
     def add(self, vectors: Sequence[Tensor]) -> None:
-        """Add ``vectors``, one for each piece, to the servers' parameters."""
+        """Add ``vectors``, one for each flat buffer, to the servers' parameters."""
 
     @abstractmethod
     def rounds(self, needed: int, rule: Aggregation) -> Rounds:
@@ -165,11 +169,11 @@ class Store(ABC):
 
     @abstractmethod
     def snapshot(self) -> Parameters:
-        """All parameters, once all workers have called it. Collective, counted as ``consensus``."""
+        """Return all parameters, once all workers have called it. Collective, counted as ``consensus``."""
 
     @abstractmethod
     def stop(self, step: int) -> None:
-        """Tell the other workers to come to a `Worker.meet`, because of an event in ``step``."""
+        """Ask the other workers to call `Worker.meet`, because of an event in ``step``."""
 
     @property
     @abstractmethod
@@ -182,14 +186,14 @@ class Store(ABC):
 
     @abstractmethod
     def board(self) -> Board:
-        """A new board of counters, all 0. Collective."""
+        """Create a board of counters, all 0. Collective."""
 
     @abstractmethod
     def rebase(self) -> None:
         """Copy rank 0's parameters to the shards. Collective."""
 
     def state_dict(self) -> dict[str, Any]:
-        """The versions that this worker has pulled; on rank 0 also the servers' state."""
+        """Return the versions that this worker has pulled; on rank 0 also the servers' state."""
         servers_state = self._servers_state() if self.comm.rank == 0 else {}
         return {"read": list(self.read), **self.residuals(), **servers_state}
 
@@ -203,14 +207,16 @@ class Store(ABC):
 
     @abstractmethod
     def _servers_state(self) -> dict[str, Any]:
-        """The optimizer's ``slots``, the shards' ``versions``, the units' ``updates``, and the parameters ``used``."""
+        """Return the optimizer's ``slots``, the shards' ``versions``, the units' ``updates``, and the parameters
+        ``used``.
+        """
 
     @abstractmethod
     def _load_servers_state(self, state: Mapping[str, Any]) -> None:
         """Restore a `_servers_state`."""
 
     def residuals(self) -> dict[str, Any]:
-        """The residuals of this worker's compressed pushes."""
+        """Return the residuals of this worker's compressed pushes."""
         return {} if self._parcels is None else {"compression": self._parcels.state_dict()}
 
     def load_residuals(self, state: Mapping[str, Any]) -> None:

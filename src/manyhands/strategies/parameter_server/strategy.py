@@ -33,7 +33,7 @@ class OnServers(Strategy):
 
     @property
     def shards(self) -> int:
-        """The number of shards, one for each server, into which each piece is divided."""
+        """The number of shards, one for each server, into which each flat buffer is divided."""
         return 1
 
     @property
@@ -42,7 +42,7 @@ class OnServers(Strategy):
         return True
 
     def traffic(self, numel: int, size: int, itemsize: int = 4) -> Traffic:
-        """A push and a pull."""
+        """Return the traffic of a push and a pull."""
         one_way = shards.traffic(((numel,),), size, itemsize, self.shards)
         return one_way + one_way
 
@@ -50,7 +50,7 @@ class OnServers(Strategy):
         return setting.workers == 1
 
     def problems(self, setting: Setting) -> list[Problem]:
-        """Checks that the transport can have a server, and that servers know the optimizer if they apply it."""
+        """Check that the transport can have a server, and that servers know the optimizer if they apply it."""
         problems = []
         if not setting.servers_in_memory and not transport_named(setting.transport).serves:
             problems.append(
@@ -71,13 +71,13 @@ class OnServers(Strategy):
         return problems
 
     def server_ranks(self, *, in_memory: bool) -> int:
-        """One rank for each shard, or none if servers are memory."""
+        """Return one rank for each shard, or none if servers are memory."""
         return 0 if in_memory else self.shards
 
     def open_store(
         self, replica: Replica, comm: Communicator, optimizer: Optimizer | None = None, *, scaled: bool = False
     ) -> Store:
-        """The servers of ``comm``: ranks, the workers' own memory, or common memory; see `Store`. Collective."""
+        """Create the `Store` that suits ``comm``: on server ranks, in MPI windows, or in shared memory. Collective."""
         kind = RemoteStore if comm.servers is not None else WindowStore if comm.one_sided else CommonStore
         return kind(replica, comm, self.shards, optimizer=optimizer, scaled=scaled, compressor=compressor_of(self))
 
@@ -107,11 +107,11 @@ class OnShards(Compressing, OnServers):
         return self.servers or 1
 
     def push_traffic(self, shapes: Sequence[Shape], size: int, itemsize: int, *, every: int = 1) -> Traffic:
-        """The traffic of one rank that pushes one piece."""
+        """Return the traffic of one rank that pushes one flat buffer."""
         return shards.traffic(shapes, size, itemsize, self.shards, every=every, compressor=compressor_of(self))
 
     def traffic_of(self, shapes: Sequence[Shape], size: int, itemsize: int = 4) -> Traffic:
-        """A (compressed) push and a pull."""
+        """Return the traffic of a (compressed) push and a pull."""
         return shards.traffic(shapes, size, itemsize, self.shards) + self.push_traffic(shapes, size, itemsize)
 
     def resolve(self, setting: Setting) -> Self:

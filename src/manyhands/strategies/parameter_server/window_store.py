@@ -41,7 +41,7 @@ Part = tuple[int, Tensor]
 
 
 def _lay_after(end: int, copies: Sequence[Tensor]) -> tuple[list[Part], int]:
-    """Aligned positions for vectors like ``copies``, one after the other from ``end`` on; and the new end."""
+    """Place vectors like ``copies`` at aligned offsets after ``end``; return their positions and the new end."""
     parts = []
     for copy in copies:
         start = -(-end // LINE_B) * LINE_B
@@ -67,7 +67,7 @@ class _Place(NamedTuple):
 
 
 class WindowStore(CommonStore):
-    """A `CommonStore` in which `flats` and counts are copies, not common memory; see the file's head."""
+    """A `CommonStore` in which `flats` and counts are copies, not shared memory; see the module docstring."""
 
     def _lay_out(self) -> None:
         """Allocate copies of everything, and a window for the stop word, for use (on rank 0), and for shards."""
@@ -132,7 +132,7 @@ class WindowStore(CommonStore):
         return WindowRounds(self, WindowRound(self.replica.pieces, needed, rule, self.comm))
 
     def get_version(self) -> None:
-        """Get the first shard's version."""
+        """Fetch the first shard's version from its owner."""
         self._window.get(self._places[0].owner, self._places[0].version)
 
     def rebase(self) -> None:
@@ -143,7 +143,7 @@ class WindowStore(CommonStore):
         self.comm.barrier()
 
     def snapshot(self) -> Parameters:
-        """See `Store.snapshot`; counted as n elements pulled."""
+        """Return all parameters, as `Store.snapshot` does; counted as n elements pulled."""
         with self.comm.counting("consensus"):
             self.comm.barrier()
             for place in self._places:
@@ -152,7 +152,7 @@ class WindowStore(CommonStore):
         return super().snapshot()
 
     def stop(self, step: int) -> None:
-        """See `Store.stop`; writes the stop word into each worker's memory."""
+        """Request a stop by writing the stop word into each worker's memory."""
         super().stop(step)
         for rank in range(self.comm.size):
             self._window.put(rank, self._stop_word)
@@ -196,12 +196,12 @@ class WindowRound(Round):
         self._window = ServiceWindow(comm, end if comm.rank == 0 else 0)
 
     def get_counts(self) -> None:
-        """Get the counts."""
+        """Fetch the round's counters from rank 0."""
         self._window.get(0, *self._count_parts)
         self._valid_rows.clear()
 
     def put_counts(self) -> None:
-        """Put the counts."""
+        """Write the round's counters back to rank 0."""
         self._window.put(0, *self._count_parts)
 
     def _parts_of(self, numbers: Set[int]) -> list[Part]:
@@ -210,7 +210,7 @@ class WindowRound(Round):
         ]
 
     def take(self, vectors: Sequence[Tensor], weight: float, *, votes: bool) -> None:
-        """See `Round.take`; if this completes the round, the vectors are not put."""
+        """Add a worker's vectors, and write them to rank 0 unless this completes the round."""
         row = {self.row(votes=votes)} if weight else set[int]()
         self._window.get(0, *self._parts_of(self.rows & row))
         super().take(vectors, weight, votes=votes)

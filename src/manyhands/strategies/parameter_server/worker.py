@@ -23,17 +23,19 @@ class ServedWorker(UncoupledWorker):
         self.store = store
 
     def gradients(self, batch: Batch) -> tuple[Tensor, bool]:
-        """Compute and clip a gradient; returns this worker's loss, and whether there is a gradient to apply.
+        """Compute and clip a gradient; return this worker's loss, and whether there is a gradient to apply.
 
         If loss or gradient are not finite, all workers stop (`NonFiniteLoss`).
         """
-        loss, usable, wrong = self.own_gradient(batch)
-        if wrong:
-            self.diverge(wrong)
+        loss, usable, nonfinite = self.own_gradient(batch)
+        if nonfinite:
+            self.diverge(nonfinite)
         return loss, usable
 
     def own_gradient(self, batch: Batch) -> tuple[Tensor, bool, str]:
-        """This worker's loss, whether it had samples, and "loss" or "gradient" if that is not finite, else ""."""
+        """Compute a gradient; return the loss, whether it had samples, and what is not finite: "loss", "gradient" or
+        "".
+        """
         self.steps += 1
         replica = self.replica
         # The ranks of a replica must stop together, but one stage's servers may know before another's.
@@ -60,7 +62,7 @@ class ServedWorker(UncoupledWorker):
         return self.store.staleness
 
     def consensus(self) -> Parameters:
-        """The servers' parameters."""
+        """Return the servers' parameters."""
         return self.store.snapshot()
 
     def regroup(self, comm: Communicator) -> None:
@@ -73,7 +75,7 @@ class ServedWorker(UncoupledWorker):
         self.store.rebase()
 
     def state_dict(self) -> dict[str, Any]:
-        """The parameters that this worker has pulled, and the servers' state."""
+        """Return the parameters that this worker has pulled, and the servers' state."""
         return {"steps": self.steps, "pulled": self.copy_of_parameters(), "store": self.store.state_dict()}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:

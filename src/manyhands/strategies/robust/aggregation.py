@@ -27,7 +27,9 @@ from manyhands.strategies.robust import aggregations
 
 @dataclass(frozen=True)
 class Aggregation(ABC):
-    """A rule: comparable, printable (`aggregation_from` parses its `str`), and pure."""
+    """A rule that combines the workers' vectors into one. It is stateless, comparable, and its `str` can be parsed
+    back.
+    """
 
     name: ClassVar[str]
     paper: ClassVar[Reference]
@@ -44,15 +46,17 @@ class Aggregation(ABC):
 
     @abstractmethod
     def bears(self, vectors: int) -> int:
-        """How many of ``vectors`` may be arbitrary without moving the result away from the others."""
+        """Return how many of ``vectors`` may be arbitrary without moving the result away from the others."""
 
     def without(self, failed: int) -> Self:
-        """The same rule for the remaining vectors, after ``failed`` arbitrary ones have been detected and left out."""
+        """Return the same rule for the remaining vectors, after ``failed`` arbitrary ones have been detected and left
+        out.
+        """
         return self
 
     @abstractmethod
     def combine(self, parts: Sequence[Tensor]) -> list[Tensor]:
-        """Join vectors part by part: from ``(n, numel)``, with vector p in row p, to ``(numel,)``."""
+        """Combine vectors part by part: from ``(n, numel)``, with vector p in row p, to ``(numel,)``."""
 
 
 @dataclass(frozen=True)
@@ -65,26 +69,26 @@ class ToleratesF(Aggregation):
         check_whole("f", self.f, 0, "the workers whose vectors may be arbitrary")
 
     def bears(self, vectors: int) -> int:
-        """``f``."""
+        """Return ``f``, the number of arbitrary vectors that the rule tolerates."""
         return self.f
 
     def without(self, failed: int) -> Self:
-        """The same rule with a smaller f."""
+        """Return the same rule with a smaller f."""
         return replace(self, f=self.f - failed)
 
 
 def aggregation_from(value: str | Aggregation) -> Aggregation:
-    """A rule from its text; `str` of the result reads back to an equal one."""
+    """Parse an aggregation rule from text; `str` of the result parses back to an equal rule."""
     return described("aggregation", value, aggregations, Aggregation, "median")  # type: ignore[type-abstract]
 
 
 def is_row_finite(parts: Sequence[Tensor], row: int) -> bool:
-    """Whether vector ``row`` is finite; ``parts`` as in `Aggregation.combine`."""
+    """Return whether vector ``row`` is finite; ``parts`` as in `Aggregation.combine`."""
     return all(is_finite(rows[row]) for rows in parts)
 
 
 def too_few(rule: Aggregation, vectors: int, whose: str, cure: str) -> list[Problem]:
-    """The problem if ``rule`` needs more than ``vectors``; ``whose`` they are and the ``cure`` are for its message."""
+    """Return a problem if ``rule`` needs more than ``vectors``; ``whose`` and ``cure`` complete its message."""
     if vectors >= rule.fewest:
         return []
     return [

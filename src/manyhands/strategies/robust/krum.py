@@ -4,7 +4,7 @@
     krum         x = the x_p of smallest s(p)
     multi_krum   x = the mean of the m vectors of smallest s(p)
 
-The vector with the nearest neighbours wins. An arbitrary one that lies far away has at most f − 1 others of its kind
+The vector with the nearest neighbors wins. An arbitrary one that lies far away has at most f − 1 others of its kind
 near it, so its score must include distances to honest vectors. Ties go to the lower rank. Krum's result is one worker's
 own vector, with one worker's noise; multi_krum reduces the noise by averaging. With m > n − f an arbitrary vector is
 always among the chosen.
@@ -29,7 +29,7 @@ from manyhands.strategies.robust.aggregation import ToleratesF
 
 
 def squared_distances(parts: Sequence[Tensor]) -> Tensor:
-    """``(n, n)`` in float64 on the host: ‖x_p − x_q‖² over all parts; infinite on the diagonal.
+    """Compute ‖x_p − x_q‖² over all parts, as an ``(n, n)`` float64 matrix on the host with an infinite diagonal.
 
     It uses differences, not ‖x‖² + ‖y‖² − 2x·y, because that loses small distances to cancellation.
     """
@@ -44,20 +44,20 @@ def squared_distances(parts: Sequence[Tensor]) -> Tensor:
 
 
 def scores(distances: Tensor, f: int) -> Tensor:
-    """s(p) for each of n vectors, from their squared distances; n ≥ f + 3."""
+    """Compute the Krum score of each of n vectors from their squared distances; n ≥ f + 3."""
     neighbours = distances.shape[0] - f - 2
     return distances.sort(dim=1).values[:, :neighbours].sum(dim=1)
 
 
 def best_ranks(parts: Sequence[Tensor], f: int, m: int) -> list[int]:
-    """The m vectors with the smallest scores, best first; the lower rank wins ties."""
+    """Return the m vectors with the smallest scores, best first; the lower rank wins ties."""
     ranks: list[int] = torch.argsort(scores(squared_distances(parts), f), stable=True)[:m].tolist()
     return ranks
 
 
 @dataclass(frozen=True)
 class Krum(ToleratesF):
-    """The vector that lies closest to its n − f − 2 nearest neighbours; tolerates f of at least 2f + 3 workers."""
+    """The vector that lies closest to its n − f − 2 nearest neighbors; tolerates f of at least 2f + 3 workers."""
 
     name: ClassVar[str] = "krum"
     paper: ClassVar[Reference] = Reference(
@@ -71,7 +71,7 @@ class Krum(ToleratesF):
 
     @property
     def fewest(self) -> int:
-        """2f + 3, by the theorem."""
+        """The minimum number of vectors: 2f + 3, by the paper's theorem."""
         return 2 * self.f + 3
 
     def combine(self, parts: Sequence[Tensor]) -> list[Tensor]:
@@ -97,7 +97,7 @@ class MultiKrum(Krum):
 
     @property
     def fewest(self) -> int:
-        """2f + 3, by the theorem, and at least m honest vectors."""
+        """The minimum number of vectors: 2f + 3 by the paper's theorem, of which at least m are honest."""
         return max(super().fewest, (self.m or 0) + self.f)
 
     def combine(self, parts: Sequence[Tensor]) -> list[Tensor]:

@@ -41,7 +41,7 @@ log = logging.getLogger(__name__)
 
 
 class RobustWorker(Worker):
-    """Holds a matrix of P rows per piece; row p is worker p's gradient."""
+    """Holds a matrix of P rows per flat buffer; row p is worker p's gradient."""
 
     def __init__(self, replica: Replica, comm: Communicator, rule: Aggregation) -> None:
         super().__init__(replica, comm)
@@ -89,7 +89,7 @@ class RobustWorker(Worker):
         return loss
 
     def _gather_counts(self, samples: int, weight: float) -> tuple[list[int], list[float]]:
-        """The number of samples of each worker, and its weight in a mean (infinite if its loss is not finite)."""
+        """Gather each worker's number of samples, and its weight in a mean (infinite if its loss is not finite)."""
         with self.comm.counting("control"):
             counts = rows_of_all(torch.tensor([samples, weight], dtype=torch.float64), self.comm)
         return counts[:, 0].int().tolist(), counts[:, 1].tolist()

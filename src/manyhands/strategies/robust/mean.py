@@ -29,7 +29,7 @@ class Mean(Aggregation):
     paper: ClassVar[Reference] = Krum.paper  # Lemma 1: linear rules tolerate none
 
     def bears(self, vectors: int) -> int:
-        """None."""
+        """Return 0: the mean tolerates no arbitrary vector."""
         return 0
 
     def combine(self, parts: Sequence[Tensor]) -> list[Tensor]:

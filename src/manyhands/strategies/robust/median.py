@@ -22,7 +22,7 @@ from manyhands.strategies.robust.ordering import ordered
 
 
 def median(rows: Tensor) -> Tensor:
-    """``(n, numel) → (numel,)``."""
+    """Return the median of each column of an ``(n, numel)`` matrix."""
     n, vectors = len(rows), ordered(rows)
     low, high = vectors[(n - 1) // 2], vectors[n // 2]
     return low if n % 2 else (low + high) / 2
@@ -42,7 +42,7 @@ class Median(Aggregation):
     )
 
     def bears(self, vectors: int) -> int:
-        """Fewer than half of them."""
+        """Return the largest number that is less than half of ``vectors``."""
         return max(0, vectors - 1) // 2
 
     def combine(self, parts: Sequence[Tensor]) -> list[Tensor]:

@@ -1,7 +1,7 @@
 """Sorts vectors coordinate by coordinate, for the rules that treat each coordinate separately.
 
 It uses odd-even transposition (Habermann 1972; Knuth, The Art of Computer Programming 3, 5.3.4): n rounds in which
-neighbours swap if they are in the wrong order. All coordinates do so at once, by one minimum and one maximum of whole
+neighbors swap if they are in the wrong order. All coordinates do so at once, by one minimum and one maximum of whole
 vectors, which is fast for few vectors: for 5 vectors of 28,938 numbers (1 thread, torch 2.13) 0.08 ms against 1.24 ms
 for ``sort(dim=0)``; for 8 of a million, 18 ms against 111.
 """
@@ -21,8 +21,8 @@ def ordered(rows: Tensor) -> list[Tensor]:
     if len(rows) > FEW:
         return list(rows.sort(dim=0).values)
     vectors = list(rows)
-    for turn in range(len(vectors)):
-        for i in range(turn % 2, len(vectors) - 1, 2):
+    for round_index in range(len(vectors)):
+        for i in range(round_index % 2, len(vectors) - 1, 2):
             low, high = vectors[i], vectors[i + 1]
             vectors[i], vectors[i + 1] = torch.minimum(low, high), torch.maximum(low, high)
     return vectors

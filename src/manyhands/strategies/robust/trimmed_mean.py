@@ -24,7 +24,7 @@ from manyhands.strategies.robust.ordering import ordered
 
 
 def trimmed_mean(rows: Tensor, f: int) -> Tensor:
-    """``(n, numel) → (numel,)``; n > 2f."""
+    """Return the mean of each column of an ``(n, numel)`` matrix without its f largest and f smallest; n > 2f."""
     return torch.stack(ordered(rows)[f : len(rows) - f]).mean(dim=0)
 
 
@@ -38,7 +38,7 @@ class TrimmedMean(ToleratesF):
 
     @property
     def fewest(self) -> int:
-        """2f + 1, so that at least one value is left."""
+        """The minimum number of vectors: 2f + 1, so that at least one value is left."""
         return 2 * self.f + 1
 
     def combine(self, parts: Sequence[Tensor]) -> list[Tensor]:
