@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 SIZE = 12  # font size in CSS pixels
 INK, SOFT, GREY, GRID, PAPER = "#1f2328", "#59636e", "#7d8590", "#e4e7eb", "#ffffff"
-#: Okabe and Ito 2008, safe for colour-blind readers. For dark mode style.css replaces each of them.
+#: Okabe and Ito 2008, safe for colour-blind readers. For dark mode page.css replaces each of them.
 COLOURS = ("#0072b2", "#d55e00", "#009e73", "#b0568d", "#56b4e9", "#e69f00")
 #: For further strategies, of a lightness that shows on white and on dark paper. Names always stand beside them.
 MORE_COLOURS = (
