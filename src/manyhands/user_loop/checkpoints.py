@@ -1,7 +1,7 @@
-"""Saves and loads the state of an own loop, in the files of a run's checkpoints.
+"""Save and load the state of a user's loop, in the same files as the checkpoints of `mh.train`.
 
-``model.safetensors`` has the model's own names; with several models they begin with ``0.``, ``1.`` … The state is that
-of a run (`training.checkpoints.collected`) for the first optimizer, and has what else the loop needs under ``loop``.
+``model.safetensors`` has the model's own names; with several models they begin with ``0.``, ``1.`` … The state is a
+`UserLoopState`. Of a checkpoint of `mh.train`, only the weights are loaded.
 
 On as many workers under the same strategy, training continues bit for bit. Otherwise parameters, optimizers, schedulers
 and the loaders' places are kept, and each worker's own state starts anew.
@@ -21,6 +21,13 @@ from manyhands.data.loaders import random_state
 from manyhands.errors import BadInput
 from manyhands.training.checkpoints import checkpoint, migrations, run_state
 from manyhands.training.checkpoints.compatibility import check_same_model, optimizer_name
+from manyhands.training.checkpoints.schema import (
+    OptimizerEntries,
+    UserLoopEntries,
+    UserLoopState,
+    UserOptimizerState,
+    is_from_user_loop,
+)
 from manyhands.training.json_collectives import first_decides
 from manyhands.user_loop.coordination.collective_check import Event
 from manyhands.user_loop.coordination.coordinator import Coordinator
@@ -40,42 +47,47 @@ def save(
     comm, learners = coordinator.comm, coordinator.learners
     _check_prepared(coordinator, "save")
     coordinator.meet(Event.SAVE)
-    coordinator.end_open_steps()
-    coordinator.agree_now()
-    coordinator.use_own_parameters()
-    states = []
-    for learner in learners:
-        learner.end_passes()
-        groups = [run_state.hyperparameters(group) for group in learner.optimizer.param_groups]
-        shared = {"kind": optimizer_name(learner.optimizer), "options": groups, "steps": learner.steps}
-        states.append(
-            run_state.collect(learner.worker, learner.strategy, comm, None, device=device, since=[0, 0], shared=shared)
-        )
-        if comm.rank == 0 and "initial_lr" in groups[0] and not any(hasattr(other, "optimizer") for other in others):
-            coordinator.warn_once("scheduler", "the scheduler is not saved, because worker.prepare() has not got it")
-    coordinator.agree_now()
+    states: list[UserOptimizerState] = []  # on rank 0 only
+    with coordinator.local_state():
+        for learner in learners:
+            learner.end_passes()
+            groups = [run_state.hyperparameters(group) for group in learner.optimizer.param_groups]
+            entries = OptimizerEntries(kind=optimizer_name(learner.optimizer), options=groups, steps=learner.steps)
+            common = run_state.collect(learner.worker, learner.strategy, comm, None, device=device, since=[0, 0])
+            if common is not None:
+                states.append({**entries, **common})
+            if "initial_lr" in groups[0] and not any(hasattr(other, "optimizer") for other in others):
+                message = "the scheduler is not saved, because worker.prepare() has not got it"
+                coordinator.warn_main("scheduler", message)
     model = _all_models(coordinator).state_dict()
 
     def write() -> str:
-        if not resumed:
-            _check_no_later_step(folder, learners[0].steps)
-        loop = {
-            "optimizers": states[1:],
-            "loaders": [passes.state_dict() for passes in coordinator.loaders],
-            "others": [other.state_dict() for other in others],
-            "values": dict(values),
-            "draws_alike": coordinator.random.are_alike,
-        }
-        whole = {**(states[0] or {}), "loop": loop}
+        _check_folder(folder, learners[0].steps, resumed=resumed)
+        loop = UserLoopEntries(
+            optimizers=states[1:],
+            loaders=[passes.state_dict() for passes in coordinator.loaders],
+            others=[other.state_dict() for other in others],
+            values=dict(values),
+            draws_alike=coordinator.random.are_alike,
+        )
+        whole: UserLoopState = {**states[0], "loop": loop}
         return str(checkpoint.save(folder / "checkpoints", learners[0].steps, model=model, state=whole, keep=keep))
 
     return Path(first_decides(comm, write))
 
 
-def _check_no_later_step(folder: Path, step: int) -> None:
-    """Refuse a folder in which `load` would prefer another run's checkpoint to that of ``step``."""
+def _check_folder(folder: Path, step: int, *, resumed: bool) -> None:
+    """Reject the folder of an `mh.train` run, and one where `load` would prefer another run's checkpoint to this."""
     newest = max(folder.glob("checkpoints/step-*[0-9]"), default=None)
-    if newest is not None and newest > checkpoint.path_of(folder / "checkpoints", step):
+    if newest is None:
+        return
+    keys = checkpoint.read_state_keys(newest)
+    if keys is not None and not is_from_user_loop(keys):
+        raise BadInput(
+            f"worker.save() into {folder}, which holds a run of mh.train ({newest.name}): saving there would replace "
+            "its checkpoints. Choose another folder."
+        )
+    if not resumed and newest > checkpoint.path_of(folder / "checkpoints", step):
         raise BadInput(
             f"worker.save() at step {step}, but {folder} holds a longer run ({newest.name}). Continue that with "
             "worker.load(), remove it, or choose another folder."
@@ -89,18 +101,17 @@ def load(
     comm, learners = coordinator.comm, coordinator.learners
     _check_prepared(coordinator, "load")
     coordinator.meet(Event.LOAD)
-    loaded = _read(coordinator, folder, missing_ok=missing_ok)
+    loaded = run_state.load_on_all_ranks(comm, lambda: _read(folder, missing_ok=missing_ok))
     if loaded is None:
         return {}
-    migrations.check_format(loaded.state.get("format", 1), loaded.path)
-    model, loop = _all_models(coordinator), loaded.state.get("loop")
+    model = _all_models(coordinator)
     check_same_model(model.state_dict(), loaded.model, source=loaded.path)
-    if loop is None:
-        raise BadInput(
-            f"The checkpoint {loaded.path} was written by mh.train, whose place in the data this loop cannot use. "
-            f"Load its weights with safetensors.torch.load_model(model, '{loaded.path / checkpoint.MODEL}')."
-        )
-    states = [loaded.state, *loop["optimizers"]]
+    if not is_from_user_loop(loaded.state):
+        _load_weights_only(coordinator, loaded)
+        return {}
+    state: UserLoopState = loaded.state
+    loop = state["loop"]
+    states = [state, *loop["optimizers"]]
     saved = _contents([s["kind"] for s in states], [s["options"] for s in states], loop["loaders"], loop["others"])
     optimizers = [learner.optimizer for learner in learners]
     now = _contents(map(optimizer_name, optimizers), [o.param_groups for o in optimizers], coordinator.loaders, others)
@@ -109,58 +120,60 @@ def load(
             f"The checkpoint {loaded.path} has {saved}, but this script has prepared {now}. Prepare the same in "
             "the same order before worker.load()."
         )
-    coordinator.end_open_steps()
-    coordinator.agree_now()
-    coordinator.use_own_parameters()
-    model.load_state_dict(loaded.model)
-    comm.barrier()
-    # On other workers than before, worker 0 continues with its random numbers, from which later epochs are shuffled.
-    random_state.restore(loaded.state["ranks"][0]["generators"], device, own_process=True)
-    are_alike = loop.get("draws_alike", False)
-    coordinator.random.adopt(are_alike=are_alike)
-    if not are_alike:
-        coordinator.random.separate(loaded.step)
-    for learner, own in zip(learners, states, strict=True):
-        if comm.rank == 0 and own["workers"] == comm.size and not migrations.is_same_strategy(own, learner.strategy):
-            coordinator.warn_once(
-                "strategy",
-                f"the checkpoint was written with strategy={migrations.stored_strategies(own)[-1]}, and the script "
-                f"continues with {learner.strategy}. Pass the former to mh.join() to continue exactly",
-            )
-        learner.worker.rebase()
-        run_state.restore(own, learner.worker, learner.strategy, comm, None, device=device)
-        run_state.put_hyperparameters(learner.optimizer, own["options"])
-        learner.steps = own["steps"]
-        mark_stepped(learner.optimizer)  # its scheduler may be the next to step
-    for holder, own in zip([*coordinator.loaders, *others], [*loop["loaders"], *loop["others"]], strict=True):
-        holder.load_state_dict(_with_types_of(holder.state_dict(), own))
-    comm.step = loaded.step
-    coordinator.random.adopt(are_alike=are_alike)
-    coordinator.agree_now()
+    with coordinator.local_state():
+        model.load_state_dict(loaded.model)
+        comm.barrier()
+        # Also on another number of workers, worker 0 continues with its random numbers, which shuffle later epochs.
+        random_state.restore(state["ranks"][0]["generators"], device, own_process=True)
+        are_alike = loop.get("draws_alike", False)
+        coordinator.random.adopt(are_alike=are_alike)
+        if not are_alike:
+            coordinator.random.separate(loaded.step)
+        for learner, own in zip(learners, states, strict=True):
+            if own["workers"] == comm.size and not migrations.is_same_strategy(own, learner.strategy):
+                coordinator.warn_main(
+                    "strategy",
+                    f"the checkpoint was written with strategy={migrations.stored_strategies(own)[-1]}, and the script "
+                    f"continues with {learner.strategy}. Pass the former to mh.join() to continue exactly",
+                )
+            learner.worker.rebase()
+            run_state.restore(own, learner.worker, learner.strategy, comm, None, device=device)
+            run_state.put_hyperparameters(learner.optimizer, own["options"])
+            learner.steps = own["steps"]
+            mark_stepped(learner.optimizer)  # its scheduler may be the next to step
+        for holder, stored in zip([*coordinator.loaders, *others], [*loop["loaders"], *loop["others"]], strict=True):
+            holder.load_state_dict(_with_types_of(holder.state_dict(), stored))
+        comm.step = loaded.step
+        coordinator.random.adopt(are_alike=are_alike)
     return dict(loop["values"])
 
 
-def _read(coordinator: Coordinator, folder: Path, *, missing_ok: bool) -> checkpoint.Checkpoint | None:
-    """The checkpoint that worker 0 chooses; ``folder`` may also be one checkpoint."""
-    loaded: checkpoint.Checkpoint | None = None
+def _load_weights_only(coordinator: Coordinator, loaded: checkpoint.Checkpoint) -> None:
+    """Load the weights of a checkpoint of `mh.train`, and log what is left out. Collective."""
+    with coordinator.local_state():
+        _all_models(coordinator).load_state_dict(loaded.model)
+        coordinator.comm.barrier()
+        for learner in coordinator.learners:
+            learner.worker.rebase()
+    coordinator.warn_main(
+        f"weights of {loaded.path}",
+        f"the checkpoint {loaded.path} was written by mh.train, so only its weights are loaded. Optimizers, "
+        "schedulers, loaders and the step count stay as they are, and worker.load() returns no values",
+    )
 
-    def choose() -> list[str] | None:
-        nonlocal loaded
-        if (folder / checkpoint.MANIFEST).exists():
-            loaded = checkpoint.load(folder.resolve())
-        elif any(folder.glob("checkpoints/step-*")):
-            loaded = checkpoint.load_newest(folder / "checkpoints")
-        elif missing_ok:
-            return None
-        else:
-            raise BadInput(
-                f"There is no checkpoint in {folder}. Name a folder that worker.save() has written, or say "
-                "missing_ok=True to start anew if there is none."
-            )
-        return [str(loaded.path), checkpoint.manifest_sum(loaded.path)]
 
-    chosen = first_decides(coordinator.comm, choose)
-    return loaded or (chosen and checkpoint.load_same(Path(chosen[0]), chosen[1]))
+def _read(folder: Path, *, missing_ok: bool) -> checkpoint.Checkpoint | None:
+    """Load the newest good checkpoint in ``folder``, which may also be one checkpoint."""
+    if (folder / checkpoint.MANIFEST).exists():
+        return checkpoint.load(folder.resolve())
+    if any(folder.glob("checkpoints/step-*")):
+        return checkpoint.load_newest(folder / "checkpoints")
+    if missing_ok:
+        return None
+    raise BadInput(
+        f"There is no checkpoint in {folder}. Name a folder that worker.save() has written, or say "
+        "missing_ok=True to start anew if there is none."
+    )
 
 
 def _all_models(coordinator: Coordinator) -> nn.Module:

@@ -36,6 +36,16 @@ ForkingPickler.register(torch.Generator, _reduce_generator)
 BLOCK = 64
 
 
+def list_samplers(batch_sampler: Any) -> list[Any]:
+    """Return a batch sampler and the sampler that it groups, which is None if it has none."""
+    return [batch_sampler, getattr(batch_sampler, "sampler", None)]
+
+
+def draw_base_seed(generator: torch.Generator | None) -> None:
+    """Advance a loader's generator (None: torch's) as ``iter(loader)`` does, which draws a seed for its processes."""
+    torch.empty((), dtype=torch.int64).random_(generator=generator)
+
+
 class Order:
     """``epoch(e)`` yields the batches of an epoch as lists of sample numbers; ``seed_of(e)`` is its seed."""
 
@@ -63,27 +73,22 @@ class Order:
             self._sampler, self._generator = copy.deepcopy((loader.batch_sampler, loader.generator), samples)
         except Exception:  # a user's class may raise anything when it is copied
             self._sampler, self._generator = loader.batch_sampler, loader.generator
-        drawn_from = [self._generator, *(getattr(part, "generator", None) for part in self._parts())]
+        drawn_from = [self._generator, *(getattr(part, "generator", None) for part in list_samplers(self._sampler))]
         self._by_user = any(generator is not None for generator in drawn_from)
-
-    def _parts(self) -> list[Any]:
-        return [self._sampler, getattr(self._sampler, "sampler", None)]
 
     def _batches(self, epoch: int) -> Iterator[list[Any]]:
         self._next, seed = None, self._seed_of(epoch)
-        for part in self._parts():
+        for part in list_samplers(self._sampler):
             if callable(getattr(part, "set_epoch", None)):
                 part.set_epoch(epoch)
             if hasattr(part, "generator") and not self._by_user:  # another thread may be using the shared one
                 part.generator = torch.Generator().manual_seed(seed)
-        apart = Apart(seed)
-        with apart:
-            batches = iter(self._sampler)
-            if self._generator is not None:  # as every iterator of a loader does, to seed its processes
-                torch.empty((), dtype=torch.int64).random_(generator=self._generator)
-            block = list(islice(batches, BLOCK))
-        while block:
-            yield from block
-            with apart:
-                block = list(islice(batches, BLOCK))
+        scope = Apart(seed)
+        with scope:
+            batches = scope.of(self._sampler, BLOCK)
+            if self._generator is not None:
+                draw_base_seed(self._generator)
+            first = list(islice(batches, 1))  # in the same block, as threads may share the sampler
+        yield from first
+        yield from batches
         self._next = epoch + 1

@@ -172,6 +172,15 @@ def manifest_sum(path: Path) -> str:
         raise DamagedFile(f"{path}: cannot be read: {e.strerror or e}") from e
 
 
+def read_state_keys(path: Path) -> set[str] | None:
+    """Return the top-level keys of a checkpoint's state without verifying it; None if they cannot be read."""
+    try:
+        _regular_size(path, STRUCTURE)
+        return set(json.loads((path / STRUCTURE).read_bytes())["state"])
+    except (OSError, DamagedFile, ValueError, LookupError, TypeError, RecursionError):
+        return None
+
+
 def load_same(path: Path, manifest: str) -> Checkpoint:
     """Load the checkpoint in ``path`` if it is the one that another rank found there, by its `manifest_sum`."""
     if manifest_sum(path) != manifest:

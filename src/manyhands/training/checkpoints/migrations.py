@@ -35,6 +35,7 @@ from manyhands.plan.defaults import (
 )
 from manyhands.plan.engines import AUTO, EAGER
 from manyhands.task import Task
+from manyhands.training.checkpoints.schema import StrategyEntries
 
 FORMAT = 3
 
@@ -172,7 +173,7 @@ def describe_restored(task: Task, plan: Plan, defaults: Defaults) -> list[str]:
 # -- checkpoints -------------------------------------------------------------------------------------------------------
 
 
-def describe_strategy(strategy: Strategy) -> dict[str, Any]:
+def describe_strategy(strategy: Strategy) -> StrategyEntries:
     """Return the entries of a checkpoint's state that identify its strategy."""
     left_out = {o.key: o.value for o in iter_options({"strategy": str(strategy)}) if not o.is_given}
     return {"format": FORMAT, "strategy": str(strategy), "defaults": format_defaults(left_out)}

@@ -1,15 +1,4 @@
-"""Collect what an exact resume needs from all workers into one nested dict, and restore it.
-
-    origin      which run this is: optimizer, schedule, seed, data; see `same_run.origin`
-    strategy    its spec, with ``format`` and ``defaults``; see `formats`
-    cursor      epoch, position and step of the sampler
-    optimizer   per parameter and key, whole tensors assembled from the workers' slices (so any worker count fits)
-    schedule    the learning-rate schedule's own state
-    groups      the hyper-parameters of each parameter group as the schedule left them
-    ranks       per rank: random number generators, buffers, live state of the strategy and of a simulated number
-                format, loss since the last record
-    history     records so far; the last is cut short if the run ended between two
-    trained_s   time spent in steps so far, rank 0's
+"""Collect from all workers the `CommonState` that an exact resume needs, and restore it. Both loops use this.
 
 On the same number of workers a resume is exact bit for bit. On another number, parameters, optimizer and order of
 samples are exact; per-rank state (random streams, residuals, own buffers) starts anew from the agreed values. When a
@@ -19,8 +8,10 @@ worker joins, more is kept: see `restore_after_join`.
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
-from typing import Any
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
@@ -29,12 +20,53 @@ from manyhands.communication import transport_named
 from manyhands.communication.communicator import Communicator
 from manyhands.data.loaders import random_state
 from manyhands.interfaces import Block, Buffer, Replica, StateSlice, Strategy, Worker
+from manyhands.launch.transfer.messages import message_type
 from manyhands.models.loss_terms import added
-from manyhands.training.checkpoints import migrations
+from manyhands.training.checkpoints import checkpoint, migrations
+from manyhands.training.checkpoints.schema import CommonState, RankState
 from manyhands.training.checkpoints.whole_model import block_of, described, differs
-from manyhands.training.json_collectives import gather
+from manyhands.training.json_collectives import first_decides, gather
 from manyhands.training.run import replicas
 from manyhands.training.sampling.sampler import worker_seed
+
+#: `StateSlice.lo` and `StateSlice.hi` of state that belongs to a parameter as a whole, such as Adam's step count.
+_WHOLE = -1
+
+
+@message_type
+class CheckpointChoice(NamedTuple):
+    """The checkpoint that rank 0 has loaded."""
+
+    path: str
+    manifest_sum: str
+    skipped: list[tuple[str, str]]  # as `Checkpoint.skipped`
+
+
+def load_on_all_ranks(
+    comm: Communicator, load: Callable[[], checkpoint.Checkpoint | None], *, own_folder: Path | None = None
+) -> checkpoint.Checkpoint | None:
+    """Call ``load`` on rank 0, and load the same checkpoint on all other ranks. Collective.
+
+    They look for it under rank 0's path, or by its name in ``own_folder``. A format that is too new is rejected.
+    """
+    loaded: checkpoint.Checkpoint | None = None
+
+    def choose() -> CheckpointChoice | None:
+        nonlocal loaded
+        if (loaded := load()) is None:
+            return None
+        skipped = [(str(path), reason) for path, reason in loaded.skipped]
+        return CheckpointChoice(str(loaded.path), checkpoint.manifest_sum(loaded.path), skipped)
+
+    choice: CheckpointChoice | None = first_decides(comm, choose)
+    if choice is None:
+        return None
+    if loaded is None:
+        path = Path(choice.path) if own_folder is None else own_folder / Path(choice.path).name
+        skipped = tuple((Path(damaged), reason) for damaged, reason in choice.skipped)
+        loaded = replace(checkpoint.load_same(path, choice.manifest_sum), skipped=skipped)
+    migrations.check_format(loaded.state.get("format", 1), loaded.path)
+    return loaded
 
 
 def collect(
@@ -45,17 +77,13 @@ def collect(
     *,
     device: str,
     since: list[Any],
-    shared: Mapping[str, Any],
-) -> dict[str, Any] | None:
-    """Return the whole state on rank 0, None elsewhere. Collective.
-
-    ``since`` is this rank's loss since the last record; ``shared`` are entries that are the same for all ranks.
-    """
+) -> CommonState | None:
+    """Return the state on rank 0, None elsewhere; ``since`` is this rank's loss since the last record. Collective."""
     replica = worker.replica
     # If all workers hold the same state, rank 0's is enough.
     holds = replicas(comm).rank == 0 or not (strategy.identical and strategy.parameters == "own")
     optimizer = whole_optimizer_state(replica, comm, holds=holds)
-    own = {
+    own: RankState = {
         "generators": random_state.capture(device, own_process=own_process(comm)),
         "buffers": {b.name: x.clone() for b in replica.places if (x := b.tensor) is not None},
         "strategy": worker.state_dict(),
@@ -66,7 +94,6 @@ def collect(
     if everybody is None:
         return None
     return {
-        **shared,
         "workers": comm.size,
         "mesh": str(comm.mesh),
         **migrations.describe_strategy(strategy),
@@ -121,7 +148,7 @@ def assemble(slices: Sequence[tuple[StateSlice, Mapping[str, Block]]]) -> list[l
     whole: dict[tuple[str, str], Tensor] = {}
     parts: dict[tuple[str, str], list[tuple[StateSlice, Block | None]]] = {}
     for s, blocks in slices:
-        if s.lo == -1:
+        if s.lo == _WHOLE:
             whole.setdefault((s.parameter, s.key), s.values)
         else:
             parts.setdefault((s.parameter, s.key), []).append((s, blocks.get(s.parameter)))
@@ -144,7 +171,7 @@ def assemble(slices: Sequence[tuple[StateSlice, Mapping[str, Block]]]) -> list[l
 def _slice(parameter: str, key: str, values: Tensor, blocks: Mapping[str, Block]) -> StateSlice:
     """Return this rank's part of a whole state tensor."""
     if not values.dim():
-        return StateSlice(parameter, key, -1, -1, values)
+        return StateSlice(parameter, key, _WHOLE, _WHOLE, values)
     if parameter in blocks:
         values = values.view(-1)[blocks[parameter].places()]
     return StateSlice(parameter, key, 0, values.numel(), values)
@@ -160,7 +187,7 @@ def _put_buffers(places: Sequence[Buffer], kept: Mapping[str, Tensor] | Sequence
 
 
 def restore(
-    state: dict[str, Any], worker: Worker, strategy: Strategy, comm: Communicator, schedule: Any, *, device: str
+    state: CommonState, worker: Worker, strategy: Strategy, comm: Communicator, schedule: Any, *, device: str
 ) -> list[Any]:
     """Restore a collected state on this rank, except the parameters, which are loaded with the model.
 
@@ -170,7 +197,7 @@ def restore(
     replica.load_optimizer_state(own_optimizer_state(state["optimizer"], replica.blocks))
     if schedule is not None and state["schedule"] is not None:
         schedule.load_state_dict(state["schedule"])
-        put_hyperparameters(schedule.optimizer, state["groups"])
+        put_hyperparameters(schedule.optimizer, state["groups"] or [])
     same_mesh = state["workers"] == comm.size and state.get("mesh", str(comm.mesh)) == str(comm.mesh)
     if same_mesh and migrations.is_same_strategy(state, strategy):
         own = state["ranks"][comm.rank]
@@ -187,7 +214,7 @@ def restore(
     return [sum(total for total, *_ in everybody), sum(counted for _, counted, *_ in everybody), terms]
 
 
-def restore_after_join(state: dict[str, Any], worker: Worker, comm: Communicator, *, seed: int, step: int) -> None:
+def restore_after_join(state: CommonState, worker: Worker, comm: Communicator, *, seed: int, step: int) -> None:
     """After `restore` on a team that has grown: continue random streams, buffers and the strategy. Collective."""
     is_new = comm.rank >= state["workers"]
     own = state["ranks"][0 if is_new else comm.rank]
@@ -196,5 +223,5 @@ def restore_after_join(state: dict[str, Any], worker: Worker, comm: Communicator
     else:
         random_state.restore(own["generators"], "cpu", own_process=own_process(comm))
         _put_buffers(worker.replica.places, own["buffers"], "cpu")
-        worker.replica.load_format_state(own["format"])
+        worker.replica.load_format_state(own.get("format", {}))
     worker.take_over(own["strategy"], is_new=is_new)

@@ -14,10 +14,10 @@ import torch
 from manyhands._internal.files import replacing
 from manyhands.errors import BadInput, DamagedFile
 from manyhands.strategies.common import buffers as buffer_policy
-from manyhands.training.checkpoints import checkpoint, migrations, run_state
+from manyhands.training.checkpoints import checkpoint, run_state
 from manyhands.training.checkpoints.compatibility import Signature, check_same_model, check_same_run, origin
+from manyhands.training.checkpoints.schema import TrainEntries, TrainState, is_from_user_loop
 from manyhands.training.checkpoints.whole_model import averaged_model, part, together
-from manyhands.training.json_collectives import first_decides
 from manyhands.training.logging.run_log import MetricsLog
 from manyhands.training.run import ResumePoint, Run, device_of, replicas
 from manyhands.training.sampling.sampler import Cursor
@@ -41,25 +41,21 @@ def resume(run: Run) -> None:
     """Resume from the newest good checkpoint in the run's folder. Collective: rank 0 chooses it, all ranks read it."""
     assert run.options.out is not None
     comm, folder = run.comm, Path(run.options.out) / "checkpoints"
-    loaded: checkpoint.Checkpoint | None = None
-
-    def choose() -> list[Any]:
-        nonlocal loaded
-        loaded = checkpoint.load_newest(folder)
-        return [loaded.path.name, checkpoint.manifest_sum(loaded.path), [why for _, why in loaded.skipped]]
-
-    name, manifest, skipped = first_decides(comm, choose)
-    if loaded is None:
-        loaded = checkpoint.load_same(folder / name, manifest)
-    migrations.check_format(loaded.state.get("format", 1), loaded.path)
-    if "loop" in loaded.state:
-        raise BadInput(f"The checkpoint {loaded.path} belongs to a script's own loop. Continue it with worker.load().")
+    loaded = run_state.load_on_all_ranks(comm, lambda: checkpoint.load_newest(folder), own_folder=folder)
+    assert loaded is not None
+    if is_from_user_loop(loaded.state):
+        raise BadInput(
+            f"The checkpoint {loaded.path} belongs to a script's own loop, whose optimizer and position in the data "
+            "mh.train cannot continue. Continue it with worker.load(), or start a new run from its weights: call "
+            f"safetensors.torch.load_model(model, {str(loaded.path / checkpoint.MODEL)!r}), and train "
+            "Task(model=model) in another folder."
+        )
     if "origin" not in loaded.state:
         raise BadInput(f"The checkpoint {loaded.path} was written by an older manyhands; this one cannot resume it.")
     own_state, blocks = run.setup.model.state_dict(), run.replica.blocks
     buffers = {b.name: b for b in run.replica.places}
     check_same_model(_expected_shapes(loaded.model, run), loaded.model, source=loaded.path)
-    saved = loaded.state
+    saved: TrainState = loaded.state
     cursor = Cursor(*saved["cursor"])
     check_same_run(saved["origin"], _origin(run), cursor, source=loaded.path)
     # Memory that several workers share needs one writer. If the model is split, all ranks write, and the same values.
@@ -99,7 +95,7 @@ def resume(run: Run) -> None:
         run.progress.history.pop()  # the epoch goes on, and so do its sums
         run.progress.cut_short = False
     run.progress.since.begin(*since)
-    run.checkpoints.resumed = ResumePoint(cursor.step, str(loaded.path), skipped)
+    run.checkpoints.resumed = ResumePoint(cursor.step, str(loaded.path), [reason for _, reason in loaded.skipped])
     comm.barrier()
 
 
@@ -111,23 +107,20 @@ def save(run: Run, cursor: Cursor, metrics: MetricsLog) -> str | None:
     run.replica.rest()
     parameters = run.worker.consensus()
     agreed = buffer_policy.agree(run.replica.places, replicas(run.comm), run.plan.buffers)  # type: ignore[arg-type]
+    entries = TrainEntries(
+        origin=_origin(run),
+        cursor=list(cursor),
+        place=run.sampler.place(cursor),
+        history=list(run.progress.history),
+        trained_s=run.timing.trained_s,
+        cut_short=run.progress.cut_short,
+        skipped=run.progress.skipped,
+    )
+    if run.replica.loss_scale is not None:
+        entries["loss_scale"] = run.replica.loss_scale.state()
+    device = device_of(run.plan, run.comm)
     collected = run_state.collect(
-        run.worker,
-        strategy,
-        run.comm,
-        run.schedule,
-        device=device_of(run.plan, run.comm),
-        since=run.progress.since.state(),
-        shared={
-            "origin": _origin(run),
-            "cursor": list(cursor),
-            "place": run.sampler.place(cursor),
-            "history": list(run.progress.history),
-            "trained_s": run.timing.trained_s,
-            "cut_short": run.progress.cut_short,
-            "skipped": run.progress.skipped,
-            **({} if run.replica.loss_scale is None else {"loss_scale": run.replica.loss_scale.state()}),
-        },
+        run.worker, strategy, run.comm, run.schedule, device=device, since=run.progress.since.state()
     )
     averaged = averaged_model(run, agreed)
     with run.replica.using(parameters, agreed) as model:
@@ -142,7 +135,7 @@ def save(run: Run, cursor: Cursor, metrics: MetricsLog) -> str | None:
                 Path(run.options.out) / "checkpoints",
                 cursor.step,
                 model=values,
-                state=collected,
+                state={**entries, **collected},
                 ema=averaged,
                 keep=run.options.keep,
                 best=None if best is None else best.step,

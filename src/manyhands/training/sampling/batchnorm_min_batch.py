@@ -31,15 +31,13 @@ def fewest(task: Task, model: nn.Module, splits: Splits, workers: int, micro_bat
 
 
 def _fails_on_one(task: Task, model: nn.Module, splits: Splits) -> bool:
-    generators = random_state.states()
     try:
-        inputs, target = tree_map_only(Tensor, Tensor.cpu, splits.train.rows(torch.tensor([0])))
-        with torch.no_grad():
-            copied(model).cpu().train()(*arguments(inputs, target, task.loss))
+        with random_state.preserve():
+            inputs, target = tree_map_only(Tensor, Tensor.cpu, splits.train.rows(torch.tensor([0])))
+            with torch.no_grad():
+                copied(model).cpu().train()(*arguments(inputs, target, task.loss))
     except Exception as e:  # a worker will report any other error
         return isinstance(e, ValueError) and "more than 1 value per channel" in str(e)
-    finally:
-        random_state.put_states(generators)
     return False
 
 

@@ -8,26 +8,25 @@ from __future__ import annotations
 
 import contextlib
 import zlib
-from collections.abc import Iterable, Iterator, Sequence
-from itertools import islice, repeat
-from typing import Any, NamedTuple, TypeVar
+from collections.abc import Sequence
+from typing import Any, NamedTuple
 
 import torch
 from torch.utils.data import BatchSampler, DistributedSampler, RandomSampler, SequentialSampler
 
 from manyhands.data.loaders import random_state
+from manyhands.data.loaders.order import list_samplers
+from manyhands.data.loaders.random_state import GeneratorStates, RandomScope
 
-T = TypeVar("T")
 
+class CommonDraws(RandomScope):
+    """A `RandomScope` that begins with ``state``, a result of `random_state.capture` that all workers share.
 
-class CommonDraws:
-    """Inside ``with``, torch's, Python's and NumPy's generators have a state that is the same on all workers.
-
-    So do the generators in ``own``, which pairs each with its state. A generator that was in that state anyway, as on
-    worker 0, stays where the draws have left it. So that worker draws exactly what a single process would.
-
-    With ``is_torch_only``, Python's and NumPy's generators, whose states are slow to copy, stay as they are.
+    It includes the generators in ``own``, which pairs each with its state. A generator that was in the scope's state
+    anyway, as on worker 0, stays where the draws have left it. So that worker draws what a single process would.
     """
+
+    _on_entry: GeneratorStates  # the scope's own states at the entry to the current block
 
     def __init__(
         self,
@@ -36,56 +35,28 @@ class CommonDraws:
         *,
         is_torch_only: bool = False,
     ) -> None:
-        self._generators = [generator for generator, _ in own]
-        self._is_torch_only = is_torch_only
-        self._outside = _get_states(self._generators, is_torch_only=is_torch_only)
-        random_state.restore(state, "cpu", own_process=not is_torch_only)
-        self._inside = (*_get_states((), is_torch_only=is_torch_only), *(own_state for _, own_state in own))
-        _set_states(self._generators, self._outside)
-        self._depth = 0
+        super().__init__([generator for generator, _ in own], is_torch_only=is_torch_only)
+        self._initial = state
+        self._initial_extra = own
 
-    def __enter__(self) -> None:
-        self._depth += 1
-        if self._depth == 1:
-            self._outside = _get_states(self._generators, is_torch_only=self._is_torch_only)
-            _set_states(self._generators, self._inside)
+    def _set_initial_states(self) -> None:
+        random_state.restore(self._initial, "cpu", own_process=not self._is_torch_only)
+        for generator, state in self._initial_extra:
+            generator.set_state(state)
+        self._on_entry = self._get_states()
 
-    def __exit__(self, *_: object) -> None:
-        self._depth -= 1
-        if not self._depth:
-            before = self._inside
-            self._inside = _get_states(self._generators, is_torch_only=self._is_torch_only)
-            triples = zip(self._outside, before, self._inside, strict=True)
-            _set_states(self._generators, tuple(after if _same(own, was) else own for own, was, after in triples))
-
-    def of(self, items: Iterable[T], block: int | Iterable[int]) -> Iterator[T]:
-        """Iterate over ``items``, of which ``block`` at a time are made inside; it may be a series of sizes."""
-        with self:
-            iterator = iter(items)
-        # islice calls iter() on its argument, which would rewind a loader that is its own iterator.
-        return self._iter_blocks(iter(iterator.__next__, object()), repeat(block) if isinstance(block, int) else block)
-
-    def _iter_blocks(self, iterator: Iterator[T], sizes: Iterable[int]) -> Iterator[T]:
-        for size in sizes:
-            with self:
-                drawn = list(islice(iterator, size))
-            yield from drawn
-            if len(drawn) < size:
-                return
-
-
-def _get_states(generators: Sequence[torch.Generator], *, is_torch_only: bool = False) -> tuple[Any, ...]:
-    shared = (torch.get_rng_state(), None, None) if is_torch_only else random_state.states()
-    return *shared, *(generator.get_state() for generator in generators)
-
-
-def _set_states(generators: Sequence[torch.Generator], states: tuple[Any, ...]) -> None:
-    if states[1] is None:
-        torch.set_rng_state(states[0])
-    else:
-        random_state.put_states(states)
-    for generator, state in zip(generators, states[3:], strict=True):
-        generator.set_state(state)
+    def _choose_states_after(self, inside: GeneratorStates) -> GeneratorStates:
+        outside, on_entry = self._outside, self._on_entry
+        self._on_entry = inside
+        extra = zip(outside.extra, on_entry.extra, inside.extra, strict=True)
+        return GeneratorStates(
+            torch=inside.torch if _same(outside.torch, on_entry.torch) else outside.torch,
+            python=inside.python if _same(outside.python, on_entry.python) else outside.python,
+            numpy=inside.numpy if _same(outside.numpy, on_entry.numpy) else outside.numpy,
+            extra=tuple(
+                (generator, after if _same(own, before) else own) for (generator, own), (_, before), (_, after) in extra
+            ),
+        )
 
 
 def _same(a: Any, b: Any) -> bool:
@@ -121,9 +92,8 @@ class BatchOrder:
         self.state = self.current()
 
     def _find_parts(self) -> list[Any]:
-        batch_sampler = getattr(self._loader, "batch_sampler", None)
-        sampler = getattr(self._loader, "sampler", None)
-        return [self._loader, sampler, batch_sampler, getattr(batch_sampler, "sampler", None)]
+        loader = self._loader
+        return [loader, getattr(loader, "sampler", None), *list_samplers(getattr(loader, "batch_sampler", None))]
 
     @property
     def generators(self) -> list[torch.Generator]:
@@ -203,15 +173,9 @@ class BatchOrder:
         is_torch_only = is_sampler_only and batches is BatchSampler and samples in (RandomSampler, SequentialSampler)
         return CommonDraws(state["shared"], own, is_torch_only=is_torch_only)
 
-    @contextlib.contextmanager
-    def undo_draws(self) -> Iterator[None]:
-        """Restore all generators at the end of the block."""
-        generators = self.generators
-        before = _get_states(generators)
-        try:
-            yield
-        finally:
-            _set_states(generators, before)
+    def undo_draws(self) -> contextlib.AbstractContextManager[None]:
+        """Restore all generators, also the loader's own, at the end of the block."""
+        return random_state.preserve(self.generators)
 
 
 def vary_state(state: dict[str, Any], variation: int) -> dict[str, Any]:

@@ -1,0 +1,95 @@
+"""The training state in a checkpoint, for both loops. The field names are the keys in ``state.json``.
+
+    mh.train         `TrainState`      = `CommonState` + `TrainEntries`
+    worker.save()    `UserLoopState`   = `CommonState` + `OptimizerEntries` + ``loop``
+
+Both store the weights in the same file, so either loop can start from the other's. The rest cannot be carried over:
+`mh.train` counts samples in an order of its own, whereas a user's loop has the positions of its loaders, and its own
+optimizers and schedulers. Keys marked `NotRequired` are missing in some older checkpoints.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Container
+from typing import Any, NotRequired, TypedDict
+
+from torch import Tensor
+
+
+class RankState(TypedDict):
+    """What differs between ranks."""
+
+    generators: dict[str, Any]  # `random_state.capture`
+    buffers: dict[str, Tensor]  # older checkpoints have a list
+    strategy: dict[str, Any]  # `Worker.state_dict`
+    format: NotRequired[dict[str, Any]]  # of a simulated number format
+    since: list[Any]  # the loss since the last record (`Since.state`)
+
+
+class StrategyEntries(TypedDict):
+    """Which strategy wrote the checkpoint; see `migrations`."""
+
+    format: NotRequired[int]
+    strategy: str
+    defaults: NotRequired[dict[str, list[str]]]
+
+
+class CommonState(StrategyEntries):
+    """One optimizer and the workers that run it (`run_state.collect`)."""
+
+    workers: int
+    mesh: NotRequired[str]
+    optimizer: list[list[Any]]  # ``[parameter, key, values]`` with whole tensors, so that any number of workers fits
+    schedule: dict[str, Any] | None  # the learning-rate schedule's own state
+    groups: list[dict[str, Any]] | None  # the hyperparameters of each parameter group, as the schedule left them
+    ranks: list[RankState]
+
+
+class TrainEntries(TypedDict):
+    """What `mh.train` adds."""
+
+    origin: dict[str, Any]  # which run this is (`compatibility.origin`)
+    cursor: list[int]  # the fields of the sampler's `Cursor`
+    place: NotRequired[Any]  # in a stream
+    history: list[dict[str, Any]]
+    trained_s: float  # time spent in steps so far, on rank 0
+    cut_short: bool  # the last record was made because the run ended, not because it was due
+    skipped: NotRequired[int]  # steps whose loss was not finite
+    loss_scale: NotRequired[Any]  # only with float16
+
+
+class TrainState(CommonState, TrainEntries):
+    """The state in a checkpoint of `mh.train`."""
+
+
+class OptimizerEntries(TypedDict):
+    """What a user's loop adds for each optimizer."""
+
+    kind: str  # `compatibility.optimizer_name`
+    options: list[dict[str, Any]]  # the hyperparameters of each parameter group
+    steps: int
+
+
+class UserOptimizerState(CommonState, OptimizerEntries):
+    """The state of one optimizer of a user's loop."""
+
+
+class UserLoopEntries(TypedDict):
+    """What a user's loop holds beside its first optimizer."""
+
+    optimizers: list[UserOptimizerState]  # all further ones
+    loaders: list[dict[str, Any]]
+    others: list[Any]  # schedulers and other prepared objects
+    values: dict[str, Any]  # the keyword arguments of `worker.save`
+    draws_alike: NotRequired[bool]  # `RandomStreams.are_alike`
+
+
+class UserLoopState(UserOptimizerState):
+    """The state in a checkpoint of `worker.save`."""
+
+    loop: UserLoopEntries
+
+
+def is_from_user_loop(keys: Container[str]) -> bool:
+    """Return whether a state with these keys was written by `worker.save`, and not by `mh.train`."""
+    return "loop" in keys
