@@ -57,7 +57,7 @@ def _encode(value: Any, path: tuple[str, ...], tensors: dict[str, Tensor], recor
     if isinstance(value, float):
         return float(value) if math.isfinite(value) else {"$float": repr(float(value))}
     if records.get(name := type(value).__name__) is type(value):
-        names = value._fields if hasattr(value, "_fields") else [field.name for field in dataclasses.fields(value)]
+        names = _list_fields(value)
         return {"$record": [name, {key: _encode(getattr(value, key), (*path, key), tensors, records) for key in names}]}
     if isinstance(value, list | tuple):
         items = [_encode(item, (*path, str(i)), tensors, records) for i, item in enumerate(value)]
@@ -72,6 +72,11 @@ def _encode(value: Any, path: tuple[str, ...], tensors: dict[str, Tensor], recor
         f"State {'/'.join(path) or 'given'} is a {kind}: a checkpoint or a message between workers can hold only "
         "tensors, numbers, text, True/False/None, lists, tuples and dicts. Convert it to one of those first."
     )
+
+
+def _list_fields(record: Any) -> list[str]:
+    """Return the field names of a dataclass or named tuple."""
+    return list(getattr(record, "_fields", ())) or [field.name for field in dataclasses.fields(record)]
 
 
 def _key(key: Any, path: tuple[str, ...]) -> Any:
