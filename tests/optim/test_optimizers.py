@@ -167,7 +167,7 @@ def test_optimizer_instance_is_rejected_with_the_factory_to_use():
 
 
 @pytest.mark.parametrize(
-    ("spec", "said"),
+    ("spec", "message"),
     [
         ("sdg", "Did you mean 'sgd'"),
         ("sgd(momentun=0.9)", "Did you mean 'momentum'"),
@@ -178,10 +178,10 @@ def test_optimizer_instance_is_rejected_with_the_factory_to_use():
         (0.1, "functools.partial(torch.optim.AdamW, lr=1e-3)"),
     ],
 )
-def test_invalid_optimizer_is_rejected_with_a_reason(spec: object, said: str):
+def test_invalid_optimizer_is_rejected_with_a_reason(spec: object, message: str):
     with pytest.raises(BadInput) as e:
         trial(spec)  # type: ignore[arg-type]
-    assert said in str(e.value)
+    assert message in str(e.value)
 
 
 @pytest.mark.parametrize("spec", ["lbfgs", "lbfgs(max_iter=1, line_search_fn='strong_wolfe')"])

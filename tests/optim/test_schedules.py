@@ -34,20 +34,20 @@ def test_every_listed_name_builds(name: str, optimizer: Optimizer):
 
 
 def rates(schedule: lrs.LRScheduler, optimizer: Optimizer, steps: int) -> list[float]:
-    found = []
+    actual = []
     for _ in range(steps):
-        found.append(optimizer.param_groups[0]["lr"])
+        actual.append(optimizer.param_groups[0]["lr"])
         optimizer.step()
         schedule.step()
-    return found
+    return actual
 
 
 def test_cosine_is_torchs_and_falls_over_the_whole_run(optimizer: Optimizer):
     schedule = build("cosine", optimizer, steps=8)
-    found = [*rates(schedule, optimizer, 8), optimizer.param_groups[0]["lr"]]
+    actual = [*rates(schedule, optimizer, 8), optimizer.param_groups[0]["lr"]]
     other = torch.optim.SGD([nn.Parameter(torch.zeros(1))], lr=1.0)
-    assert found[:8] == rates(lrs.CosineAnnealingLR(other, T_max=8), other, 8)
-    assert found[-1] == 0
+    assert actual[:8] == rates(lrs.CosineAnnealingLR(other, T_max=8), other, 8)
+    assert actual[-1] == 0
 
 
 def test_a_stated_length_is_kept(optimizer: Optimizer):
@@ -64,7 +64,7 @@ def live(optimizer: Optimizer) -> lrs.LRScheduler:
 
 
 @pytest.mark.parametrize(
-    ("spec", "said"),
+    ("spec", "message"),
     [
         ("cosin", "Did you mean 'cosine'"),
         ("step(size=3)", "no option of schedule step named 'size'"),
@@ -76,10 +76,10 @@ def live(optimizer: Optimizer) -> lrs.LRScheduler:
         (5, "functools.partial(torch.optim.lr_scheduler.StepLR"),
     ],
 )
-def test_invalid_schedule_is_rejected_with_a_reason(spec: object, said: str, optimizer: Optimizer):
+def test_invalid_schedule_is_rejected_with_a_reason(spec: object, message: str, optimizer: Optimizer):
     with pytest.raises(BadInput) as e:
         build(spec, optimizer)  # type: ignore[arg-type]
-    assert said in str(e.value)
+    assert message in str(e.value)
 
 
 def test_schedule_instance_is_rejected(optimizer: Optimizer):

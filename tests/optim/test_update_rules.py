@@ -64,8 +64,8 @@ def test_parameters_and_state_are_torchs_bit_for_bit(name, dtype, seed, numel):
 
 def state_of(optimizer, parameter):
     """But for the count of steps: vectors, then numbers."""
-    found = {name: x for name, x in optimizer.state[parameter].items() if name != "step" and x is not None}
-    return dict(sorted(found.items(), key=lambda item: item[1].dim() == 0))
+    torch_state = {name: x for name, x in optimizer.state[parameter].items() if name != "step" and x is not None}
+    return dict(sorted(torch_state.items(), key=lambda item: item[1].dim() == 0))
 
 
 def test_there_is_a_rule_for_every_optimizer_that_works_element_by_element():

@@ -78,15 +78,15 @@ def tokens(outputs: torch.Tensor, target: torch.Tensor) -> tuple[torch.Tensor, f
 def test_what_is_announced_is_final_complete_and_in_order(bucket_B, micro_batches, loss, n):
     made = replica(micro_batches, loss, bucket_B)
     for _ in range(3):  # hooks of an earlier step must not speak again
-        said = []
+        calls = []
 
-        def ready(i, lo, hi, loss, count, said=said):
-            said.append((i, lo, hi, made.pieces[i].grad[lo:hi].clone(), float(loss), count))
+        def ready(i, lo, hi, loss, count, calls=calls):
+            calls.append((i, lo, hi, made.pieces[i].grad[lo:hi].clone(), float(loss), count))
 
         loss_now, count_now = made.gradients(batch(n), ready)
-        assert [s[:3] for s in said] == buckets.cut_into_buckets(made.pieces, made.spans, bucket_B)
-        assert made.runs == len(said)
-        for i, lo, hi, gradient, loss_then, count_then in said:
+        assert [s[:3] for s in calls] == buckets.cut_into_buckets(made.pieces, made.spans, bucket_B)
+        assert made.runs == len(calls)
+        for i, lo, hi, gradient, loss_then, count_then in calls:
             assert torch.equal(gradient, made.pieces[i].grad[lo:hi])
             assert (loss_then, count_then) == (float(loss_now), count_now)
 

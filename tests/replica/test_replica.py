@@ -210,9 +210,9 @@ def test_every_worker_starts_with_rank_0s_buffers_of_any_dtype(value):
         replica(model, comm)
         return model.given.clone()
 
-    for found in SimulatedWorld(3).run(run):
-        assert found.dtype == value.dtype
-        assert torch.equal(found.resolve_conj(), value.resolve_conj())
+    for result in SimulatedWorld(3).run(run):
+        assert result.dtype == value.dtype
+        assert torch.equal(result.resolve_conj(), value.resolve_conj())
 
 
 def test_unshareable_buffer_is_rejected_by_name():

@@ -241,16 +241,16 @@ def test_state_has_torchs_names_shapes_and_values(maker):
         for p, q in zip(theirs.parameters(), model.parameters(), strict=True):
             p.grad = q.grad.clone(memory_format=torch.preserve_format)
         expected.step()
-    found = {(s.parameter, s.key): s for s in replica.optimizer_state() if s.key != "used"}
+    actual = {(s.parameter, s.key): s for s in replica.optimizer_state() if s.key != "used"}
     wanted = {
         (name, key): (value, p)
         for name, p in theirs.named_parameters()
         for key, value in expected.state[p].items()
         if value is not None
     }
-    assert found.keys() == wanted.keys()
+    assert actual.keys() == wanted.keys()
     for name, (value, p) in wanted.items():
-        s = found[name]
+        s = actual[name]
         assert s.values.dtype == value.dtype
         if value.dim():
             assert (s.lo, s.hi) == (0, p.numel())

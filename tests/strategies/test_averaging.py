@@ -294,8 +294,8 @@ def test_local_is_the_naive_loop_over_p_models(every, shares, optimizer, policy)
 
 def test_state_is_averaged_or_not():
     spec = problem(optimizer="momentum", batches=STEPS)
-    found = [run(f"local(every=2, state={p!r})", "shared", 3, spec)[1] for p in ("local", "average", "reset")]
-    for a, b in itertools.combinations(found, 2):
+    actual = [run(f"local(every=2, state={p!r})", "shared", 3, spec)[1] for p in ("local", "average", "reset")]
+    for a, b in itertools.combinations(actual, 2):
         assert torch.equal(a["parameters"][2], b["parameters"][2])  # the first meeting
         assert not torch.equal(a["parameters"][3], b["parameters"][3])
 
@@ -576,8 +576,8 @@ def test_with_momentum_it_is_the_naive_loop_of_eamsgd(every, mode, on):
 )
 def test_a_centre_larger_than_any_buffer_goes_round(size, on):
     """The last worker's message is on its way while the first trains; on shared memory it does not fit into a ring."""
-    found = run_ranks(large_centre, size, on=on, timeout_s=30)
-    assert all(torch.equal(f, found[0]) for f in found)
+    actual = run_ranks(large_centre, size, on=on, timeout_s=30)
+    assert all(torch.equal(f, actual[0]) for f in actual)
 
 
 def large_centre(comm):
@@ -696,8 +696,8 @@ def test_order_and_repeated_tasks_change_no_bit_and_a_retried_one_counts_once(dr
     total, count = reduce_parts([result(task) for task in range(tasks)], tasks)
     came = [*range(tasks), *again]
     random.shuffle(came)
-    found, counted = reduce_parts([result(task) for task in came], tasks)
-    assert torch.equal(found, total)
+    actual, counted = reduce_parts([result(task) for task in came], tasks)
+    assert torch.equal(actual, total)
     assert counted == count == 2 * tasks
 
 
@@ -883,11 +883,11 @@ BAD = {
 }
 
 
-@pytest.mark.parametrize(("text", "said"), BAD.items())
-def test_out_of_range_option_is_rejected_with_the_range(text, said):
+@pytest.mark.parametrize(("text", "message"), BAD.items())
+def test_out_of_range_option_is_rejected_with_the_range(text, message):
     with pytest.raises(BadInput) as e:
         strategy_from(text)
-    assert said in str(e.value)
+    assert message in str(e.value)
 
 
 @pytest.mark.parametrize("text", [*FAMILY, *RESUMED, "elastic(momentum=0.5)"])
@@ -908,9 +908,9 @@ def setting(workers: int, *, elementwise: bool = True, stateless: bool = True, c
 
 def test_unstable_alpha_is_rejected_with_a_working_value():
     strategy = strategy_from("elastic(alpha=0.9)")
-    (found,) = strategy.problems(setting(4))
-    assert "2/(workers + 1) = 0.4" in found.rule
-    assert "0.225" in found.cure
+    (actual,) = strategy.problems(setting(4))
+    assert "2/(workers + 1) = 0.4" in actual.rule
+    assert "0.225" in actual.cure
     assert not strategy.problems(setting(1))
     assert not strategy_from("elastic(alpha=0.9, mode='round_robin')").problems(setting(4))
     for workers in range(1, 65):
@@ -920,13 +920,13 @@ def test_unstable_alpha_is_rejected_with_a_working_value():
 
 
 def test_double_momentum_is_rejected():
-    (found,) = strategy_from("elastic(momentum=0.9)").problems(setting(2, stateless=False))
-    assert "EAMSGD" in found.rule
+    (actual,) = strategy_from("elastic(momentum=0.9)").problems(setting(2, stateless=False))
+    assert "EAMSGD" in actual.rule
 
 
 def test_state_that_cannot_be_averaged_is_rejected():
-    (found,) = strategy_from("local(state='average')").problems(setting(2, elementwise=False))
-    assert "reset" in found.cure
+    (actual,) = strategy_from("local(state='average')").problems(setting(2, elementwise=False))
+    assert "reset" in actual.cure
     assert not strategy_from("local(state='average')").problems(setting(1, elementwise=False))
 
 

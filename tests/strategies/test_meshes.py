@@ -42,10 +42,10 @@ def test_the_global_norm_counts_every_element_once_on_a_mesh_of_two_axes(sliced)
             bounds.append((group.rank * n // group.size, (group.rank + 1) * n // group.size) if sliced else (0, n))
         return global_norm(made, comm, bounds, sliced=sliced), expected
 
-    found = SimulatedWorld(4).run(run)
-    for norm, expected in found:
+    results = SimulatedWorld(4).run(run)
+    for norm, expected in results:
         torch.testing.assert_close(norm, expected)
-        assert torch.equal(norm, found[0][0])
+        assert torch.equal(norm, results[0][0])
 
 
 def test_average_is_weighted_within_each_buffers_group():

@@ -25,14 +25,14 @@ def steps(change, *, size=3, count=3, samples=lambda rank: rank, **buffers):
     def run(comm):
         model = Model(**{name: None if x is None else x.clone() for name, x in buffers.items()})
         state = running_state(lambda: buffers_of(model), comm, "auto")
-        found = []
+        snapshots = []
         for step in range(count):
             state.begin()
             if samples(comm.rank):
                 change(model, comm.rank, step)
             state.join(samples(comm.rank))
-            found.append({name: x.clone() for name, x in model.named_buffers()})
-        return found, comm.counters.sent_B("state")
+            snapshots.append({name: x.clone() for name, x in model.named_buffers()})
+        return snapshots, comm.counters.sent_B("state")
 
     return SimulatedWorld(size).run(run)
 
@@ -49,11 +49,11 @@ def replace(model, rank, step):
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.float64, torch.complex64])
 def test_what_workers_change_by_their_samples_becomes_the_weighted_mean(change, dtype):
     """Of 0, 1 and 2 samples; who had none takes what the others have."""
-    for found, _ in steps(change, mean=torch.zeros(2, 2, dtype=dtype)):
+    for snapshots, _ in steps(change, mean=torch.zeros(2, 2, dtype=dtype)):
         for step in range(3):
             wanted = torch.full((2, 2), 10 * step + 5 / 3).to(dtype)
             torch.testing.assert_close(
-                found[step]["mean"], wanted, rtol=1e-6 if dtype is not torch.bfloat16 else 0, atol=0
+                snapshots[step]["mean"], wanted, rtol=1e-6 if dtype is not torch.bfloat16 else 0, atol=0
             )
 
 
@@ -64,9 +64,9 @@ def test_identical_buffers_are_neither_changed_nor_sent():
         model.table = third * (step + 1)
         model.mask = torch.full((2, 2), float("-inf")).triu(1)
 
-    for found, sent_B in steps(change, samples=lambda rank: 1 + rank, table=torch.zeros(2), mask=None):
+    for snapshots, sent_B in steps(change, samples=lambda rank: 1 + rank, table=torch.zeros(2), mask=None):
         assert sent_B == 0
-        assert torch.equal(found[2]["table"], third * 3)
+        assert torch.equal(snapshots[2]["table"], third * 3)
 
 
 def test_equal_numbers_have_themselves_for_a_mean():
@@ -76,17 +76,17 @@ def test_equal_numbers_have_themselves_for_a_mean():
         model.alike = torch.full((3,), 0.1) * (step + 1)
         model.alike[0] = rank
 
-    for found, sent_B in steps(change, samples=lambda rank: 3 + rank, alike=torch.zeros(3)):
+    for snapshots, sent_B in steps(change, samples=lambda rank: 3 + rank, alike=torch.zeros(3)):
         assert sent_B
-        assert torch.equal(found[2]["alike"][1:], torch.full((2,), 0.1) * 3)
+        assert torch.equal(snapshots[2]["alike"][1:], torch.full((2,), 0.1) * 3)
 
 
 def test_a_table_that_each_makes_as_long_as_it_needs_is_its_own():
     def change(model, rank, step):
         model.table = torch.ones(2 + rank * step)
 
-    for rank, (found, _) in enumerate(steps(change, samples=lambda rank: 1, count=6, table=torch.zeros(1))):
-        assert [len(each["table"]) for each in found] == [2 + rank * step for step in range(6)]
+    for rank, (snapshots, _) in enumerate(steps(change, samples=lambda rank: 1, count=6, table=torch.zeros(1))):
+        assert [len(each["table"]) for each in snapshots] == [2 + rank * step for step in range(6)]
 
 
 def test_of_whole_numbers_worker_0s_count():
@@ -97,9 +97,9 @@ def test_of_whole_numbers_worker_0s_count():
         model.begun.fill_(True)
 
     values = {"place": torch.tensor(0), "begun": torch.tensor(False)}
-    for found, _ in steps(change, samples=lambda rank: 2 - rank, **values):
-        assert [int(each["place"]) for each in found] == [2, 4, 6]
-        assert all(each["begun"] for each in found)
+    for snapshots, _ in steps(change, samples=lambda rank: 2 - rank, **values):
+        assert [int(each["place"]) for each in snapshots] == [2, 4, 6]
+        assert all(each["begun"] for each in snapshots)
 
 
 def test_one_that_begins_to_change_late_is_noticed_in_that_step():
@@ -107,9 +107,9 @@ def test_one_that_begins_to_change_late_is_noticed_in_that_step():
         if step == 20 and rank == 1:
             model.mean.add_(3)
 
-    for found, _ in steps(change, count=22, samples=lambda rank: 1, mean=torch.zeros(1)):
-        assert found[19]["mean"] == 0
-        assert found[20]["mean"] == found[21]["mean"] == 1
+    for snapshots, _ in steps(change, count=22, samples=lambda rank: 1, mean=torch.zeros(1)):
+        assert snapshots[19]["mean"] == 0
+        assert snapshots[20]["mean"] == snapshots[21]["mean"] == 1
 
 
 def test_statistics_and_whole_numbers_are_no_running_state():
@@ -127,8 +127,8 @@ def test_of_buffers_unlike_in_shape_the_longest_counts_or_rank_0s(policy, length
             model.none = torch.ones(1)
         before = Kept()
         before.take(buffers_of(model))
-        found = agree(buffers_of(model), comm, policy)
-        for place, value in zip([b for b in buffers_of(model) if b.tensor is not None], found, strict=True):
+        snapshots = agree(buffers_of(model), comm, policy)
+        for place, value in zip([b for b in buffers_of(model) if b.tensor is not None], snapshots, strict=True):
             place.put(value)
         assert len(model.table) == length
         assert not model.flag

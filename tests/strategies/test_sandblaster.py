@@ -58,8 +58,8 @@ def test_products_alone_give_the_same_direction(k, n, seed):
     pairs, grad = vectors(k, n, seed)
     basis = torch.stack([*(s for s, _ in pairs), *(y for _, y in pairs), grad])
     expected = two_loop(grad, pairs)
-    found = combination(basis @ basis.T) @ basis
-    assert (found - expected).abs().max() <= 1e-9 * (1 + expected.abs().max())
+    actual = combination(basis @ basis.T) @ basis
+    assert (actual - expected).abs().max() <= 1e-9 * (1 + expected.abs().max())
 
 
 @given(steps=st.integers(1, 9), parts=st.integers(1, 4), most=st.integers(1, 4), seed=st.integers(0, 2**31))
@@ -340,10 +340,10 @@ def test_a_backup_task_counts_and_the_late_result_is_dropped(on):
 
 
 @pytest.mark.parametrize(
-    ("options", "said"), [({"units": 0}, "units=0"), ({"history": 0}, "history=0"), ({"backups": -1}, "backups=-1")]
+    ("options", "message"), [({"units": 0}, "units=0"), ({"history": 0}, "history=0"), ({"backups": -1}, "backups=-1")]
 )
-def test_options_are_whole_numbers(options, said):
-    with pytest.raises(ValueError, match=said):
+def test_options_are_integers(options, message):
+    with pytest.raises(ValueError, match=message):
         Sandblaster(**options)
 
 

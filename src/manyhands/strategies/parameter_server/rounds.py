@@ -2,7 +2,7 @@
 
     ḡ = Σ_p n_p g_p / Σ_p n_p   over the first n to come,   or A(g_1, …, g_n) by a rule of `robust`
 
-Rounds do not wait for workers that are *excused* (at an evaluation, or finished): a round ends with min(n, all remaining
+Rounds do not wait for workers that are *excused* (evaluating or finished): a round ends with min(n, all remaining
 workers). The mean is accumulated, which takes one vector; a rule needs all n vectors. A rule treats vectors that are
 not finite, and too few vectors, as in `robust.lockstep`. A round is decided as a whole: which gradients are in time
 and, by Krum's rule, which of them counts, is the same for all shards. So they lie on one server.
