@@ -23,7 +23,7 @@ Payload per rank:
 - each product: (q−1)(|L| + |R|) for the shifts, and |L| or |R| for the skew of each block that has to move, with |L|,
   |R| the sizes of the padded blocks: `cannon_B`
 - biases: 2(P−1)/P · outputs, as they are whole on all ranks and their gradients are summed over the grid
-- last layer: (P−1)/P · n to join its outputs
+- last layer: (P−1)/P · n to gather its outputs
 
 Guarantee: equal to the whole network, up to the order of summation. Weights and activations take 1/P of the memory.
 """
@@ -65,14 +65,14 @@ class Skew(NamedTuple):
 
 
 def skew_left(i: int, j: int, q: int, *, transposed: bool = False) -> Skew:
-    """The skew of L, after which rank (i, j) has L(i, i+j); ``transposed``: L(i, j) is stored on rank (j, i)."""
+    """Return the skew of L, after which rank (i, j) has L(i, i+j); ``transposed``: L(i, j) is stored on rank (j, i)."""
     if transposed:
         return Skew((j, (i - j) % q), ((i + j) % q, i))
     return Skew((i, (j - i) % q), (i, (i + j) % q))
 
 
 def skew_right(i: int, j: int, q: int, *, transposed: bool = False) -> Skew:
-    """The skew of R, after which rank (i, j) has R(i+j, j); ``transposed``: R(i, j) is stored on rank (j, i)."""
+    """Return the skew of R, after which rank (i, j) has R(i+j, j); ``transposed``: R(i, j) is stored on rank (j, i)."""
     if transposed:
         return Skew(((j - i) % q, i), (j, (i + j) % q))
     return Skew(((i - j) % q, j), ((i + j) % q, j))
@@ -81,7 +81,7 @@ def skew_right(i: int, j: int, q: int, *, transposed: bool = False) -> Skew:
 def cannon_B(
     sizes: tuple[int, int, int], place: Place, q: int, itemsize: int, *, left: bool = False, right: bool = False
 ) -> int:
-    """Bytes that a rank sends for a product of m × k and k × n; ``left``, ``right``: whether this one is transposed."""
+    """Return the bytes that a rank sends to multiply m × k by k × n; ``left``, ``right`` mark transposed operands."""
     m, k, n = (-(-size // q) for size in sizes)
     shifts = (q - 1) * (m * k + k * n)
     skews = (skew_left(*place, q, transposed=left).to != place) * m * k
@@ -90,10 +90,11 @@ def cannon_B(
 
 
 class Grid:
-    """The ranks of a group in a grid of q × q, for one cut model."""
+    """The ranks of a group in a grid of q × q, for one partitioned model."""
 
     def __init__(self, group: Communicator, q: int) -> None:
-        self.group, self.q = group, q
+        self.group = group
+        self.q = q
         self.place: Place = divmod(group.rank, q)
         arranged = group.arranged(Mesh(row=q, column=q))
         self.along_rows, self.along_columns = (arranged.over(frozenset({axis})) for axis in ("row", "column"))
@@ -106,12 +107,12 @@ class Grid:
         return math.prod(self.leading)
 
     def pad(self, block: Tensor, rows: int, columns: int) -> Tensor:
-        """``block`` of a matrix of ``rows`` × ``columns``, padded with zeros to the size of its largest block."""
-        high, wide = -(-rows // self.q), -(-columns // self.q)
-        return F.pad(block, (0, wide - block.shape[1], 0, high - block.shape[0])).contiguous()
+        """Pad ``block`` of a ``rows`` × ``columns`` matrix with zeros to the size of the matrix's largest block."""
+        height, width = -(-rows // self.q), -(-columns // self.q)
+        return F.pad(block, (0, width - block.shape[1], 0, height - block.shape[0])).contiguous()
 
     def multiply(self, left: Tensor, right: Tensor, *, transposed: tuple[bool, bool] = (False, False)) -> Tensor:
-        """This rank's block of L R, from its stored blocks of L and R, which are padded. Collective.
+        """Compute this rank's block of L R, from its stored blocks of L and R, which are padded. Collective.
 
         ``transposed``: whether L and R are the transposes of the stored matrices.
         """
@@ -126,28 +127,30 @@ class Grid:
             product.addmm_(left, right)
         return product
 
-    def _move(self, block: Tensor, way: Skew) -> Tensor:
-        if way.to == self.place:
+    def _move(self, block: Tensor, route: Skew) -> Tensor:
+        if route.to == self.place:
             return block
-        to, frm = (row * self.q + column for row, column in way)
+        to, frm = (row * self.q + column for row, column in route)
         return send_and_receive(block, to, torch.empty_like(block), frm, self.group)
 
 
 class _Cannon(torch.autograd.Function):
-    """A layer's products. Blocks are as torch has them, with a sample per row: those of Aᵀ, Zᵀ and W."""
+    """A linear layer's three products by Cannon's algorithm. Blocks have a sample per row: those of Aᵀ, Zᵀ and W."""
 
     @staticmethod
     def forward(ctx: Any, x: Tensor, weight: Tensor, grid: Grid, sizes: tuple[int, int]) -> Tensor:
         m, k, n = *sizes, grid.samples
         ctx.save_for_backward(x, weight)
-        ctx.grid, ctx.sizes = grid, (m, k, n)
+        ctx.grid = grid
+        ctx.sizes = m, k, n
         product = grid.multiply(grid.pad(weight, m, k), grid.pad(x.t(), k, n))
         return product[: len(weight), : len(x)].t().contiguous()
 
     @staticmethod
     def backward(ctx: Any, grad: Tensor) -> Any:
         x, weight = ctx.saved_tensors
-        grid, (m, k, n) = ctx.grid, ctx.sizes
+        grid = ctx.grid
+        m, k, n = ctx.sizes
         grad_x = grad_weight = None
         delta = grid.pad(grad.t(), m, n)
         if ctx.needs_input_grad[0]:
@@ -160,17 +163,20 @@ class _Cannon(torch.autograd.Function):
 
 
 class CannonLinear(CutLayer):
-    """A linear layer of whose weight this rank has a block; samples and neurons are divided over the grid, too."""
+    """A linear layer with one block of the weight on each rank; samples and neurons are split over the grid, too."""
 
     def __init__(
         self, weight: Tensor, bias: Tensor | None, grid: Grid, sizes: tuple[int, int], *, first: bool, last: bool
     ) -> None:
         super().__init__(weight, bias, grid.group)
-        self._grid, self._sizes, self._first, self._last = grid, sizes, first, last
+        self._grid = grid
+        self._sizes = sizes
+        self._first = first
+        self._last = last
         self._outputs = shares(sizes[0], grid.q)
 
     def forward(self, x: Tensor) -> Tensor:
-        """``(own samples, own inputs) → (own samples, own outputs)``; the first takes all and the last returns all."""
+        """Map this rank's block of inputs to its block of outputs; the first layer takes all, the last returns all."""
         grid = self._grid
         if self._first:
             grid.leading = x.shape[:-1]
@@ -189,7 +195,7 @@ class CannonLinear(CutLayer):
 
 
 def cannon(model: nn.Module, group: Communicator, inputs: Any) -> CutModules:
-    """Cannon's algorithm on a square grid of ranks, each with a block of every matrix, for perceptrons."""
+    """Partition a perceptron for Cannon's algorithm on a square grid of ranks, each with a block of every matrix."""
     q = math.isqrt(group.size)
     if q * q != group.size:
         raise BadInput(

@@ -17,10 +17,10 @@ Samples are on every rank, so the first layer sends nothing; the last layer's ou
 U. A. Müller & A. Gunzinger (1994), "Neural net simulation on parallel computers", IEEE International Conference on
 Neural Networks, 3961–3966, as reported by Ben-Nun & Hoefler 2019 (arXiv:1802.09941) and the survey.
 
-Guarantee: equal to the whole network, up to the order of summation. The copies of a weight need no synchronisation:
+Guarantee: equal to the whole network, up to the order of summation. The copies of a weight need no synchronization:
 
     dual   Both copies get the same gradient bit for bit, as both ranks multiply the same blocks, and the same update,
-           as optimizers of cut models work element by element. (With three replicas or more over gloo: up to the order
+           as optimizers of partitioned models are elementwise. (With three replicas or more over gloo: up to the order
            of summation.)
     halo   Even and odd ranks train the network twice, independently. Their sums have different summands, so with more
            than two ranks they drift apart like two runs with different orders of summation. Norms, checkpoints and
@@ -60,32 +60,34 @@ Sizes = tuple[Sequence[int], Sequence[int]]
 
 
 def of_halo(count: int, rank: int, size: int) -> Ranges:
-    """The neurons of a rank: its own block of `shares` and the next; the last block is followed by the first."""
+    """Return the neurons of a rank: its own block of `shares` and the next; the last block is followed by the first."""
     blocks = shares(count, size)
     return blocks[rank], blocks[(rank + 1) % size]
 
 
 def halo_B(count: int, rank: int, size: int, rows: int, itemsize: int) -> tuple[int, int]:
-    """Bytes that a rank sends forward and backward for a layer of ``count`` inputs that is not the first.
+    """Return the bytes that a rank sends forward and backward for a layer of ``count`` inputs that is not the first.
 
     With equal blocks each is (P−2)/P · rows · count elements. Forward is the mean over ranks of what a gather sends.
     """
     half = size // 2
-    whole, own = rows * count * itemsize, sum(hi - lo for lo, hi in of_halo(count, rank, size))
+    whole = rows * count * itemsize
+    own = sum(hi - lo for lo, hi in of_halo(count, rank, size))
     return (half - 1) * whole // half, rows * (count - own) * itemsize
 
 
 def dual_B(inputs: int, outputs: int, size: int, rows: int, itemsize: int) -> tuple[int, int]:
-    """Bytes that a rank sends for a layer that is not the first: activations forward and deltas backward."""
+    """Return the bytes that a rank sends for a layer that is not the first: activations forward and deltas backward."""
     sent = [(size - 1) * rows * count * itemsize // size for count in (inputs, outputs)]
     return sent[0], sent[1]
 
 
 def redundant(model: nn.Module, group: Communicator, inputs: Any, copies: str = "halo") -> CutModules:
-    """Neurons computed on two ranks (halo) or weights stored on two (dual) to save communication, for perceptrons."""
+    """Partition a perceptron with neurons (halo) or weights (dual) duplicated on two ranks, to save communication."""
     if copies not in COPIES:
         raise UnknownName("kind of redundant(copies=)", copies, COPIES)
-    scheme, size = f"redundant(copies={copies})", group.size
+    scheme = f"redundant(copies={copies})"
+    size = group.size
     if copies == "halo" and size % 2:
         if size == 1:
             return CutModules()
@@ -126,7 +128,7 @@ class HaloLinear(CutLinear):
         self._inputs, self._outputs = inputs, outputs
 
     def forward(self, x: Tensor) -> Tensor:
-        """``(…, two blocks of inputs) → (…, two blocks of outputs)``, or all inputs or outputs."""
+        """Map ``(…, two blocks of inputs) → (…, two blocks of outputs)``, or all inputs or outputs."""
         if self._inputs is None:
             x = copy_to_ranks(x, self._group)
         else:
@@ -138,7 +140,8 @@ class HaloLinear(CutLinear):
 
 
 def _halo(model: nn.Module, group: Communicator, layers: Sequence[tuple[str, nn.Linear]]) -> CutModules:
-    rank, size, result = group.rank, group.size, CutModules()
+    rank, size = group.rank, group.size
+    result = CutModules()
     same_parity = group.arranged(Mesh(pair=size // 2, parity=2)).over(frozenset({"pair"}))
     for path, linear in layers:
         count = linear.out_features
@@ -161,7 +164,8 @@ class _Dual(torch.autograd.Function):
 
     @staticmethod
     def forward(ctx: Any, x: Tensor, weight: Tensor, bias: Tensor | None, group: Communicator, sizes: Sizes) -> Tensor:
-        ctx.group, ctx.sizes = group, sizes
+        ctx.group = group
+        ctx.sizes = sizes
         inputs, outputs = sizes
         whole = join(x, group, 1, inputs)
         ctx.save_for_backward(whole, weight)
@@ -171,15 +175,20 @@ class _Dual(torch.autograd.Function):
     @staticmethod
     def backward(ctx: Any, grad: Tensor) -> Any:
         whole, weight = ctx.saved_tensors
-        group, (inputs, outputs) = ctx.group, ctx.sizes
-        rank, own = group.rank, outputs[group.rank] * sum(inputs)
+        group = ctx.group
+        inputs, outputs = ctx.sizes
+        rank = group.rank
+        receptive_numel = outputs[group.rank] * sum(inputs)
         deltas = join(grad, group, 1, outputs)
-        grad_x = deltas @ weight[own:].view(sum(outputs), -1)
+        grad_x = deltas @ weight[receptive_numel:].view(sum(outputs), -1)
         # Multiply block by block and from contiguous copies, exactly as the rank that has the other copy does.
         a = [part.contiguous() for part in torch.split(whole, inputs, 1)]
         d = [part.contiguous() for part in torch.split(deltas, outputs, 1)]
         grad_weight = torch.empty_like(weight)
-        receptive, projective = grad_weight[:own].view(-1, sum(inputs)), grad_weight[own:].view(sum(outputs), -1)
+        receptive, projective = (
+            grad_weight[:receptive_numel].view(-1, sum(inputs)),
+            grad_weight[receptive_numel:].view(sum(outputs), -1),
+        )
         for part, target in zip(a, torch.split(receptive, inputs, 1), strict=True):
             target.copy_(d[rank].t() @ part)
         for part, target in zip(d, torch.split(projective, outputs, 0), strict=True):
@@ -198,30 +207,31 @@ class DualLinear(CutLayer):
         self._sizes = sizes
 
     def forward(self, x: Tensor) -> Tensor:
-        """``(…, own inputs) → (…, own outputs)``, or ``(…, out)``."""
+        """Map ``(…, own inputs) → (…, own outputs)``, or ``(…, out)``."""
         rows, weight, bias = as_autocast(x.reshape(-1, x.shape[-1]), self.weight, self.bias)
         y: Tensor = _Dual.apply(rows, weight, bias, self._group, self._sizes)  # type: ignore[no-untyped-call]
         return self._join_outputs(y.view(*x.shape[:-1], y.shape[-1]))
 
 
 def _dual(model: nn.Module, group: Communicator, layers: Sequence[tuple[str, nn.Linear]]) -> CutModules:
-    result, before = CutModules(), shares(layers[0][1].in_features, group.size)
+    result = CutModules()
+    input_bounds = shares(layers[0][1].in_features, group.size)
     for path, linear in layers:
         first, last = path == layers[0][0], path == layers[-1][0]
         bounds = shares(linear.out_features, group.size)
         rows: Ranged = ((0, (bounds[group.rank],)),)
-        columns: Ranged = () if first else ((1, (before[group.rank],)),)
+        columns: Ranged = () if first else ((1, (input_bounds[group.rank],)),)
         lengths = [hi - lo for lo, hi in bounds]
         weight, bias, blocks = parts(
             linear, Block(tuple(linear.weight.shape), rows, columns), Block((linear.out_features,), rows)
         )
         part = weight, bias, group, lengths if last else None
-        new = ColumnLinear(*part) if first else DualLinear(*part, sizes=([hi - lo for lo, hi in before], lengths))
+        new = ColumnLinear(*part) if first else DualLinear(*part, sizes=([hi - lo for lo, hi in input_bounds], lengths))
         change = f"rows {linear.out_features} → {lengths[group.rank]}"
         if not first:
-            change += f" and columns {linear.in_features} → {before[group.rank][1] - before[group.rank][0]}"
+            change += f" and columns {linear.in_features} → {input_bounds[group.rank][1] - input_bounds[group.rank][0]}"
         replace(model, path, new, blocks, change, result)
-        before = bounds
+        input_bounds = bounds
     return result
 
 

@@ -11,7 +11,7 @@ X. Zhang, M. McKenna, J. P. Mesirov & D. L. Waltz (1989), "An efficient implemen
 on the Connection Machine CM-2", Advances in Neural Information Processing Systems 2. Their other grid axis, on which
 copies of the network see other patterns, is the mesh's ``data``.
 
-Messages go only to the right neighbour, with P−1 block shifts per product: `shifted_B`. The samples are on every rank,
+Messages go only to the right neighbor, with P−1 block shifts per product: `shifted_B`. The samples are on every rank,
 so the first layer shifts nothing; the last layer's outputs are joined on all ranks, (P−1)/P · n elements.
 Guarantee: equal to the whole network, up to the order of summation. Weights, gradients and activations take 1/P of the
 memory.
@@ -38,12 +38,12 @@ from manyhands.parallelism.tensor.sequence import parts, perceptron
 
 
 def at_hand(rank: int, shift: int, size: int) -> int:
-    """The owner of the activations that ``rank`` has after ``shift`` shifts to the right."""
+    """Return the owner of the activations that ``rank`` has after ``shift`` shifts to the right."""
     return (rank - shift) % size
 
 
 def shifted_B(widths: Sequence[int], rank: int, rows: int, itemsize: int) -> tuple[int, int, int]:
-    """Bytes that a rank sends for the three products of a layer whose inputs lie in blocks of ``widths``.
+    """Return the bytes that a rank sends for the three products of a layer whose inputs lie in blocks of ``widths``.
 
     In the order of the formulas above; ``rows`` is the number of samples. With equal blocks each is (P−1)/P · rows ·
     inputs elements.
@@ -55,7 +55,7 @@ def shifted_B(widths: Sequence[int], rank: int, rows: int, itemsize: int) -> tup
 
 
 def _shift(block: Tensor, width: int, group: Communicator) -> Tensor:
-    """Send ``block`` to the right neighbour and return the left neighbour's, which has ``width`` units."""
+    """Send ``block`` to the right neighbor and return the left neighbor's, which has ``width`` units."""
     right, left = (group.rank + 1) % group.size, (group.rank - 1) % group.size
     return send_and_receive(block, right, block.new_empty(len(block), width), left, group)
 
@@ -72,9 +72,11 @@ def _round(block: Tensor, bounds: Sequence[tuple[int, int]], group: Communicator
 class _Rotating(torch.autograd.Function):
     @staticmethod
     def forward(ctx: Any, x: Tensor, weight: Tensor, bias: Tensor | None, group: Communicator) -> Tensor:
-        x, bounds = x.contiguous(), shares(weight.shape[1], group.size)
+        x = x.contiguous()
+        bounds = shares(weight.shape[1], group.size)
         ctx.save_for_backward(x, weight)
-        ctx.group, ctx.bounds = group, bounds
+        ctx.group = group
+        ctx.bounds = bounds
         y = x.new_zeros(len(x), len(weight)) if bias is None else bias.repeat(len(x), 1)
         for inputs, block in _round(x, bounds, group):
             y.addmm_(block, weight[:, inputs].t())
@@ -83,7 +85,8 @@ class _Rotating(torch.autograd.Function):
     @staticmethod
     def backward(ctx: Any, grad: Tensor) -> Any:
         x, weight = ctx.saved_tensors
-        group, bounds = ctx.group, ctx.bounds
+        group = ctx.group
+        bounds = ctx.bounds
         wants_x, wants_weight, wants_bias, *_ = ctx.needs_input_grad
         sums = grad_weight = None
         if wants_x:
@@ -104,14 +107,14 @@ class RotatingLinear(CutLinear):
     """A linear layer of which each rank has some inputs and outputs."""
 
     def forward(self, x: Tensor) -> Tensor:
-        """``(…, own inputs) → (…, own outputs)``, or ``(…, out)``."""
+        """Map ``(…, own inputs) → (…, own outputs)``, or ``(…, out)``."""
         rows, weight, bias = as_autocast(x.reshape(-1, x.shape[-1]), self.weight, self.bias)
         y: Tensor = _Rotating.apply(rows, weight, bias, self._group)  # type: ignore[no-untyped-call]
         return self._join_outputs(y.view(*x.shape[:-1], y.shape[-1]))
 
 
 def rotate(model: nn.Module, group: Communicator, inputs: Any) -> CutModules:
-    """Activations and partial sums rotate in a ring of ranks with some units of each layer, for perceptrons."""
+    """Partition a perceptron's units over a ring of ranks, around which activations and partial sums rotate."""
     result = CutModules()
     layers = perceptron(model, "rotate", group.size)
     for path, linear in layers if group.size > 1 else ():

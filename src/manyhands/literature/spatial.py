@@ -1,9 +1,9 @@
-"""Cuts images into tiles along their height, with a halo of the neighbours' rows (survey §V-B, network parallelism).
+"""Splits images into tiles along their height, with a halo of the neighbors' rows (survey §V-B, network parallelism).
 
     y[lo, hi) = f(x[s·lo − p, s·(hi − 1) − p + r))        window of r rows, stride s, padding p
 
 Each rank has some rows of every activation in a chain of convolutions and poolings. For a layer's input it also needs p
-rows above its own and r − p − s below. Neighbours send these forward, and their gradients go back the same way. For a
+rows above its own and r − p − s below. Neighbors send these forward, and their gradients go back the same way. For a
 K × K convolution with p = (K−1)/2 and stride 1 this is (K−1)/2 rows on each side. The last layer's rows are divided
 first, and these bounds are traced back through the strides, so that tiles begin at a stride and no size has to be
 divisible.
@@ -23,7 +23,7 @@ Payload:
 Guarantee: equal to the whole network, up to the order of summation; parameters, gradients and statistics are
 bit-identical on the ranks. Activations take 1/P of the memory plus a halo; weights take as much as before.
 
-Refused are convolutions after a module that does not work on tiles (other norms, global pooling), padding modes other
+It rejects convolutions after a module that does not work on tiles (other norms, global pooling), padding modes other
 than zeros, ceil_mode, padded average pooling, and tiles thinner than a halo.
 """
 
@@ -78,14 +78,14 @@ class Window:
         return max(0, self.reach - self.padding - self.stride)
 
     def outputs(self, height: int) -> int:
-        """The number of rows of the output, for an input of ``height`` rows."""
+        """Return the number of rows of the output, for an input of ``height`` rows."""
         return (height + 2 * self.padding - self.reach) // self.stride + 1
 
 
 def tiles(height: int, windows: Sequence[Window], size: int) -> list[Bounds]:
-    """Each rank's rows ``[lo, hi)`` of every layer's input, and of the last layer's output.
+    """Compute each rank's rows ``[lo, hi)`` of every layer's input, and of the last layer's output.
 
-    Raises `ValueError` if a tile would have fewer rows than a neighbour needs from it.
+    Raises `ValueError` if a tile would have fewer rows than a neighbor needs from it.
     """
     heights = list(itertools.accumulate(windows, lambda h, window: window.outputs(h), initial=height))
     if heights[-1] < size:
@@ -95,15 +95,15 @@ def tiles(height: int, windows: Sequence[Window], size: int) -> list[Bounds]:
         starts = [lo * window.stride for lo, _ in bounds_by_layer[0]]
         bounds = list(zip(starts, [*starts[1:], h], strict=True))
         for rank, (lo, hi) in enumerate(bounds):
-            least = max(1, window.below if rank else 0, window.above if rank < size - 1 else 0)
-            if hi - lo < least:
-                raise ValueError(f"a tile has {max(hi - lo, 0)} of {h} rows, and a neighbour needs {least} of them")
+            min_rows = max(1, window.below if rank else 0, window.above if rank < size - 1 else 0)
+            if hi - lo < min_rows:
+                raise ValueError(f"a tile has {max(hi - lo, 0)} of {h} rows, and a neighbor needs {min_rows} of them")
         bounds_by_layer.insert(0, bounds)
     return bounds_by_layer
 
 
 def halo_B(window: Window, row: int, rank: int, size: int, itemsize: int) -> tuple[int, int]:
-    """Bytes that a rank sends for a layer that is not the first: rows forward, and their gradients backward.
+    """Return the bytes that a rank sends for a layer that is not the first: rows forward, and their gradients backward.
 
     ``row`` is the number of elements of one row of all images: width × channels × images.
     """
@@ -114,7 +114,7 @@ def halo_B(window: Window, row: int, rank: int, size: int, itemsize: int) -> tup
 
 
 def _extend(tile: Tensor, group: Communicator, above: int, below: int) -> Tensor:
-    """Extend a tile by the neighbours' rows; their gradients are sent back and added there."""
+    """Extend a tile by the neighbors' rows; their gradients are sent back and added there."""
 
     def forward(x: Tensor) -> Tensor:
         top, bottom = _exchange_rows(x, group, (below, above), (above, below))
@@ -137,19 +137,20 @@ def _extend(tile: Tensor, group: Communicator, above: int, below: int) -> Tensor
 def _exchange_rows(
     x: Tensor, group: Communicator, sent: tuple[int, int], wanted: tuple[int, int]
 ) -> tuple[Tensor | None, Tensor | None]:
-    """Send the first and last rows to the neighbours, and return the rows from above and below.
+    """Send the first and last rows to the neighbors, and return the rows from above and below.
 
     ``sent`` and ``wanted`` are the numbers of rows at the top and at the bottom.
     """
     sides = ((group.rank - 1, slice(None, sent[0])), (group.rank + 1, slice(x.shape[2] - sent[1], None)))
-    works, received = [], list[Tensor | None]()
+    works = []
+    received: list[Tensor | None] = []
     with group.counting("cut"):
         for (rank, rows), count in zip(sides, sent, strict=True):
             if count and 0 <= rank < group.size:
                 works.append(group.send(x[:, :, rows].contiguous(), rank, TAG))
         for (rank, _), count in zip(sides, wanted, strict=True):
-            has_neighbour = count > 0 and 0 <= rank < group.size
-            like = x.new_empty(*x.shape[:2], count, x.shape[3]) if has_neighbour else None
+            has_neighbor = count > 0 and 0 <= rank < group.size
+            like = x.new_empty(*x.shape[:2], count, x.shape[3]) if has_neighbor else None
             received.append(None if like is None else group.recv(like, rank, TAG).tensor)
         for work in works:
             work.wait()
@@ -168,13 +169,14 @@ class Tiling:
     last: bool
 
     def with_halo(self, x: Tensor, edge: float = 0.0) -> Tensor:
-        """The input rows that this rank's outputs depend on; rows beyond the image have the value ``edge``."""
-        group, window = self.group, self.window
+        """Return the input rows that this rank's outputs depend on; rows beyond the image have the value ``edge``."""
+        group = self.group
+        window = self.window
         top, bottom = group.rank == 0, group.rank == group.size - 1
         if self.first:
             if x.shape[2] != self.inputs[-1][1]:
                 raise BadInput(
-                    f"tensor=spatial: an image has {x.shape[2]} rows, but the model was cut for images of "
+                    f"tensor=spatial: an image has {x.shape[2]} rows, but the model was split for images of "
                     f"{self.inputs[-1][1]}."
                 )
             lo, hi = self.inputs[group.rank]
@@ -187,7 +189,7 @@ class Tiling:
         return x
 
     def join_if_last(self, y: Tensor) -> Tensor:
-        """The output ``y``; after the last layer of the chain, all ranks' rows of it."""
+        """Gather all ranks' rows of ``y`` after the last layer of the chain; otherwise return ``y``."""
         return join_parts(y, self.group, 2, [hi - lo for lo, hi in self.outputs]) if self.last else y
 
 
@@ -197,11 +199,12 @@ class TiledConvolution(nn.Module):
     def __init__(self, conv: nn.Conv2d, tiling: Tiling) -> None:
         super().__init__()
         self.weight, self.bias = conv.weight, conv.bias
-        self._tiling, self._padding = tiling, (0, _padding(conv)[1])
+        self._tiling = tiling
+        self._padding = (0, _padding(conv)[1])
         self._options: dict[str, Any] = {"stride": conv.stride, "dilation": conv.dilation, "groups": conv.groups}
 
     def forward(self, x: Tensor) -> Tensor:
-        """``(n, in, own rows, width) → (n, out, own rows, width)``; the first takes all rows, the last returns all."""
+        """Convolve this rank's tile; the first layer takes all rows, and the last returns all."""
         weight = copy_to_ranks(self.weight, self._tiling.group)
         bias = None if self.bias is None else copy_to_ranks(self.bias, self._tiling.group)
         y = F.conv2d(self._tiling.with_halo(x), weight, bias, padding=self._padding, **self._options)
@@ -224,7 +227,7 @@ class TiledPooling(nn.Module):
             self._pool = nn.AvgPool2d(kernel, stride, divisor_override=pool.divisor_override)
 
     def forward(self, x: Tensor) -> Tensor:
-        """``(n, channels, own rows, width)``; the first takes all rows, the last returns all."""
+        """Pool this rank's tile; the first layer takes all rows, and the last returns all."""
         return self._tiling.join_if_last(self._pool(self._tiling.with_halo(x, self._edge)))
 
 
@@ -234,10 +237,11 @@ class TiledBatchNorm(nn.BatchNorm2d):
     def __init__(self, norm: nn.BatchNorm2d, group: Communicator, height: int) -> None:
         super().__init__(norm.num_features, norm.eps, norm.momentum, norm.affine, norm.track_running_stats)
         vars(self).update({PARAMETER_TABLE: own_parameters(norm), BUFFER_TABLE: own_buffers(norm)})
-        self._group, self._height = group, height
+        self._group = group
+        self._height = height
 
     def forward(self, x: Tensor) -> Tensor:
-        """Normalise ``(n, channels, own rows, width)``."""
+        """Normalize ``(n, channels, own rows, width)``."""
         group = self._group
         weight = copy_to_ranks(self.weight, group) if self.affine else None
         bias = copy_to_ranks(self.bias, group) if self.affine else None
@@ -246,16 +250,16 @@ class TiledBatchNorm(nn.BatchNorm2d):
         values = x.float() if x.dtype in (torch.float16, torch.bfloat16) else x
         count = x.shape[0] * self._height * x.shape[3]
         mean = self._over_all(values) / count
-        centred = values - mean.view(1, -1, 1, 1)
-        variance = self._over_all(centred.square()) / count
+        centered = values - mean.view(1, -1, 1, 1)
+        variance = self._over_all(centered.square()) / count
         track_statistics(self, mean, variance, count)
-        y = centred * (variance + self.eps).rsqrt().view(1, -1, 1, 1)
+        y = centered * (variance + self.eps).rsqrt().view(1, -1, 1, 1)
         if weight is not None and bias is not None:
             y = y * weight.view(1, -1, 1, 1) + bias.view(1, -1, 1, 1)
         return y.to(x.dtype)
 
     def _over_all(self, x: Tensor) -> Tensor:
-        """The sum of each channel over all tiles; its gradient is summed over the ranks, too."""
+        """Return the sum of each channel over all tiles; its gradient is summed over the ranks, too."""
         return copy_to_ranks(sum_over_ranks(x.sum((0, 2, 3)), self._group), self._group)
 
 
@@ -264,7 +268,7 @@ def _pair(value: Any) -> tuple[int, int]:
 
 
 def _padding(conv: nn.Conv2d) -> tuple[int, int]:
-    """The padding of height and width as numbers; raises `ValueError` if two sides differ."""
+    """Return the padding of height and width as numbers; raises `ValueError` if two sides differ."""
     if conv.padding == "valid":
         return 0, 0
     if conv.padding == "same":
@@ -276,12 +280,13 @@ def _padding(conv: nn.Conv2d) -> tuple[int, int]:
 
 
 def window_of(module: nn.Module) -> Window:
-    """The window of a convolution or a pooling over rows; raises `ValueError` if it cannot work on tiles."""
+    """Return the window of a convolution or a pooling over rows; raises `ValueError` if it cannot work on tiles."""
     dilation = 1
     if computes_as(module, nn.Conv2d):
         if module.padding_mode != "zeros":
             raise ValueError(f"has padding_mode={module.padding_mode!r}, and tiles can only be padded with zeros")
-        padding, dilation = _padding(module)[0], module.dilation[0]
+        padding = _padding(module)[0]
+        dilation = module.dilation[0]
     elif type(module) in (nn.MaxPool2d, nn.AvgPool2d):
         padding = _pair(module.padding)[0]
         if module.ceil_mode:
@@ -304,7 +309,7 @@ def _keeps_rows(module: nn.Module) -> bool:
 
 
 def _chain(model: nn.Module) -> tuple[list[tuple[str, nn.Module]], dict[str, Window]]:
-    """The modules that are cut, from the first with a window to the last, and their windows by path."""
+    """Return the modules that work on tiles, from the first with a window to the last, and their windows by path."""
     modules = sequence(model, "spatial")
     chain: list[tuple[str, nn.Module]] = []
     windows: dict[str, Window] = {}
@@ -320,21 +325,21 @@ def _chain(model: nn.Module) -> tuple[list[tuple[str, nn.Module]], dict[str, Win
                 ended = f"{path} {e}"
         if ended is not None and isinstance(module, nn.Conv2d):
             raise BadInput(
-                f"tensor=spatial: {ended}, so {path} (a convolution) cannot be cut. This scheme cuts a chain of "
-                "Conv2d, MaxPool2d, AvgPool2d, BatchNorm2d and elementwise functions, up to Flatten or Linear, such "
-                "as cnn. Cut other models by rules or auto (by channels)."
+                f"tensor=spatial: {ended}, so {path} (a convolution) cannot be split. This scheme splits a chain "
+                "of Conv2d, MaxPool2d, AvgPool2d, BatchNorm2d and elementwise functions, up to Flatten or Linear, such "
+                "as cnn. Split other models by rules or auto (by channels)."
             )
     if not any(isinstance(module, nn.Conv2d) for _, module in chain):
         raise BadInput(
-            "tensor=spatial: the model has no Conv2d, and only images can be cut into tiles. Use rotate, redundant or "
-            "cannon for perceptrons, or rules."
+            "tensor=spatial: the model has no Conv2d, and only images can be split into tiles. Use rotate, redundant "
+            "or cannon for perceptrons, or rules."
         )
     last = max(i for i, (path, _) in enumerate(chain) if path in windows)
     return chain[: last + 1], windows
 
 
 def spatial(model: nn.Module, group: Communicator, inputs: Any) -> CutModules:
-    """Images cut into tiles along their height, with halo rows sent between neighbours, for chains of convolutions."""
+    """Partition a chain of convolutions by splitting images into tiles of rows, whose halos neighbors exchange."""
     result = CutModules()
     modules, windows = _chain(model)
     if not isinstance(inputs, Tensor) or inputs.dim() != 4:
@@ -345,13 +350,20 @@ def spatial(model: nn.Module, group: Communicator, inputs: Any) -> CutModules:
         bounds = tiles(inputs.shape[2], list(windows.values()), group.size)
     except ValueError as e:
         raise BadInput(
-            f"tensor=spatial on {group.size} ranks: {e}. Use fewer ranks or larger images; auto cuts by channels."
+            f"tensor=spatial on {group.size} ranks: {e}. Use fewer ranks or larger images; auto splits by channels."
         ) from None
     layer = 0
     for path, module in modules:
         rows = bounds[layer]
         if path in windows:
-            tiling = Tiling(group, windows[path], rows, bounds[layer + 1], layer == 0, layer == len(windows) - 1)
+            tiling = Tiling(
+                group,
+                windows[path],
+                inputs=rows,
+                outputs=bounds[layer + 1],
+                first=layer == 0,
+                last=layer == len(windows) - 1,
+            )
             new: nn.Module
             if isinstance(module, nn.Conv2d):
                 new = TiledConvolution(module, tiling)

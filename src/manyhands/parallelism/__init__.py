@@ -1,8 +1,8 @@
-"""The ways to divide a network among workers (survey §V). Each is a `cut.Cut`, the contract that all other code uses.
+"""Ways to partition a network among workers (survey §V): data, sharded, tensor and pipeline parallelism.
 
-partitions        the cuts by mesh axis
-tensor.schemes    the cuts of a whole network in one way
-cut_strategies    strategies whose update is part of the cut, which is why they are here and not in ``consistency``
+Start with `cut.Cut`, the interface that every partition implements. `partitions` registers them by mesh axis, and
+`tensor.schemes` those that partition a whole network at once. `cut_strategies` registers the strategies whose update
+is part of the partition, which is why they are not in ``strategies``.
 """
 
 from manyhands._internal.registry import Catalogue
@@ -16,7 +16,7 @@ partitions = Catalogue(
     },
 )
 
-#: The cut along the data axis that ``shard=2`` and ``shard=3`` select.
+#: The partition along the data axis that ``shard=2`` and ``shard=3`` select.
 SHARDED = "manyhands.parallelism.sharded.cut:ShardCut"
 
 cut_strategies = Catalogue(

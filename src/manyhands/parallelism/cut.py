@@ -1,14 +1,14 @@
-"""One contract for every way to divide a model among workers.
+"""The interface for every way to partition a model among workers.
 
-A plan's options (`Asked`) lead to one `Cut`, which tells all other code what cannot work, how the cut fits a model,
-which part a rank gets, and what each rank will hold and send. Code outside this package never checks a cut's class.
+A plan's options (`Asked`) select one `Cut`. It validates them, fits the partition to a model, gives each rank its
+part, and estimates each rank's memory and traffic. Code outside this package never checks a partition's class.
 
-A new cut is one class in one file, found by its name in a table or as ``my_pkg.module:Name``:
+A new partition is one class in one file, named as ``my_pkg.module:Name`` or registered in:
 
     `parallelism.tensor.schemes`    for a plan's ``tensor``
-    `contract.Strategy.cut`       for a strategy whose updates are part of the cut, such as PipeDream
+    `Strategy.cut`                  for a strategy whose updates are part of the partition, such as PipeDream
 
-Only `Cut.divide` has to be written; the other answers follow from it.
+Only `Cut.divide` has to be implemented; the other methods have defaults based on it.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ MakesReplica = Callable[..., DataReplica]
 
 @dataclass(frozen=True)
 class Asked:
-    """The options of a plan that matter to a cut."""
+    """The options of a plan that determine how the model is partitioned."""
 
     strategy: Strategy
     mesh: Mesh
@@ -55,7 +55,7 @@ class Asked:
 
 @dataclass(frozen=True)
 class Workload:
-    """The training that the model is divided for. Loss and optimizer are as a task names them."""
+    """The data, batch size, loss and optimizer that a model is partitioned for, as the task specifies them."""
 
     train: Dataset
     batch_size: int
@@ -69,11 +69,11 @@ class Workload:
         return self.train.rows(torch.tensor([0]))
 
     def inputs(self, rows: int) -> Any:
-        """Inputs of the first ``rows`` samples; a smaller data set is repeated."""
+        """Return the inputs of the first ``rows`` samples, repeating a smaller dataset."""
         return self.train.rows(torch.arange(rows) % len(self.train))[0]
 
     def batch_sizes(self) -> set[int]:
-        """The batch sizes of a run; the last batch of an epoch may be smaller.
+        """Return the batch sizes of a run; the last batch of an epoch may be smaller.
 
         >>> sorted(Workload(range(103), 25, None, None, "sgd").batch_sizes())
         [3, 25]
@@ -85,38 +85,38 @@ class Workload:
 
 @dataclass(frozen=True)
 class Division:
-    """One rank's part of a model that was divided in place."""
+    """One rank's part of a model that was partitioned in place."""
 
     replica: MakesReplica
-    #: The user's tensors that are cut, by name, and which part is here.
+    #: By name, the local shard of each of the user's tensors that is partitioned.
     blocks: Mapping[str, Block] = field(default_factory=dict)
     stages: tuple[int, ...] = (0,)
     nodes: tuple[str, ...] = ()  # of an AMPNet graph
 
 
 class Held(NamedTuple):
-    """A rank's part of a copy of the model, and what it would send."""
+    """One rank's part of a copy of the model, and the bytes that the rank would send in a step."""
 
     rank: int
-    model: nn.Module  # with the parameters that are here
+    model: nn.Module  # has only this rank's parameters
     division: Division
-    sent_B: int  # payload of the cut in a step
-    keeps_parameters: bool = False  # parameters are whole; only gradients and optimizer state are divided
+    sent_B: int  # payload of the partition in one step
+    keeps_parameters: bool = False  # parameters are whole; only gradients and optimizer state are sharded
 
 
 @dataclass(frozen=True)
 class Cut(ABC):
-    """A way to divide a model; see the top of this file."""
+    """Base class for ways to partition a model among workers; see the module docstring."""
 
     asked: Asked
 
     #: The axis of the mesh along which ranks get different parts, if a plan's ``tensor`` names this class.
     axis: ClassVar[str] = "tensor"
-    #: Why it cannot work in a user's own loop (`manyhands.join`); empty if that loop may call the divided model.
-    needs_the_loop: ClassVar[str] = "this cut runs forward and backward passes itself."
+    #: Why this partition cannot run in a user's loop (`manyhands.join`); empty if it can.
+    needs_the_loop: ClassVar[str] = "this partition runs forward and backward passes itself."
 
     def __str__(self) -> str:
-        """The plan's option that divides the model, as text."""
+        """Return the plan's option that selects this partition."""
         return str(self.asked.mesh)
 
     @property
@@ -126,7 +126,7 @@ class Cut(ABC):
 
     @property
     def in_step(self) -> bool:
-        """Whether all workers run whole models in step, so that a forward pass may exchange rows with the others."""
+        """Whether all workers run the whole model in lockstep, so that a forward pass may gather from other ranks."""
         return False
 
     @property
@@ -136,7 +136,7 @@ class Cut(ABC):
 
     @property
     def micro_batches(self) -> int:
-        """The number of passes that a worker's share is divided into."""
+        """The number of micro-batches that a worker's local batch is split into."""
         return 1 if self.asked.micro_batches is None else self.asked.micro_batches
 
     @property
@@ -145,24 +145,26 @@ class Cut(ABC):
         return None
 
     def rows(self, batch: int) -> int:
-        """The most samples of a ``batch`` that pass through one worker's part."""
+        """Return the largest number of samples of a global ``batch`` that one worker processes."""
         if self.asked.strategy.whole_batch:
             return batch
         return max(shares(batch, self.asked.mesh["data"])[0][1], 1)
 
     def stashed(self, stage: int) -> int:
-        """The number of older versions of a stage's parameters that are kept."""
+        """Return how many older versions of its parameters ``stage`` keeps."""
         return 0
 
     def units_B(self, model: nn.Module, workload: Workload) -> tuple[int, int]:
-        """Bytes of parameters that are gathered in a step: the most at once, and those kept whole throughout."""
+        """Return the bytes of gathered parameters: those of the largest unit, and those kept for the whole step."""
         return 0, 0
 
     # -- before anything starts ----------------------------------------------------------------------------------------
 
     def problems(self, setting: Setting) -> list[Problem]:
-        """What cannot work, as far as that can be told without the model."""
-        strategy, mesh, problems = self.asked.strategy, self.asked.mesh, []
+        """Return the problems with the options that can be found without the model."""
+        strategy = self.asked.strategy
+        mesh = self.asked.mesh
+        problems = []
         axes = [axis for axis in mesh if axis != "data" and mesh[axis] > 1]
         by_stage = strategy.bears_stages and axes == ["pipeline"] and setting.servers_in_memory
         if axes and not (strategy.bears_cuts or by_stage):
@@ -178,10 +180,10 @@ class Cut(ABC):
         return problems
 
     def fit(self, model: nn.Module, workload: Workload, notes: list[str]) -> dict[str, str]:
-        """Try the cut on ``model``, which is not changed, and decide the options that were left open.
+        """Try the partition on ``model``, without changing it, and resolve the options that were left open.
 
-        Returns the plan's new values of ``tensor`` and ``pipeline``; raises `BadInput` if the cut does not fit.
-        Appends to ``notes`` what the user should know.
+        Returns the plan's new values of ``tensor`` and ``pipeline``, and appends messages for the user to ``notes``.
+        Raises `BadInput` if the model cannot be partitioned this way.
         """
         return {}
 
@@ -194,14 +196,14 @@ class Cut(ABC):
     # -- memory and traffic --------------------------------------------------------------------------------------------
 
     def stages(self, model: nn.Module, workload: Workload, comm: Communicator) -> Sequence[nn.Module]:
-        """The modules a batch passes through in turn, as a rank of ``comm`` has them; ``model`` is not changed."""
+        """Return the modules that a batch passes through, as partitioned for ``comm``; ``model`` is not changed."""
         part = copy.deepcopy(model)
         self.divide(part, workload, comm)
         return [part]
 
     def outline(self, model: nn.Module, workload: Workload, ranks: Sequence[int]) -> Iterator[Held]:
-        """What each of ``ranks`` will hold and send; ``model`` is not changed."""
-        sent_B: dict[int, list[int]] = {}  # for each position along the cut axis, the payload of each stage
+        """Yield what each of ``ranks`` will hold and send; ``model`` is not changed."""
+        sent_B: dict[int, list[int]] = {}  # for each position along `axis`, the payload of each stage
         for rank in ranks:
             comm = LoneRank.on(self.asked.mesh, rank)
             position = comm.over(frozenset({self.axis})).rank
@@ -212,25 +214,29 @@ class Cut(ABC):
             yield Held(rank, part, division, sum(sent_B[position][stage] for stage in division.stages))
 
     def sent_by_stage(self, model: nn.Module, workload: Workload, comm: LoneRank) -> list[int]:
-        """Payload of the cut in a step, extrapolated from two passes with few samples.
+        """Estimate the bytes that each stage sends in a step, by extrapolating from two small batches.
 
         It grows linearly with the samples. Both passes have a multiple of the number of ranks, so that no share is
         rounded.
         """
-        few, rows = self.asked.mesh[self.axis], self.share(workload)
+        probe_rows = self.asked.mesh[self.axis]
+        rows = self.share(workload)
         stages = self.stages(model, workload, comm)
-        few_B, twice_B = (_passed_B(stages, workload.inputs(n), comm) for n in (few, 2 * few))
+        small_batch_B, large_batch_B = (
+            _passed_B(stages, workload.inputs(n), comm) for n in (probe_rows, 2 * probe_rows)
+        )
         return [
-            fewer_B + (rows - few) * (more_B - fewer_B) // few for fewer_B, more_B in zip(few_B, twice_B, strict=True)
+            small_B + (rows - probe_rows) * (large_B - small_B) // probe_rows
+            for small_B, large_B in zip(small_batch_B, large_batch_B, strict=True)
         ]
 
     def share(self, workload: Workload) -> int:
-        """The number of samples of a batch that the first replica gets."""
+        """Return the number of samples of a batch that the first replica gets."""
         return max(min(len(workload.train), shares(workload.batch_size, self.asked.mesh["data"])[0][1]), 1)
 
 
 def of_whole_tensors(what: str) -> Problem:
-    """The problem of an optimizer that needs whole tensors where workers hold parts of them."""
+    """Return the problem to report when an optimizer needs whole tensors but workers hold shards."""
     return Problem(
         f"{what} with an optimizer that looks at whole tensors",
         "when the model is split among workers, each updates parts of tensors.",
@@ -239,8 +245,9 @@ def of_whole_tensors(what: str) -> Problem:
 
 
 def _passed_B(stages: Sequence[nn.Module], inputs: Any, comm: LoneRank) -> list[int]:
-    """Bytes that each stage sends: in its own collectives, forward to the next stage, backward to the previous one."""
-    stages_B, value = [], inputs
+    """Measure the bytes that each stage sends in its own collectives and to its neighbors, forward and backward."""
+    stages_B = []
+    value = inputs
     with torch.random.fork_rng(devices=[]):
         for k, stage in enumerate(stages):
             batch_norms(stage).eval()  # a share may have one sample

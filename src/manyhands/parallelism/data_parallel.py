@@ -1,4 +1,4 @@
-"""The whole model on every worker, each with a share of the batch (survey §V-A, data or pattern parallelism)."""
+"""Data parallelism: every worker has the whole model and a share of the batch (survey §V-A, pattern parallelism)."""
 
 from __future__ import annotations
 
@@ -18,13 +18,13 @@ from manyhands.replica.data_replica import DataReplica
 
 @dataclass(frozen=True)
 class Undivided(Cut):
-    """The whole model on every worker."""
+    """Replicates the whole model on every worker."""
 
     needs_the_loop: ClassVar[str] = ""
 
     @property
     def divides(self) -> bool:
-        """Whether the mesh has another axis than data."""
+        """Whether the mesh has an axis other than data."""
         return any(self.asked.mesh[axis] > 1 for axis in self.asked.mesh if axis != "data")
 
     @property
@@ -32,7 +32,7 @@ class Undivided(Cut):
         return self.asked.strategy.averages_gradients
 
     def cut_layers(self, model: nn.Module, workload: Workload, comm: Communicator) -> Mapping[str, Block]:
-        """Cut single layers in place and return the parts that this rank keeps; none here. Collective."""
+        """Partition layers in place and return this rank's shards; this class partitions none. Collective."""
         return {}
 
     def divide(self, model: nn.Module, workload: Workload, comm: Communicator) -> Division:

@@ -1,14 +1,7 @@
 """AMPNet: asynchronous pipelined training of dynamic networks (survey §V-C; Gaunt et al. 2017, arXiv 1705.09786).
 
-Modules:
-
-    message, nodes, graph   the intermediate representation: messages, what nodes do with them, how nodes are connected
-    place                   which rank owns which node
-    learning, runtime       when a node updates; the loop of a rank, and the controller
-    wire                    how messages are sent between ranks
-    replica, strategy       what the training loop uses
-
-A graph:
+A model is a `Graph` of nodes that exchange messages. Start with `graph` and `nodes`; `runtime` runs a graph on several
+ranks, and `strategy` has the options.
 
     graph = ampnet.Graph({"x": Source(pick), "a": Transform(nn.Linear(4, 2)), "loss": Loss()}, ["x -> a", "a -> loss"])
 """

@@ -1,4 +1,4 @@
-"""Cuts an AMPNet graph: each node lies on one rank of the pipeline axis and updates by itself. See the package."""
+"""Partitions an AMPNet graph: each node is on one rank of the pipeline axis and updates its own parameters."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ class AMPNetCut(Cut):
 
     @property
     def strategy(self) -> AMPNet:
-        """The plan's strategy, to which this cut belongs."""
+        """The plan's strategy, to which this partition belongs."""
         return cast(AMPNet, self.asked.strategy)
 
     @property
@@ -39,12 +39,13 @@ class AMPNetCut(Cut):
         return self.asked.mesh["pipeline"]
 
     def problems(self, setting: Setting) -> list[Problem]:
-        """Also refuses schedules, micro-batches and the tensor axis."""
-        asked, problems = self.asked, super().problems(setting)
+        """Return the base problems, and reject schedules, micro-batches and the tensor axis."""
+        options = self.asked
+        problems = super().problems(setting)
         for name, value in (
-            ("pipeline", asked.pipeline),
-            ("recompute", asked.recompute),
-            ("micro_batches", None if asked.micro_batches == 1 else asked.micro_batches),
+            ("pipeline", options.pipeline),
+            ("recompute", options.recompute),
+            ("micro_batches", None if options.micro_batches == 1 else options.micro_batches),
         ):
             if value:
                 problems.append(
@@ -54,12 +55,12 @@ class AMPNetCut(Cut):
                         f"Leave {name} out; ampnet's samples= sets how many samples go together.",
                     )
                 )
-        if asked.mesh["tensor"] > 1:
+        if options.mesh["tensor"] > 1:
             problems.append(
                 Problem(
-                    f"tensor={asked.mesh['tensor']} with {self.strategy}",
+                    f"tensor={options.mesh['tensor']} with {self.strategy}",
                     "ampnet does not divide a node among ranks.",
-                    f"Use mesh=pipeline={asked.mesh['tensor']} (--mesh pipeline={asked.mesh['tensor']}).",
+                    f"Use mesh=pipeline={options.mesh['tensor']} (--mesh pipeline={options.mesh['tensor']}).",
                 )
             )
         return problems
@@ -71,13 +72,14 @@ class AMPNetCut(Cut):
             )
         graph, place = fitted(model, self.strategy, self.ranks, workload.sample[0])
         check_norms(graph, self.strategy.samples, workload.batch_sizes())
-        nodes = [", ".join(name for name, at in place.items() if at == rank) for rank in range(self.ranks)]
+        nodes = [", ".join(name for name, owner in place.items() if owner == rank) for rank in range(self.ranks)]
         notes.append("; ".join(f"nodes of worker {rank}: {names}" for rank, names in enumerate(nodes)))
         return {}
 
     def divide(self, model: nn.Module, workload: Workload, comm: Communicator) -> Division:
-        """Rank 0 decides which rank owns which node."""
-        group, graph = comm.over(frozenset({"pipeline"})), graph_of(model)
+        """Keep this rank's nodes, in a placement that rank 0 computes and broadcasts."""
+        group = comm.over(frozenset({"pipeline"}))
+        graph = graph_of(model)
         ranks = torch.zeros(len(graph.nodes), dtype=torch.int64)
         if comm.rank == 0:
             place = fitted(model, self.strategy, group.size, workload.sample[0])[1]
@@ -89,14 +91,14 @@ class AMPNetCut(Cut):
     def _on(self, model: nn.Module, graph: Graph, place: dict[str, int], rank: int) -> Division:
         keep_nodes(model, graph, place, rank)
         replica = functools.partial(GraphReplica, graph=graph, place=place, strategy=self.strategy)
-        return Division(replica, nodes=tuple(name for name, at in place.items() if at == rank))
+        return Division(replica, nodes=tuple(name for name, owner in place.items() if owner == rank))
 
     def stages(self, model: nn.Module, workload: Workload, comm: Communicator) -> Sequence[nn.Module]:
-        """The memory prediction treats all nodes as one stage."""
+        """Return the whole model, since the memory prediction treats all nodes as one stage."""
         return [model]
 
     def outline(self, model: nn.Module, workload: Workload, ranks: Sequence[int]) -> Iterator[Held]:
-        """If each sample has a graph of its own, the first samples stand for all."""
+        """Yield each rank's nodes and traffic; if each sample has its own graph, extrapolate from the first samples."""
         rows = self.share(workload)
         inputs = workload.inputs(rows)
         graph, place = fitted(model, self.strategy, self.ranks, rows_of(inputs, 0, 1))

@@ -1,4 +1,4 @@
-"""An AMPNet graph: named nodes and edges between their ports, checked when it is created, printed as it was written.
+"""An AMPNet graph: named nodes and edges between their ports, validated when it is created.
 
     Graph(
         {"x": Source(pick), "hidden": Transform(nn.Linear(4, 8)), "head": Transform(nn.Linear(8, 2)), "loss": Loss()},
@@ -39,7 +39,7 @@ class Port(NamedTuple):
 
 
 class Edge(NamedTuple):
-    """From an out port to an in port."""
+    """An edge from an output port to an input port."""
 
     start: Port
     end: Port
@@ -49,7 +49,7 @@ class Edge(NamedTuple):
 
 
 class Graph(nn.Module):
-    """Nodes by name, and edges as text. Raises `BadInput` with everything that is wrong.
+    """A network of named nodes, with edges given as text. Raises `BadInput` that lists every error in them.
 
     - Every port has one edge (a `Broadcast` fans out, a `Phi` or `Concat` joins).
     - There is one `Loss` and a `Source` or more.
@@ -76,11 +76,11 @@ class Graph(nn.Module):
         #: By port, the number of the edge that leaves an out port, and of the edge that enters an in port.
         self.leaving = {e.start: i for i, e in enumerate(self.edges)}
         self.coming = {e.end: i for i, e in enumerate(self.edges)}
-        faults = [*_ports(self), *_kinds(self)]
-        if not faults:
-            faults = [*_cycles(self), *_shared(self), *_widths(self)]
-        if faults:
-            raise BadInput("This graph is not valid: " + "; ".join(faults) + f".\n{self}")
+        errors = [*_ports(self), *_kinds(self)]
+        if not errors:
+            errors = [*_cycles(self), *_shared(self), *_widths(self)]
+        if errors:
+            raise BadInput("This graph is not valid: " + "; ".join(errors) + f".\n{self}")
 
     @property
     def sources(self) -> dict[str, Source]:
@@ -102,7 +102,7 @@ class Graph(nn.Module):
         return "\n".join(["Graph(", *lines, ")"])
 
     def forward(self, inputs: Any) -> Tensor:
-        """The outputs of all samples, in order along the first dim, with autograd's graph."""
+        """Return the outputs of all samples, concatenated along the first dim; they are differentiable."""
         count = rows_in(inputs)
         if self.batched:
             return self._instance(inputs)
@@ -113,7 +113,7 @@ class Graph(nn.Module):
         return output
 
     def passing(self, inputs: Any) -> Iterator[tuple[Edge, Message]]:
-        """Run an instance forward; yields each message at the end of its edge, before the node there takes it.
+        """Run an instance forward, and yield each message with its edge before the receiving node processes it.
 
         Raises `BadInput` at the end unless the instance has reached the loss once and left nothing behind.
         """
@@ -123,12 +123,15 @@ class Graph(nn.Module):
         while queue:
             edge, message = queue.popleft()
             yield edge, message
-            (name, port), node = edge.end, self.nodes[edge.end.node]
+            name, port = edge.end
+            node = self.nodes[name]
             if isinstance(node, Loss):
                 output_of(message)
                 outputs += 1
                 continue
-            queue.extend((self._leaving(name, way), sent) for way, sent in node.forward(port, message, stores[name]))
+            queue.extend(
+                (self._leaving(name, out_port), sent) for out_port, sent in node.forward(port, message, stores[name])
+            )
         stuck = [f"{name} {store.left()}" for name, store in stores.items() if not store.empty]
         if stuck or not outputs:
             raise BadInput(f"An instance does not reach the loss: {'; '.join(stuck) or 'no message arrives there'}.")
@@ -138,17 +141,17 @@ class Graph(nn.Module):
                 "have several rows."
             )
 
-    def _leaving(self, name: str, way: int) -> Edge:
-        return self.edges[self.leaving[Port(name, way)]]
+    def _leaving(self, name: str, out_port: int) -> Edge:
+        return self.edges[self.leaving[Port(name, out_port)]]
 
 
 def modules_of(graph: Graph) -> dict[str, nn.Module]:
-    """The module of each node that has one."""
+    """Return the module of each node that has one."""
     return {name: node.module for name, node in graph.nodes.items() if isinstance(node, Transform)}
 
 
 def output_of(message: Message) -> Tensor:
-    """The tensor that a message brings to the loss. Raises `BadInput` unless it is one tensor."""
+    """Return the tensor that a message brings to the loss. Raises `BadInput` unless it is one tensor."""
     if len(message.payload) != 1 or message.payload[0] is None:
         raise BadInput(
             f"{message.state} brings {len(message.payload)} tensors to the loss, which takes one. Let the last module "
@@ -157,21 +160,22 @@ def output_of(message: Message) -> Tensor:
     return message.payload[0]
 
 
-def check_norms(graph: Graph, samples: int, batches: Iterable[int]) -> None:
-    """Refuse instances of one sample with BatchNorm, which needs a variance; ``batches``: the sizes of batches."""
+def check_norms(graph: Graph, samples: int, batch_sizes: Iterable[int]) -> None:
+    """Reject single-sample instances if the graph has BatchNorm; ``batch_sizes`` are those of the run."""
     if not batch_norms(graph):
         return
-    sizes = set(batches)
+    sizes = set(batch_sizes)
 
-    def fewest(samples: int) -> int:
+    def smallest_instance(samples: int) -> int:
         return min(min(n, n % samples or samples) for n in sizes)
 
-    if fewest(samples) >= 2:
+    if smallest_instance(samples) >= 2:
         return
-    working = next((s for s in range(max(2, samples), max(sizes) + 1) if fewest(s) >= 2), None)
+    working = next((s for s in range(max(2, samples), max(sizes) + 1) if smallest_instance(s) >= 2), None)
     raise BadInput(
         f"ampnet(samples={samples}) with BatchNorm, on batches of {' and '.join(map(str, sorted(sizes)))}: it "
-        f"normalises within an instance, and the smallest is of {fewest(samples)} sample, which has no variance. "
+        f"normalizes within an instance, and the smallest is of {smallest_instance(samples)} sample, which has no "
+        "variance. "
         + (
             "Use another norm, or another batch size."
             if working is None or not graph.batched
@@ -181,7 +185,7 @@ def check_norms(graph: Graph, samples: int, batches: Iterable[int]) -> None:
 
 
 def check_samples(graph: Graph, samples: int) -> None:
-    """Refuse instances of several samples where each sample has a graph of its own."""
+    """Reject instances of several samples where each sample has a graph of its own."""
     if samples > 1 and not graph.batched:
         raise BadInput(
             f"ampnet(samples={samples}) for a graph that takes one sample at a time: each sample may take its own "
@@ -190,7 +194,7 @@ def check_samples(graph: Graph, samples: int) -> None:
 
 
 def rows_in(inputs: Any) -> int:
-    """How many samples a pytree of tensors holds."""
+    """Return the number of samples in a pytree of tensors."""
     return len(tensors_in(inputs)[0])
 
 
@@ -211,44 +215,46 @@ def _port(text: str, nodes: Mapping[str, Node]) -> Port:
 
 
 def _ports(graph: Graph) -> list[str]:
-    """Ports that do not exist, have no edge, or several."""
-    faults = []
+    """Describe ports that do not exist, have no edge, or several."""
+    errors = []
     starts, ends = [e.start for e in graph.edges], [e.end for e in graph.edges]
     for name, node in graph.nodes.items():
         for ports, ways, what in ((starts, node.ways_out, "out"), (ends, node.ways_in, "in")):
             used = [p.number for p in ports if p.node == name]
-            faults += [f"{name} has no {what} port {n}" for n in sorted(set(used)) if n >= ways]
-            faults += [f"{what} port {n} of {name} has no edge" for n in range(ways) if n not in used]
-            faults += [
+            errors += [f"{name} has no {what} port {n}" for n in sorted(set(used)) if n >= ways]
+            errors += [f"{what} port {n} of {name} has no edge" for n in range(ways) if n not in used]
+            errors += [
                 f"{what} port {n} of {name} has {used.count(n)} edges instead of one"
                 for n in set(used)
                 if used.count(n) > 1
             ]
-    return faults
+    return errors
 
 
 def _kinds(graph: Graph) -> list[str]:
-    faults = [] if graph.sources else ["it has no source"]
+    errors = [] if graph.sources else ["it has no source"]
     losses = sum(isinstance(node, Loss) for node in graph.nodes.values())
-    return faults if losses == 1 else [*faults, f"it has {losses} losses instead of one"]
+    return errors if losses == 1 else [*errors, f"it has {losses} losses instead of one"]
 
 
 def _cycles(graph: Graph) -> list[str]:
-    """Nodes that no source leads to, and cycles on which the state stays as it is.
+    """Describe nodes that no source reaches, and cycles that do not change the state.
 
-    Two rounds of such a cycle could not be told apart.
+    Two iterations of such a cycle would be indistinguishable.
     """
-    after: dict[str, list[str]] = {name: [] for name in graph.nodes}
+    successors: dict[str, list[str]] = {name: [] for name in graph.nodes}
     for e in graph.edges:
-        after[e.start.node].append(e.end.node)
+        successors[e.start.node].append(e.end.node)
     try:
-        graphlib.TopologicalSorter({n: after[n] for n, node in graph.nodes.items() if not node.changes_state}).prepare()
+        graphlib.TopologicalSorter(
+            {n: successors[n] for n, node in graph.nodes.items() if not node.changes_state}
+        ).prepare()
     except graphlib.CycleError as error:
         on_cycle = [name for name in graph.nodes if name in error.args[1]]
         return [f"a cycle among {', '.join(on_cycle)} has no node that changes the state"]
     reached, pending = set(graph.sources), list(graph.sources)
     while pending:
-        for other in after[pending.pop()]:
+        for other in successors[pending.pop()]:
             if other not in reached:
                 reached.add(other)
                 pending.append(other)
@@ -257,18 +263,18 @@ def _cycles(graph: Graph) -> list[str]:
 
 def _shared(graph: Graph) -> list[str]:
     owner: dict[int, str] = {}
-    faults = []
+    errors = []
     for name, module in modules_of(graph).items():
         for p in module.parameters():
             if owner.setdefault(id(p), name) != name:
-                faults.append(f"{owner[id(p)]} and {name} share a parameter (let a loop visit one node twice)")
-    return list(dict.fromkeys(faults))
+                errors.append(f"{owner[id(p)]} and {name} share a parameter (let a loop visit one node twice)")
+    return list(dict.fromkeys(errors))
 
 
 def _widths(graph: Graph) -> list[str]:
-    """Edges whose two ends have different numbers of features, where both are known."""
+    """Describe edges whose two ends have different numbers of features, where both are known."""
     known: dict[Port, int | None] = {}
-    faults: dict[str, None] = {}
+    errors: dict[str, None] = {}
     for _ in graph.nodes:  # each round passes the known widths on by one node
         for name, node in graph.nodes.items():
             incoming = [known.get(graph.edges[graph.coming[Port(name, i)]].start) for i in range(node.ways_in)]
@@ -276,12 +282,12 @@ def _widths(graph: Graph) -> list[str]:
                 for i, width in enumerate(node.widths(incoming)):
                     known[Port(name, i)] = width
             except ValueError as e:
-                faults[f"{name} {e}"] = None
-    return list(faults)
+                errors[f"{name} {e}"] = None
+    return list(errors)
 
 
 def graph_of(model: nn.Module) -> Graph:
-    """``model`` if it is a graph; if it is a chain, a graph that holds the model's own modules.
+    """Return ``model`` if it is a graph; wrap the modules of an `nn.Sequential` in one.
 
     Raises `BadInput` for other models.
     """
@@ -302,7 +308,7 @@ def graph_of(model: nn.Module) -> Graph:
 
 
 def whole_input(inputs: Any) -> tuple[tuple[Tensor, ...], dict[str, int]]:
-    """All of an instance's input, in one message."""
+    """Return all of an instance's input as the payload of one message, without counters."""
     return ((inputs,) if isinstance(inputs, Tensor) else tuple(inputs)), {}
 
 
@@ -320,13 +326,13 @@ def _leaves(module: nn.Module) -> Iterator[nn.Module]:
 
 
 def _parts(model: nn.Module) -> list[list[nn.Module]]:
-    """Modules in order, in groups: each module with parameters begins a new one, except the first."""
+    """Group consecutive modules so that each group has one module with parameters; leading others join the first."""
     parts: list[list[nn.Module]] = [[]]
-    learns = False
+    has_seen_parameters = False
     for module in _leaves(model):
         has_parameters = any(True for _ in module.parameters())
-        if has_parameters and learns:
+        if has_parameters and has_seen_parameters:
             parts.append([])
-        learns = learns or has_parameters
+        has_seen_parameters = has_seen_parameters or has_parameters
         parts[-1].append(module)
     return parts

@@ -33,16 +33,18 @@ class Start(nn.Module):
         self.state = nn.Parameter(torch.zeros(1, hidden))
 
     def forward(self, _: Tensor) -> Tensor:
-        """The state."""
+        """Return the initial state, ignoring the input."""
         return self.state + 0  # not the parameter itself, which must not be sent on
 
 
 def list_rnn(classes: int, *, hidden: int = 64, embedding: int = 16, tokens: int = 14) -> Graph:
-    """``{"token": (1, longest), "length": (1,)} → (1, classes)``; for ``strategy=ampnet``, and data ``list_reduction``.
+    """Build a recurrent network over lists, for ``strategy=ampnet`` and the data ``list_reduction``.
 
+    Maps ``{"token": (1, longest), "length": (1,)} → (1, classes)``.
     Parameters: tokens·e + h + (e + h)·h + h + h·classes + classes.
     """
-    hidden, embedding = whole("model list_rnn: hidden", hidden), whole("model list_rnn: embedding", embedding)
+    hidden = whole("model list_rnn: hidden", hidden)
+    embedding = whole("model list_rnn: embedding", embedding)
     nodes = {
         "list": Source(_tokens),
         "both": Broadcast(2),

@@ -1,7 +1,7 @@
-"""Messages along the edges of an AMPNet graph: a payload, and the state that says what it belongs to.
+"""Messages along the edges of an AMPNet graph: a payload, and a state that identifies what it belongs to.
 
 A state is a small hashable record: the instance's key, and counters such as a position in a list or a place in a tree.
-Nodes route, join and store by states alone, so messages of many instances may be under way at once.
+Nodes route, join and store by states alone, so messages of many instances may be in flight at once.
 """
 
 from __future__ import annotations
@@ -20,32 +20,32 @@ Payload = tuple[Tensor | None, ...]
 
 @dataclass(frozen=True, slots=True)
 class State:
-    """The instance's key, and counters by name, in the order of their names."""
+    """Identifies a message: its instance's key, and named counters sorted by name."""
 
     key: int
     counters: tuple[tuple[str, int], ...] = ()
 
     @classmethod
     def of(cls, key: int, **counters: int) -> State:
-        """``State.of(7, t=0)``."""
+        """Create the state of instance ``key`` with the given counters."""
         return cls(key).put(**counters)
 
     def __getitem__(self, name: str) -> int:
-        for at, value in self.counters:
-            if at == name:
+        for counter, value in self.counters:
+            if counter == name:
                 return value
         raise KeyError(f"state {self} has no counter {name!r}")
 
     def __contains__(self, name: object) -> bool:
-        return any(at == name for at, _ in self.counters)
+        return any(counter == name for counter, _ in self.counters)
 
     def put(self, **counters: int) -> State:
-        """The same state with these counters added, or replaced if it has them."""
+        """Return a copy with these counters added or replaced."""
         return State(self.key, tuple(sorted((dict(self.counters) | counters).items())))
 
     def without(self, *names: str) -> State:
-        """The same state without these counters."""
-        return State(self.key, tuple((at, value) for at, value in self.counters if at not in names))
+        """Return a copy without these counters."""
+        return State(self.key, tuple((counter, value) for counter, value in self.counters if counter not in names))
 
     def __str__(self) -> str:
         return f"instance {self.key}" + (
@@ -62,13 +62,13 @@ class Message:
 
 
 def tensor(x: Tensor | None) -> Tensor:
-    """``x``, which cannot be None because it flows forward."""
+    """Return ``x`` after asserting that it is not None, as holds for every forward payload."""
     assert x is not None, "what flows forward are tensors"
     return x
 
 
 def only_tensor(message: Message) -> Tensor:
-    """The one tensor of a message; raises `BadInput` if there is none or several."""
+    """Return the one tensor of a message; raises `BadInput` if there is none or several."""
     if len(message.payload) != 1:
         raise BadInput(
             f"{message.state} has {len(message.payload)} tensors: this node joins or splits messages with one tensor."
@@ -76,18 +76,18 @@ def only_tensor(message: Message) -> Tensor:
     return tensor(message.payload[0])
 
 
-def mark_like(x: Tensor, made_of: Sequence[Tensor]) -> Tensor:
-    """``x``, marked as needing a gradient if any tensor in ``made_of`` does.
+def mark_like(x: Tensor, sources: Sequence[Tensor]) -> Tensor:
+    """Return ``x`` with ``requires_grad`` set if any tensor in ``sources`` has it.
 
-    Where autograd is on, it marks ``x`` itself.
+    If autograd is enabled, it has set the flag already.
     """
-    if not torch.is_grad_enabled() and any(y.requires_grad for y in made_of):
+    if not torch.is_grad_enabled() and any(y.requires_grad for y in sources):
         return x.detach().requires_grad_()
     return x
 
 
 def join_gradients(gradients: Sequence[Tensor | None], likes: Sequence[Tensor], dim: int) -> Tensor | None:
-    """Gradients joined along ``dim``, with zeros for missing ones; None if all are missing."""
+    """Concatenate gradients along ``dim``, with zeros for missing ones; return None if all are missing."""
     if all(g is None for g in gradients):
         return None
     return torch.cat(
@@ -96,7 +96,7 @@ def join_gradients(gradients: Sequence[Tensor | None], likes: Sequence[Tensor], 
 
 
 def add_gradients(payloads: Sequence[Payload]) -> Payload:
-    """The sum of several gradients of one payload, in their order."""
+    """Return the sum of several gradients of one payload, in their order."""
     result = []
     for column in zip(*payloads, strict=True):
         total: Tensor | None = None

@@ -1,4 +1,4 @@
-"""Which rank owns which node: contiguous runs of similar cost, in the order in which an instance visits the nodes.
+"""Places nodes on ranks in contiguous runs of similar cost, in the order in which an instance visits the nodes.
 
 A node's cost is its work for one instance: visits, operations as torch counts them, an update, and messages to and from
 other ranks, each at its measured time. The work is counted and not timed, so that every rank and every run gets the
@@ -27,50 +27,49 @@ from manyhands.literature.ampnet.strategy import AMPNet
 from manyhands.parallelism.pipeline.splitting.balance import cheapest_runs
 
 #: Seconds, of which only ratios matter: CPU time on a core of a 2.5 GHz Xeon, torch 2.13, forward and back together.
-#: - ``MODULE_S``: a visit to a module (or the loss) that computes next to nothing; ``OTHER_S``: a visit to another
-#:   node.
-#: - ``MESSAGE_S``: a message and its gradient, at either end.
-#: - ``OPERATION_S``: an operation forward, with the two of backward.
-#: - ``PARAMETER_S``: a parameter's gradient and update.
-MODULE_S, OTHER_S, MESSAGE_S, OPERATION_S, PARAMETER_S = 100e-6, 10e-6, 60e-6, 5e-11, 1e-9
+MODULE_S = 100e-6  # a visit to a module (or the loss) that computes next to nothing
+OTHER_S = 10e-6  # a visit to any other node
+MESSAGE_S = 60e-6  # a message and its gradient, at either end
+OPERATION_S = 5e-11  # one operation of forward, with the two of backward
+PARAMETER_S = 1e-9  # one parameter's gradient and update
 
 
 def fitted(model: nn.Module, strategy: AMPNet, ranks: int, sample: Any) -> tuple[Graph, dict[str, int]]:
-    """The graph of a model and the rank of every node; `BadInput` if model and options do not go together."""
+    """Return a model's graph and the rank of every node; raise `BadInput` if the options do not fit the model."""
     graph = graph_of(model)
     check_samples(graph, strategy.samples)
     return graph, place_nodes(graph, ranks, sample, strategy.samples)
 
 
 def place_nodes(graph: Graph, ranks: int, sample: Any, samples: int = 1) -> dict[str, int]:
-    """The rank of every node, for instances of ``samples`` samples. ``sample``: the inputs of one sample, (1, …).
+    """Return the rank of every node, for instances of ``samples`` samples; ``sample`` is one sample's inputs, (1, …).
 
-    Raises `BadInput` where there are more ranks than parameterised nodes.
+    Raises `BadInput` where there are more ranks than parameterized nodes.
     """
-    learners = graph.learners
-    if ranks > len(learners):
+    trainable = graph.learners
+    if ranks > len(trainable):
         raise BadInput(
-            f"ampnet on {ranks} ranks: the graph has {len(learners)} nodes with parameters ({', '.join(learners)}), "
-            f"and every rank needs at least one. Use mesh=pipeline={max(1, len(learners))} at most."
+            f"ampnet on {ranks} ranks: the graph has {len(trainable)} nodes with parameters ({', '.join(trainable)}), "
+            f"and every rank needs at least one. Use mesh=pipeline={max(1, len(trainable))} at most."
         )
     seconds, messages = _costs_and_messages(graph, sample, samples)
-    home = _homes(graph, messages)
-    order = list(dict.fromkeys(home[name] for name in seconds))
-    order += [name for name in graph.nodes if home[name] == name and name not in order]
-    at = {name: order.index(home[name]) for name in graph.nodes}
-    alone = [sum(s for name, s in seconds.items() if at[name] == i) for i in range(len(order))]
-    between = [[0.0] * len(order) for _ in order]
+    hosts = _homes(graph, messages)
+    order = list(dict.fromkeys(hosts[name] for name in seconds))
+    order += [name for name in graph.nodes if hosts[name] == name and name not in order]
+    position = {name: order.index(hosts[name]) for name in graph.nodes}
+    compute_s = [sum(s for name, s in seconds.items() if position[name] == i) for i in range(len(order))]
+    message_s = [[0.0] * len(order) for _ in order]
     for edge, count in messages.items():
-        a, b = at[edge.start.node], at[edge.end.node]
-        between[a][b] += count * MESSAGE_S
-        between[b][a] += count * MESSAGE_S
-    blocks = _balance(alone, between, [name in learners for name in order], ranks)
+        a, b = position[edge.start.node], position[edge.end.node]
+        message_s[a][b] += count * MESSAGE_S
+        message_s[b][a] += count * MESSAGE_S
+    blocks = _balance(compute_s, message_s, [name in trainable for name in order], ranks)
     rank_of = [rank for rank, (lo, hi) in enumerate(blocks) for _ in range(lo, hi)]
-    return {name: 0 if name in graph.sources else rank_of[at[name]] for name in graph.nodes}
+    return {name: 0 if name in graph.sources else rank_of[position[name]] for name in graph.nodes}
 
 
 def _homes(graph: Graph, messages: Iterable[Edge]) -> dict[str, str]:
-    """For each node, the module with which it lies: its own, or the first one that its messages reach.
+    """Map each node to the module that it is placed with: its own, or the first one that its messages reach.
 
     The loss, and nodes that lead only to the loss, lie with the module from which the loss gets outputs.
     """
@@ -80,18 +79,19 @@ def _homes(graph: Graph, messages: Iterable[Edge]) -> dict[str, str]:
     last = graph.loss
     while not isinstance(graph.nodes[last], Transform | Source):
         last = graph.edges[graph.coming[Port(last, 0)]].start.node
-    home = {}
+    hosts = {}
     for name in graph.nodes:
-        at, seen = name, {name}
-        while not isinstance(graph.nodes[at], Transform) and goes_to.get(at, at) not in seen:
-            at = goes_to[at]
-            seen.add(at)
-        home[name] = at if isinstance(graph.nodes[at], Transform) else last
-    return home
+        current = name
+        seen = {name}
+        while not isinstance(graph.nodes[current], Transform) and goes_to.get(current, current) not in seen:
+            current = goes_to[current]
+            seen.add(current)
+        hosts[name] = current if isinstance(graph.nodes[current], Transform) else last
+    return hosts
 
 
 def sent_B(graph: Graph, place: Mapping[str, int], ranks: int, inputs: Any) -> list[int]:
-    """Bytes that each rank sends for an instance: activations along edges to other ranks, and gradients back."""
+    """Measure the bytes that each rank sends for an instance: activations to other ranks, and gradients back."""
     sent = [0] * ranks
     with _without_side_effects(graph):
         for edge, message in graph.passing(inputs):
@@ -103,19 +103,21 @@ def sent_B(graph: Graph, place: Mapping[str, int], ranks: int, inputs: Any) -> l
 
 
 def _costs_and_messages(graph: Graph, sample: Any, samples: int) -> tuple[dict[str, float], Counter[Edge]]:
-    """Seconds of each node for an instance, in the order of first visits, and the number of messages by edge."""
+    """Estimate each node's seconds per instance, in the order of first visits, and count the messages on each edge."""
     seconds: dict[str, float] = {}
     messages: Counter[Edge] = Counter()
-    taking, before = "", 0  # the node that took the last message did all computing since then
+    receiver = ""  # the node that took the last message did all computing since then
+    earlier_operations = 0
     with _without_side_effects(graph), torch.no_grad(), FlopCounterMode(display=False) as counter:
         for edge, _ in graph.passing(sample):
             operations = counter.get_total_flops()
-            if taking:
-                seconds[taking] += (operations - before) * OPERATION_S * samples
+            if receiver:
+                seconds[receiver] += (operations - earlier_operations) * OPERATION_S * samples
             messages[edge] += 1
-            taking, before = edge.end.node, operations
-            visit = MODULE_S if isinstance(graph.nodes[taking], Transform | Loss) else OTHER_S
-            seconds[taking] = seconds.get(taking, 0.0) + visit
+            receiver = edge.end.node
+            earlier_operations = operations
+            visit = MODULE_S if isinstance(graph.nodes[receiver], Transform | Loss) else OTHER_S
+            seconds[receiver] = seconds.get(receiver, 0.0) + visit
     for name, module in modules_of(graph).items():
         if name in seconds:
             seconds[name] += PARAMETER_S * sum(p.numel() for p in module.parameters())
@@ -124,33 +126,34 @@ def _costs_and_messages(graph: Graph, sample: Any, samples: int) -> tuple[dict[s
 
 @contextlib.contextmanager
 def _without_side_effects(graph: Graph) -> Iterator[None]:
-    """Undo what happens within: dropout draws nothing, statistics stay as they are."""
-    was_training, generator = graph.training, torch.get_rng_state()
+    """Run the body in evaluation mode and restore the random state, so that the graph's state does not change."""
+    was_training = graph.training
+    rng_state = torch.get_rng_state()
     graph.eval()
     try:
         yield
     finally:
         graph.train(was_training)
-        torch.set_rng_state(generator)
+        torch.set_rng_state(rng_state)
 
 
 def _balance(
-    costs: Sequence[float], between: Sequence[Sequence[float]], learns: Sequence[bool], ranks: int
+    costs: Sequence[float], between: Sequence[Sequence[float]], is_trainable: Sequence[bool], ranks: int
 ) -> list[tuple[int, int]]:
-    """``ranks`` contiguous runs, each with something that learns, chosen so that the most expensive costs least.
+    """Return ``ranks`` contiguous runs, each with a trainable node, that minimize the cost of the most expensive one.
 
     A run costs what its nodes cost, and the messages (``between``) to and from other runs.
     """
     n = len(costs)
     # Sums over the first i, and over the first i rows and k columns.
     alone = [0.0, *itertools.accumulate(costs[i] + sum(between[i]) for i in range(n))]
-    learners = [0, *itertools.accumulate(learns)]
+    trainable = [0, *itertools.accumulate(is_trainable)]
     within = [[0.0] * (n + 1)]
     for row in between:
         within.append([a + b for a, b in zip(within[-1], itertools.accumulate(row, initial=0.0), strict=True)])
 
     def cost(lo: int, hi: int) -> float:
-        if learners[lo] == learners[hi]:
+        if trainable[lo] == trainable[hi]:
             return math.inf
         inside = within[hi][hi] - within[lo][hi] - within[hi][lo] + within[lo][lo]
         return alone[hi] - alone[lo] - inside

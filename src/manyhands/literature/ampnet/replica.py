@@ -1,7 +1,7 @@
 """The replica for AMPNet: a batch's instances pass through a graph, and this worker's nodes update on the way.
 
 Every parameter belongs to one node and every node to one rank of the pipeline axis, so nothing is replicated and
-nothing averaged. A node updates by applying the user's optimizer to its own part of the pieces.
+nothing averaged. A node updates by applying the user's optimizer to its own part of the flat buffers.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from manyhands.replica.data_replica import DataReplica
 
 
 class _Part(NamedTuple):
-    """Parameters of a node that are adjacent in a piece, each with the place of its gradient there."""
+    """Parameters of a node that are adjacent in a flat buffer, each with its view of the gradient buffer."""
 
     piece: int
     lo: int
@@ -62,7 +62,9 @@ class GraphReplica(DataReplica):
         self._parts = {name: self._parts_of(graph.get_submodule(name)) for name in self.runtime.learning}
 
     def _parts_of(self, module: nn.Module) -> list[_Part]:
-        """A node's parts; there is one if its parameters have one optimizer group and one dtype."""
+        """Return a node's slices of the flat buffers; there is one if its parameters share an optimizer group and a
+        dtype.
+        """
         own_parameters = {id(p) for p in module.parameters()}
         parts: list[_Part] = []
         for i, spans in enumerate(self.spans):
@@ -70,63 +72,66 @@ class GraphReplica(DataReplica):
                 if id(s.parameter) not in own_parameters:
                     continue
                 assert s.parameter.grad is not None, "a replica has laid it out"
-                place = s.parameter, s.parameter.grad
+                entry = s.parameter, s.parameter.grad
                 if parts and parts[-1].piece == i and parts[-1].hi == s.start:
-                    parts[-1] = _Part(i, parts[-1].lo, s.stop, [*parts[-1].places, place])
+                    parts[-1] = _Part(i, parts[-1].lo, s.stop, [*parts[-1].places, entry])
                 else:
-                    parts.append(_Part(i, s.start, s.stop, [place]))
+                    parts.append(_Part(i, s.start, s.stop, [entry]))
         return parts
 
-    def _update_node(self, name: str, gathered: int) -> None:
+    def _update_node(self, name: str, num_gradients: int) -> None:
         """Apply the user's optimizer to the mean of a node's gradients, and set them to zero."""
         t0 = time.perf_counter()
         for part in self._parts[name]:
             gradients = []
-            for parameter, place in part.places:
+            for parameter, view in part.places:
                 gradient = parameter.grad
                 if gradient is None or gradient.is_sparse:  # no instance has needed it, or only some rows
-                    gradient = place if gradient is None else place.add_(gradient)
-                if gathered > 1:
-                    gradient.div_(gathered)
+                    gradient = view if gradient is None else view.add_(gradient)
+                if num_gradients > 1:
+                    gradient.div_(num_gradients)
                 if self._l2:
                     gradient.add_(parameter.data, alpha=self._l2)
                 gradients.append(gradient)
             self._updates.of(part.piece, part.lo, part.hi)(gradients)
-            for (parameter, place), gradient in zip(part.places, gradients, strict=True):
-                if gradient is place:
-                    place.zero_()
+            for (parameter, view), gradient in zip(part.places, gradients, strict=True):
+                if gradient is view:
+                    view.zero_()
                 parameter.grad = None
         self.update_s += time.perf_counter() - t0
 
     @contextlib.contextmanager
     def _gathering(self) -> Iterator[None]:
-        """Within, a first gradient stays where autograd creates it; before and after, all gradients lie in the pieces.
+        """Leave a first gradient where autograd creates it, and copy gradients to the flat buffers only on exit.
 
         This saves three passes over a node's parameters for each update: to set them to zero, to add and to read again.
         """
         for parameter in self._left_out:
             parameter.grad = None
         for name, parts in self._parts.items():
-            for parameter, place in (place for part in parts for place in part.places):
-                parameter.grad = place if self.runtime.learning[name].gathered else None
+            for parameter, view in (view for part in parts for view in part.places):
+                parameter.grad = view if self.runtime.learning[name].gathered else None
         yield
         for parts in self._parts.values():
-            for parameter, place in (place for part in parts for place in part.places):
-                if parameter.grad is not None and parameter.grad is not place:
-                    place.copy_(parameter.grad.to_dense() if parameter.grad.is_sparse else parameter.grad)
-                parameter.grad = place
+            for parameter, view in (view for part in parts for view in part.places):
+                if parameter.grad is not None and parameter.grad is not view:
+                    view.copy_(parameter.grad.to_dense() if parameter.grad.is_sparse else parameter.grad)
+                parameter.grad = view
 
     def gradients(self, batch: Batch, ready: Ready | None = None) -> tuple[Tensor, float]:
-        """Pass all instances of the batch forward and backward; the nodes have updated when this returns. Collective.
+        """Run all instances of the batch forward and backward, while the nodes update. Collective.
 
-        Unlike `contract.Replica.gradients` it leaves in the pieces only what is gathered for later updates. Raises
-        `NonFiniteLoss` on all ranks if an instance's loss was not finite; that instance has changed nothing.
+        Unlike `Replica.gradients` it leaves in the flat buffers only the gradients accumulated for later updates.
+        Raises `NonFiniteLoss` on all ranks if an instance's loss was not finite; that instance has changed nothing.
         """
-        t0, waited, updated = time.perf_counter(), self._comm.counters.wait_s, self.update_s
+        t0 = time.perf_counter()
+        waited = self._comm.counters.wait_s
+        updated = self.update_s
         self._whole.begin(batch)
         with self._whole, self._gathering():
             loss, finite = self.runtime.train(batch.inputs, batch.target, batch.count)
-        waited, updated = self._comm.counters.wait_s - waited, self.update_s - updated
+        waited = self._comm.counters.wait_s - waited
+        updated = self.update_s - updated
         self.compute_s += time.perf_counter() - t0 - waited - updated
         if self.observe is not None:
             self.observe("compute", t0)
@@ -136,7 +141,7 @@ class GraphReplica(DataReplica):
         return torch.tensor(loss, dtype=torch.float64), self.count
 
     def update_state(self) -> dict[str, Any]:
-        """What nodes have gathered since their last updates; between steps nothing else is under way."""
+        """Return the gradients and counts accumulated since each node's last update; nothing else outlives a step."""
         return {
             "gathered": {name: [x.updates, x.gathered, x.stalest] for name, x in self.runtime.learning.items()},
             "gradients": [piece.grad.clone() for piece in self.pieces],

@@ -3,12 +3,12 @@
 Each rank owns some nodes and processes the messages that have come for them. Gradients come first, because they free
 memory and update parameters, while other messages need more memory. Messages between nodes of one rank go through a
 queue, others are sent. Rank 0 is the controller: it owns the sources, and admits an instance while fewer than
-``max_active_keys`` are under way. An instance is over when all its messages are back. No node waits for another one's
+``max_active_keys`` are in flight. An instance is over when all its messages are back. No node waits for another one's
 update.
 
 *Guarantee*: with one active key the instances go through one after the other, as in one process: bit for bit the same
-parameters wherever nodes lie. *Approximation* with more: gradients are stale, see `learning`. A race then decides which
-messages meet which parameters (on `simulated`, virtual time decides).
+parameters wherever nodes lie. *Approximation* with more: gradients are stale, see `update_rule`. A race then decides
+which messages see which parameters (on `simulated`, virtual time decides).
 
 Payload per instance: activations forward and gradients backward along the edges between ranks; their size depends on
 the data; counted as ``cut``. Memory: activations of at most ``max_active_keys`` instances, and until a batch is over
@@ -23,7 +23,7 @@ from collections import Counter, deque
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
@@ -43,12 +43,20 @@ from manyhands.replica.backward import backward
 LOGGED = 10_000
 
 
+class _Destination(NamedTuple):
+    """The rank, node and port at one end of an edge."""
+
+    rank: int
+    node: str
+    port: int
+
+
 @dataclass
 class _Direction:
-    """Forward or backward: the rank, node and port to which each edge leads, and the messages that wait here."""
+    """The routes of one direction, forward or backward: where each edge leads, and the messages that wait here."""
 
     kind: Kind
-    targets: list[tuple[int, str, int]]
+    targets: list[_Destination]
     queue: deque[tuple[int, Message]] = field(default_factory=deque)
 
 
@@ -70,11 +78,12 @@ class _Batch:
 
 
 class Runtime:
-    """Runs this rank's nodes. All ranks of ``comm`` create one, with the same graph and placement, and call it alike.
+    """Runs this rank's nodes. All ranks of ``comm`` create one, with the same graph and placement, and make the same
+    calls.
 
     - ``place``: the rank of each node; sources lie on rank 0.
     - ``loss``: the task's loss, needed where the loss node is.
-    - ``update(node, gathered)``: apply the mean of so many gathered gradients and set them to zero.
+    - ``update(node, gathered)``: apply the mean of that many accumulated gradients and set them to zero.
     - ``samples``: the number of samples in an instance; the last one of a batch may have fewer. An instance's loss is a
       mean over them and counts as one gradient.
     - ``autocast``: entered around every forward of a module.
@@ -94,8 +103,11 @@ class Runtime:
         autocast: Callable[[], AbstractContextManager[Any]] = contextlib.nullcontext,
     ) -> None:
         _check(graph, place, comm, samples)
-        self.graph, self.place, self.loss = graph, dict(place), loss
-        self.max_active_keys, self.samples = max_active_keys, samples
+        self.graph = graph
+        self.place = dict(place)
+        self.loss = loss
+        self.max_active_keys = max_active_keys
+        self.samples = samples
         self.learning = {
             name: Learning(name, max_active_keys, min_update_frequency)
             for name in graph.learners
@@ -104,14 +116,17 @@ class Runtime:
         #: The newest updates of this rank's nodes, and the number of all updates by staleness.
         self.updates: deque[Update] = deque(maxlen=LOGGED)
         self.staleness: Counter[int] = Counter()
-        #: The most instances that were under way at once; on rank 0.
+        #: The most instances that were in flight at once; on rank 0.
         self.peak_active = 0
-        self._comm, self._update, self._autocast = comm, update, autocast
-        self._loss_node, self._loss_at = graph.loss, place[graph.loss]
+        self._comm = comm
+        self._update = update
+        self._autocast = autocast
+        self._loss_node = graph.loss
+        self._loss_at = place[graph.loss]
         self._sources = graph.sources
         self._modules = modules_of(graph)
-        self._forward = _Direction(Kind.FORWARD, [(place[e.end.node], *e.end) for e in graph.edges])
-        self._backward = _Direction(Kind.BACKWARD, [(place[e.start.node], *e.start) for e in graph.edges])
+        self._forward = _Direction(Kind.FORWARD, [_Destination(place[e.end.node], *e.end) for e in graph.edges])
+        self._backward = _Direction(Kind.BACKWARD, [_Destination(place[e.start.node], *e.start) for e in graph.edges])
         # By node and port: the edge.
         self._out = {name: [graph.leaving[Port(name, i)] for i in range(n.ways_out)] for name, n in graph.nodes.items()}
         self._in = {name: [graph.coming[Port(name, i)] for i in range(n.ways_in)] for name, n in graph.nodes.items()}
@@ -121,29 +136,32 @@ class Runtime:
         self._batch = _Batch(None, None, [], learning=False)
 
     def train(self, inputs: Any, target: Any, count: int) -> tuple[float, bool]:
-        """Forward, backward and updates over ``count`` samples, as instances. Collective; the same on all ranks.
+        """Train on ``count`` samples, split into instances. Collective; the result is the same on all ranks.
 
         Every rank passes the batch: rank 0 reads the inputs, and the rank of the loss reads the target. When this
         returns, no node holds anything of any instance. An instance whose loss is not finite sends no gradient back.
         Returns the instances' mean loss, weighted by their samples, and whether all were finite.
         """
         self._run(_Batch(inputs, target, self._bounds(count, self.samples), learning=True))
-        of_all = torch.tensor([self._batch.loss / (count or 1), float(self._batch.finite)], dtype=torch.float64)
+        result = torch.tensor([self._batch.loss / (count or 1), float(self._batch.finite)], dtype=torch.float64)
         with self._comm.counting("control"):
-            self._comm.broadcast(of_all, self._loss_at).wait()
-        return float(of_all[0]), bool(of_all[1])
+            self._comm.broadcast(result, self._loss_at).wait()
+        return float(result[0]), bool(result[1])
 
     def answer(self, inputs: Any, count: int) -> Tensor:
-        """The outputs of ``count`` samples along the first dim, on every rank, by forward passes alone. Collective."""
+        """Return the outputs of ``count`` samples along the first dim, on every rank, by forward passes alone.
+        Collective.
+        """
         self._run(_Batch(inputs, None, self._bounds(count, count if self.graph.batched else 1), learning=False))
-        comm, answers = self._comm, self._batch.answers
+        comm = self._comm
+        outputs = self._batch.answers
         if comm.rank != self._loss_at:
             with self._errors_explained():
                 (output,) = wire.receive(comm, self._loss_at).message.payload
             assert output is not None
             return output
-        output = torch.cat([answers[key] for key in range(len(answers))])
-        parcel = Parcel(Kind.OUTPUT, -1, Message((output,), State(0)))
+        output = torch.cat([outputs[key] for key in range(len(outputs))])
+        parcel = Parcel(Kind.OUTPUT, wire.NO_EDGE, Message((output,), State(0)))
         works = [work for p in range(comm.size) if p != comm.rank for work in wire.send(comm, p, parcel)]
         for work in works:
             work.wait()
@@ -156,9 +174,10 @@ class Runtime:
     # -- the loop ------------------------------------------------------------------------------------------------------
 
     def _run(self, batch: _Batch) -> None:
-        self._batch, self._ended = batch, False
+        self._batch = batch
+        self._ended = False
         self._stores = {
-            name: Store(learning=batch.learning) for name, at in self.place.items() if at == self._comm.rank
+            name: Store(learning=batch.learning) for name, owner in self.place.items() if owner == self._comm.rank
         }
         with self._errors_explained(), torch.no_grad():  # modules and the loss turn autograd on
             while True:
@@ -171,14 +190,14 @@ class Runtime:
                 work.wait()
             self._comm.barrier()  # else the next batch's first message might overtake the end of this one
         self._sent.clear()
-        left = [f"{name} {store.left()}" for name, store in self._stores.items() if not store.empty]
+        leftovers = [f"{name} {store.left()}" for name, store in self._stores.items() if not store.empty]
         for edge, message in self._forward.queue:
-            left.append(f"{message.state} is still on its way to {self._forward.targets[edge][1]}")
-        if left:
+            leftovers.append(f"{message.state} is still on its way to {self._forward.targets[edge].node}")
+        if leftovers:
             self._forward.queue.clear()
             raise BadInput(
-                f"All instances have ended, but {'; '.join(left)}. All messages of an instance must be joined into "
-                "the one that reaches the loss."
+                f"All instances have ended, but {'; '.join(leftovers)}. All messages of an instance must be joined "
+                "into the one that reaches the loss."
             )
 
     def _process_next(self) -> None:
@@ -191,7 +210,7 @@ class Runtime:
         if not direction.queue:
             if self._comm.size == 1:
                 raise Deadlock("no message is on its way")
-            if not received:  # one that came may have said that an instance, or all, are over
+            if not received:  # one that came may have signaled that an instance, or all, are over
                 self._receive()
             return
         edge, message = direction.queue.popleft()
@@ -204,7 +223,7 @@ class Runtime:
             raise
 
     def _admit(self) -> None:
-        """Admit instances, up to the limit; when all are over, tell the other ranks. On rank 0."""
+        """Admit instances, up to the limit; when all are over, notify the other ranks. On rank 0."""
         batch = self._batch
         batch.room = False
         while batch.admitted < len(batch.bounds) and len(batch.active) < self.max_active_keys:
@@ -223,7 +242,7 @@ class Runtime:
         if not batch.active:
             self._ended = True
             for p in range(1, self._comm.size):
-                self._post(p, Parcel(Kind.END, -1, Message((), State(0))))
+                self._post(p, Parcel(Kind.END, wire.NO_EDGE, Message((), State(0))))
 
     def _count_returned(self, key: int) -> None:
         """Count a message that is back at its source; in evaluation, an instance's output that is known."""
@@ -240,7 +259,8 @@ class Runtime:
         if name == self._loss_node:
             self._process_output(self._in[name][port], message)
             return
-        node, store = self.graph.nodes[name], self._stores[name]
+        node = self.graph.nodes[name]
+        store = self._stores[name]
         if name in self._modules:
             with self._autocast():
                 sent = node.forward(port, message, store)
@@ -248,19 +268,19 @@ class Runtime:
                 self.learning[name].count_forward(message.state)
         else:
             sent = node.forward(port, message, store)
-        for way, outgoing in sent:
-            self._send(self._forward, self._out[name][way], outgoing)
+        for next_port, outgoing in sent:
+            self._send(self._forward, self._out[name][next_port], outgoing)
 
     def _process_gradient(self, name: str, port: int, message: Message) -> None:
         """Let one of this rank's nodes process a gradient."""
         if name in self._sources:
             self._count_returned(message.state.key)
             return
-        back = self.graph.nodes[name].backward(port, message, self._stores[name])
+        gradients = self.graph.nodes[name].backward(port, message, self._stores[name])
         if name in self.learning:
             self._learn(name, message)
-        for way, gradient in back:
-            self._send(self._backward, self._in[name][way], gradient)
+        for next_port, gradient in gradients:
+            self._send(self._backward, self._in[name][next_port], gradient)
 
     def _learn(self, name: str, message: Message) -> None:
         has_gradient = any(g is not None for g in message.payload)
@@ -271,8 +291,9 @@ class Runtime:
             self.staleness[update.staleness] += 1
 
     def _process_output(self, edge: int, message: Message) -> None:
-        """Compare an output with its target, or keep it as an answer."""
-        batch, key = self._batch, message.state.key
+        """Compute an output's loss and send back its gradient; in evaluation, store the output."""
+        batch = self._batch
+        key = message.state.key
         output = output_of(message)
         if key in batch.arrived:
             raise BadInput(
@@ -285,7 +306,7 @@ class Runtime:
             if self._comm.rank == 0:
                 self._count_returned(key)
             else:
-                self._post(0, Parcel(Kind.ANSWERED, -1, Message((), State(key))))
+                self._post(0, Parcel(Kind.ANSWERED, wire.NO_EDGE, Message((), State(key))))
             return
         lo, hi = batch.bounds[key]
         leaf = output.detach().requires_grad_(output.requires_grad)
@@ -302,7 +323,7 @@ class Runtime:
 
     def _send(self, direction: _Direction, edge: int, message: Message) -> None:
         """Send a message along its edge, or a gradient back along it."""
-        rank = direction.targets[edge][0]
+        rank = direction.targets[edge].rank
         if rank == self._comm.rank:
             direction.queue.append((edge, message))
         else:
@@ -336,7 +357,7 @@ class Runtime:
 
     @contextlib.contextmanager
     def _errors_explained(self) -> Iterator[None]:
-        """Add to errors between ranks what this one was waiting for."""
+        """Add what this rank was waiting for to the message of a communication error."""
         try:
             yield
         except CommunicationError as e:
@@ -353,7 +374,7 @@ def _blame(error: Exception, name: str, state: State) -> None:
 
 
 def _mean(result: Any) -> Tensor:
-    """An instance's objective: the loss's mean, or the sum if the loss returns one."""
+    """Return an instance's objective: the loss's mean, or the sum if the loss returns one."""
     if isinstance(result, Tensor):
         return result
     total, count = result
@@ -367,9 +388,9 @@ def _check(graph: Graph, place: Mapping[str, int], comm: Communicator, samples: 
             f"Nodes {', '.join(sorted(place))} are placed on ranks {sorted(set(place.values()))}: each of the nodes "
             f"{', '.join(graph.nodes)} needs one rank, from 0 to {comm.size - 1}."
         )
-    away = [name for name in graph.sources if place[name] != 0]
-    if away:
+    misplaced = [name for name in graph.sources if place[name] != 0]
+    if misplaced:
         raise BadInput(
-            f"Sources {', '.join(away)} are not on rank 0: rank 0 admits instances, so all sources must be there."
+            f"Sources {', '.join(misplaced)} are not on rank 0: rank 0 admits instances, so all sources must be there."
         )
     check_samples(graph, samples)

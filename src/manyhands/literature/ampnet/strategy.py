@@ -1,9 +1,9 @@
-"""AMPNet as a strategy: its options, and what it refuses.
+"""AMPNet as a strategy: its options and their validation.
 
 A. L. Gaunt, M. A. Johnson, M. Riechert, D. Tarlow, R. Tomioka, D. Vytiniotis, S. Webster (2017), AMPNet: asynchronous
 model-parallel training for dynamic neural networks, arXiv 1705.09786.
 
-It lies in ``partition`` because the update is part of the cut: a node updates as soon as it has gathered enough.
+It is outside ``strategies`` because the update is part of the partition: a node updates once it has enough gradients.
 
 More active keys make staler gradients, which need a smaller learning rate. A perceptron of 50 hidden neurons on MNIST,
 with instances of ten samples, reaches an accuracy of 0.87 after 4,000 samples with one key at a rate of 0.3. With four
@@ -27,8 +27,8 @@ from manyhands.parallelism.common.self_updating import SelfUpdating
 class AMPNet(SelfUpdating):
     """Instances pass through a graph of nodes on the ranks of the mesh's pipeline axis; nodes update by themselves.
 
-    - ``max_active_keys``: how many instances may be under way at once.
-    - ``min_update_frequency``: how many gradients a node gathers before it updates with their mean.
+    - ``max_active_keys``: how many instances may be in flight at once.
+    - ``min_update_frequency``: how many gradients a node accumulates before it updates with their mean.
     - ``samples``: the number of samples in an instance.
 
     A step passes one batch through the graph.
@@ -59,9 +59,9 @@ class AMPNet(SelfUpdating):
     steadier: ClassVar[str] = "with ampnet, a smaller max_active_keys="
 
     def problems(self, setting: Setting) -> list[Problem]:
-        """Refuses options out of range, replicas, NCCL and gradient clipping."""
+        """Reject options out of range, replicas, NCCL and gradient clipping."""
         problems = [
-            Problem(f"ampnet({name}={value!r})", f"{name} is a whole number from 1.", f"E.g. {name}=4.")
+            Problem(f"ampnet({name}={value!r})", f"{name} must be a positive integer.", f"E.g. {name}=4.")
             for name in ("max_active_keys", "min_update_frequency", "samples")
             if not is_whole(value := getattr(self, name), 1)
         ]

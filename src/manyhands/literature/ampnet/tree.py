@@ -4,7 +4,7 @@
 
 R. Socher, C. Lin, A. Ng, C. Manning (2011), Parsing natural scenes and natural language with recursive neural networks,
 ICML. A state contains its place in the tree, numbered as in a heap: the root is 1, the children of i are 2i and 2i + 1.
-So the state alone tells a node's parent, and siblings meet in a `Group`.
+So the state alone determines a node's parent, and siblings are joined in a `Group`.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from manyhands.literature.ampnet.message import Payload, State
 
 
 class Look(nn.Module):
-    """An embedding of tokens from number ``first``; it ignores the place that comes with a token."""
+    """An embedding of the tokens numbered from ``first``; it ignores the tree position that comes with a token."""
 
     def __init__(self, tokens: int, hidden: int, first: int) -> None:
         super().__init__()
@@ -31,29 +31,31 @@ class Look(nn.Module):
         self._first = first
 
     def forward(self, token: Tensor, place: Tensor) -> Tensor:
-        """``(1,) → (1, hidden)``."""
+        """Embed one token: ``(1,) → (1, hidden)``."""
         embedded: Tensor = self.table(token - self._first)
         return embedded
 
 
 class Merge(nn.Module):
-    """``(1, h)`` of the operator and ``(2, h)`` of both children → ``(1, h)``."""
+    """Combines an operator's embedding ``(1, h)`` and its children's states ``(2, h)`` into one state ``(1, h)``."""
 
     def __init__(self, hidden: int) -> None:
         super().__init__()
         self.linear = nn.Linear(3 * hidden, hidden)
 
     def forward(self, operator: Tensor, children: Tensor) -> Tensor:
-        """The parent's state."""
+        """Return the parent's state."""
         return torch.tanh(self.linear(torch.cat([operator, children.reshape(1, -1)], -1)))
 
 
 def tree_rnn(classes: int, *, hidden: int = 32, leaves: int = 2, operators: int = 4) -> Graph:
-    """``{"token": (1, most), "place": (1, most)} → (1, classes)``; for ``strategy=ampnet``, and data ``boolean_trees``.
+    """Build a recursive network over binary trees, for ``strategy=ampnet`` and the data ``boolean_trees``.
 
-    ``place`` is 0 where there is no token. Tokens are the ``leaves`` kinds of leaf, then the ``operators``.
+    Maps ``{"token": (1, most), "place": (1, most)} → (1, classes)``. ``place`` is 0 where there is no token. Tokens are
+    the ``leaves`` kinds of leaf, then the ``operators``.
     """
-    hidden, kinds = whole("model tree_rnn: hidden", hidden), whole("model tree_rnn: leaves", leaves)
+    hidden = whole("model tree_rnn: hidden", hidden)
+    kinds = whole("model tree_rnn: leaves", leaves)
     nodes = {
         "tree": Source(_nodes),
         "unroll": Ungroup(_places),

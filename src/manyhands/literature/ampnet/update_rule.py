@@ -1,16 +1,16 @@
-"""When a parameterised node updates, by itself and without a barrier, and how stale its gradients are.
+"""Decides when a parameterized node updates, without a barrier, and tracks how stale its gradients are.
 
-    gathered ≥ min_update_frequency  ⇒  θ ← u(θ, mean of the gathered gradients)
+    accumulated ≥ min_update_frequency  ⇒  θ ← u(θ, mean of the accumulated gradients)
 
-In a loop an instance visits a node many times. Its gradient there is the sum over its visits, and is gathered when all
-of them are back. The same update includes visits of other instances that are back by then; each is applied once. The
+In a loop an instance visits a node many times. Its gradient there is the sum over its visits, and counts when all of
+them are back. The same update includes visits of other instances that are back by then; each is applied once. The
 *staleness* of a visit is the number of updates between its forward and its backward. Old parameters are not kept, so
-the backward uses the present ones.
+the backward uses the current ones.
 
 *Guarantee*: no staleness exceeds ``max_active_keys``. In a graph that is the same for all instances, this follows from
-the number of instances under way. Where some instances take many times as long as others, it does not. So an update
-waits if it would make a visit that is still under way staler than that, and gathers further gradients until the visit
-is back.
+the number of instances in flight. Where some instances take many times as long as others, it does not. So an update
+waits if it would make a visit that is still in flight staler than that, and accumulates further gradients until the
+visit is back.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from manyhands.literature.ampnet.message import State
 
 
 class Update(NamedTuple):
-    """The log of an update: its node, its number there, the number of gradients in it, the greatest staleness."""
+    """A record of one update: its node, its number there, its number of gradients, and their largest staleness."""
 
     node: str
     number: int
@@ -33,7 +33,7 @@ class Update(NamedTuple):
 
 @dataclass
 class Learning:
-    """Counts the visits, gradients and updates of one parameterised node."""
+    """Counts the visits, gradients and updates of one parameterized node."""
 
     name: str
     max_active_keys: int
@@ -41,8 +41,8 @@ class Learning:
     updates: int = 0
     gathered: int = 0  # gradients since the last update
     stalest: int = 0  # the greatest staleness of their visits
-    visits: dict[State, int] = field(default_factory=dict)  # under way: how many updates there were before each
-    of_instance: Counter[int] = field(default_factory=Counter)  # visits under way, by instance
+    visits: dict[State, int] = field(default_factory=dict)  # in flight: how many updates there were before each
+    of_instance: Counter[int] = field(default_factory=Counter)  # visits in flight, by instance
     wanted: set[int] = field(default_factory=set)  # instances for which a visit has brought a gradient
 
     def count_forward(self, state: State) -> None:

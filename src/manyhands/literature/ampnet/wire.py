@@ -19,7 +19,10 @@ from manyhands.communication.communicator import Communicator, Work
 from manyhands.errors import BadInput
 from manyhands.literature.ampnet.message import Message, State
 
-_ENVELOPES, _TENSORS = 7301, 7302
+_ENVELOPES = 7301
+_TENSORS = 7302
+#: The edge number of a message that does not travel along an edge.
+NO_EDGE = -1
 #: Bytes of an envelope: room for some 100 bytes of text and 200 numbers of float32. Less than fits into a packet.
 ENVELOPE_B = 1024
 #: Bytes at the beginning that contain the length of the text.
@@ -33,7 +36,7 @@ _text = json.JSONEncoder(separators=(",", ":")).encode
 
 
 class Kind(IntEnum):
-    """What a message between ranks is about."""
+    """The kinds of message between ranks."""
 
     FORWARD = 0  # a payload has come along an edge
     BACKWARD = 1  # a gradient has come back along it
@@ -43,7 +46,7 @@ class Kind(IntEnum):
 
 
 class Parcel(NamedTuple):
-    """A message with its kind and the number of its edge (−1: none)."""
+    """A message with its kind and the number of its edge (or `NO_EDGE`)."""
 
     kind: Kind
     edge: int
@@ -56,8 +59,8 @@ def send(comm: Communicator, to: int, parcel: Parcel) -> list[Work]:
     Tensors' bytes count as ``cut``, also in an envelope; envelopes count as ``control``.
     """
     message = parcel.message
-    forms = [x if x is None else _form(x) for x in message.payload]
-    text = _text([parcel.kind, parcel.edge, message.state.key, message.state.counters, forms]).encode()
+    specs = [x if x is None else _form(x) for x in message.payload]
+    text = _text([parcel.kind, parcel.edge, message.state.key, message.state.counters, specs]).encode()
     if _LENGTH_B + len(text) > ENVELOPE_B:
         raise BadInput(
             f"a message of {message.state} is too large: its counters and shapes take {len(text)} bytes as text, and "
@@ -65,15 +68,15 @@ def send(comm: Communicator, to: int, parcel: Parcel) -> list[Work]:
         )
     tensors = [x.detach().contiguous().view(-1).view(torch.uint8) for x in message.payload if x is not None]
     sizes = [x.numel() for x in tensors]
-    at = _aligned(_LENGTH_B + len(text))
-    separate = at + sum(map(_aligned, sizes)) > ENVELOPE_B
+    offset = _aligned(_LENGTH_B + len(text))
+    separate = offset + sum(map(_aligned, sizes)) > ENVELOPE_B
     buffer = bytearray(ENVELOPE_B)
     buffer[:_LENGTH_B] = (len(text) << 1 | separate).to_bytes(_LENGTH_B, "little")
     buffer[_LENGTH_B : _LENGTH_B + len(text)] = text
     if not separate:
         for x, n_B in zip(tensors, sizes, strict=True):
-            buffer[at : at + n_B] = x.numpy().data
-            at += _aligned(n_B)
+            buffer[offset : offset + n_B] = x.numpy().data
+            offset += _aligned(n_B)
     with comm.counting("control"):
         works = [comm.send(torch.frombuffer(buffer, dtype=torch.uint8), to, _ENVELOPES)]
     if separate:
@@ -88,38 +91,39 @@ def send(comm: Communicator, to: int, parcel: Parcel) -> list[Work]:
 
 
 def receive(comm: Communicator, frm: int | None = None) -> Parcel:
-    """The next message from a rank, or from anyone."""
+    """Receive the next message from rank ``frm``, or from any rank."""
     buffer = bytearray(ENVELOPE_B)
     source = comm.recv(torch.frombuffer(buffer, dtype=torch.uint8), frm, _ENVELOPES).source
     length = int.from_bytes(buffer[:_LENGTH_B], "little")
     length, separate = length >> 1, length & 1
-    kind, edge, key, counters, forms = json.loads(buffer[_LENGTH_B : _LENGTH_B + length])
-    at = _aligned(_LENGTH_B + length)
+    kind, edge, key, counters, specs = json.loads(buffer[_LENGTH_B : _LENGTH_B + length])
+    offset = _aligned(_LENGTH_B + length)
     payload: list[Tensor | None] = []
-    for form in forms:
-        if form is None:
+    for spec in specs:
+        if spec is None:
             payload.append(None)
             continue
-        code, needs_gradient, *shape = form
-        dtype, numel = _DTYPES[code], math.prod(shape)
+        code, needs_gradient, *shape = spec
+        dtype = _DTYPES[code]
+        numel = math.prod(shape)
         if separate or not numel:
             x = torch.empty(shape, dtype=dtype)
             if separate:
                 comm.recv(x.view(-1).view(torch.uint8), source, _TENSORS)
         else:
-            x = torch.frombuffer(buffer, dtype=dtype, count=numel, offset=at).view(shape)
-            at += _aligned(numel * dtype.itemsize)
+            x = torch.frombuffer(buffer, dtype=dtype, count=numel, offset=offset).view(shape)
+            offset += _aligned(numel * dtype.itemsize)
         payload.append(x.requires_grad_() if needs_gradient else x)
     return Parcel(Kind(kind), edge, Message(tuple(payload), State(key, tuple((n, v) for n, v in counters))))
 
 
 def arrived(comm: Communicator) -> bool:
-    """Whether a message is here to be received, as far as the transport can tell without waiting."""
+    """Return whether a message is here to be received, as far as the transport can tell without waiting."""
     return comm.arrived(_ENVELOPES)
 
 
 def _form(x: Tensor) -> list[int]:
-    """Dtype, whether it needs a gradient, and shape."""
+    """Encode a tensor's dtype, ``requires_grad`` and shape as integers."""
     if x.dtype not in _CODES or x.layout is not torch.strided:
         raise BadInput(
             f"a message has a tensor of {x.dtype} in {x.layout} layout: only dense tensors of common float, integer "
@@ -129,5 +133,5 @@ def _form(x: Tensor) -> list[int]:
 
 
 def _aligned(n_B: int) -> int:
-    """The next position at which a number of any dtype may begin."""
+    """Round a byte offset up to the alignment of the widest dtype."""
     return -(-n_B // 8) * 8

@@ -1,7 +1,7 @@
 """Published models of what training costs, one file per paper: pure functions in SI units, for comparisons.
 
 All use bytes, seconds, bytes per second and operations per second. None of them knows this project's strategies; their
-results are compared with what is predicted, simulated and measured. Each file says what is the paper's and what is
+results are compared with what is predicted, simulated and measured. Each file states what is the paper's and what is
 derived here from the paper's definitions. Nothing here imports torch.
 
 The rest of the package uses only this table. `roofline` and `winograd` lie outside, since predictions need them.

@@ -1,4 +1,4 @@
-"""Compares dividing training patterns or neurons among nodes, for back-propagation in bunches.
+"""Compares splitting training patterns or neurons among nodes, for back-propagation in bunches (mini-batches).
 
     pattern parallel   a node takes b/P patterns, then W weight changes are summed: W words per all-reduce, every bunch
     network parallel   a node has n_l/P units of each layer: activations gathered, back-signals summed, each pattern
@@ -29,19 +29,20 @@ class Nodes:
 
 
 def weights(units: Sequence[int]) -> int:
-    """The number of connections of a perceptron with these layers, without biases."""
+    """Return the number of connections of a perceptron with these layers, without biases."""
     return sum(a * b for a, b in pairwise(units))
 
 
 def pattern_parallel_s(units: Sequence[int], bunch: int, nodes: int, machine: Nodes) -> float:
-    """Seconds of a bunch whose patterns are divided among ``nodes``; the busiest node has ⌈b/P⌉."""
+    """Return the seconds of a bunch whose patterns are divided among ``nodes``; the busiest node has ⌈b/P⌉."""
     words = 2 * (nodes - 1) / nodes * weights(units)
     compute_s = math.ceil(bunch / nodes) * weights(units) / machine.connections_per_s
     return compute_s + words * machine.word_s + 2 * (nodes - 1) * machine.message_s
 
 
 def network_parallel_s(units: Sequence[int], bunch: int, nodes: int, machine: Nodes) -> float:
-    """Seconds of a bunch with units divided among ``nodes``; a bunch's activations are sent together, layer by layer.
+    """Return the seconds of a bunch with units divided among ``nodes``; a bunch's activations are sent together, layer
+    by layer.
 
     Forward, each layer except the last is gathered (all nodes have the input). Backward, each hidden layer's signals
     are partial sums that are scattered to their owners.
@@ -53,12 +54,12 @@ def network_parallel_s(units: Sequence[int], bunch: int, nodes: int, machine: No
 
 
 def connection_updates_per_s(units: Sequence[int], bunch: int, step_s: float) -> float:
-    """CUPS: weights times patterns per second."""
+    """Return the connection updates per second (CUPS): weights times patterns per second."""
     return weights(units) * bunch / step_s
 
 
 def crossover(units: Sequence[int], nodes: int, machine: Nodes) -> float:
-    """The bunch size from which pattern parallelism is faster, if the work is divided evenly.
+    """Return the bunch size from which pattern parallelism is faster, if the work is divided evenly.
 
     Computing is then equal, so only communication counts: b* = (W − (L−1)·P·α/β)/Σ hidden units, with L hidden layers.
     Below b*, and for every b without hidden layers, dividing the network is cheaper.

@@ -17,7 +17,8 @@ from manyhands.literature.formulas.thakur import all_reduce_s as flat_all_reduce
 
 
 def all_reduce_s(size_B: float, levels: Sequence[tuple[int, Hop]], *, algorithm: str | None = "ring") -> float:
-    """Seconds of an all-reduce of ``size_B`` bytes over Π pᵢ ranks; ``levels`` are (pᵢ, hop), innermost first.
+    """Return the seconds of an all-reduce of ``size_B`` bytes over Π pᵢ ranks; ``levels`` are (pᵢ, hop), innermost
+    first.
 
     ``algorithm`` is for the outermost level (`manyhands.literature.formulas.thakur`); inner levels use rings.
     """

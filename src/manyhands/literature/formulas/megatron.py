@@ -23,7 +23,7 @@ Recompute = Literal["none", "attention", "full"]
 
 @dataclass(frozen=True)
 class Transformer:
-    """l layers of width h with a heads, for sequences of s tokens from a vocabulary of V."""
+    """The sizes of a transformer: l layers of width h with a heads, sequences of s tokens, a vocabulary of V."""
 
     layers: int
     width: int
@@ -33,7 +33,7 @@ class Transformer:
 
 
 def flops_per_step(model: Transformer, sequences: int, *, recompute: Recompute = "none") -> float:
-    """Operations of all devices in one step of ``sequences``; a multiplication and an addition count as two.
+    """Count the operations of all devices in one step of ``sequences``; a multiplication and an addition count as two.
 
     A layer's forward takes 24·s·h²·(1 + s/(6h)) per sequence, backward twice that, recomputing it once more; the logits
     take 6·s·h·V. ``attention`` recomputes 4·s²·h of a layer.
@@ -52,7 +52,7 @@ def activation_B_per_layer(
     recompute: Recompute = "none",
     sequence_parallel: bool = False,
 ) -> float:
-    """Bytes that one layer keeps for backward on one of ``tensor`` devices, for one micro-batch."""
+    """Return the bytes that one layer keeps for backward on one of ``tensor`` devices, for one micro-batch."""
     sbh = model.length * micro_batch * model.width
     if recompute == "full":
         return 2.0 * sbh / (tensor if sequence_parallel else 1)  # a layer's input
@@ -71,9 +71,9 @@ def activation_B(
     recompute: Recompute = "none",
     sequence_parallel: bool = False,
 ) -> float:
-    """Bytes on a device of the first stage: p micro-batches of l/p layers; interleaving adds (p−1)/(p·v) of that.
+    """Return the activation bytes on a first-stage device: p micro-batches of l/p layers.
 
-    Embedding and logits, about one percent, are left out.
+    Interleaving adds (p−1)/(p·v) of that. Embedding and logits, about one percent, are left out.
     """
     layer = activation_B_per_layer(model, micro_batch, tensor, recompute=recompute, sequence_parallel=sequence_parallel)
     interleaving = 1 + (pipeline - 1) / (pipeline * chunks) if chunks > 1 else 1.0
@@ -81,7 +81,9 @@ def activation_B(
 
 
 def tensor_traffic_B(model: Transformer, micro_batch: int, *, recompute: Recompute = "none") -> float:
-    """Bytes of all-reduce that one layer needs per micro-batch; sequence parallelism sends as many, in halves."""
+    """Return the bytes of all-reduce that one layer needs per micro-batch; sequence parallelism sends as many, in
+    halves.
+    """
     return (6 if recompute == "full" else 4) * 2.0 * micro_batch * model.length * model.width
 
 

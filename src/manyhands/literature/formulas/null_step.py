@@ -9,7 +9,7 @@ M. Abadi et al. 2016, "TensorFlow: A System for Large-Scale Machine Learning", O
 white paper of 2015). The measurements are the paper's: 16 servers, scalar 1.8 ms for 1 worker and 8.8 ms for 100; dense
 100 MB 147 and 613 ms; 1 GB 1.01 and 7.16 s; sparse 5 to 20 ms. The formula is the usual one for this, derived here.
 
-`backup_gain` is the normalised speed-up of section 6.3: t(0)/t(b)·n/(n + b).
+`backup_gain` is the normalized speed-up of section 6.3: t(0)/t(b)·n/(n + b).
 """
 
 from __future__ import annotations
@@ -31,18 +31,20 @@ class Service:
 
 
 def step_s(moved_B: float, workers: int, service: Service) -> float:
-    """Seconds of a null step in which each worker moves ``moved_B`` bytes of parameters, and as many of gradients."""
+    """Return the seconds of a null step in which each worker moves ``moved_B`` bytes of parameters, and as many of
+    gradients.
+    """
     s_per_B = max(1 / service.worker_Bps, workers / (service.servers * service.server_Bps))
     return service.step_s + workers * service.per_worker_s + moved_B * s_per_B
 
 
 def sparse_B(rows: int, row_B: float) -> float:
-    """Bytes that a lookup of ``rows`` moves, there and back; the size of the table does not matter."""
+    """Return the bytes that a lookup of ``rows`` moves, there and back; the size of the table does not matter."""
     return 2 * rows * row_B
 
 
 def backup_gain(step_s_without: float, step_s_with: float, needed: int, backups: int) -> float:
-    """The speed-up by ``backups`` extra workers, relative to the additional machines."""
+    """Return the speed-up by ``backups`` extra workers, relative to the additional machines."""
     return step_s_without / step_s_with * needed / (needed + backups)
 
 

@@ -38,17 +38,17 @@ class Distribution:
 
     @property
     def mean(self) -> float:
-        """Σ p·x."""
+        """The expected value, Σ p·x."""
         return math.fsum(p * x for p, x in zip(self.probabilities, self.values, strict=True))
 
     @property
     def variance(self) -> float:
-        """Σ p·(x − mean)²."""
+        """The variance, Σ p·(x − mean)²."""
         mean = self.mean
         return math.fsum(p * (x - mean) ** 2 for p, x in zip(self.probabilities, self.values, strict=True))
 
     def quantile(self, q: float) -> int:
-        """The smallest value that is not exceeded with probability ``q``."""
+        """Return the smallest value that is not exceeded with probability ``q``."""
         cumulative = 0.0
         for p, x in zip(self.probabilities, self.values, strict=True):
             cumulative += p
@@ -57,7 +57,7 @@ class Distribution:
         return self.values[-1]
 
     def __add__(self, other: Distribution) -> Distribution:
-        """The distribution of the sum of two independent values with equal steps."""
+        """Return the distribution of the sum of two independent values with equal steps."""
         joint = [0.0] * (len(self.probabilities) + len(other.probabilities) - 1)
         for i, p in enumerate(self.probabilities):
             for j, q in enumerate(other.probabilities):
@@ -66,7 +66,7 @@ class Distribution:
 
 
 def in_interval(length_s: float, period_s: float) -> Distribution:
-    """The number of events with a constant period and a random phase that fall into an interval."""
+    """Return the distribution of how many periodic events, with a random phase, fall into an interval."""
     ratio = length_s / period_s
     events = math.floor(ratio * (1 + 1e-12))
     extra = max(0.0, ratio - events)
@@ -74,7 +74,7 @@ def in_interval(length_s: float, period_s: float) -> Distribution:
 
 
 def effective_batch(workers: int, batch: int, gradient_s: float, update_s: float) -> Distribution:
-    """Samples in one update, which collects the gradients that arrived within ``update_s``.
+    """Return the distribution of the samples in an update, which collects the gradients of ``update_s`` seconds.
 
     Each of ``workers`` computes a gradient of ``batch`` samples every ``gradient_s``.
     """
@@ -85,12 +85,12 @@ def effective_batch(workers: int, batch: int, gradient_s: float, update_s: float
 
 
 def staleness(gradient_s: float, update_s: float) -> Distribution:
-    """The number of updates between reading the parameters and finishing the gradient."""
+    """Return the distribution of the number of updates between reading the parameters and finishing the gradient."""
     return in_interval(gradient_s, update_s)
 
 
 def sweep_s(samples: int, workers: int, batch: int, gradient_s: float, *, slowed: float = 1.0) -> float:
-    """Seconds until ``workers`` have processed ``samples``.
+    """Return the seconds until ``workers`` have processed ``samples``.
 
     ``slowed``: the factor by which updates on the same device slow them down.
     """
@@ -98,7 +98,8 @@ def sweep_s(samples: int, workers: int, batch: int, gradient_s: float, *, slowed
 
 
 def server_cycle_s(workers: int, gradient_s: float, service_s: float) -> float:
-    """Seconds of one worker's gradient and exchange, if a server serves one worker at a time for ``service_s``.
+    """Return the seconds of one worker's gradient and exchange, if a server serves one worker at a time for
+    ``service_s``.
 
     max(t + s, W·s): below saturation nobody waits, above it the server is never idle. Exact for constant times.
     """
@@ -106,10 +107,10 @@ def server_cycle_s(workers: int, gradient_s: float, service_s: float) -> float:
 
 
 def server_staleness(cycles_s: Sequence[float], worker: int) -> Distribution:
-    """Updates by others between two of ``worker``'s own; each gradient is an update, ``cycles_s`` are of all workers.
+    """Return the distribution of others' updates between two of ``worker``'s own, given all workers' ``cycles_s``.
 
-    It is the sum over the others of how often they fall into its cycle, with independent phases. If all cycles are
-    equal, it is always exactly W − 1.
+    Each gradient is an update. The result is the sum over the others of how often they fall into its cycle, with
+    independent phases. If all cycles are equal, it is always exactly W − 1.
     """
     total = Distribution(0, (1.0,))
     for other, cycle_s in enumerate(cycles_s):

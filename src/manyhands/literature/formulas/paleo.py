@@ -42,13 +42,13 @@ class Platform:
 
 
 def layer_s(layer: Layer, platform: Platform) -> float:
-    """Seconds to read, compute and write, one after the other."""
+    """Return the seconds to read, compute and write, one after the other."""
     moved_s = (layer.read_B + layer.written_B) / platform.memory_Bps
     return (moved_s + layer.flops / platform.peak_flops_per_s) / platform.percent_of_peak
 
 
 def exchange_s(parameter_B: float, workers: int, platform: Platform, *, scheme: Scheme) -> float:
-    """Seconds to sum the gradients of ``workers`` and send the sum to all of them."""
+    """Return the seconds to sum the gradients of ``workers`` and send the sum to all of them."""
     if workers == 1:
         return 0.0
     one_s = parameter_B / (platform.network_Bps * platform.percent_of_network)
@@ -59,7 +59,7 @@ def exchange_s(parameter_B: float, workers: int, platform: Platform, *, scheme: 
 def step_s(
     layers: Iterable[Layer], parameter_B: float, workers: int, platform: Platform, *, scheme: Scheme = "tree"
 ) -> float:
-    """Seconds of a synchronous data-parallel step; ``layers`` are one worker's, for its share of the batch."""
+    """Return the seconds of a synchronous data-parallel step; ``layers`` are for one worker's share of the batch."""
     return math.fsum(layer_s(x, platform) for x in layers) + exchange_s(parameter_B, workers, platform, scheme=scheme)
 
 
@@ -73,7 +73,7 @@ def hybrid_step_s(
     *,
     scheme: Scheme = "tree",
 ) -> float:
-    """Seconds of a step with Paleo's hybrid, Krizhevsky's one weird trick: convolutions by data, dense layers by model.
+    """Return the seconds of a step with data-parallel convolutions and model-parallel dense layers (one weird trick).
 
     ``model_parallel`` are the dense layers on the joined batch; each worker computes an Nth of them. ``exchanged_B``:
     the convolutions' parameters. ``boundary_B``: the activations of one worker's share, which all others receive,
@@ -85,7 +85,7 @@ def hybrid_step_s(
 
 
 def percent_of_peak(pairs: Iterable[tuple[float, float]]) -> float:
-    """The c that fits pairs of (predicted at c = 1, measured) seconds: Σ predicted / Σ measured."""
+    """Fit c to pairs of (predicted at c = 1, measured) seconds: Σ predicted / Σ measured."""
     predicted, measured = (math.fsum(x) for x in zip(*pairs, strict=True))
     return predicted / measured
 

@@ -21,13 +21,15 @@ def exchange_s(
     latency_s: float = 0.0,
     both_ways: bool = True,
 ) -> float:
-    """Seconds until every worker has pushed ``size_B`` bytes and, with ``both_ways``, pulled as many afterwards."""
+    """Return the seconds until every worker has pushed ``size_B`` bytes and, with ``both_ways``, pulled as many
+    afterwards.
+    """
     one_way = latency_s + max(size_B / worker_Bps, workers * size_B / (servers * server_Bps))
     return 2 * one_way if both_ways else one_way
 
 
 def enough_servers(workers: int, *, worker_Bps: float, server_Bps: float) -> int:
-    """The fewest servers that are no bottleneck for the workers' own ports: ⌈W·B_worker/B_server⌉."""
+    """Return the fewest servers that are no bottleneck for the workers' own ports: ⌈W·B_worker/B_server⌉."""
     return max(1, int(-(-workers * worker_Bps // server_Bps)))
 
 

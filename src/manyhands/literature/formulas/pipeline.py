@@ -5,7 +5,8 @@
 
 Y. Huang et al. 2019, "GPipe: Efficient Training of Giant Neural Networks using Pipeline Parallelism", NeurIPS; D.
 Narayanan et al. 2021, "Efficient Large-Scale Language Model Training on GPU Clusters Using Megatron-LM", SC, section
-2.2. Stages are equal; for unequal ones, `manyhands.parallelism.pipeline.scheduling.schedule.makespan` finds the longest path.
+2.2. Stages are equal; for unequal ones, `schedule.makespan` in `parallelism.pipeline.scheduling` finds the
+longest path.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from manyhands._internal.registry import Reference
 
 
 def bubble(stages: int, micro_batches: int, chunks: int = 1) -> float:
-    """The fraction of a step in which a stage is idle."""
+    """Return the fraction of a step in which a stage is idle."""
     return (stages - 1) / (chunks * micro_batches + stages - 1)
 
 
@@ -27,7 +28,7 @@ def step_s(
     chunks: int = 1,
     hand_over_s: float = 0.0,
 ) -> float:
-    """Seconds of a step; the times are for a micro-batch in a stage (all its chunks), ``hand_over_s`` for one message.
+    """Return the seconds of a step, from the times of a micro-batch in a stage (all its chunks) and of one message.
 
     A stage hands over while it computes the next micro-batch, so only the first way through the pipeline and back adds
     time.
@@ -37,7 +38,7 @@ def step_s(
 
 
 def in_flight(stage: int, stages: int, micro_batches: int, *, flush: bool = False) -> int:
-    """The most micro-batches whose activations a stage holds: with 1F1B, or with GPipe (``flush``) all of them."""
+    """Return the peak number of micro-batches that a stage holds: with 1F1B, or with GPipe (``flush``) all of them."""
     return micro_batches if flush else min(micro_batches, stages - stage)
 
 

@@ -29,82 +29,91 @@ class Hop:
     reduce_s_per_B: float = 0.0
 
     def cost(self, messages: float, sent_B: float, reduced_B: float = 0.0) -> float:
-        """Seconds of ``messages`` in a row that carry ``sent_B`` bytes in total."""
+        """Return the seconds of ``messages`` in a row that carry ``sent_B`` bytes in total."""
         return self.latency_s * messages + self.s_per_B * sent_B + self.reduce_s_per_B * reduced_B
 
 
 def ring_all_reduce_s(size_B: float, ranks: int, hop: Hop) -> float:
-    """2(p−1)α + 2(p−1)/p·nβ + (p−1)/p·nγ: the fewest bytes, the most messages."""
-    part = (ranks - 1) / ranks
-    return hop.cost(2 * (ranks - 1), 2 * part * size_B, part * size_B)
+    """Estimate a ring all-reduce, 2(p−1)α + 2(p−1)/p·nβ + (p−1)/p·nγ: the fewest bytes, the most messages."""
+    fraction = (ranks - 1) / ranks
+    return hop.cost(2 * (ranks - 1), 2 * fraction * size_B, fraction * size_B)
 
 
 def ring_reduce_scatter_s(size_B: float, ranks: int, hop: Hop) -> float:
-    """(p−1)α + (p−1)/p·n(β + γ)."""
-    part = (ranks - 1) / ranks
-    return hop.cost(ranks - 1, part * size_B, part * size_B)
+    """Estimate a ring reduce-scatter: (p−1)α + (p−1)/p·n(β + γ)."""
+    fraction = (ranks - 1) / ranks
+    return hop.cost(ranks - 1, fraction * size_B, fraction * size_B)
 
 
 def ring_all_gather_s(size_B: float, ranks: int, hop: Hop) -> float:
-    """(p−1)α + (p−1)/p·nβ."""
+    """Estimate a ring all-gather: (p−1)α + (p−1)/p·nβ."""
     return hop.cost(ranks - 1, (ranks - 1) / ranks * size_B)
 
 
 def recursive_doubling_all_reduce_s(size_B: float, ranks: int, hop: Hop) -> float:
-    """log₂p·(α + n(β + γ)): the fewest messages, for small vectors. A fold adds two messages."""
+    """Estimate an all-reduce by recursive doubling: log₂p·(α + n(β + γ)).
+
+    It has the fewest messages, for small vectors. A fold adds two messages.
+    """
     doublings, fold = _power(ranks)
     return hop.cost(doublings + 2 * fold, (doublings + 2 * fold) * size_B, (doublings + fold) * size_B)
 
 
 def recursive_halving_reduce_scatter_s(size_B: float, ranks: int, hop: Hop) -> float:
-    """log₂p·α + (p−1)/p·n(β + γ); a fold adds the whole vector before and one slice after it."""
+    """Estimate a reduce-scatter by recursive halving: log₂p·α + (p−1)/p·n(β + γ).
+
+    A fold adds the whole vector before and one slice after it.
+    """
     doublings, fold = _power(ranks)
-    part = _halved(ranks) + fold
-    return hop.cost(doublings + 2 * fold, (part + fold / ranks) * size_B, part * size_B)
+    fraction = _halved(ranks) + fold
+    return hop.cost(doublings + 2 * fold, (fraction + fold / ranks) * size_B, fraction * size_B)
 
 
 def recursive_doubling_all_gather_s(size_B: float, ranks: int, hop: Hop) -> float:
-    """log₂p·α + (p−1)/p·nβ: the reduce-scatter in reverse, without reducing."""
+    """Estimate an all-gather by recursive doubling, the reverse of the reduce-scatter: log₂p·α + (p−1)/p·nβ."""
     doublings, fold = _power(ranks)
     return hop.cost(doublings + 2 * fold, (_halved(ranks) + fold + fold / ranks) * size_B)
 
 
 def rabenseifner_all_reduce_s(size_B: float, ranks: int, hop: Hop) -> float:
-    """2·log₂p·α + 2(p−1)/p·nβ + (p−1)/p·nγ, by halving, then doubling. A fold adds two whole vectors."""
+    """Estimate an all-reduce by halving, then doubling: 2·log₂p·α + 2(p−1)/p·nβ + (p−1)/p·nγ.
+
+    A fold adds two whole vectors.
+    """
     doublings, fold = _power(ranks)
-    part = (2**doublings - 1) / 2**doublings
-    return hop.cost(2 * doublings + 2 * fold, 2 * (part + fold) * size_B, (part + fold) * size_B)
+    fraction = (2**doublings - 1) / 2**doublings
+    return hop.cost(2 * doublings + 2 * fold, 2 * (fraction + fold) * size_B, (fraction + fold) * size_B)
 
 
 def binomial_broadcast_s(size_B: float, ranks: int, hop: Hop) -> float:
-    """⌈log₂p⌉·(α + nβ)."""
+    """Estimate a broadcast along a binomial tree: ⌈log₂p⌉·(α + nβ)."""
     depth = _depth(ranks)
     return hop.cost(depth, depth * size_B)
 
 
 def binomial_reduce_s(size_B: float, ranks: int, hop: Hop) -> float:
-    """⌈log₂p⌉·(α + n(β + γ))."""
+    """Estimate a reduce along a binomial tree: ⌈log₂p⌉·(α + n(β + γ))."""
     depth = _depth(ranks)
     return hop.cost(depth, depth * size_B, depth * size_B)
 
 
 def scatter_gather_broadcast_s(size_B: float, ranks: int, hop: Hop) -> float:
-    """(⌈log₂p⌉ + p−1)α + 2(p−1)/p·nβ: van de Geijn's algorithm, for large vectors."""
+    """Estimate van de Geijn's broadcast, for large vectors: (⌈log₂p⌉ + p−1)α + 2(p−1)/p·nβ."""
     return hop.cost(_depth(ranks) + ranks - 1, 2 * (ranks - 1) / ranks * size_B)
 
 
 def bruck_all_gather_s(size_B: float, ranks: int, hop: Hop) -> float:
-    """⌈log₂p⌉·α + (p−1)/p·nβ, for any number of ranks."""
+    """Estimate Bruck's all-gather, for any number of ranks: ⌈log₂p⌉·α + (p−1)/p·nβ."""
     return hop.cost(_depth(ranks), (ranks - 1) / ranks * size_B)
 
 
 def pairwise_all_to_all_s(size_B: float, ranks: int, hop: Hop) -> float:
-    """(p−1)α + (p−1)/p·nβ; n is what one rank holds, including its own part."""
+    """Estimate a pairwise all-to-all: (p−1)α + (p−1)/p·nβ; n is what one rank holds, including its own part."""
     return hop.cost(ranks - 1, (ranks - 1) / ranks * size_B)
 
 
 def bruck_all_to_all_s(size_B: float, ranks: int, hop: Hop) -> float:
-    """⌈log₂p⌉·(α + n/2·β), for small vectors and powers of two."""
+    """Estimate Bruck's all-to-all, for small vectors and powers of two: ⌈log₂p⌉·(α + n/2·β)."""
     return hop.cost(_depth(ranks), _depth(ranks) * size_B / 2)
 
 
@@ -116,7 +125,9 @@ ALL_REDUCES: dict[str, Callable[[float, int, Hop], float]] = {
 
 
 def all_reduce_s(size_B: float, ranks: int, hop: Hop, *, algorithm: str | None = None) -> float:
-    """Seconds of an all-reduce by ``algorithm`` (ring, recursive_doubling, rabenseifner); None: the fastest one."""
+    """Return the seconds of an all-reduce by ``algorithm`` (ring, recursive_doubling, rabenseifner); None: the fastest
+    one.
+    """
     if ranks == 1:
         return 0.0
     if algorithm is not None and algorithm not in ALL_REDUCES:
@@ -138,13 +149,13 @@ def _depth(ranks: int) -> int:
 
 
 def _power(ranks: int) -> tuple[int, int]:
-    """log₂ of the largest power of two within ``ranks``, and 1 if ranks are left over."""
+    """Return log₂ of the largest power of two within ``ranks``, and 1 if ranks are left over."""
     doublings = ranks.bit_length() - 1
     return doublings, int(ranks != 2**doublings)
 
 
 def _halved(ranks: int) -> float:
-    """The fraction of a vector sent in all halvings.
+    """Return the fraction of a vector sent in all halvings.
 
     Each time it is the heavier of two blocks, with the ranks that were folded into it.
     """

@@ -20,7 +20,7 @@ Timed = Sequence[tuple[float, float]]
 
 
 def backward_s(layers: Sequence[Sequence[float]]) -> float:
-    """Seconds until the last gradient has arrived; ``layers`` from the last to the first.
+    """Return the seconds until the last gradient has arrived; ``layers`` from the last to the first.
 
     Each layer lists its seconds of computing, then those at each station of its gradients, equally many for all layers.
     """
@@ -36,7 +36,9 @@ def backward_s(layers: Sequence[Sequence[float]]) -> float:
 
 
 def forward_s(layers: Timed) -> float:
-    """Seconds until the last layer is computed; ``layers`` in order, with all parameters requested at the start."""
+    """Return the seconds until the last layer is computed; ``layers`` in order, with all parameters requested at the
+    start.
+    """
     computed = arrived = 0.0
     for compute_s, travel_s in layers:
         arrived += travel_s

@@ -10,7 +10,7 @@ F. Yan, O. Ruwase, Y. He, T. Chilimbi 2015, "Performance Modeling and Scalabilit
 Learning Systems", KDD, 1355-1364. The paper models what this file names: partitions, replicas, servers, threads with
 their interference, weights that asynchronous replicas exchange with servers, and an optimizer over all of these. The
 paper's body was not available; the formulas are derived here from those definitions, as the simplest ones with the same
-limits (no error figure known).
+limits (their error is unknown).
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from manyhands.errors import BadInput
 
 @dataclass(frozen=True)
 class Layer:
-    """Per example: operations forward and backward, and bytes of activations passed on; and bytes of its weights."""
+    """A layer's operations (forward and backward) and output bytes per example, and the bytes of its weights."""
 
     flops: float
     activation_B: float
@@ -35,7 +35,7 @@ class Layer:
 
 @dataclass(frozen=True)
 class Machine:
-    """One of the cluster's machines, which are all alike."""
+    """One of the cluster's identical machines."""
 
     flops_per_s: float  # of a single thread
     interference: float  # φ; 0: threads do not disturb each other
@@ -46,7 +46,7 @@ class Machine:
 
 @dataclass(frozen=True)
 class Configuration:
-    """How the machines are used."""
+    """An allocation of machines to model partitions, replicas and servers, and the threads on each."""
 
     partitions: int
     replicas: int
@@ -60,12 +60,12 @@ class Configuration:
 
 
 def rate(machine: Machine, threads: int) -> float:
-    """Operations per second of ``threads`` threads together on one machine."""
+    """Return the operations per second of ``threads`` threads together on one machine."""
     return threads * machine.flops_per_s / (1 + machine.interference * (threads - 1))
 
 
 def example_s(layers: Sequence[Layer], machine: Machine, config: Configuration) -> float:
-    """Seconds of one example in one replica, forward and backward, on one of h threads that work at the same time."""
+    """Return the seconds of forward and backward for one example, on one of h concurrent threads of a replica."""
     compute_s = (
         math.fsum(x.flops for x in layers) / config.partitions / (rate(machine, config.threads) / config.threads)
     )
@@ -79,7 +79,7 @@ def example_s(layers: Sequence[Layer], machine: Machine, config: Configuration) 
 
 
 def exchange_s(layers: Sequence[Layer], machine: Machine, config: Configuration) -> float:
-    """Seconds to send gradients to the servers and receive weights; the busier port, of partition or server, counts."""
+    """Return the seconds to push gradients and pull weights, limited by the busier of partition and server."""
     if config.servers == 0:
         return 0.0
     weight_B = math.fsum(x.weight_B for x in layers)
@@ -96,7 +96,7 @@ def epoch_s(
     batch: int,
     overlapped: bool = True,
 ) -> float:
-    """Seconds until all replicas together have processed ``examples``, exchanging after every ``batch`` of their own.
+    """Return the seconds until all replicas have processed ``examples``, each exchanging after every ``batch``.
 
     ``overlapped``: training continues during the exchange (asynchronous replicas), so only the slower of the two
     counts.
@@ -108,7 +108,7 @@ def epoch_s(
 
 
 def configurations(machines: int, threads: int) -> Iterator[Configuration]:
-    """Every way to use at most ``machines``; a single replica needs no server."""
+    """Yield every way to use at most ``machines``; a single replica needs no server."""
     for partitions in range(1, machines + 1):
         for replicas in range(1, machines // partitions + 1):
             left = machines - partitions * replicas
@@ -128,13 +128,13 @@ def best(
     memory_B: float = math.inf,
     overlapped: bool = True,
 ) -> Configuration:
-    """The fastest configuration of at most ``machines`` whose partition of the weights fits into ``memory_B``.
+    """Find the fastest configuration of at most ``machines`` whose partition of the weights fits into ``memory_B``.
 
     More servers never slow it down, but leave fewer machines for replicas. So for given P and R, all remaining machines
     are servers, and only the number of threads is left to try.
     """
     weight_B = math.fsum(x.weight_B for x in layers)
-    ways = [
+    candidates = [
         Configuration(p, r, machines - p * r if r > 1 else 0, h)
         for p in range(1, machines + 1)
         if weight_B / p <= memory_B
@@ -142,12 +142,14 @@ def best(
         if r == 1 or machines > p * r
         for h in _upto(machine.threads)
     ]
-    if not ways:
+    if not candidates:
         raise BadInput(
             f"{weight_B:.3g} B of weights do not fit into {machines} machines of {memory_B:.3g} B; "
             f"{math.ceil(weight_B / memory_B)} would be enough."
         )
-    return min(ways, key=lambda c: epoch_s(layers, machine, c, examples=examples, batch=batch, overlapped=overlapped))
+    return min(
+        candidates, key=lambda c: epoch_s(layers, machine, c, examples=examples, batch=batch, overlapped=overlapped)
+    )
 
 
 def _upto(threads: int) -> range:

@@ -7,7 +7,7 @@ layers, where worker p has n_p of them and h are the features that enter the den
 
     a    one pass: all workers gather all N rows of h
     b    K passes of n_k rows: each worker in turn broadcasts its rows
-    c    K passes of N/K rows: each worker's rows are cut into K parts, and pass k takes the k-th part of each worker
+    c    K passes of N/K rows: each worker's rows are split into K parts, and pass k takes the k-th part of each worker
 
 With W[p, :] the rows of weights of worker p's neurons, a pass is:
 
@@ -26,8 +26,5 @@ sizes. ``updates=each``, the paper's variant, is an approximation: dense layers 
 mean over its rows, so they see K small batches where the convolutions see one large batch. If a loss is not finite, the
 updates of earlier passes remain.
 
-passes    the rows of each pass, the bytes they send, and the differentiable exchanges
-network   the model as convolutions and dense layers, with this rank's neurons
-replica   a training step: the passes of a scheme
-cut       what a plan selects
+Start with `cut.OneWeirdTrick`, which a plan selects; a training step is in `replica`.
 """

@@ -1,4 +1,4 @@
-"""The cut that ``tensor=one_weird_trick`` selects; see the package's docstring."""
+"""The partition that ``tensor=one_weird_trick`` selects; see the package docstring."""
 
 from __future__ import annotations
 
@@ -60,35 +60,36 @@ class OneWeirdTrick(Undivided):
         return not self.divides
 
     def rows(self, batch: int) -> int:
-        """All samples of the batch, because all images pass through every worker's dense layers."""
+        """Return the whole ``batch``, because all images pass through every worker's dense layers."""
         return batch
 
     def problems(self, setting: Setting) -> list[Problem]:
         return [*super().problems(setting), *self._conflicts(setting)]
 
     def _conflicts(self, setting: Setting) -> Iterator[Problem]:
-        asked, mesh = self.asked, self.asked.mesh
+        options = self.asked
+        mesh = options.mesh
         if any(mesh[axis] > 1 for axis in mesh if axis != "data"):
             yield Problem(
                 f"{self} on {mesh}",
                 "the workers that share the batch also share the dense layers.",
                 f"Use a mesh with a data axis only, e.g. mesh=data={mesh.size} (--mesh data={mesh.size}).",
             )
-        if asked.shard:
+        if options.shard:
             yield Problem(
-                f"shard={asked.shard} with {self}",
+                f"shard={options.shard} with {self}",
                 "both divide tensors along the data axis.",
                 "Use only one of them; shard=1 works with tensor=one_weird_trick.",
             )
-        if not asked.strategy.averages_gradients:
+        if not options.strategy.averages_gradients:
             yield Problem(
-                f"{self} with {asked.strategy}",
+                f"{self} with {options.strategy}",
                 "all workers pass through the dense layers together in every step, and average all other gradients.",
                 "Use strategy=synchronous.",
             )
-        if asked.micro_batches not in (None, 1):
+        if options.micro_batches not in (None, 1):
             yield Problem(
-                f"{self} with micro_batches={asked.micro_batches}",
+                f"{self} with micro_batches={options.micro_batches}",
                 "a worker's share passes through the convolutions at once, and the scheme sets the passes of the "
                 "dense layers.",
                 "Leave micro_batches out, or use scheme=b or c for smaller passes.",
@@ -109,13 +110,14 @@ class OneWeirdTrick(Undivided):
                 "model return outputs."
             )
         if self.divides:
-            rehearsal = self.rehearse(model, workload.sample[0])
-            notes.append(f"cut among {self.asked.mesh['data']} workers: {rehearsal}")
+            partition = self.rehearse(model, workload.sample[0])
+            notes.append(f"cut among {self.asked.mesh['data']} workers: {partition}")
         return {}
 
     def rehearse(self, model: nn.Module, inputs: object) -> Rehearsed:
-        """How ``model`` will be cut, tried on ``inputs``; the model is not changed. Raises `BadInput` if it fails."""
-        size, text = self.asked.mesh["data"], str(self.asked.tensor)
+        """Try the partition on ``inputs`` without changing ``model``, and return it. Raises `BadInput` if it fails."""
+        size = self.asked.mesh["data"]
+        text = str(self.asked.tensor)
         return rehearse_scheme(model, self._split, size, inputs, text=text, alike=False)
 
     def _split(self, model: nn.Module, group: Communicator) -> SplitNetwork:
@@ -128,15 +130,16 @@ class OneWeirdTrick(Undivided):
         return Division(functools.partial(SplitNetworkReplica, network=network, blocks=network.blocks), network.blocks)
 
     def stages(self, model: nn.Module, workload: Workload, comm: Communicator) -> Sequence[nn.Module]:
-        """The whole network, by which the memory prediction goes."""
+        """Return the whole network, on which the memory prediction is based."""
         return [model]
 
     def outline(self, model: nn.Module, workload: Workload, ranks: Sequence[int]) -> Iterator[Held]:
-        """See `Cut.outline`; bytes come from a formula, because a lone rank has the images of only one worker."""
+        """Yield each rank's outline; traffic comes from a formula, since a dry run has only one worker's images."""
         if not self.divides:
             yield from super().outline(model, workload, ranks)
             return
-        mesh, images = self.asked.mesh, min(len(workload.train), workload.batch_size)
+        mesh = self.asked.mesh
+        images = min(len(workload.train), workload.batch_size)
         counts = part_lengths(images, mesh.size)
         for rank in ranks:
             part = copy.deepcopy(model)

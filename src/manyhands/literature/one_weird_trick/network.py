@@ -1,4 +1,4 @@
-"""Divides a model into convolutions, which every worker has, and dense layers, of which it has some neurons."""
+"""Splits a model into convolutions, which are replicated, and dense layers, whose neurons are sharded."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from manyhands.parallelism.tensor.sequence import elementwise, sequence
 SCHEMES = ("a", "b", "c")
 UPDATES = ("step", "each")
 
-#: The axis of the mesh along which the dense layers are cut, which also divides the images.
+#: The axis of the mesh along which the dense layers are sharded, which also splits the images.
 AXIS = "data"
 
 _OPTION = "tensor=one_weird_trick"
@@ -43,7 +43,7 @@ class SplitNetwork(CutModules):
     updates: str = "step"
 
     def sent_B(self, counts: Sequence[int], rank: int) -> int:
-        """Payload of ``rank`` in a step where the ranks have ``counts`` images, in full precision."""
+        """Return the payload of ``rank`` in a step where the ranks have ``counts`` images, in full precision."""
         itemsize = next(self.dense.parameters()).element_size()
         return sum(exchanged_B(self.scheme, counts, self.widths, rank, itemsize=itemsize))
 
@@ -51,7 +51,7 @@ class SplitNetwork(CutModules):
 def split_network(
     model: nn.Module, group: Communicator, scheme: str = "a", updates: str = "step", dense: str = ""
 ) -> SplitNetwork:
-    """Cut the dense layers of ``model`` in place to this rank's neurons; for the options see `cut.OneWeirdTrick`."""
+    """Reduce the dense layers of ``model`` in place to this rank's neurons; for the options see `cut.OneWeirdTrick`."""
     for what, value, choices in (("scheme", scheme, SCHEMES), ("updates", updates, UPDATES)):
         if value not in choices:
             raise UnknownName(f"{what} of one_weird_trick", value, choices)
@@ -75,21 +75,21 @@ def split_network(
         scheme=scheme,
         updates=updates,
     )
-    before: list[int] | None = None
+    previous_lengths: list[int] | None = None
     for path, linear in layers:
         whole = linear.out_features
-        _gather_before(linear, rows, before)
-        before = part_lengths(whole, group.size)
+        _gather_before(linear, rows, previous_lengths)
+        previous_lengths = part_lengths(whole, group.size)
         result.blocks |= {f"{path}.{name}": block for name, block in _keep_own_(linear, group).items()}
         result.done[path] = f"neurons {whole} → {linear.out_features}"
-    layers[-1][1].register_forward_hook(lambda _, __, y: rows.leave(y, before))  # type: ignore[arg-type]
+    layers[-1][1].register_forward_hook(lambda _, __, y: rows.leave(y, previous_lengths))  # type: ignore[arg-type]
     if updates == "each":
         result.done[layers[0][0]] += ", updated after each pass, unlike on one worker"
     return result
 
 
 def dense_layers(model: nn.Module, dense: str, size: int) -> list[tuple[str, nn.Linear]]:
-    """The dense layers to be cut, with their paths, in the order of the forward pass; raises `BadInput`."""
+    """Return the dense layers to shard, with their paths, in the order of the forward pass; may raise `BadInput`."""
     chain = _chain(model, dense)
     linear = [k for k, (_, module) in enumerate(chain) if computes_as(module, nn.Linear)]
     if not linear:
@@ -107,16 +107,16 @@ def dense_layers(model: nn.Module, dense: str, size: int) -> list[tuple[str, nn.
     tied = {name.rpartition(".")[0] for name in tied_parameters(model)}
     for path, layer in layers:
         if layer.out_features < size or path in tied:
-            why = "shares a parameter with another" if path in tied else f"has {layer.out_features} neurons"
+            reason = "shares a parameter with another" if path in tied else f"has {layer.out_features} neurons"
             raise BadInput(
-                f"{_OPTION}: {path} {why}, and each of {size} workers needs neurons of its own. Use fewer workers, or "
-                "name a later module as dense=."
+                f"{_OPTION}: {path} {reason}, and each of {size} workers needs neurons of its own. Use fewer workers, "
+                "or name a later module as dense=."
             )
     return layers
 
 
 def _chain(model: nn.Module, dense: str) -> list[tuple[str, nn.Module]]:
-    """The modules that contain the dense layers: from ``dense`` on in a sequence, otherwise those in ``dense``."""
+    """Return the modules that contain the dense layers: from ``dense`` on in a sequence, else those in ``dense``."""
     if type(model) is nn.Sequential:
         chain = sequence(model, "one_weird_trick")
         starts = [k for k, (path, _) in enumerate(chain) if not dense or f"{path}.".startswith(f"{dense}.")]
@@ -138,13 +138,13 @@ def _chain(model: nn.Module, dense: str) -> list[tuple[str, nn.Module]]:
 
 
 def _keep_own_(linear: nn.Linear, group: Communicator) -> Mapping[str, Block]:
-    """Cut the layer in place to this rank's neurons."""
+    """Reduce the layer in place to this rank's neurons."""
     lo, hi = shares(linear.out_features, group.size)[group.rank]
     blocks = {}
     for name, tensor in list(linear.named_parameters(recurse=False)):
         blocks[name] = dataclasses.replace(Block.of(tensor, 0, [(lo, hi)]), axis=AXIS)
-        own = nn.Parameter(blocks[name].take(tensor.detach()), requires_grad=tensor.requires_grad)
-        linear.register_parameter(name, own)
+        shard = nn.Parameter(blocks[name].take(tensor.detach()), requires_grad=tensor.requires_grad)
+        linear.register_parameter(name, shard)
     linear.out_features = hi - lo
     return blocks
 

@@ -26,7 +26,7 @@ Bounds = tuple[int, int]
 
 
 def passes(scheme: str, counts: Sequence[int]) -> list[list[Bounds]]:
-    """The bounds of each rank's rows in every pass, where a rank has ``counts[rank]`` rows; empty passes are left out.
+    """Return each rank's row range in every nonempty pass, where a rank has ``counts[rank]`` rows.
 
     >>> passes("b", [3, 2])
     [[(0, 3), (0, 0)], [(0, 0), (0, 2)]]
@@ -44,7 +44,7 @@ def passes(scheme: str, counts: Sequence[int]) -> list[list[Bounds]]:
 
 
 class Exchanged(NamedTuple):
-    """Bytes that a rank sends in a step because the dense layers are cut, forward and backward together."""
+    """Bytes that a rank sends in a step because the dense layers are sharded, forward and backward together."""
 
     boundary: int  # between the convolutions and the first dense layer
     hidden: int  # between dense layers
@@ -54,17 +54,20 @@ class Exchanged(NamedTuple):
 def exchanged_B(
     scheme: str, counts: Sequence[int], widths: Sequence[int], rank: int = 0, *, itemsize: int = 4
 ) -> Exchanged:
-    """Bytes that ``rank`` sends in a step if the ranks have ``counts`` images.
+    """Return the bytes that ``rank`` sends in a step if the ranks have ``counts`` images.
 
     ``widths`` are the numbers of features and of each dense layer's neurons. For gathers this is the mean over the
     ranks, as in `reference_B`; for messages it is exact.
     """
-    size, total, own = len(counts), sum(counts), counts[rank]
+    size = len(counts)
+    total = sum(counts)
+    own = counts[rank]
     if size == 1:
         return Exchanged(0, 0, 0)
     features, *hidden, outputs = (width * itemsize for width in widths)
     parts = part_lengths(widths[-1], size)
-    boundary_B, between_B = (total - own) * features, 0
+    boundary_B = (total - own) * features
+    between_B = 0
     for rows in passes(scheme, counts):
         lengths = [hi - lo for lo, hi in rows]
         root = _only_rank(lengths)
@@ -81,12 +84,12 @@ def exchanged_B(
 
 
 def averaged_B(parameters: int, size: int, *, itemsize: int = 4) -> int:
-    """Bytes that a rank sends to average so many gradients: in data parallelism all, here the convolutions'."""
+    """Return the bytes that a rank sends to average the gradients of ``parameters`` elements (the convolutions')."""
     return reference_B("all_reduce", parameters * itemsize, size)
 
 
 def _only_rank(lengths: Sequence[int]) -> int | None:
-    """The rank that has rows, if it is the only one."""
+    """Return the rank that has rows, if it is the only one."""
     ranks = [p for p, n in enumerate(lengths) if n]
     return ranks[0] if len(ranks) == 1 else None
 
@@ -95,7 +98,7 @@ def _only_rank(lengths: Sequence[int]) -> int | None:
 
 
 def _gather_rows(x: Tensor, group: Communicator, lengths: Sequence[int]) -> Tensor:
-    """All ranks' rows; by a broadcast if only one rank has any."""
+    """Gather all ranks' rows; by a broadcast if only one rank has any."""
     root = _only_rank(lengths)
     if root is None:
         return join(x, group, 0, lengths)
@@ -118,7 +121,7 @@ def _redivide(x: Tensor, group: Communicator, dim: int, lengths: Sequence[int], 
 
 
 class Rows:
-    """The number of rows of each rank in the current pass; in an evaluation the ranks exchange these numbers."""
+    """Moves rows into and out of the dense layers. It knows each rank's row count, or exchanges it in evaluation."""
 
     def __init__(self, group: Communicator) -> None:
         self.group = group
@@ -127,15 +130,16 @@ class Rows:
 
     @contextlib.contextmanager
     def of_pass(self, lengths: list[int]) -> Iterator[None]:
-        """Set the numbers for a pass of a training step, where all ranks know them."""
-        self.lengths, self._lengths_known = lengths, True
+        """Use these row counts during one pass of a training step, in which all ranks know them."""
+        self.lengths = lengths
+        self._lengths_known = True
         try:
             yield
         finally:
             self._lengths_known = False
 
     def enter(self, x: Tensor) -> Tensor:
-        """All ranks' rows; the gradient of a row is summed on its owner. Collective."""
+        """Gather all ranks' rows; the gradient of a row is summed on its owner. Collective."""
         if x.dim() != 2:
             raise BadInput(
                 f"tensor=one_weird_trick: the first dense layer receives {x.dim()} dims; it takes (images, features). "
@@ -143,12 +147,16 @@ class Rows:
             )
         if not self._lengths_known:
             self.lengths = [int(n) for n in from_every_rank([len(x)], self.group)[:, 0]]
-        group, rows = self.group, self.lengths
+        group = self.group
+        rows = self.lengths
         return conjugate(x, lambda x: _gather_rows(x, group, rows), lambda grad: sum_part(grad, group, 0, rows))
 
     def leave(self, y: Tensor, columns: Sequence[int]) -> Tensor:
-        """This rank's rows of all neurons, for all rows of its neurons; the reverse in backward. Collective."""
-        group, rows = self.group, self.lengths
+        """Exchange all rows of this rank's neurons for this rank's rows of all neurons; reversed in backward.
+        Collective.
+        """
+        group = self.group
+        rows = self.lengths
         return conjugate(
             y, lambda y: _redivide(y, group, 0, rows, columns), lambda grad: _redivide(grad, group, 1, columns, rows)
         )

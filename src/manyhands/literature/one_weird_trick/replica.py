@@ -17,16 +17,18 @@ from manyhands.replica.data_replica import DataReplica, LastPass
 
 
 class SplitNetworkReplica(DataReplica):
-    """A `DataReplica` of a model that `split_network` has cut; a step consists of the passes of its scheme.
+    """A `DataReplica` of a model that `split_network` has partitioned; a step runs the passes of its scheme.
 
-    The dense layers' pieces are on this rank alone, with the gradient of all workers' images. The strategy averages the
-    convolutions' gradients, so all workers must take part in every step. Every worker returns the loss of all.
+    The dense layers' flat buffers are on this rank alone, with the gradient of all workers' images. The strategy
+    averages the convolutions' gradients, so all workers must take part in every step. Each returns the global loss.
     """
 
     def __init__(self, *arguments: Any, network: SplitNetwork, **options: Any) -> None:
         assert network.rows is not None
         super().__init__(*arguments, **options)
-        self._network, self._rows, self._group = network, network.rows, network.rows.group
+        self._network = network
+        self._rows = network.rows
+        self._group = network.rows.group
         self._dense = [piece for piece in self.pieces if AXIS not in piece.replicated_over]
         weight = next(p for p in network.dense.parameters())
         bfloat16 = options.get("precision") == "bfloat16"
@@ -36,12 +38,14 @@ class SplitNetworkReplica(DataReplica):
         self._updating = False
 
     def _passes(self, batch: Batch, last_pass: LastPass) -> tuple[Tensor, float]:
-        features, rank = self._no_features, self._group.rank
+        features = self._no_features
+        rank = self._group.rank
         if batch.count:
             with self._autocast():
                 features = self._network.convolutions(batch.inputs).to(features.dtype)
         counts = [int(n) for n in from_every_rank([batch.count], self._group)[:, 0]]
-        loss_sums, grads = torch.zeros(2, dtype=torch.float64), [self._no_features]
+        loss_sums = torch.zeros(2, dtype=torch.float64)
+        grads = [self._no_features]
         for rows in passes(self._network.scheme, counts):
             lo, hi = rows[rank]
             part = features.detach()[lo:hi].requires_grad_(self._learns)
@@ -52,13 +56,14 @@ class SplitNetworkReplica(DataReplica):
             if self._updates_each_pass and not self._update_dense(pass_sums):
                 break
         total, counted = from_every_rank(loss_sums.tolist(), self._group).sum(0).tolist()
-        sums, own = self._sums(), float(loss_sums[1])
+        is_sum = self._sums()
+        local_count = float(loss_sums[1])
         # The strategy takes the mean over workers; a loss that is a sum has to become the sum over them.
-        count, weight = (1.0, 1.0 / self._group.size) if sums else (own, own or 1.0)
-        loss = torch.tensor(total / (self._group.size if sums else counted or 1.0), dtype=torch.float64)
+        count, weight = (1.0, 1.0 / self._group.size) if is_sum else (local_count, local_count or 1.0)
+        loss = torch.tensor(total / (self._group.size if is_sum else counted or 1.0), dtype=torch.float64)
         if not math.isfinite(total):
             return loss, count
-        if not sums:
+        if not is_sum:
             for piece in self._dense:
                 piece.grad.div_(counted or 1.0)
         last_pass(loss, count)
@@ -67,7 +72,7 @@ class SplitNetworkReplica(DataReplica):
         return loss, count
 
     def _pass(self, part: Tensor, target: Any, lengths: list[int]) -> Tensor:
-        """Forward and backward of the dense layers; returns this rank's total loss and its count."""
+        """Run the dense layers forward and backward; return this rank's total loss and its count."""
         with self._rows.of_pass(lengths):
             with self._autocast():
                 outputs = self._network.dense(part)
@@ -84,7 +89,8 @@ class SplitNetworkReplica(DataReplica):
         total, counted = from_every_rank(pass_sums.tolist(), self._group).sum(0).tolist()
         if not math.isfinite(total):
             return False
-        before, self._updating = self.update_s, True
+        before = self.update_s
+        self._updating = True
         for piece in self._dense:
             if not self._sums():
                 piece.grad.div_(counted or 1.0)
@@ -95,6 +101,6 @@ class SplitNetworkReplica(DataReplica):
         return True
 
     def apply(self, piece: Piece, lo: int, hi: int) -> None:
-        """See `contract.Replica.apply`; with ``updates=each`` dense layers have been updated already."""
+        """Apply the optimizer, except to dense layers that ``updates=each`` has updated already."""
         if self._updating or not self._updates_each_pass or AXIS in piece.replicated_over:
             super().apply(piece, lo, hi)

@@ -1,4 +1,4 @@
-"""Questions about a model and its values that several cuts ask."""
+"""Helpers for inspecting a model and its inputs and outputs."""
 
 from __future__ import annotations
 
@@ -14,17 +14,17 @@ PARTITIONED_LAYERS = ("manyhands.parallelism.", "manyhands.replica.", "manyhands
 
 
 def tensors_in(tree: Any) -> list[Tensor]:
-    """The tensors among the leaves of a pytree."""
+    """Return the tensors among the leaves of a pytree."""
     return [x for x in tree_leaves(tree) if isinstance(x, Tensor)]
 
 
 def batch_norms(model: nn.Module) -> nn.ModuleList:
-    """The modules that normalise over samples; they cannot train on one sample, which has no variance."""
+    """Return the model's BatchNorm modules, which cannot train on a single sample because it has no variance."""
     return nn.ModuleList(m for m in model.modules() if isinstance(m, BatchNormBase))
 
 
 def parameter_names(model: nn.Module) -> dict[int, list[str]]:
-    """The names of each parameter, by its id; it has several if modules share it."""
+    """Map each parameter's id to its names; a parameter that modules share has several."""
     names: dict[int, list[str]] = {}
     for name, p in model.named_parameters(remove_duplicate=False):
         names.setdefault(id(p), []).append(name)
@@ -32,5 +32,5 @@ def parameter_names(model: nn.Module) -> dict[int, list[str]]:
 
 
 def parents_and_self(path: str) -> list[str]:
-    """``a``, ``a.b`` and ``a.b.c`` for the path ``a.b.c``."""
+    """Return ``a``, ``a.b`` and ``a.b.c`` for the path ``a.b.c``."""
     return list(itertools.accumulate(path.split("."), lambda parent, name: f"{parent}.{name}"))

@@ -1,4 +1,4 @@
-"""What PipeDream and AMPNet have in common: the parts of a cut model update by themselves, within a step."""
+"""Base classes for PipeDream and AMPNet, in which the parts of a model update their own parameters within a step."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ from manyhands.interfaces import Batch, Replica, Strategy, Traffic, Worker
 
 
 class SelfUpdating(Strategy):
-    """A strategy whose `cut` makes the updates."""
+    """A strategy that leaves the parameter updates to its partition (`cut`)."""
 
     bears_cuts: ClassVar[bool] = True
 
     def traffic(self, numel: int, size: int, itemsize: int = 4) -> Traffic:
-        """No traffic of its own: the cut counts what it sends."""
+        """Return no traffic, because the partition counts what it sends."""
         return Traffic()
 
     def start(self, replica: Replica, comm: Communicator) -> Worker:
@@ -25,20 +25,20 @@ class SelfUpdating(Strategy):
 
 
 class SelfUpdatingReplica(Replica, Protocol):
-    """A replica that has updated when `gradients` returns."""
+    """A replica that has already updated its parameters when `gradients` returns."""
 
-    #: The number of this rank's updates, by the number of updates that their stalest gradient lacked.
+    #: Histogram of this rank's updates by the staleness of their oldest gradient.
     staleness: Mapping[int, int]
 
     def update_state(self) -> dict[str, Any]:
-        """What its updates keep between steps, beside the optimizer's state."""
+        """Return the state that updates keep between steps, apart from the optimizer's."""
 
     def load_update_state(self, state: Mapping[str, Any]) -> None:
         """Restore an `update_state` of the same rank."""
 
 
 class SelfUpdatingWorker(Worker):
-    """Leaves the step to the replica."""
+    """A worker that delegates the whole step, including the update, to its replica."""
 
     replica: SelfUpdatingReplica
 

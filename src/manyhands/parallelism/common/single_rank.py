@@ -1,4 +1,4 @@
-"""A communicator for a single rank, used to try a cut model in one process before any worker starts."""
+"""A mock communicator for dry runs of a partitioned model in one process, before any worker starts."""
 
 from __future__ import annotations
 
@@ -15,20 +15,21 @@ class LoneRank(Communicator):
 
     @classmethod
     def on(cls, mesh: Mesh, rank: int) -> LoneRank:
-        """The communicator of one ``rank`` of a ``mesh``."""
+        """Create the communicator of one ``rank`` of a ``mesh``."""
         comm = cls(rank, mesh.size)
         comm.mesh = mesh
         return comm
 
     def over(self, axes: frozenset[str]) -> Communicator:
-        """The group of ranks along ``axes``; its traffic counts for this communicator, too."""
-        along = Mesh((axis, self.mesh[axis]) for axis in self.mesh if axis in axes)
+        """Return the subgroup along ``axes``, which shares this communicator's traffic counters."""
+        submesh = Mesh((axis, self.mesh[axis]) for axis in self.mesh if axis in axes)
         index = 0
         for axis, position in self.mesh.coordinates(self.rank).items():
             if axis in axes:
                 index = index * self.mesh[axis] + position
-        group = LoneRank(index, along.size)
-        group.context, group.mesh = self.context, along
+        group = LoneRank(index, submesh.size)
+        group.context = self.context
+        group.mesh = submesh
         return group
 
     def _all_reduce(self, x: Tensor, weight: float | None) -> Work:

@@ -1,9 +1,8 @@
-"""Layer pipelining: workers hold different stages of a network, and micro-batches pass through them (survey §V-C).
+"""Pipeline parallelism: workers hold different stages of a network, and micro-batches pass through them (survey §V-C).
 
-`schedules` is the table of contents: a new schedule is one file with a pure function ``(ranks, micro_batches)`` that
-returns a `schedule.Schedule`, and one line here. `stages` divides a model, by way of `divisible`, and `runtime` runs
-any schedule on the stages. `pipedream_strategy`, `pipedream_cut` and `stashing` are for PipeDream, whose stages update
-by themselves.
+Start with `cut.PipelineCut`. `splitting` turns a model into stages, `scheduling` orders their passes, and `runtime`
+runs any schedule. `asynchronous` is PipeDream. A new schedule is a pure function ``(ranks, micro_batches)`` that
+returns a `Schedule`, in a file of its own, and one line in `schedules`.
 """
 
 from manyhands._internal.registry import Catalogue

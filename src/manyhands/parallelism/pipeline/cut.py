@@ -1,4 +1,4 @@
-"""Cuts the model into stages on the ranks of the pipeline axis, through which micro-batches pass (survey §V-C)."""
+"""Partitions a model into stages along the pipeline axis, through which micro-batches pass (survey §V-C)."""
 
 from __future__ import annotations
 
@@ -20,9 +20,8 @@ from manyhands.errors import BadInput, Problem
 from manyhands.interfaces import Setting
 from manyhands.parallelism.common.inspection import batch_norms
 from manyhands.parallelism.cut import Division, MakesReplica, Workload
-from manyhands.parallelism.pipeline import options as pipelining
 from manyhands.parallelism.pipeline.dry_run import rehearse
-from manyhands.parallelism.pipeline.options import MICRO_BATCHES, Pipelining
+from manyhands.parallelism.pipeline.options import MICRO_BATCHES, Pipelining, parse
 from manyhands.parallelism.pipeline.replica import PipelineReplica, keep_stages
 from manyhands.parallelism.pipeline.scheduling.schedule import Schedule
 from manyhands.parallelism.pipeline.splitting.stages import cut_into_stages, cut_points
@@ -34,7 +33,7 @@ _TRACING = threading.Lock()  # tracing changes how the whole process calls modul
 
 @dataclass(frozen=True)
 class PipelineCut(LayerCut):
-    """Stages that follow a schedule; their layers may also be cut along the tensor axis."""
+    """Stages that follow a schedule; their layers may also be partitioned along the tensor axis."""
 
     needs_the_loop: ClassVar[str] = "a pipeline interleaves the forward and backward passes of several micro-batches."
     paper: ClassVar[Reference | None] = None  # each schedule has its own
@@ -42,7 +41,7 @@ class PipelineCut(LayerCut):
     @property
     def pipelining(self) -> Pipelining:
         """The schedule's name and options, and where stages begin."""
-        return pipelining.parse(self.asked.pipeline)
+        return parse(self.asked.pipeline)
 
     @property
     def in_step(self) -> bool:
@@ -70,56 +69,60 @@ class PipelineCut(LayerCut):
         return self.pipelining.schedule_for(self.asked.mesh["pipeline"], self.micro_batches)
 
     def problems(self, setting: Setting) -> list[Problem]:
-        """Raises `BadInput` for a schedule that cannot be run."""
+        """Return the problems with the options; raise `BadInput` for a schedule that cannot run."""
         self.schedule.validate()
         return super().problems(setting)
 
     def fit(self, model: nn.Module, workload: Workload, notes: list[str]) -> dict[str, str]:
-        """Measures where to cut if the plan does not say it, and tries the stages."""
-        ranks, micro_batches = self.asked.mesh["pipeline"], self.micro_batches
+        """Choose stage boundaries by timing, unless the plan names them, and dry-run the stages."""
+        ranks = self.asked.mesh["pipeline"]
+        micro_batches = self.micro_batches
         if workload.loss is None:
             raise BadInput(
                 f"{self.asked.strategy} on {self.asked.mesh} with loss=None: the last stage passes its outputs to a "
                 "loss. Give the loss to the task and let the model return outputs."
             )
-        decided = super().fit(model, workload, notes)
+        resolved = super().fit(model, workload, notes)
         if ranks == 1:
-            return decided
+            return resolved
         notes += self._of_micro_batches(model, workload)
-        pipelining, schedule, train = self.pipelining, self.schedule, workload.train
+        options = self.pipelining
+        schedule = self.schedule
+        train = workload.train
         if micro_batches < ranks:
             notes.append(
                 f"micro_batches={micro_batches} on {ranks} workers never keeps all of them busy; the default is "
                 f"{MICRO_BATCHES * ranks} (--micro-batches)"
             )
-        if pipelining.cut is None:
+        if options.cut is None:
             rows = min(len(train), -(-workload.batch_size // (self.asked.mesh["data"] * micro_batches)))
             names = cut_points(model, schedule.stages, workload.inputs(rows), fused=self._is_native)
-            pipelining = pipelining.at(names)
-        stages = cut_into_stages(model, pipelining.cut or ())
+            options = options.at(names)
+        stages = cut_into_stages(model, options.cut or ())
         if len(stages.stages) != schedule.stages:
             raise BadInput(
-                f"pipeline={pipelining}: {schedule.stages} stages on {ranks} ranks need {schedule.stages - 1} modules "
+                f"pipeline={options}: {schedule.stages} stages on {ranks} ranks need {schedule.stages - 1} modules "
                 f"to cut before, and cut= names {len(stages.stages) - 1}."
             )
         rehearse(model, stages, schedule, _sample_inputs(workload))
         notes.append(f"cut into {len(stages.stages)} stages: {'; '.join(str(stages).splitlines())}")
-        return {**decided, "pipeline": str(pipelining)}
+        return {**resolved, "pipeline": str(options)}
 
     def _of_micro_batches(self, model: nn.Module, workload: Workload) -> list[str]:
-        """Notes on small micro-batches; raises `BadInput` where BatchNorm could not work with them."""
-        replicas, micro_batches = self.asked.mesh["data"], self.micro_batches
+        """Return notes about small micro-batches; raise `BadInput` if they are too small for BatchNorm."""
+        replicas = self.asked.mesh["data"]
+        micro_batches = self.micro_batches
         share = min(workload.batch_size, len(workload.train)) // replicas
-        fewest = share // micro_batches
+        min_samples = share // micro_batches
         if batch_norms(model):
-            if fewest < 2:
+            if min_samples < 2:
                 raise BadInput(
                     f"a batch of {workload.batch_size} as {micro_batches} micro-batches on each of {replicas} "
-                    f"replicas: BatchNorm normalises within a micro-batch, and {fewest} samples have no variance. Use "
-                    f"a larger batch, or at most micro_batches={max(share // 2, 1)} (--micro-batches)."
+                    f"replicas: BatchNorm normalizes within a micro-batch, and {min_samples} samples have no "
+                    f"variance. Use a larger batch, or at most micro_batches={max(share // 2, 1)} (--micro-batches)."
                 )
-            return [f"BatchNorm normalises within a micro-batch, of {fewest} samples here"]
-        if fewest < 1:
+            return [f"BatchNorm normalises within a micro-batch, of {min_samples} samples here"]
+        if min_samples < 1:
             return [f"{share} samples for each replica in {micro_batches} micro-batches: some of them are empty"]
         return []
 
@@ -141,12 +144,12 @@ class PipelineCut(LayerCut):
         return Division(replica, blocks, tuple(stages))
 
     def _own_stages(self, model: nn.Module, workload: Workload, comm: Communicator) -> dict[int, nn.Module]:
-        """This rank's stages; ``model`` loses all others."""
+        """Return this rank's stages, and remove the tensors of all other stages from ``model``."""
         group = comm.over(frozenset({"pipeline"}))
         if group.size == 1:
             return {0: model}
         names = self.pipelining.cut
-        assert names is not None, "decided when the model was at hand"
+        assert names is not None, "fit() has chosen the stage boundaries"
         with comm.counting("control"):
             comm.barrier()
         with _TRACING:
@@ -155,9 +158,9 @@ class PipelineCut(LayerCut):
                 all_stages = self._make_native(model, all_stages, workload)
         with comm.counting("control"):
             comm.barrier()
-        own_stages = {s: all_stages[s] for s in self.schedule.stages_of(group.rank)}
-        keep_stages(model, own_stages, all_stages)
-        return own_stages
+        local_stages = {s: all_stages[s] for s in self.schedule.stages_of(group.rank)}
+        keep_stages(model, local_stages, all_stages)
+        return local_stages
 
     def _make_native(self, model: nn.Module, stages: Sequence[nn.Module], workload: Workload) -> tuple[nn.Module, ...]:
         """Wrap all ``stages`` of ``model`` for the native engine, each with an example of its inputs."""
@@ -171,7 +174,7 @@ class PipelineCut(LayerCut):
         )
 
     def stages(self, model: nn.Module, workload: Workload, comm: Communicator) -> Sequence[nn.Module]:
-        """The stages of all ranks."""
+        """Return the stages of all ranks."""
         copied = copy.deepcopy(model)
         self.cut_layers(copied, workload, comm)
         if self.asked.mesh["pipeline"] == 1:

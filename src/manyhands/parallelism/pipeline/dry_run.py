@@ -1,4 +1,4 @@
-"""Tries a cut before any worker starts: compares the stages with the whole model on a few samples.
+"""Checks a split into stages before any worker starts, by comparing the stages with the whole model on a few samples.
 
 A traced stage has a forward's operations and nothing else (see `tracing`). It loses ``torch.no_grad()``, for instance,
 and would then silently train another model. So here model and stages both process two micro-batches in training mode,
@@ -6,7 +6,7 @@ from the same random numbers. Stages run as in the runtime: on copies of their i
 that come back. It takes two micro-batches, because the first may not show a difference: a running mean that is 0 can be
 multiplied by anything.
 
-*Guarantee*: a cut that passes has, on these samples, the model's outputs, gradients (of the same parameters), buffers
+*Guarantee*: a split that passes has, on these samples, the model's outputs, gradients (of the same parameters), buffers
 and use of random numbers. The model itself is left as it was.
 """
 
@@ -34,21 +34,22 @@ _PASSES = 2
 _NUMBERS = 4096  # compared in each gradient
 
 
-def rehearse(model: nn.Module, into: Stages, schedule: Schedule, sample: Any) -> None:
+def rehearse(model: nn.Module, split: Stages, schedule: Schedule, sample: Any) -> None:
     """Raise `BadInput` unless every rank has something to train and the stages compute what ``model`` does.
 
     ``sample``: inputs of a micro-batch. Takes four forwards and backwards on it.
     """
     for rank in range(schedule.ranks):
         own_stages = schedule.stages_of(rank)
-        if not any(p.requires_grad for s in own_stages for p in into.stages[s].parameters()):
+        if not any(p.requires_grad for s in own_stages for p in split.stages[s].parameters()):
             refuse_untrainable(own_stages)
-    whole, cut = _observe(model, [model], sample), _observe(model, into.stages, sample, into.at)
-    _refuse_shared(model, into, whole)
-    differing = _difference(whole, cut)
+    whole = _observe(model, [model], sample)
+    staged = _observe(model, split.stages, sample, split.at)
+    _refuse_shared(model, split, whole)
+    differing = _difference(whole, staged)
     if differing and not _difference(whole, _observe(model, [model], sample)):  # else the model differs from itself
         raise BadInput(
-            f"{type(model).__name__} cut before {', '.join(into.at[1:])} would not train like the whole model. On a "
+            f"{type(model).__name__} cut before {', '.join(split.at[1:])} would not train like the whole model. On a "
             f"sample, {differing[0]}{f' (and {len(differing) - 1} more)' if len(differing) > 1 else ''}. "
             "To cut inside a forward, torch.fx records its tensor operations and loses everything else: "
             "torch.no_grad(), autocast, a buffer or attribute that counts, an in-place change seen through another "
@@ -82,26 +83,28 @@ def _observe(model: nn.Module, modules: Sequence[nn.Module], sample: Any, names:
 
 
 def _pass(model: nn.Module, modules: Sequence[nn.Module], sample: Any, names: Sequence[str]) -> list[Tensor]:
-    """Forward and backward through all ``modules``; returns the last outputs. Gradients add up in the parameters."""
+    """Run forward and backward through ``modules`` and return the last outputs. Gradients accumulate."""
     records: list[tuple[str, list[Tensor], list[Tensor]]] = []
-    given, leaves = tree_map_only(Tensor, Tensor.clone, sample), list[Tensor]()
-    for at, (module, name) in enumerate(zip(modules, names, strict=True)):
-        label = type(model).__name__ + (f", stage {at} from {name}," if len(modules) > 1 else "")
+    inputs = tree_map_only(Tensor, Tensor.clone, sample)
+    leaves: list[Tensor] = []
+    for index, (module, name) in enumerate(zip(modules, names, strict=True)):
+        label = type(model).__name__ + (f", stage {index} from {name}," if len(modules) > 1 else "")
         with _named_in_errors(label):
-            outputs = module(given)
-        if at < len(modules) - 1:
-            tensors_of(outputs, at, module)
+            outputs = module(inputs)
+        if index < len(modules) - 1:
+            tensors_of(outputs, index, module)
         records.append((label, leaves, tensors_in(outputs)))
         copied = tree_map_only(Tensor, lambda x: x.detach().requires_grad_(x.requires_grad), outputs)
-        given, leaves = tree_map_only(Tensor, Tensor.clone, copied), tensors_in(copied)
+        inputs = tree_map_only(Tensor, Tensor.clone, copied)
+        leaves = tensors_in(copied)
     results = records[-1][2]
     generator = torch.Generator().manual_seed(0)  # not ones: the sum of normalised outputs has no gradient
     gradients = [torch.randn(x.shape, generator=generator).to(x) for x in results if x.requires_grad]
     for label, leaves, outputs in reversed(records):
-        ends = [x for x in outputs if x.requires_grad]
+        roots = [x for x in outputs if x.requires_grad]
         with _named_in_errors(label):
-            if ends:
-                torch.autograd.backward(ends, gradients)
+            if roots:
+                torch.autograd.backward(roots, gradients)
         gradients = [torch.zeros_like(x) if x.grad is None else x.grad for x in leaves if x.requires_grad]
     return [x.detach() for x in results]
 
@@ -115,19 +118,19 @@ def _named_in_errors(label: str) -> Iterator[None]:
 
 
 def _excerpt(gradient: Tensor) -> Tensor:
-    """The gradient's norm and some thousand of its numbers; all numbers would take the memory of two models."""
+    """Return the gradient's norm and a few thousand of its elements; a full copy would double the memory."""
     flat = gradient.flatten()
     return torch.cat([flat.norm()[None].to(flat), flat[:: -(-max(flat.numel(), 1) // _NUMBERS)]])
 
 
-def _difference(whole: _Observed, cut: _Observed) -> list[str]:
-    """What differs, in words."""
+def _difference(whole: _Observed, staged: _Observed) -> list[str]:
+    """Describe each difference between the results of the whole model and of its stages."""
     differences = []
-    if len(whole.outputs) != len(cut.outputs) or not all(map(_nearly_equal, whole.outputs, cut.outputs)):
+    if len(whole.outputs) != len(staged.outputs) or not all(map(_nearly_equal, whole.outputs, staged.outputs)):
         differences.append("its outputs differ")
     for name, gradient in whole.gradients.items():
         # A missing gradient equals zero here, because the runtime sends zeros in its place.
-        a, b = (g if g is not None and g.count_nonzero() else None for g in (gradient, cut.gradients[name]))
+        a, b = (g if g is not None and g.count_nonzero() else None for g in (gradient, staged.gradients[name]))
         if (a is None) != (b is None):
             differences.append(f"{name} would {'not ' if b is None else ''}be trained")
         elif not _nearly_equal(a, b):
@@ -135,28 +138,31 @@ def _difference(whole: _Observed, cut: _Observed) -> list[str]:
     differences += [
         f"buffer {name} differs afterwards"
         for name, b in whole.buffers.items()
-        if not _nearly_equal(b, cut.buffers.get(name))
+        if not _nearly_equal(b, staged.buffers.get(name))
     ]
-    if not torch.equal(whole.random_states[0], cut.random_states[0]) or whole.random_states[1] != cut.random_states[1]:
+    if (
+        not torch.equal(whole.random_states[0], staged.random_states[0])
+        or whole.random_states[1] != staged.random_states[1]
+    ):
         differences.append("it draws other random numbers")
     return differences
 
 
-def _refuse_shared(model: nn.Module, into: Stages, seen: _Observed) -> None:
+def _refuse_shared(model: nn.Module, split: Stages, results: _Observed) -> None:
     """Raise `BadInput` if several stages use a buffer that the forward changes: each would have its own copy."""
-    for name in seen.changed:
+    for name in results.changed:
         buffer = model.get_buffer(name)
-        users = [k for k, stage in enumerate(into.stages) if any(b is buffer for b in stage.buffers())]
+        users = [k for k, stage in enumerate(split.stages) if any(b is buffer for b in stage.buffers())]
         if len(users) > 1:
             raise BadInput(
-                f"{type(model).__name__} cannot be cut before {', '.join(into.at[1:])}: the forward changes buffer "
+                f"{type(model).__name__} cannot be cut before {', '.join(split.at[1:])}: the forward changes buffer "
                 f"{name}, which stages {' and '.join(map(str, users))} use on different workers. Keep all modules "
                 "that use it in one stage."
             )
 
 
 def _nearly_equal(a: Tensor | None, b: Tensor | None) -> bool:
-    """Whether both are equal up to rounding; `traceable_transformers` use other kernels with masks."""
+    """Return whether two tensors are equal up to rounding; `traceable_transformers` use other kernels with masks."""
     if a is None or b is None:
         return a is b
     if a.shape != b.shape or a.dtype != b.dtype:

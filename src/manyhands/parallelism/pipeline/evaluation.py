@@ -1,4 +1,4 @@
-"""For evaluation: a forward pass through all stages, whose output every rank gets.
+"""Evaluation of a pipeline: a forward pass through all stages, whose output every rank receives.
 
 Each rank computes its stages and sends their outputs, after their shapes, to the next rank; the last outputs go to all.
 Ranks compute one after the other, so it takes as long as on one worker. Payload is counted under the caller's purpose.
@@ -23,21 +23,21 @@ _TAG = 7101
 
 
 class Answering(nn.Module):
-    """Stands for a cut ``model`` in evaluations; all ranks call it with the same inputs.
+    """Replaces a pipelined ``model`` in evaluation; all ranks call it with the same inputs.
 
-    ``answer`` computes the outputs by this rank's ``parts``, which hold the model's modules.
+    ``run_stages`` computes the outputs with this rank's ``stages``, which hold the model's modules.
     """
 
-    def __init__(self, model: nn.Module, parts: Iterable[nn.Module], answer: Callable[[Any], Any]) -> None:
+    def __init__(self, model: nn.Module, stages: Iterable[nn.Module], run_stages: Callable[[Any], Any]) -> None:
         super().__init__()
         self.model = model
-        self._parts, self._answer = list(parts), answer
+        self._parts, self._answer = list(stages), run_stages
 
     def train(self, mode: bool = True) -> Answering:
-        """Also sets the mode of the parts."""
+        """Set the training mode of the model and of this rank's stages."""
         super().train(mode)
-        for part in self._parts:
-            part.train(mode)
+        for stage in self._parts:
+            stage.train(mode)
         return self
 
     def forward(self, inputs: Any) -> Any:
@@ -45,36 +45,38 @@ class Answering(nn.Module):
 
 
 def pass_through(stages: Mapping[int, nn.Module], schedule: Schedule, group: Communicator, value: Any) -> Any:
-    """The output of the last stage for the inputs ``value``, on every rank. Collective."""
-    last, device = schedule.stages - 1, device_of_stages(stages)
-    before, after, root = (schedule.stage_rank(s) for s in (group.rank - 1, group.rank + 1, last))
+    """Return the output of the last stage for the inputs ``value``, on every rank. Collective."""
+    last = schedule.stages - 1
+    device = device_of_stages(stages)
+    previous_rank, next_rank, root = (schedule.stage_rank(s) for s in (group.rank - 1, group.rank + 1, last))
     for s in schedule.stages_of(group.rank):
         if s > 0 and group.size > 1:
-            value = _receive(lambda x: group.recv(x, before, _TAG), device)
+            value = _receive(lambda x: group.recv(x, previous_rank, _TAG), device)
         value = stages[s](value)
         if s < last and group.size > 1:
-            _send(value, s, stages[s], lambda x: group.send(x, after, _TAG).wait())
+            _send(value, s, stages[s], lambda x: group.send(x, next_rank, _TAG).wait())
     if group.rank == root:
         return _send(value, last, stages[last], lambda x: group.broadcast(x, root).wait())
     return _receive(lambda x: group.broadcast(x, root).wait(), device)
 
 
 def _send(outputs: Any, stage: int, module: nn.Module, send: Callable[[Tensor], object]) -> Any:
-    """Send the number of tensors (−1: one, in no tuple), then each one's shape and bytes; returns what was sent."""
+    """Send the tensor count (−1 for a bare tensor), then each tensor's shape and bytes; return what was sent."""
     tensors = [x.detach().contiguous() for x in tensors_of(outputs, stage, module)]
-    alone = isinstance(outputs, Tensor)
-    send(torch.tensor([-1 if alone else len(tensors)]))
+    is_single_tensor = isinstance(outputs, Tensor)
+    send(torch.tensor([-1 if is_single_tensor else len(tensors)]))
     for x in tensors:
         if x.dim() > _DIMS:
             raise BadInput(f"A stage returned {x.dtype} with {x.dim()} dims: stages can pass on at most {_DIMS} dims.")
         send(torch.tensor([DTYPES.index(x.dtype), x.dim(), *x.shape] + [0] * (_DIMS - x.dim())))
         send(x.view(-1).view(torch.uint8))
-    return tensors[0] if alone else tuple(tensors)
+    return tensors[0] if is_single_tensor else tuple(tensors)
 
 
 def _receive(fill: Callable[[Tensor], object], device: torch.device | None) -> Any:
-    """What `_send` has sent; ``fill`` receives the next message into a tensor."""
-    count, description = torch.zeros(1, dtype=torch.int64), torch.zeros(_DIMS + 2, dtype=torch.int64)
+    """Receive what `_send` sent; ``fill`` receives the next message into a tensor."""
+    count = torch.zeros(1, dtype=torch.int64)
+    description = torch.zeros(_DIMS + 2, dtype=torch.int64)
     fill(count)
     tensors = []
     for _ in range(abs(int(count))):

@@ -1,8 +1,8 @@
-"""The text of a plan's pipeline: which schedule, and where the model is cut.
+"""Parses a plan's ``pipeline`` option: the schedule, and where the model is split into stages.
 
 Examples:
 
-    one_f_one_b                     cut where the stages' measured costs are most alike
+    one_f_one_b                     split so that the stages' measured costs are balanced
     gpipe(cut="block2, head")       a new stage begins with each module named
     interleaved(chunks=2)           with an option of the schedule
     written(file="schedule.txt")    a schedule written by hand; also written(rows="F0 F1 B0 B1 / F0 B0 F1 B1")
@@ -44,13 +44,13 @@ class Pipelining:
 
     @property
     def micro_batches(self) -> int | None:
-        """The number in a schedule written by hand; None for others, which work with any number."""
+        """The number of micro-batches that a custom schedule fixes; None for schedules that work with any."""
         if self.schedule != "written":
             return None
         return parse_schedule(str(dict(self.options)["rows"]).replace("/", "\n")).micro_batches
 
     def schedule_for(self, ranks: int, micro_batches: int) -> Schedule:
-        """The validated schedule."""
+        """Build and validate the schedule."""
         builder = schedules.load(self.schedule)
         known = [*list(inspect.signature(builder).parameters)[2:], "cut"]
         for name, _ in self.options:
@@ -70,48 +70,48 @@ class Pipelining:
         return schedule.validate()
 
     def at(self, names: list[str]) -> Pipelining:
-        """The same schedule, with stages that begin at these modules."""
+        """Return a copy in which new stages begin at the modules ``names``."""
         return replace(self, cut=tuple(names))
 
 
-def parse(text: str | None, own: PipeDream | None = None) -> Pipelining:
-    """Read a plan's ``pipeline``; None is the default. Raises `BadInput`.
+def parse(text: str | None, strategy: PipeDream | None = None) -> Pipelining:
+    """Parse a plan's ``pipeline``; None selects the default. Raises `BadInput`.
 
-    ``own``: the plan's strategy, if it brings its own order.
+    ``strategy``: the plan's strategy, if it has a schedule of its own.
     """
     if text is None:
-        text = DEFAULT if own is None else own.name
-    named = parse_call(text, kind="pipeline")
-    schedules.load(named.name)
-    if own is None and named.name == PipeDream.name:
+        text = DEFAULT if strategy is None else strategy.name
+    spec = parse_call(text, kind="pipeline")
+    schedules.load(spec.name)
+    if strategy is None and spec.name == PipeDream.name:
         others = ", ".join(name for name in schedules if name != PipeDream.name)
         raise BadInput(
             f"pipeline={text!r}: PipeDream updates after every micro-batch, so it is a strategy with its own "
             f"schedule. Use strategy=pipedream (--strategy pipedream), or one of these schedules: {others}."
         )
-    if own is not None and named.name != own.name:
+    if strategy is not None and spec.name != strategy.name:
         raise BadInput(
-            f"pipeline={text!r} with strategy={own}: this strategy has its own schedule. Leave pipeline out, or name "
-            "the modules to cut before, e.g. pipeline=\"pipedream(cut='block2')\" (--pipeline)."
+            f"pipeline={text!r} with strategy={strategy}: this strategy has its own schedule. Leave pipeline out, or "
+            "name the modules to cut before, e.g. pipeline=\"pipedream(cut='block2')\" (--pipeline)."
         )
-    if named.args:
-        raise BadInput(f"pipeline={text!r}: options are given by name, e.g. {named.name}(cut='block2').")
-    options = dict(named.kwargs)
+    if spec.args:
+        raise BadInput(f"pipeline={text!r}: options are given by name, e.g. {spec.name}(cut='block2').")
+    options = dict(spec.kwargs)
     cut = options.pop("cut", None)
     if cut is not None and not isinstance(cut, str):
         raise BadInput(
-            f"pipeline={text!r}: cut is one text with the names of modules, e.g. {named.name}(cut='block2, head')."
+            f"pipeline={text!r}: cut is one string with the names of modules, e.g. {spec.name}(cut='block2, head')."
         )
-    if own is not None:
+    if strategy is not None:
         if options:
             raise BadInput(
                 f"pipeline={text!r}: give {', '.join(options)} to the strategy, e.g. "
                 "strategy='pipedream(in_flight=2)' (--strategy); pipeline only takes cut=, the modules to cut before."
             )
-        options = {} if own.in_flight is None else {"in_flight": own.in_flight}
-    if named.name == "written":  # kept as text: the file may change, and is not on every host
+        options = {} if strategy.in_flight is None else {"in_flight": strategy.in_flight}
+    if spec.name == "written":  # kept as text: the file may change, and is not on every host
         text = text_of(options.pop("rows", None), options.pop("file", None))
         rows = [" ".join(row.split()) for row in text.replace("/", "\n").splitlines() if row.strip()]
         options = {"rows": " / ".join(rows), **options}
     names = None if cut is None else tuple(n for n in (name.strip() for name in cut.split(",")) if n)
-    return Pipelining(named.name, tuple(options.items()), names)
+    return Pipelining(spec.name, tuple(options.items()), names)

@@ -1,10 +1,10 @@
-"""The replica of a worker in a pipeline: what a strategy sees of the worker's stages (survey §V-C).
+"""The replica of a worker in a pipeline: a strategy's view of the worker's stages (survey §V-C).
 
-A batch passes through the stages of all ranks along the pipeline axis, in micro-batches; the last stage sends loss and
-count to all. Every parameter belongs to one stage, so each rank of the axis has its own pieces, which it shares with
-the same stage of other replicas.
+A batch passes through the stages of all ranks along the pipeline axis, in micro-batches; the last stage broadcasts loss
+and count. Every parameter belongs to one stage, so each rank of the axis has its own flat buffers, which it
+synchronizes with the same stage of other replicas.
 
-Payload per rank and step: activations forward and gradients backward at each cut, counted as ``cut``.
+Payload per rank and step: activations forward and gradients backward at each stage boundary, counted as ``cut``.
 
 *Guarantee*: loss and gradients are those of one worker with the same micro-batches, up to summation order.
 """
@@ -39,16 +39,16 @@ def keep_stages(model: nn.Module, stages: dict[int, nn.Module], every: Sequence[
     if 0 in stages and every:
         used |= _tensors_of([model]) - _tensors_of(every)
     for module in model.modules():
-        for place in (own_parameters(module), own_buffers(module)):
-            for name, tensor in place.items():
+        for tensors in (own_parameters(module), own_buffers(module)):
+            for name, tensor in tensors.items():
                 if tensor is not None and id(tensor) not in used:
-                    place[name] = None
+                    tensors[name] = None
     if not any(p.requires_grad for p in model.parameters()):
         refuse_untrainable(stages)
 
 
 def refuse_untrainable(stages: Iterable[int]) -> NoReturn:
-    """Raise `BadInput`: these stages of a worker have nothing to train."""
+    """Raise `BadInput` for a worker whose ``stages`` have no trainable parameters."""
     raise BadInput(
         f"pipeline: stage {', '.join(map(str, stages))} has no trainable parameters, so its worker would have "
         "nothing to learn. Cut elsewhere, e.g. pipeline=\"one_f_one_b(cut='module')\", or into fewer stages."
@@ -102,10 +102,10 @@ class PipelineReplica(DataReplica):
         with self._group.counting("cut"):
             outcome = self.pipeline.run(batch.inputs, batch.target, batch.count, others)
         numbers = [0.0] * 3 if outcome is None else [float(outcome.loss), outcome.count, outcome.divisor]
-        outcome_of_all = torch.tensor(numbers, dtype=torch.float64)
+        shared_result = torch.tensor(numbers, dtype=torch.float64)
         with self._group.counting("control"):
-            self._group.broadcast(outcome_of_all, self._source).wait()
+            self._group.broadcast(shared_result, self._source).wait()
         # Only forwards and backwards of its own stages count as this rank's compute time.
         self.compute_s -= time.perf_counter() - t0 - self.pipeline.times.compute_s
-        loss, count, divisor = outcome_of_all.tolist()
+        loss, count, divisor = shared_result.tolist()
         return loss, count, divisor

@@ -45,8 +45,8 @@ class Outcome:
 
     - ``loss``: the batch's mean (or sum), 0-dim.
     - ``count``: the weight with which the loss enters a mean over replicas.
-    - ``divisor``: what all stages' gradients are still to be divided by. 1, unless the loss counts for itself; that
-      count is known only when all micro-batches are through.
+    - ``divisor``: what all stages' gradients are still to be divided by. 1, unless the loss returns its own count,
+      which is known only after the last micro-batch.
     """
 
     loss: Tensor
@@ -64,22 +64,24 @@ class Times:
 
 
 class Apart(Protocol):
-    """Hooks for micro-batches that are batches of their own, as in PipeDream: each has its own mean and update."""
+    """Hooks for treating each micro-batch as a batch with its own mean and update, as PipeDream does."""
 
     def begin(self, order: Schedule) -> None:
-        """A batch begins, in this order of actions."""
+        """Start a batch that follows the schedule ``order``."""
 
     def around(self, action: Action) -> AbstractContextManager[None]:
-        """Entered before an action of this rank, and left when its results are handed over."""
+        """Return a context that is entered before an action of this rank and left after its results are sent."""
 
     def objective(self, micro_batch: int, mean: Tensor, weight: float) -> Tensor:
-        """The value to differentiate, from a micro-batch's mean and its weight: samples, or what the loss counted."""
+        """Return the value to differentiate, given a micro-batch's mean loss and its weight (samples, or the loss's
+        count).
+        """
 
 
 def measured_bubble(times: Sequence[Times]) -> float:
-    """The part of all ranks' time in which they did not compute; compare it with `schedule.bubble`."""
-    whole = len(times) * max(t.batch_s for t in times)
-    return 1 - sum(t.compute_s for t in times) / whole if whole else 0.0
+    """Return the fraction of all ranks' time not spent computing; compare it with `schedule.bubble`."""
+    total_s = len(times) * max(t.batch_s for t in times)
+    return 1 - sum(t.compute_s for t in times) / total_s if total_s else 0.0
 
 
 @dataclass
@@ -118,7 +120,9 @@ class Pipeline:
         autocast: Callable[[], AbstractContextManager[Any]] = contextlib.nullcontext,
     ) -> None:
         _check(stages, schedule, comm, loss)
-        self.stages, self.schedule, self.loss = dict(stages), schedule.validate(), loss
+        self.stages = dict(stages)
+        self.schedule = schedule.validate()
+        self.loss = loss
         self._counter = None if loss is None else counter(loss, nn.Module())
         #: Set if micro-batches are batches of their own. None: their gradients add up to that of the batch.
         self.apart: Apart | None = None
@@ -127,7 +131,10 @@ class Pipeline:
         self.observe: Callable[[Action, float, float], None] | None = None
         #: The most (stage, micro-batch) pairs that were held at once so far.
         self.peak_in_flight = 0
-        self._comm, self._recompute, self._shares, self._autocast = comm, recompute, shares, autocast
+        self._comm = comm
+        self._recompute = recompute
+        self._shares = shares
+        self._autocast = autocast
         #: Passes outputs and gradients between stages; may be replaced before the first batch.
         self.handover = Handover(comm, schedule, keeps=schedule.splits_backward, device=device_of_stages(stages))
         self._last = schedule.stages - 1
@@ -136,10 +143,10 @@ class Pipeline:
         self._backward_follows = _followed_at_once(schedule.rows[comm.rank])
         #: Whether a stage overwrites its inputs, which are leaves or needed again; found out in its first forward.
         self._overwrites: dict[int, bool] = {}
-        self._batch = _Batch(None, None, [], 0)
+        self._batch = _Batch(inputs=None, target=None, bounds=[], count=0)
 
     def run(self, inputs: Any, target: Any, count: int, others: Collection[int] = ()) -> Outcome | None:
-        """Forward and backward over one batch; returns the outcome where the last stage is, None elsewhere.
+        """Run forward and backward over one batch; return the result on the last stage's rank, None elsewhere.
 
         - ``inputs``, ``target``: pytrees of tensors whose leading dim is the sample. Only the first stage reads the
           inputs and only the last the target; elsewhere they may be None.
@@ -149,10 +156,11 @@ class Pipeline:
 
         All ranks must call it for every batch. The first batch with samples is collective over the group.
         """
-        t0, waited = time.perf_counter(), self._comm.counters.wait_s
+        t0 = time.perf_counter()
+        waited = self._comm.counters.wait_s
         self.times = Times()
-        self._batch = _Batch(inputs, target, _divide(count, self.schedule.micro_batches), count)
-        do = {"F": self._forward, "B": self._backward, "I": self._input_gradients, "W": self._weight_gradients}
+        self._batch = _Batch(inputs, target, bounds=_divide(count, self.schedule.micro_batches), count=count)
+        handlers = {"F": self._forward, "B": self._backward, "I": self._input_gradients, "W": self._weight_gradients}
         order = self._order_for({count, *others})
         self.handover.begin(order)
         if self.apart is not None:
@@ -161,7 +169,7 @@ class Pipeline:
         try:
             for done, action in enumerate(order.rows[self._comm.rank], 1):
                 with _NOTHING if self.apart is None else self.apart.around(action):
-                    do[action.kind](action.stage, action.micro_batch)
+                    handlers[action.kind](action.stage, action.micro_batch)
                     self.handover.did(done)
             action = None
             self.handover.finish(count)
@@ -177,7 +185,7 @@ class Pipeline:
         return self._batch.outcome() if self._last in self.stages else None
 
     def _order_for(self, counts: set[int]) -> Schedule:
-        """The schedule without the micro-batches that are empty for each of these ``counts`` of samples."""
+        """Return the schedule without the micro-batches that are empty for each of these ``counts`` of samples."""
         m = self.schedule.micro_batches
         if max(counts) >= m:
             return self.schedule
@@ -193,24 +201,24 @@ class Pipeline:
         if lo == hi:  # only another replica has samples
             return
         if stage == 0:
-            held = _Held(rows_of(self._batch.inputs, lo, hi), [], None)
+            saved = _Held(rows_of(self._batch.inputs, lo, hi), [], None)
         else:
             received, form = self.handover.receive(stage, i, hi - lo)
-            held = _Held(received[0] if form.alone else tuple(received), received, form)
-        self._held[stage, i] = held
+            saved = _Held(received[0] if form.alone else tuple(received), received, form)
+        self._held[stage, i] = saved
         self.peak_in_flight = max(self.peak_in_flight, len(self._held))
-        repeats = self._recompute and (stage, i) not in self._backward_follows
+        recomputes = self._recompute and (stage, i) not in self._backward_follows
         t0 = time.perf_counter()
-        if repeats:
-            held.rng = generator_state(held.given)
-        with torch.no_grad() if repeats else _NOTHING:
-            outputs, alone = self._compute(stage, i, held)
+        if recomputes:
+            saved.rng = generator_state(saved.given)
+        with torch.no_grad() if recomputes else _NOTHING:
+            outputs, is_single_tensor = self._compute(stage, i, saved)
         self._record_time(Action("F", stage, i), t0)
-        if not repeats:
-            held.outputs = [x for x in outputs if x.requires_grad]
+        if not recomputes:
+            saved.outputs = [x for x in outputs if x.requires_grad]
         if stage != self._last:
-            needs = [self._needs_gradient(stage, held, x) if repeats else x.requires_grad for x in outputs]
-            self.handover.send(stage, i, hi - lo, outputs, Form.of(outputs, needs, alone=alone))
+            needs = [self._needs_gradient(stage, saved, x) if recomputes else x.requires_grad for x in outputs]
+            self.handover.send(stage, i, hi - lo, outputs, Form.of(outputs, needs, alone=is_single_tensor))
 
     def _record_time(self, action: Action, t0: float) -> None:
         now = time.perf_counter()
@@ -218,28 +226,30 @@ class Pipeline:
         if self.observe is not None:
             self.observe(action, t0, now)
 
-    def _compute(self, stage: int, i: int, held: _Held) -> tuple[list[Tensor], bool]:
-        """The outputs of a stage (of the last one: the objective), and whether they are one tensor."""
-        given = held.given
+    def _compute(self, stage: int, i: int, saved: _Held) -> tuple[list[Tensor], bool]:
+        """Run a stage; return its outputs (for the last stage, the objective) and whether they are a single tensor."""
+        argument = saved.given
         copies = []
         if self._overwrites.get(stage, True):
-            given = tree_map_only(Tensor, Tensor.clone, given)
-            copies = [(t, tensor_version(t)) for t in tensors_in(given)]
+            argument = tree_map_only(Tensor, Tensor.clone, argument)
+            copies = [(t, tensor_version(t)) for t in tensors_in(argument)]
         with self._autocast():
-            outputs = self.stages[stage](given)
+            outputs = self.stages[stage](argument)
             if stage not in self._overwrites:
                 self._overwrites[stage] = any(tensor_version(t) != version for t, version in copies)
             if stage == self._last:
                 return [self._objective(i, outputs)], True
         return tensors_of(outputs, stage, self.stages[stage]), isinstance(outputs, Tensor)
 
-    def _needs_gradient(self, stage: int, held: _Held, x: Tensor) -> bool:
-        """Whether an output that was computed without a graph will need a gradient."""
-        learns = any(p.requires_grad for p in self.stages[stage].parameters())
-        return (x.is_floating_point() or x.is_complex()) and (learns or any(t.requires_grad for t in held.inputs))
+    def _needs_gradient(self, stage: int, saved: _Held, x: Tensor) -> bool:
+        """Return whether an output that was computed without a graph will need a gradient."""
+        is_trainable = any(p.requires_grad for p in self.stages[stage].parameters())
+        return (x.is_floating_point() or x.is_complex()) and (
+            is_trainable or any(t.requires_grad for t in saved.inputs)
+        )
 
     def _objective(self, i: int, outputs: Any) -> Tensor:
-        """What this micro-batch adds to the objective. The first pass also adds up loss and count."""
+        """Return this micro-batch's share of the objective. Its first forward also accumulates loss and count."""
         batch = self._batch
         lo, hi = batch.bounds[i]
         assert self.loss is not None
@@ -252,7 +262,8 @@ class Pipeline:
                 result = result.nan_to_num(0.0)
             objective = result * (weight / (weight_of(self._counter, None, batch.target, batch.count) or 1.0))
             if first_pass:
-                batch.loss, batch.weight = batch.loss + objective.detach(), batch.weight + weight
+                batch.loss = batch.loss + objective.detach()
+                batch.weight = batch.weight + weight
             return objective if self.apart is None else self.apart.objective(i, result, weight)
         total: Tensor = result[0]
         if result[1] is None:
@@ -263,76 +274,79 @@ class Pipeline:
                 )
             objective = total * self._shares
             if first_pass:
-                batch.loss, batch.weight = batch.loss + objective.detach(), 1.0
+                batch.loss = batch.loss + objective.detach()
+                batch.weight = 1.0
             return objective if self.apart is None else self.apart.objective(i, objective, 1.0)
         counted = float(result[1])
         if first_pass:
             batch.counts_itself = True
-            batch.loss, batch.weight = batch.loss + total.detach(), batch.weight + counted
+            batch.loss = batch.loss + total.detach()
+            batch.weight = batch.weight + counted
         return total if self.apart is None else self.apart.objective(i, total / (counted or 1.0), counted)
 
     def _backward(self, stage: int, i: int) -> None:
         if (stage, i) not in self._held:
             return
-        held, gradients = self._before_backward(stage, i)
+        saved, gradients = self._before_backward(stage, i)
         t0 = time.perf_counter()
-        if held.outputs:
+        if saved.outputs:
             if stage == self._last:
-                backward(held.outputs[0])
+                backward(saved.outputs[0])
             else:
-                backward_from(tuple(held.outputs), tuple(gradients))
-        held.outputs = []  # releases the graph
+                backward_from(tuple(saved.outputs), tuple(gradients))
+        saved.outputs = []  # releases the graph
         self._record_time(Action("B", stage, i), t0)
         del self._held[stage, i]
-        self._after_backward(stage, i, held, [x.grad for x in held.inputs])
+        self._after_backward(stage, i, saved, [x.grad for x in saved.inputs])
 
     def _input_gradients(self, stage: int, i: int) -> None:
-        held, gradients = self._before_backward(stage, i)
+        saved, gradients = self._before_backward(stage, i)
         t0 = time.perf_counter()
-        leaves = [x for x in held.inputs if x.requires_grad]
-        of_inputs, held.later = inputs_first(held.outputs, gradients or [None] * len(held.outputs), leaves)
-        by_input = dict(zip(map(id, leaves), of_inputs, strict=True))
-        held.outputs, held.given = [], None
+        leaves = [x for x in saved.inputs if x.requires_grad]
+        input_grads, saved.later = inputs_first(saved.outputs, gradients or [None] * len(saved.outputs), leaves)
+        by_input = dict(zip(map(id, leaves), input_grads, strict=True))
+        saved.outputs = []
+        saved.given = None
         self._record_time(Action("I", stage, i), t0)
-        self._after_backward(stage, i, held, [by_input.get(id(x)) for x in held.inputs])
-        held.inputs = []
+        self._after_backward(stage, i, saved, [by_input.get(id(x)) for x in saved.inputs])
+        saved.inputs = []
 
     def _weight_gradients(self, stage: int, i: int) -> None:
         t0 = time.perf_counter()
-        later = self._held.pop((stage, i)).later
-        assert later is not None
-        later.accumulate()
+        deferred = self._held.pop((stage, i)).later
+        assert deferred is not None
+        deferred.accumulate()
         self._record_time(Action("W", stage, i), t0)
 
     def _before_backward(self, stage: int, i: int) -> tuple[_Held, list[Tensor]]:
-        """What was held of the micro-batch, with its graph, and the gradients of its outputs."""
-        held = self._held[stage, i]
-        if held.rng is not None:
+        """Return the micro-batch's saved forward, recomputed if necessary, and the gradients of its outputs."""
+        saved = self._held[stage, i]
+        if saved.rng is not None:
             t0 = time.perf_counter()
-            outputs = self._repeat_forward(stage, i, held)
-            held.outputs = [x for x in outputs if x.requires_grad]
+            outputs = self._repeat_forward(stage, i, saved)
+            saved.outputs = [x for x in outputs if x.requires_grad]
             self._record_time(Action("F", stage, i), t0)
         lo, hi = self._batch.bounds[i]
-        return held, [] if stage == self._last else self.handover.receive_gradients(stage, i, hi - lo)
+        return saved, [] if stage == self._last else self.handover.receive_gradients(stage, i, hi - lo)
 
-    def _after_backward(self, stage: int, i: int, held: _Held, gradients: Sequence[Tensor | None]) -> None:
-        if held.form is not None:
+    def _after_backward(self, stage: int, i: int, saved: _Held, gradients: Sequence[Tensor | None]) -> None:
+        if saved.form is not None:
             lo, hi = self._batch.bounds[i]
-            self.handover.send_gradients(stage, i, hi - lo, gradients, held.form)
+            self.handover.send_gradients(stage, i, hi - lo, gradients, saved.form)
 
-    def _repeat_forward(self, stage: int, i: int, held: _Held) -> list[Tensor]:
+    def _repeat_forward(self, stage: int, i: int, saved: _Held) -> list[Tensor]:
         """Repeat the forward to get its graph; random numbers and buffers are left as if it had not run."""
-        present_state = generator_state(held.given)
+        present_state = generator_state(saved.given)
         buffers = [(b, b.clone()) for b in self.stages[stage].buffers()]
-        assert held.rng is not None
-        set_generator_state(held.rng, held.given)
+        assert saved.rng is not None
+        set_generator_state(saved.rng, saved.given)
         try:
-            outputs, _ = self._compute(stage, i, held)
+            outputs, _ = self._compute(stage, i, saved)
         finally:
-            set_generator_state(present_state, held.given)
+            set_generator_state(present_state, saved.given)
         for buffer, before in buffers:
             buffer.data.copy_(before)  # .data, so that a graph that holds the buffer sees no change
-        held.rng = None
+        saved.rng = None
         return outputs
 
 
@@ -384,10 +398,10 @@ def _where(action: Action | None) -> str:
 
 
 def _divide(count: int, micro_batches: int) -> list[tuple[int, int]]:
-    """Contiguous shares that differ by at most one sample; some are empty where there are too few samples."""
+    """Split ``count`` samples into contiguous ranges that differ by at most one sample; some may be empty."""
     return [(k * count // micro_batches, (k + 1) * count // micro_batches) for k in range(micro_batches)]
 
 
 def _followed_at_once(row: Sequence[Action]) -> set[tuple[int, int]]:
-    """The (stage, micro-batch) pairs whose backward comes right after the forward."""
+    """Return the (stage, micro-batch) pairs whose backward comes right after the forward."""
     return {a[1:] for a, b in itertools.pairwise(row) if a.kind == "F" and b.kind in "BI" and a[1:] == b[1:]}

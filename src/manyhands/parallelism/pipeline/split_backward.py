@@ -40,21 +40,22 @@ class Later:
 
 
 class _Fork:
-    """A node with edges to weights, and the gradients that flow into it."""
+    """An autograd node on the path to the inputs that also leads to weights, and the gradients that flow into it."""
 
     def __init__(self, node: Node, weights: dict[int, Tensor]) -> None:
-        self.node, self.weights = node, weights
+        self.node = node
+        self.weights = weights
         self.gradients: list[Tensor | None] = []
 
     def keep(self, gradients: tuple[Tensor | None, ...]) -> None:
-        """Keep the gradients; called by the pass for the inputs."""
+        """Save the incoming gradients; this is a pre-hook of the backward pass for the inputs."""
         self.gradients = list(gradients)
 
 
 def inputs_first(
     outputs: Sequence[Tensor], gradients: Sequence[Tensor | None], inputs: Sequence[Tensor]
 ) -> tuple[list[Tensor | None], Later]:
-    """The gradients of ``inputs`` (leaves), and the work that is left for all other leaves of the graph.
+    """Compute the gradients of ``inputs`` (leaves), and return them with the deferred work for all other leaves.
 
     ``gradients``: those of the outputs; None for a 0-dim loss. Without inputs, and where weights are tied, everything
     is computed now and added to ``.grad``.
@@ -81,8 +82,8 @@ def inputs_first(
 def _forks(
     outputs: Sequence[Tensor], gradients: Sequence[Tensor | None], inputs: Sequence[Tensor]
 ) -> list[_Fork] | None:
-    """All forks below ``outputs``; None if two of them lead to one weight."""
-    input_nodes = [get_gradient_edge(x).node for x in inputs]  # kept alive, because nodes are told apart by id
+    """Return all forks below ``outputs``; None if two of them lead to one weight."""
+    input_nodes = [get_gradient_edge(x).node for x in inputs]  # kept alive, because nodes are identified by id
     targets = {id(node) for node in input_nodes}
     roots = [o.grad_fn for o in outputs if o.grad_fn is not None]
     order = _children_first(roots)
@@ -113,7 +114,7 @@ def _forks(
 
 
 def _children_first(roots: Sequence[Node]) -> list[Node]:
-    """Every node once, after all nodes that it leads to."""
+    """Return the graph's nodes in topological order, each after all nodes that it leads to."""
     order: list[Node] = []
     seen: set[int] = set()
     stack: list[tuple[Node, bool]] = [(r, False) for r in roots]

@@ -1,4 +1,4 @@
-"""How outputs reach the next stage and gradients come back, micro-batch by micro-batch.
+"""Point-to-point transfer of activations to the next stage and of gradients back, for each micro-batch.
 
 **As messages.** Shapes and dtypes are sent once for each number of samples, afterwards only the tensors. A rank goes on
 computing during a send; it asks for a tensor when it needs it.
@@ -6,9 +6,9 @@ computing during a send; it asks for a tensor when it needs it.
 **In shared memory.** Where ranks share memory, only the first batch uses messages. Then every boundary gets *slots* in
 common memory, as many as the stage before it has micro-batches in flight. A micro-batch takes a slot when its outputs
 are written there. The next stage computes on them in place, and then writes their gradient into the same slot, because
-it no longer needs its input. The slot is free when the stage before has used that gradient. So a hand-over is one copy,
+it no longer needs its input. The slot is free when the stage before has used that gradient. So a transfer is one copy,
 there is always a free slot, and the gradient is the only acknowledgement. Every rank posts on a board how many actions
-it has done; the schedule tells which action fills which slot.
+it has done; the schedule determines which action fills which slot.
 
 1 MiB between two processes takes 0.17 ms in this way, instead of 1.2 to 1.6 ms as a message. It is also complete there
 while its sender computes, whereas a message larger than the mailbox goes on only when its sender next waits.
@@ -40,12 +40,12 @@ _LINE_B = 64  # tensors in a slot begin on cache lines of their own
 
 
 def device_of_stages(stages: Mapping[int, nn.Module]) -> torch.device | None:
-    """The device on which a rank's stages need what they receive; None if they have no parameters."""
+    """Return the device on which a rank's stages need what they receive; None if they have no parameters."""
     return next((p.device for stage in stages.values() for p in stage.parameters()), None)
 
 
 def tensors_of(outputs: Any, stage: int, module: nn.Module) -> list[Tensor]:
-    """The tensors that a stage's ``module`` has returned; raises `BadInput` unless they can be handed over."""
+    """Return a stage's outputs as a list of tensors; raise `BadInput` if they cannot be sent to the next stage."""
     tensors = [outputs] if isinstance(outputs, Tensor) else outputs
     if not isinstance(tensors, tuple | list) or not all(isinstance(x, Tensor) for x in tensors):
         raise BadInput(
@@ -63,7 +63,7 @@ def tensors_of(outputs: Any, stage: int, module: nn.Module) -> list[Tensor]:
 
 @dataclass(frozen=True)
 class Described:
-    """One tensor of a hand-over."""
+    """The dtype and shape of one tensor that a stage sends, and whether it needs a gradient."""
 
     dtype: torch.dtype
     shape: tuple[int, ...]
@@ -77,28 +77,28 @@ class Described:
 
 @dataclass(frozen=True)
 class Form:
-    """The form of what a stage hands over for a micro-batch: one tensor (``alone``), or a tuple of them."""
+    """Describes the outputs of a stage for one micro-batch: a single tensor or a tuple of tensors."""
 
     alone: bool
     tensors: tuple[Described, ...]
 
     @classmethod
     def of(cls, tensors: Sequence[Tensor], needs: Sequence[bool], *, alone: bool) -> Form:
-        """The form of a stage's outputs."""
+        """Describe a stage's output ``tensors``; ``needs`` marks those that need a gradient."""
         return cls(alone, tuple(Described(t.dtype, tuple(t.shape), n) for t, n in zip(tensors, needs, strict=True)))
 
     @property
     def size_B(self) -> int:
-        """Bytes of a slot that holds tensors of this form."""
+        """The size in bytes of a slot that holds these tensors."""
         return sum(t.size_B for t in self.tensors)
 
     @property
     def returns(self) -> bool:
-        """Whether a gradient comes back."""
+        """Whether any of the tensors needs a gradient."""
         return any(t.needs_gradient for t in self.tensors)
 
     def numbers(self) -> list[int]:
-        """The form as whole numbers, for a message."""
+        """Encode the description as integers, for a message."""
         numbers = [int(self.alone)]
         for t in self.tensors:
             numbers += [DTYPES.index(t.dtype), int(t.needs_gradient), len(t.shape), *t.shape]
@@ -106,8 +106,9 @@ class Form:
 
     @classmethod
     def read(cls, numbers: Sequence[int]) -> Form:
-        """The form from its `numbers`."""
-        tensors, at = [], 1
+        """Decode the result of `numbers`."""
+        tensors = []
+        at = 1
         while at < len(numbers):
             dtype, needs, dims = numbers[at : at + 3]
             tensors.append(Described(DTYPES[dtype], tuple(numbers[at + 3 : at + 3 + dims]), bool(needs)))
@@ -123,7 +124,7 @@ class Form:
 
 
 class _Slots:
-    """The common memory of one boundary, divided into slots."""
+    """The shared memory of one stage boundary, divided into slots."""
 
     def __init__(self, memory: Tensor, count: int) -> None:
         self.size_B = memory.numel() // count
@@ -131,13 +132,14 @@ class _Slots:
         self._views: dict[tuple[int, int], list[Tensor]] = {}
 
     def views(self, slot: int, samples: int, form: Form) -> list[Tensor]:
-        """The tensors of ``form`` in a slot.
+        """Return the tensors of ``form`` in a slot.
 
         They are made from ``.data``, because ranks that are threads must not share version counters.
         """
         views = self._views.get((slot, samples))
         if views is None:
-            offset_B, views = slot * self.size_B, []
+            offset_B = slot * self.size_B
+            views = []
             for t in form.tensors:
                 numel_B = t.dtype.itemsize * math.prod(t.shape)
                 views.append(self._memory.data[offset_B : offset_B + numel_B].view(t.dtype).view(t.shape))
@@ -147,7 +149,7 @@ class _Slots:
 
 
 class _Order:
-    """What follows from the order of all ranks' actions in a batch: positions and slots."""
+    """Each action's position in its rank's list, and each micro-batch's slot, derived from a schedule."""
 
     def __init__(self, schedule: Schedule) -> None:
         self.schedule = schedule  # kept alive, because orders are looked up by its id
@@ -156,9 +158,7 @@ class _Order:
         self.position = {a: at + 1 for row in schedule.rows for at, a in enumerate(row)}
         #: The slot of (boundary, micro-batch): taken by a forward, free after its backward.
         self.slots: dict[tuple[int, int], int] = {}
-        free = [
-            list(reversed(range(schedule.micro_batches))) for _ in range(schedule.stages)
-        ]  # last freed, first taken
+        free = [list(reversed(range(schedule.micro_batches))) for _ in range(schedule.stages)]  # one stack per stage
         for kind, stage, i in self.position:
             if kind == "F":
                 self.slots[stage, i] = free[stage].pop()
@@ -166,13 +166,13 @@ class _Order:
                 free[stage].append(self.slots[stage, i])
 
     def backward(self, stage: int, i: int) -> int:
-        """The position of the action that computes the gradient of the inputs of ``stage``."""
+        """Return the position of the action that computes the gradient of the inputs of ``stage``."""
         action = self.position.get(Action("B", stage, i))
         return self.position[Action("I", stage, i)] if action is None else action
 
 
 class Handover:
-    """One rank's end of every boundary; boundary s lies between stages s and s + 1.
+    """Sends and receives one rank's activations and gradients; boundary s lies between stages s and s + 1.
 
     ``keeps``: inputs are still needed when their slot is free again (split backward), so they are copied.
     """
@@ -181,7 +181,9 @@ class Handover:
         self, comm: Communicator, schedule: Schedule, *, keeps: bool, device: torch.device | None = None
     ) -> None:
         self._device = device  # of this rank's stages
-        self._comm, self._schedule, self._keeps = comm, schedule, keeps
+        self._comm = comm
+        self._schedule = schedule
+        self._keeps = keeps
         self._forms: dict[tuple[int, int], Form] = {}  # by boundary and number of samples
         self._slots: dict[int, _Slots] = {}
         self._board: Board | None = None  # how many actions each rank has done since there are slots
@@ -201,12 +203,12 @@ class Handover:
         self._order = self._orders[id(schedule)]
 
     def did(self, actions: int) -> None:
-        """Tell other ranks how many actions of this batch are done here, with their outputs handed over."""
+        """Post to the other ranks how many actions of this batch are done here, with their outputs sent."""
         if self._board is not None:
             self._board.post(self._done[self._comm.rank] + actions)
 
     def finish(self, samples: int) -> None:
-        """End the batch here: what was sent may now change. Collective after the first batch with samples."""
+        """Wait for all sends, after which the sent tensors may change. Collective after the first nonempty batch."""
         for work, _ in self._works:
             work.wait()
         self._works.clear()
@@ -222,7 +224,8 @@ class Handover:
 
     def send(self, stage: int, i: int, samples: int, tensors: Sequence[Tensor], form: Form) -> None:
         """Send the outputs of ``stage`` for micro-batch ``i`` to the next stage."""
-        peer, tag = self._schedule.stage_rank(stage + 1), self._tag(stage, i)
+        peer = self._schedule.stage_rank(stage + 1)
+        tag = self._tag(stage, i)
         is_new = (stage, samples) not in self._forms
         expected = self._forms.setdefault((stage, samples), form)
         if expected != form:
@@ -247,9 +250,10 @@ class Handover:
             self._put(slots.views(self._order.slots[stage, i], samples, form), tensors)
 
     def receive(self, stage: int, i: int, samples: int) -> tuple[list[Tensor], Form]:
-        """The inputs of ``stage`` for micro-batch ``i``: leaves, some of which require a gradient."""
+        """Receive the inputs of ``stage`` for micro-batch ``i``, as leaves that may require a gradient."""
         boundary = stage - 1
-        peer, tag = self._schedule.stage_rank(boundary), self._tag(boundary, i)
+        peer = self._schedule.stage_rank(boundary)
+        tag = self._tag(boundary, i)
         if (boundary, samples) not in self._forms:
             form_tag = self._tag_of_form(boundary, samples)
             length = self._take(torch.empty(1, dtype=torch.int64), peer, form_tag)
@@ -273,7 +277,8 @@ class Handover:
         if not form.returns:
             return
         boundary = stage - 1
-        peer, tag = self._schedule.stage_rank(boundary), self._tag(boundary, i)
+        peer = self._schedule.stage_rank(boundary)
+        tag = self._tag(boundary, i)
         needed = [
             torch.zeros(t.shape, dtype=t.dtype, device=self._device) if g is None else g
             for g, t in zip(gradients, form.tensors, strict=True)
@@ -290,9 +295,10 @@ class Handover:
             self._put(_needed(slots.views(self._order.slots[boundary, i], samples, form), form), needed)
 
     def receive_gradients(self, stage: int, i: int, samples: int) -> list[Tensor]:
-        """Gradients of the outputs of ``stage``, where needed; valid until the present action ends."""
+        """Receive the gradients of the outputs of ``stage`` that need one; valid until the current action ends."""
         form = self._forms[stage, samples]
-        peer, tag = self._schedule.stage_rank(stage + 1), self._tag(stage, i)
+        peer = self._schedule.stage_rank(stage + 1)
+        tag = self._tag(stage, i)
         if not form.returns:
             return []
         if peer == self._comm.rank:
@@ -308,7 +314,7 @@ class Handover:
     # -- memory and messages -------------------------------------------------------------------------------------------
 
     def _make_slots(self) -> None:
-        """Allocate slots for every boundary, large enough for all hand-overs so far. Collective."""
+        """Allocate slots for every boundary, large enough for all transfers so far. Collective."""
         sizes = torch.zeros(self._schedule.stages - 1, dtype=torch.int64)
         for (boundary, _), form in self._forms.items():
             if self._schedule.stage_rank(boundary) == self._comm.rank and form.returns:
@@ -321,7 +327,7 @@ class Handover:
         self._board = self._comm.board()
 
     def _slots_for(self, boundary: int, form: Form) -> _Slots | None:
-        """The slots of a boundary if ``form`` fits, else None. Both ends decide alike, from the same facts."""
+        """Return the slots of a boundary if the outputs fit, else None. Sender and receiver reach the same decision."""
         slots = self._slots.get(boundary)
         return slots if slots is not None and form.returns and form.size_B <= slots.size_B else None
 
@@ -342,11 +348,11 @@ class Handover:
         return self._comm.recv(like, peer, tag).tensor
 
     def _tag(self, boundary: int, i: int) -> int:
-        """The tag of activations over a boundary; the next number is the tag of their gradients."""
+        """Return the tag of activations over a boundary; the next number is the tag of their gradients."""
         return 2 * (boundary * self._schedule.micro_batches + i)
 
     def _tag_of_form(self, boundary: int, samples: int) -> int:
-        """The tag of a form.
+        """Return the tag of the message that describes a stage's outputs.
 
         It differs from the tags of micro-batches, which the next stage may receive in another order than they are sent.
         """

@@ -1,4 +1,4 @@
-"""Lets forwards and backwards run without leaving a trace in the model."""
+"""Restores a model's state and the random generators after trial forward and backward passes."""
 
 from __future__ import annotations
 
@@ -43,19 +43,19 @@ def undo_changes(model: nn.Module) -> Iterator[None]:
 
 
 def cuda_devices(tree: Any) -> list[int]:
-    """The CUDA devices on which tensors of ``tree`` lie."""
+    """Return the CUDA devices on which tensors of ``tree`` lie."""
     return sorted({x.get_device() for x in tensors_in(tree) if x.device.type == "cuda"})
 
 
-def generator_state(near: Any) -> Tensor:
-    """The state of the generator that a forward on the device of ``near`` uses."""
-    devices = cuda_devices(near)
+def generator_state(inputs: Any) -> Tensor:
+    """Return the state of the random generator of the device that holds the tensors in ``inputs``."""
+    devices = cuda_devices(inputs)
     return torch.cuda.get_rng_state(devices[0]) if devices else torch.get_rng_state()
 
 
-def set_generator_state(state: Tensor, near: Any) -> None:
+def set_generator_state(state: Tensor, inputs: Any) -> None:
     """Restore a `generator_state`."""
-    devices = cuda_devices(near)
+    devices = cuda_devices(inputs)
     if devices:
         torch.cuda.set_rng_state(state, devices[0])
     else:

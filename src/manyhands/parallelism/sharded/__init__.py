@@ -20,8 +20,5 @@ Guarantee: loss and gradients are those of one worker on the joined batch, up to
 any sizes. BatchNorm normalises within a share, as in data parallelism.
 Limit: the bfloat16 copies that autocast makes of parameters belong to autograd and stay until backward.
 
-units     which parameters are gathered together and when, found by watching a forward pass
-vector    the parameters of a unit, end to end: gathers and frees them, scatters their gradients
-replica   a worker's model with such parameters
-cut       what a plan selects with ``shard=2`` or ``shard=3``
+Start with `replica.ShardedReplica`, which a plan selects with ``shard=2`` or ``shard=3``.
 """

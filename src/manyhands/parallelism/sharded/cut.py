@@ -1,4 +1,4 @@
-"""Divides gradients, or also parameters, among the workers of the data axis; see the package's docstring."""
+"""Shards gradients, or also parameters, along the data axis; see the package docstring."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ _UNITS_B: weakref.WeakKeyDictionary[nn.Module, dict[object, tuple[int, int]]] = 
 
 @dataclass(frozen=True)
 class ShardCut(Cut):
-    """The cut that a plan selects with ``shard=2`` or ``shard=3``."""
+    """The partition that a plan selects with ``shard=2`` or ``shard=3``."""
 
     needs_the_loop: ClassVar[str] = ""
 
@@ -37,12 +37,13 @@ class ShardCut(Cut):
         return f"shard={self.asked.shard}"
 
     def problems(self, setting: Setting) -> list[Problem]:
-        mesh, problems = self.asked.mesh, super().problems(setting)
+        mesh = self.asked.mesh
+        problems = super().problems(setting)
         if any(mesh[axis] > 1 for axis in mesh if axis != "data"):
             problems.append(
                 Problem(
                     f"{self} on {mesh}",
-                    "it divides whole tensors along the data axis, but here they are already cut along another axis.",
+                    "it divides whole tensors along the data axis, but here they are already split along another axis.",
                     "Use a mesh with a data axis only for shard=2 or 3, or shard=1, which works with every mesh.",
                 )
             )
@@ -61,18 +62,19 @@ class ShardCut(Cut):
         return {}
 
     def units_B(self, model: nn.Module, workload: Workload) -> tuple[int, int]:
-        known, own_loss = _UNITS_B.setdefault(model, {}), workload.loss is None
+        cache = _UNITS_B.setdefault(model, {})
+        model_returns_loss = workload.loss is None
         sizes = {name: p.nbytes for name, p in model.named_parameters() if p.requires_grad}
-        key = own_loss, tuple(sizes.items())  # a live model may have changed
-        if key not in known:
+        key = model_returns_loss, tuple(sizes.items())  # a live model may have changed
+        if key not in cache:
             inputs = arguments(*workload.sample, losses.build(workload.loss))
-            units = units_of(model, inputs, evaluated=not own_loss)
+            units = units_of(model, inputs, evaluated=not model_returns_loss)
             largest = max((sum(sizes[name] for name in unit.parameters) for unit in units.units), default=0)
-            known[key] = largest, sum(sizes[name] for name in units.kept)
-        return known[key]
+            cache[key] = largest, sum(sizes[name] for name in units.kept)
+        return cache[key]
 
     def divide(self, model: nn.Module, workload: Workload, comm: Communicator) -> Division:
-        """Leave the model whole: the replica divides the parameters, after the optimizer has been built on them."""
+        """Leave the model whole: the replica shards the parameters, after the optimizer has been built on them."""
         return Division(
             functools.partial(
                 ShardedReplica, stage=self.asked.shard, sample=workload.sample, micro_batches=self.micro_batches
@@ -84,10 +86,12 @@ class ShardCut(Cut):
 
     def outline(self, model: nn.Module, workload: Workload, ranks: Sequence[int]) -> Iterator[Held]:
         for rank in ranks:
-            comm, part = LoneRank.on(self.asked.mesh, rank), copy.deepcopy(model)
-            optimizer, loss = optimizers.build(workload.optimizer, part), losses.build(workload.loss)
+            comm = LoneRank.on(self.asked.mesh, rank)
+            part = copy.deepcopy(model)
+            optimizer = optimizers.build(workload.optimizer, part)
+            loss = losses.build(workload.loss)
             division = self.divide(part, workload, comm)
             replica = division.replica(part, optimizer, loss, comm, common=True)
             assert isinstance(replica, ShardedReplica)
-            held = Division(division.replica, replica.blocks)
-            yield Held(rank, part, held, replica.sent_B(), keeps_parameters=self.asked.shard == 2)
+            sharded = Division(division.replica, replica.blocks)
+            yield Held(rank, part, sharded, replica.sent_B(), keeps_parameters=self.asked.shard == 2)

@@ -1,6 +1,6 @@
-"""A worker's model whose gradients, or also parameters, are divided unit by unit; see the package's docstring.
+"""A replica whose gradients, or also parameters, are sharded unit by unit; see the package docstring.
 
-Units are gathered and scattered in the same order on all ranks: in forward, the order of a watched forward pass of one
+Units are gathered and scattered in the same order on all ranks: in forward, the order of a recorded forward pass of one
 sample; in backward, the reverse. A rank that skips units still exchanges them, so a branch that a batch does not take,
 or a share without samples, never leaves other ranks waiting.
 
@@ -67,19 +67,20 @@ class ShardedReplica(DataReplica):
         unit_B: int = BUCKET_B,
         **options: Any,
     ) -> None:
-        self._stage, self._group = stage, comm.over(frozenset({"data"}))
+        self._stage = stage
+        self._group = comm.over(frozenset({"data"}))
         self.units = units_of(model, arguments(*sample, loss), evaluated=loss is not None, unit_B=unit_B)
         self._packs = stage == 3 and not self._group.shares_memory
         self._vectors: list[list[Vector]] = [[] for _ in range(len(self.units.units) + 1)]  # by unit; last: always kept
-        self._phase = ""  # "forward", "backward", "answer" (an evaluation) or none of them
+        self._phase = ""  # "forward", "backward", "evaluation", or empty between passes
         self._current = 0  # the unit that is gathered now
         self._live: dict[int, Vector] = {}  # the vectors gathered for a while, by address of their memory
         super().__init__(model, optimizer, loss, comm, **options)
-        self._memory = [self._memory_for(self._vectors[:-1]) for _ in range(2)]  # for gradients, used in turn
+        self._memory = [self._memory_for(self._vectors[:-1]) for _ in range(2)]  # for gradients, double-buffered
         self._kept_memory = self._memory_for(self._vectors[-1:])
         self._turn = 0
         model.register_forward_pre_hook(lambda *_: self._begin_evaluation() if not self._phase else None)
-        model.register_forward_hook(lambda *_: self._end() if self._phase == "answer" else None)
+        model.register_forward_hook(lambda *_: self._end() if self._phase == "evaluation" else None)
         modules = dict(model.named_modules())
         for k, unit in enumerate(self.units.units):
             for path in unit.modules:
@@ -117,17 +118,18 @@ class ShardedReplica(DataReplica):
                 spans.append(Span(own_names[0], m.parameter, start, start + own))
                 self.blocks |= dict.fromkeys(own_names, m.block)
             self._index[id(vector.part)] = len(self.pieces)
-            piece_name, bounds = f"unit{unit}.group{g}.{str(dtype)[6:]}", [(s.start, s.stop) for s in spans]
+            piece_name = f"unit{unit}.group{g}.{str(dtype).removeprefix('torch.')}"
+            bounds = [(s.start, s.stop) for s in spans]
             self.pieces.append(Piece(vector.part, vector.grad, axes, name=piece_name, group=g, spans=bounds))
             self.spans.append(spans)
 
     def _initial_state(self, p: nn.Parameter) -> dict[str, Tensor]:
-        """State that the optimizer has for a parameter's elements before the first step (Adagrad does)."""
+        """Return the state that the optimizer has for a parameter's elements before the first step (Adagrad does)."""
         state = self.optimizer.state.get(p, {})
         return {k: v for k, v in state.items() if isinstance(v, Tensor) and v.shape == p.shape and v.dim()}
 
     def _memory_for(self, units: list[list[Vector]]) -> dict[tuple[torch.dtype, torch.device], Tensor]:
-        """Memory that collectives can work on, large enough for the gradients of any one of these units."""
+        """Allocate memory for collectives that is large enough for the gradients of any one of ``units``."""
         largest: dict[tuple[torch.dtype, torch.device], int] = {}
         for vectors in units:
             needed: dict[tuple[torch.dtype, torch.device], int] = {}
@@ -141,7 +143,7 @@ class ShardedReplica(DataReplica):
         }
 
     def sent_B(self) -> int:
-        """Payload of the cut in a step: `units.exchanged_B`."""
+        """Return the bytes that this rank sends in a step; see `units.exchanged_B`."""
         *units, kept = ([v.nbytes for v in vectors] for vectors in self._vectors)
         flat = [n for unit in units for n in unit]
         return exchanged_B(self._stage, flat, kept, self._group.size, self._micro_batches)
@@ -149,7 +151,8 @@ class ShardedReplica(DataReplica):
     # -- a step ----------------------------------------------------------------------------------------------------
 
     def _passes(self, batch: Batch, last_pass: LastPass) -> tuple[Tensor, float]:
-        sums, m = torch.zeros(2, dtype=torch.float64), self._micro_batches
+        sums = torch.zeros(2, dtype=torch.float64)
+        m = self._micro_batches
         self._begin()
         try:
             with self._receiving_kept():
@@ -165,9 +168,11 @@ class ShardedReplica(DataReplica):
         return torch.tensor(total / (counted or 1.0), dtype=torch.float64), float(sums[1])
 
     def _pass(self, batch: Batch, lo: int, hi: int) -> Tensor:
-        """Forward and backward of samples ``[lo, hi)``, possibly none; returns their total loss and its count."""
-        self._phase, self._current = "forward", -1
-        sums, objective = torch.zeros(2, dtype=torch.float64), None
+        """Run forward and backward on samples ``[lo, hi)``, possibly none; return their total loss and its count."""
+        self._phase = "forward"
+        self._current = -1
+        sums = torch.zeros(2, dtype=torch.float64)
+        objective = None
         if lo < hi:
             with torch.autograd.graph.saved_tensors_hooks(self._pack, self._unpack):
                 inputs, target = rows_of(batch.inputs, lo, hi), rows_of(batch.target, lo, hi)
@@ -181,10 +186,10 @@ class ShardedReplica(DataReplica):
         self._return_to(-1)
         return sums
 
-    # -- passes that a user's own loop runs; all are collective -------------------------------------------------------
+    # -- passes that a user's loop runs; all are collective ----------------------------------------------------------
 
     def forward_pass(self, forward: Callable[[], Any]) -> Any:
-        """Call the model by ``forward``; parameters stay out of reach until `backward_pass` or `end_passes`."""
+        """Call the model through ``forward``; parameters are unavailable until `backward_pass` or `end_passes`."""
         self._begin()
         with torch.autograd.graph.saved_tensors_hooks(self._pack, self._unpack):
             outputs = forward()
@@ -193,7 +198,7 @@ class ShardedReplica(DataReplica):
         return outputs
 
     def backward_pass(self, run: Callable[[], None]) -> None:
-        """``run`` backward, and add the sum of all workers' gradients to this worker's parts."""
+        """Call ``run`` for the backward pass, and add the sum of all workers' gradients to this worker's shards."""
         if self._phase != "backward":
             raise BadInput(
                 f"shard={self._stage} with a backward pass that follows no call of the model: parameters are gathered "
@@ -207,13 +212,13 @@ class ShardedReplica(DataReplica):
             self._end()
 
     def end_passes(self) -> None:
-        """Give up a `forward_pass` that no backward pass has followed."""
+        """Abandon a `forward_pass` that no backward pass has followed."""
         if self._phase:
             self._end()
 
     @contextlib.contextmanager
     def _receiving_kept(self) -> Iterator[None]:
-        """Inside, gradients add up for the parameters that are kept throughout; then they are divided."""
+        """Accumulate the gradients of the parameters that stay gathered, and reduce-scatter them on exit."""
         placed = self._placed(self._vectors[-1], self._kept_memory)
         for v, memory in placed:
             v.receive(memory)
@@ -222,7 +227,7 @@ class ShardedReplica(DataReplica):
             v.scatter(memory)
 
     def reached(self) -> dict[int, Tensor]:
-        """See `contract.Replica.reached`; summed over workers, as several update each parameter. Collective."""
+        """Return `Replica.reached` summed over workers, since several update each parameter. Collective."""
         counts = super().reached()
         with self._group.counting("control"):
             for workers in counts.values():
@@ -238,15 +243,16 @@ class ShardedReplica(DataReplica):
                 v.begin()
         for v in self._vectors[-1]:
             v.gather()
-        self._phase, self._current = "forward", -1
+        self._phase = "forward"
+        self._current = -1
 
     def _begin_evaluation(self) -> None:
         """Start an evaluation: the model is called outside of a step. Collective."""
         self._begin()
-        self._phase = "answer"
+        self._phase = "evaluation"
 
     def _end(self) -> None:
-        if self._phase == "answer":
+        if self._phase == "evaluation":
             self._through_forward()
         self._phase = ""
         self._live.clear()
@@ -255,7 +261,7 @@ class ShardedReplica(DataReplica):
                 v.end()
 
     def _enter(self, k: int) -> None:
-        """The forward pass has reached unit k; during backward, because it is recomputed."""
+        """Gather unit ``k`` when a forward pass enters it, including a recomputation during backward."""
         if self._phase == "backward":
             self._return_to(k)
         elif self._phase:
@@ -277,7 +283,7 @@ class ShardedReplica(DataReplica):
                 self._gather(self._current)
 
     def _through_forward(self) -> None:
-        """Pass through the remaining units, too, after which none is gathered."""
+        """Gather and release the units that the forward pass has not reached, so that none stays gathered."""
         self._advance_to(len(self.units.units))
 
     def _return_to(self, k: int) -> None:
@@ -295,7 +301,7 @@ class ShardedReplica(DataReplica):
                     v.receive(memory)
 
     def _on_gradient(self, k: int, _: Tensor) -> None:
-        """A gradient is about to be added to one of unit k's parameters."""
+        """Move the backward pass to unit ``k`` before a gradient is added to one of its parameters."""
         if self._phase == "backward":
             if k > self._current:
                 self._refuse_late(k)
@@ -322,8 +328,9 @@ class ShardedReplica(DataReplica):
     def _placed(
         vectors: list[Vector], memory: Mapping[tuple[torch.dtype, torch.device], Tensor]
     ) -> list[tuple[Vector, Tensor]]:
-        """Each vector with its part of the memory for gradients."""
-        result, used = [], dict.fromkeys(memory, 0)
+        """Pair each flat parameter with its slice of the gradient ``memory``."""
+        result = []
+        used = dict.fromkeys(memory, 0)
         for v in vectors:
             start = used[v.dtype, v.device]
             used[v.dtype, v.device] += v.numel

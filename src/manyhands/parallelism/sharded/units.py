@@ -1,4 +1,4 @@
-"""Finds which parameters are gathered together, and when, by watching a forward pass of one sample.
+"""Finds which parameters are gathered together, and when, by recording a forward pass of one sample.
 
 A *unit* is some consecutive modules of the forward pass with the parameters that are used only inside them. Only one
 unit at a time has to be gathered. Some parameters are kept through the whole step instead:
@@ -29,11 +29,11 @@ from manyhands.communication.counting import reference_B
 from manyhands.interfaces import BUCKET_B
 from manyhands.parallelism.common.inspection import batch_norms
 
-#: A unit is at most 1/PARTS of the model, so that what is gathered beside the slices stays small; but it may always
-#: have the size of a bucket, because smaller exchanges take as long.
+#: A unit is at most the model's size divided by this, so that little is gathered beside the shards; but it may
+#: always have the size of a bucket, because smaller exchanges take as long.
 PARTS = 16
 
-_WATCHING = threading.Lock()  # workers may be threads, and watching restores the random state that they share
+_WATCHING = threading.Lock()  # workers may be threads, and recording restores the random state that they share
 
 
 @dataclass(frozen=True)
@@ -58,7 +58,8 @@ class Units:
 
 
 def exchanged_B(stage: int, units_B: Sequence[int], kept_B: Sequence[int], size: int, passes: int = 1) -> int:
-    """Bytes that a rank sends in a step of ``passes`` micro-batches, given the sizes of what is gathered at once.
+    """Return the bytes that a rank sends in a step of ``passes`` micro-batches, given the sizes of what is gathered at
+    once.
 
     >>> exchanged_B(3, [300, 600], [], 3) == 3 * 2 * 900 // 3
     True
@@ -70,29 +71,33 @@ def exchanged_B(stage: int, units_B: Sequence[int], kept_B: Sequence[int], size:
     return gathers * sum(gathered) + passes * sum(scattered) + kept
 
 
-def units_of(model: nn.Module, given: Sequence[Any], *, evaluated: bool = True, unit_B: int = BUCKET_B) -> Units:
-    """The units of ``model``, which is called with ``given``, a batch of one sample, and is not changed.
+def units_of(model: nn.Module, args: Sequence[Any], *, evaluated: bool = True, unit_B: int = BUCKET_B) -> Units:
+    """Find the units of ``model`` by calling it with ``args``, a batch of one sample; the model is not changed.
 
     - ``evaluated``: evaluation makes the same call, in which modules may run in another order
     - ``unit_B``: a size that a unit may always have
     """
     size = {name: p.nbytes for name, p in model.named_parameters() if p.requires_grad}
     with _WATCHING:
-        seen = [_observed(model, given, training) for training in (True, *([False] if evaluated else []))]
-    once = {path for path in dict(model.named_modules()) if all(len(s.entered.get(path, ())) == 1 for s in seen)}
+        records = [_observed(model, args, training) for training in (True, *([False] if evaluated else []))]
+    called_once = {
+        path for path in dict(model.named_modules()) if all(len(s.entered.get(path, ())) == 1 for s in records)
+    }
     within = {
-        name: functools.reduce(frozenset.__and__, (s.within[name] for s in seen if name in s.within)) & once
+        name: functools.reduce(frozenset.__and__, (s.within[name] for s in records if name in s.within)) & called_once
         for name in size
-        if any(name in s.within for s in seen)
+        if any(name in s.within for s in records)
     }
     limit = max(unit_B, sum(size.values()) // PARTS)
-    largest = sorted(_largest(model, "", list(within), within, once, size, limit), key=lambda u: seen[0].begins(u[0]))
+    largest = sorted(
+        _largest(model, "", list(within), within, called_once, size, limit), key=lambda u: records[0].begins(u[0])
+    )
     joined: list[tuple[list[str], list[str]]] = []
-    ends = [0] * len(seen)
+    ends = [0] * len(records)
     for path, names in largest:
-        if any(s.begins(path) < end for s, end in zip(seen, ends, strict=True)):
+        if any(s.begins(path) < end for s, end in zip(records, ends, strict=True)):
             continue  # it lies inside another unit, or comes in another order in evaluation
-        ends = [s.ends(path) for s in seen]
+        ends = [s.ends(path) for s in records]
         if joined and sum(size[n] for n in [*joined[-1][1], *names]) <= limit:
             joined[-1][0].append(path)
             joined[-1][1].extend(names)
@@ -108,34 +113,35 @@ def _largest(
     path: str,
     names: list[str],
     within: dict[str, frozenset[str]],
-    once: set[str],
+    called_once: set[str],
     size: dict[str, int],
     limit: int,
 ) -> Iterator[tuple[str, list[str]]]:
-    """The largest modules at or below ``path`` that are within the limit, with the ``names`` used only inside them.
+    """Yield the largest modules at or below ``path`` that are within the limit, with the ``names`` used only inside
+    them.
 
     A module that cannot be divided further is returned whatever its size.
     """
-    inner = {below: [n for n in names if below in within[n]] for below in _entered_below(model, path, once)}
+    inner = {below: [n for n in names if below in within[n]] for below in _entered_below(model, path, called_once)}
     inner = {below: inner_names for below, inner_names in inner.items() if inner_names}
-    if path in once and (not inner or sum(size[n] for n in names) <= limit):
+    if path in called_once and (not inner or sum(size[n] for n in names) <= limit):
         yield path, names
         return
     for below, inner_names in inner.items():
-        yield from _largest(model, below, inner_names, within, once, size, limit)
+        yield from _largest(model, below, inner_names, within, called_once, size, limit)
 
 
-def _entered_below(model: nn.Module, path: str, once: set[str]) -> Iterator[str]:
-    """The nearest modules below ``path`` that are called; a list of modules is not, but its items are."""
+def _entered_below(model: nn.Module, path: str, called_once: set[str]) -> Iterator[str]:
+    """Yield the nearest modules below ``path`` that are called; a list of modules is not, but its items are."""
     for name, _ in model.get_submodule(path).named_children():
         below = f"{path}.{name}".lstrip(".")
-        if below in once:
+        if below in called_once:
             yield below
         else:
-            yield from _entered_below(model, below, once)
+            yield from _entered_below(model, below, called_once)
 
 
-# -- watching ----------------------------------------------------------------------------------------------------------
+# -- recording ---------------------------------------------------------------------------------------------------------
 
 
 @dataclass
@@ -156,9 +162,9 @@ class _Observed:
 class _Uses(TorchFunctionMode):
     """Calls ``used`` with each argument of functions that return a tensor; others, such as ``size``, need no values."""
 
-    def __init__(self, used: Callable[[Any], None]) -> None:
+    def __init__(self, record_use: Callable[[Any], None]) -> None:
         super().__init__()
-        self._used = used
+        self._used = record_use
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         result = func(*args, **(kwargs or {}))
@@ -168,36 +174,38 @@ class _Uses(TorchFunctionMode):
         return result
 
 
-def _observed(model: nn.Module, given: Sequence[Any], training: bool) -> _Observed:
+def _observed(model: nn.Module, args: Sequence[Any], training: bool) -> _Observed:
     parameters = {id(p): p for p in model.parameters()}
     names = {id(p): name for name, p in model.named_parameters()}
     copied = copy.deepcopy(model, dict(parameters))  # copies buffers, shares parameters
-    seen, inside, time = _Observed(), list[str](), 0
+    record = _Observed()
+    inside: list[str] = []
+    time = 0
 
     def enter(path: str) -> None:
         nonlocal time
         time += 1
-        seen.entered.setdefault(path, []).append(time)
+        record.entered.setdefault(path, []).append(time)
         inside.append(path)
 
     def leave(path: str) -> None:
         nonlocal time
         time += 1
-        seen.left[path] = time
+        record.left[path] = time
         inside.pop()
 
-    def used(x: Any) -> None:
+    def record_use(x: Any) -> None:
         name = names.get(id(x))
         if name is not None:
-            seen.within[name] = seen.within.get(name, frozenset(inside)) & frozenset(inside)
+            record.within[name] = record.within.get(name, frozenset(inside)) & frozenset(inside)
 
     copied.train(training)
     batch_norms(copied).eval()
     for path, module in copied.named_modules():
         module.register_forward_pre_hook(lambda *_, path=path: enter(path))
         module.register_forward_hook(lambda *_, path=path: leave(path))
-    with torch.no_grad(), torch.random.fork_rng(devices=[]), _Uses(used):
+    with torch.no_grad(), torch.random.fork_rng(devices=[]), _Uses(record_use):
         torch.default_generator.manual_seed(0)
         device = next((p.device for p in parameters.values()), None)
-        copied(*tree_map(lambda x: x.to(device) if isinstance(x, Tensor) else x, tuple(given)))
-    return seen
+        copied(*tree_map(lambda x: x.to(device) if isinstance(x, Tensor) else x, tuple(args)))
+    return record

@@ -1,10 +1,10 @@
-"""The parameters of one unit and parameter group, end to end, of which each rank keeps one run of elements.
+"""The parameters of one unit and parameter group as a flat buffer, of which each rank keeps one contiguous shard.
 
 A parameter is in one of three states:
 
-    away       it has its shape but no memory; reading it gives NaN
-    gathered   all of it is here
-    apart      between steps: it is this rank's part, with that part's gradient
+    freed      it has its shape but no memory; reading it gives NaN
+    gathered   all of it is on this rank
+    sharded    between steps: it is this rank's shard, with that shard's gradient
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from manyhands.replica.updates.slice_update import strides_of
 
 @dataclass(eq=False)
 class Member:
-    """A parameter of a vector: when gathered, it is elements ``[start, stop)`` in memory order."""
+    """One parameter of a `Vector`: when gathered, it is elements ``[start, stop)`` in memory order."""
 
     parameter: nn.Parameter
     shape: torch.Size
@@ -35,7 +35,7 @@ class Member:
     grad: Tensor
 
     def view(self, vector: Tensor) -> Tensor:
-        """The parameter's view of the whole vector."""
+        """Return this parameter's view into the gathered flat buffer."""
         return vector.as_strided(self.shape, self.strides, vector.storage_offset() + self.start)
 
     def away(self) -> None:
@@ -45,14 +45,14 @@ class Member:
         p.data = torch.full((), torch.nan, dtype=p.dtype, device=p.device).expand(self.shape)
 
     def apart(self) -> None:
-        """Show this rank's part, as optimizer, checkpoints and strategies see it."""
+        """Point the parameter and its gradient to this rank's shard, for the optimizer, checkpoints and strategies."""
         self.parameter.grad = None  # has another shape
         self.parameter.data = self.part
         self.parameter.grad = self.grad
 
 
 class Vector:
-    """The parameters of one unit and parameter group; see the top of this file.
+    """The parameters of one unit and parameter group as one sharded flat buffer; see the module docstring.
 
     - ``unit``: position in the order of the forward pass; parameters that are always kept come after all units
     - ``home``: memory of all elements, including this rank's, if it stays between gathers
@@ -62,7 +62,10 @@ class Vector:
     def __init__(
         self, unit: int, parameters: Sequence[nn.Parameter], group: Communicator, *, home: Tensor | None, held: bool
     ) -> None:
-        self.unit, self.held, self.home, self.group = unit, held, home, group
+        self.unit = unit
+        self.held = held
+        self.home = home
+        self.group = group
         self.numel = sum(p.numel() for p in parameters)
         self.lo, self.hi = slices(self.numel, group.size)[group.rank]
         first = parameters[0]
@@ -77,15 +80,16 @@ class Vector:
     def _empty(self, numel: int) -> Tensor:
         return torch.empty(numel, dtype=self.dtype, device=self.device)
 
-    def _keep(self, p: nn.Parameter, at: int) -> Member:
+    def _keep(self, p: nn.Parameter, offset: int) -> Member:
         """Keep this rank's part of a whole parameter, and free the rest."""
-        n, strides = p.numel(), strides_of(p)
-        lo, hi = (min(max(bound - at, 0), n) for bound in (self.lo, self.hi))
+        n = p.numel()
+        strides = strides_of(p)
+        lo, hi = (min(max(bound - offset, 0), n) for bound in (self.lo, self.hi))
         block = Block.run(p, lo, hi, axis="data")
-        start = at + lo - self.lo if lo < hi else 0
+        start = offset + lo - self.lo if lo < hi else 0
         part = block.take(p.data)
         part_and_grad = (flat[start : start + hi - lo].view(part.shape) for flat in (self.part, self.grad))
-        member = Member(p, p.shape, strides, at, at + n, block, *part_and_grad)
+        member = Member(p, p.shape, strides, offset, offset + n, block, *part_and_grad)
         member.part.copy_(part)
         member.apart()
         return member
@@ -96,7 +100,7 @@ class Vector:
         return self.numel * self.dtype.itemsize
 
     def gather(self) -> None:
-        """Make all parameters whole. Collective; sends nothing if the vector is held and gathered already."""
+        """All-gather the parameters. Collective; sends nothing if they are held and already gathered."""
         if self.whole is None:
             whole = self.home
             if whole is None:

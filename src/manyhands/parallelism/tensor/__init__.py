@@ -1,17 +1,11 @@
-"""Divides neurons among the ranks of the tensor axis (survey §V-B, network parallelism).
+"""Tensor parallelism: partitions the neurons of layers along the tensor axis (survey §V-B, network parallelism).
 
-cut         the cut that a plan selects
-rules       which modules are cut, and how: named by the user, or found
-modules     cuts the modules of a model in place, and notes which part of the user's tensors is here
-layers      linear layers, convolutions and embeddings, cut by columns or rows
-attention   torch's multi-head attention, cut by heads
-rehearsal   tries the cut model in one process before any worker starts
-sequence    a model that is a sequence of modules, as the schemes need it
+Start with `cut.LayerCut`; `rules` chooses the layers, and `modules` replaces them.
 
-A plan's ``tensor`` is rules, auto, or one of `schemes` with its options. A scheme cuts a whole network in one way,
+A plan's ``tensor`` is rules, auto, or one of `schemes` with its options. A scheme partitions a whole network at once,
 instead of module by module. To add one, write a function ``(model, group, inputs, **options)`` in a file of its own and
-add a line here. It cuts the model in place and returns a `modules.CutModules`, or raises `BadInput`; ``inputs`` are a
-batch of one sample. A scheme that does more than cut layers is a class, see `parallelism.cut`.
+add a line here. It partitions the model in place and returns a `modules.CutModules`, or raises `BadInput`; ``inputs``
+are a batch of one sample. A scheme that does more than partition layers is a class; see `parallelism.cut`.
 """
 
 import re
@@ -33,7 +27,7 @@ schemes = Catalogue(
 
 
 def scheme_of(tensor: str | None) -> Call | None:
-    """The scheme that a plan's ``tensor`` names, with its options; None where it is rules or auto."""
+    """Return the scheme that a plan's ``tensor`` names, with its options; None where it is rules or auto."""
     text = (tensor or "auto").strip()
     if text in ("", "auto") or set("=,") & set(re.sub(r"\(.*?\)", "", text)):
         return None

@@ -2,9 +2,9 @@
 
     y = Σ_p concat_{h on p}(head_h) W_out[:, h]ᵀ + b_out
 
-Heads are independent up to the output projection, which is cut by its inputs: one sum of n·T·width elements forward and
-one backward (Shoeybi et al. 2019, arXiv:1909.08053, §3). Attention maps are not joined: None is returned in their
-place.
+Heads are independent up to the output projection, which is split by its inputs: one all-reduce of n·T·width elements
+forward and one backward (Shoeybi et al. 2019, arXiv:1909.08053, §3). Attention maps are not gathered: None is returned
+in their place.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from manyhands.parallelism.tensor.layers import RowLinear, cut_weights
 
 
 class CutAttention(nn.Module):
-    """Replaces an `nn.MultiheadAttention`; this rank has some of its heads. Raises `ValueError` if it cannot."""
+    """An `nn.MultiheadAttention` with only this rank's heads. Raises `ValueError` if they cannot be split."""
 
     #: Keeps torch's encoder layer from its fused path, which reads the whole weights.
     batch_first = False
@@ -42,8 +42,11 @@ class CutAttention(nn.Module):
             raise ValueError("it adds a key and a value of its own (add_bias_kv, add_zero_attn)")
         lo, hi = shares(heads, group.size)[group.rank]
         ranges = [(k * heads * width + lo * width, k * heads * width + hi * width) for k in range(3)]
-        self._group, self._first_is_batch, self._p = group, whole.batch_first, whole.dropout
-        self.num_heads, self.head_dim = hi - lo, width
+        self._group = group
+        self._first_is_batch = whole.batch_first
+        self._p = whole.dropout
+        self.num_heads = hi - lo
+        self.head_dim = width
         weight, bias, blocks = cut_weights(whole.in_proj_weight, whole.in_proj_bias, 0, ranges)
         self.in_proj_weight = nn.Parameter(weight)
         self.in_proj_bias = None if bias is None else nn.Parameter(bias)
@@ -63,13 +66,13 @@ class CutAttention(nn.Module):
         average_attn_weights: bool = True,
         is_causal: bool = False,
     ) -> tuple[Tensor, None]:
-        """As `nn.MultiheadAttention.forward`, but without attention maps and only for batches of sequences."""
+        """Compute attention like `nn.MultiheadAttention`, but only for batched inputs and without attention maps."""
         if query.dim() != 3:
-            raise BadInput("A cut nn.MultiheadAttention takes batches of sequences (three dims), not one sequence.")
-        same, same_value = key is query, value is key
+            raise BadInput("A split nn.MultiheadAttention takes batches of sequences (three dims), not one sequence.")
+        key_is_query, value_is_key = key is query, value is key
         query = copy_to_ranks(query, self._group)
-        key = query if same else copy_to_ranks(key, self._group)
-        value = key if same_value else copy_to_ranks(value, self._group)
+        key = query if key_is_query else copy_to_ranks(key, self._group)
+        value = key if value_is_key else copy_to_ranks(value, self._group)
         weights = self.in_proj_weight.chunk(3)
         biases: Any = (None, None, None) if self.in_proj_bias is None else self.in_proj_bias.chunk(3)
         q, k, v = (self._heads(F.linear(x, w, b)) for x, w, b in zip((query, key, value), weights, biases, strict=True))
@@ -81,12 +84,12 @@ class CutAttention(nn.Module):
         return self.out_proj(y.flatten(-2)), None
 
     def _heads(self, x: Tensor) -> Tensor:
-        """``(batch, own heads, length, head_dim)``."""
+        """Reshape a projection to ``(batch, local heads, length, head_dim)``."""
         x = x.reshape(*x.shape[:-1], self.num_heads, self.head_dim)
         return x.transpose(1, 2) if self._first_is_batch else x.permute(1, 2, 0, 3)
 
     def _mask(self, attn_mask: Tensor | None, padding: Tensor | None, q: Tensor) -> Tensor | None:
-        """Both masks as one that is added to the scores; of a mask per head, (batch · heads, …), this rank's part."""
+        """Merge both masks into one additive mask; of a per-head mask, (batch · heads, …), keep this rank's heads."""
         mask: Tensor | None = None
         if attn_mask is not None:
             mask = _additive_mask(attn_mask, q.dtype)
@@ -94,13 +97,13 @@ class CutAttention(nn.Module):
                 lo = shares(len(mask) // len(q), self._group.size)[self._group.rank][0]
                 mask = mask.reshape(len(q), -1, *mask.shape[1:])[:, lo : lo + self.num_heads]
         if padding is not None:
-            own = _additive_mask(padding, q.dtype)[:, None, None, :]
-            mask = own if mask is None else mask + own
+            padding_mask = _additive_mask(padding, q.dtype)[:, None, None, :]
+            mask = padding_mask if mask is None else mask + padding_mask
         return mask
 
 
 def _additive_mask(mask: Tensor, dtype: torch.dtype) -> Tensor:
-    """A boolean mask (True: hidden) as one that is added to the scores."""
+    """Convert a boolean mask (True: hidden) to one that is added to the scores."""
     if mask.dtype != torch.bool:
         return mask.to(dtype)
     return torch.zeros(mask.shape, dtype=dtype, device=mask.device).masked_fill(mask, float("-inf"))

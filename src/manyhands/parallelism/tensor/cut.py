@@ -1,4 +1,4 @@
-"""Cuts single layers among the ranks of the tensor axis; other layers are on all ranks (survey §V-B)."""
+"""Partitions individual layers along the tensor axis, and replicates the others (survey §V-B)."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from manyhands.parallelism.tensor.dry_run import rehearsed
 
 @dataclass(frozen=True)
 class LayerCut(Undivided):
-    """Layers cut by rules, which a plan's ``tensor`` gives or ``auto`` finds, or by a scheme for the whole network."""
+    """Partitions layers by rules, which a plan's ``tensor`` gives or ``auto`` finds, or by a whole-network scheme."""
 
     paper: ClassVar[Reference | None] = Reference(
         "M. Shoeybi, M. Patwary, R. Puri, P. LeGresley, J. Casper, B. Catanzaro",
@@ -31,7 +31,9 @@ class LayerCut(Undivided):
     )
 
     def problems(self, setting: Setting) -> list[Problem]:
-        problems, tensor, mesh = super().problems(setting), self.asked.tensor, self.asked.mesh
+        problems = super().problems(setting)
+        tensor = self.asked.tensor
+        mesh = self.asked.mesh
         scheme = scheme_of(tensor)
         try:
             check_known(scheme)
@@ -42,19 +44,19 @@ class LayerCut(Undivided):
                 Problem(
                     f"tensor={tensor!r} on {mesh}",
                     "a scheme cuts a whole network, and a pipeline stage is only part of one.",
-                    "Leave the pipeline axis out, or cut stages by rules, e.g. tensor=auto.",
+                    "Leave the pipeline axis out, or split layers by rules, e.g. tensor=auto.",
                 )
             )
         return problems
 
     def fit(self, model: nn.Module, workload: Workload, notes: list[str]) -> dict[str, str]:
-        """Try the cut model, and name the modules that ``auto`` has to leave whole."""
+        """Dry-run the partitioned model, and record the modules that ``auto`` has to leave whole."""
         size = self.asked.mesh["tensor"]
         if size == 1:
             return {}
-        rehearsal = rehearsed(model, self.asked.tensor, size, workload.sample[0], checked=True)
-        notes.append(f"cut among {size} workers: {rehearsal}")
-        return {"tensor": rehearsal.text} if rehearsal.left else {}
+        partition = rehearsed(model, self.asked.tensor, size, workload.sample[0], checked=True)
+        notes.append(f"cut among {size} workers: {partition}")
+        return {"tensor": partition.text} if partition.left else {}
 
     def cut_layers(self, model: nn.Module, workload: Workload, comm: Communicator) -> Mapping[str, Block]:
         group = comm.over(frozenset({"tensor"}))

@@ -4,13 +4,13 @@
     row      some inputs:   y = Σ_p x_p W_pᵀ + b     x_p is the output of a column layer; y is the same on all ranks
 
 A column layer followed by a row layer exchanges one sum forward and one backward. A column layer alone is ``gathered``:
-its outputs are joined for the next layer. Convolutions are cut by channels, embeddings by width (column) or by
+its outputs are all-gathered for the next layer. Convolutions are split by channels, embeddings by width (column) or by
 vocabulary (row).
 
 M. Shoeybi, M. Patwary, R. Puri, P. LeGresley, J. Casper & B. Catanzaro (2019), "Megatron-LM", arXiv:1909.08053, §3.
 The sum of ∂x overlaps with computing the weights' gradient, if the transport can do so.
 
-Payload per rank and pass: 2(P−1)/P · n for a sum of n elements, (P−1)/P · n for a join.
+Payload per rank and pass: 2(P−1)/P · n for a sum of n elements, (P−1)/P · n for a gather.
 Guarantee: equal to the whole layer, up to the order of summation.
 """
 
@@ -33,7 +33,7 @@ from manyhands.communication.communicator import Communicator
 from manyhands.interfaces import Block
 from manyhands.operators.common.class_swap import torch_class
 
-#: The tensors of a layer that are cut, by name.
+#: The tensors of a layer that are partitioned, by name.
 Blocks = dict[str, Block]
 
 CONVOLUTIONS = {nn.Conv1d: F.conv1d, nn.Conv2d: F.conv2d, nn.Conv3d: F.conv3d}
@@ -43,7 +43,9 @@ NORMS = (nn.BatchNorm1d, nn.BatchNorm2d, nn.BatchNorm3d)
 def cut_weights(
     weight: Tensor, bias: Tensor | None, dim: int, ranges: Sequence[tuple[int, int]]
 ) -> tuple[Tensor, Tensor | None, Blocks]:
-    """These ``ranges`` of a layer's outputs (``dim`` 0), or of its inputs (1) with the whole bias; and their blocks."""
+    """Return the weight and bias for these ``ranges`` of outputs (``dim`` 0) or inputs (1, whole bias), and their
+    blocks.
+    """
     blocks = {"weight": Block.of(weight, dim, ranges)}
     part = blocks["weight"].take(weight.detach())
     if bias is None or dim == 1:
@@ -58,7 +60,8 @@ class _ColumnLinear(torch.autograd.Function):
     @staticmethod
     def forward(ctx: Any, x: Tensor, weight: Tensor, bias: Tensor | None, group: Communicator) -> Tensor:
         ctx.save_for_backward(x, weight)
-        ctx.group, ctx.biased = group, bias is not None
+        ctx.group = group
+        ctx.biased = bias is not None
         return F.linear(x, weight, bias)
 
     @staticmethod
@@ -81,7 +84,7 @@ class _ColumnLinear(torch.autograd.Function):
 
 
 def as_autocast(*tensors: Tensor | None) -> list[Tensor | None]:
-    """The tensors in the dtype that autocast uses for products; it does not cast inside custom autograd functions."""
+    """Cast tensors to autocast's dtype for products, since autocast does not cast inside custom autograd functions."""
     kind = next(t.device.type for t in tensors if t is not None)
     if not torch.is_autocast_enabled(kind):
         return list(tensors)
@@ -90,7 +93,7 @@ def as_autocast(*tensors: Tensor | None) -> list[Tensor | None]:
 
 
 class CutLayer(nn.Module):
-    """A layer with this rank's part of a weight and a bias.
+    """A layer that holds this rank's shard of a weight and a bias.
 
     ``lengths``: every rank's number of outputs, if the layer returns those of all ranks; None: it returns its own.
     """
@@ -101,7 +104,8 @@ class CutLayer(nn.Module):
         super().__init__()
         self.weight = nn.Parameter(weight)
         self.bias = None if bias is None else nn.Parameter(bias)
-        self._group, self._lengths = group, lengths
+        self._group = group
+        self._lengths = lengths
 
     def _join_outputs(self, y: Tensor, dim: int = -1) -> Tensor:
         return y if self._lengths is None else join_parts(y, self._group, dim, self._lengths)
@@ -124,7 +128,7 @@ class ColumnLinear(CutLinear):
     """A linear layer of which this rank computes some outputs."""
 
     def forward(self, x: Tensor) -> Tensor:
-        """``(…, in) → (…, own outputs)``, or ``(…, out)``."""
+        """Map ``(…, in) → (…, own outputs)``, or ``(…, out)``."""
         cast = as_autocast(x, self.weight, self.bias)
         return self._join_outputs(_ColumnLinear.apply(*cast, self._group))  # type: ignore[no-untyped-call]
 
@@ -133,7 +137,7 @@ class RowLinear(CutLinear):
     """A linear layer of which this rank has some inputs."""
 
     def forward(self, x: Tensor) -> Tensor:
-        """``(…, own inputs) → (…, out)``, the same on all ranks."""
+        """Map ``(…, own inputs) → (…, out)``, the same on all ranks."""
         y = sum_over_ranks(F.linear(x, self.weight), self._group)
         return y if self.bias is None else y + self.bias.to(y.dtype)
 
@@ -149,7 +153,7 @@ class CutConvolution(CutLayer):
         self.out_channels, self.in_channels = self.weight.shape[:2]
 
     def forward(self, x: Tensor) -> Tensor:
-        """``(n, in, …) → (n, out, …)``, with only this rank's part of the channels that are cut."""
+        """Map ``(n, in, …) → (n, out, …)``, with only this rank's shard of the partitioned channels."""
         if not self._column:
             y = sum_over_ranks(self._apply_to(x, self.weight, None, **self._options), self._group)
             return y if self.bias is None else y + self.bias.to(y.dtype).view(-1, *[1] * (y.dim() - 2))
@@ -158,22 +162,23 @@ class CutConvolution(CutLayer):
 
 
 class CutEmbedding(CutLayer):
-    """An embedding of which this rank has some columns (joined after the look-up) or some rows (summed)."""
+    """An embedding of which this rank has some columns (gathered after the lookup) or some rows (summed)."""
 
     def __init__(
         self, weight: Tensor, padding: int | None, group: Communicator, *, first: int, lengths: Sequence[int] | None
     ) -> None:
         super().__init__(weight, None, group, lengths)
-        self._first, self._padding = first, padding
+        self._first = first
+        self._padding = padding
 
     def forward(self, indices: Tensor) -> Tensor:
-        """``(…) → (…, width)``, the same on all ranks."""
+        """Map ``(…) → (…, width)``, the same on all ranks."""
         if self._lengths is not None:
             return self._join_outputs(F.embedding(indices, self.weight, self._padding))
-        own = indices - self._first
-        elsewhere = (own < 0) | (own >= len(self.weight))
+        local_indices = indices - self._first
+        elsewhere = (local_indices < 0) | (local_indices >= len(self.weight))
         padding = None if self._padding is None else self._padding - self._first
         if padding is not None and not 0 <= padding < len(self.weight):
             padding = None
-        part = F.embedding(own.masked_fill(elsewhere, 0), self.weight, padding)
+        part = F.embedding(local_indices.masked_fill(elsewhere, 0), self.weight, padding)
         return sum_over_ranks(part.masked_fill(elsewhere.unsqueeze(-1), 0.0), self._group)

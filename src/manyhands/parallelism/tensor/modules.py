@@ -1,10 +1,10 @@
-"""Cuts some layers of the user's model among the ranks of the tensor axis.
+"""Partitions layers of the user's model among the ranks of the tensor axis.
 
 Modules are replaced in place and keep their names and their parameters' names, so the model's ``state_dict`` has the
-user's keys. A `Block` says which part of each tensor is here.
+user's keys. A `Block` describes this rank's shard of each tensor.
 
-Dropout inside a cut part uses this rank's own random stream. Elsewhere all ranks of the axis compute the same, so they
-draw the same numbers.
+Dropout on a shard uses this rank's own random stream. Elsewhere all ranks of the axis compute the same, so they draw
+the same numbers.
 """
 
 from __future__ import annotations
@@ -30,16 +30,16 @@ from manyhands.parallelism.tensor.rules import HEADS, Rule
 
 @dataclass
 class CutModules:
-    """The result of cutting: the part of each tensor that is here, and a description of each module's change."""
+    """The result of partitioning: this rank's shard of each tensor, and a description of each module's change."""
 
     blocks: dict[str, Block] = field(default_factory=dict)
     done: dict[str, str] = field(default_factory=dict)
 
 
 def cut_modules(model: nn.Module, rules: Mapping[str, Rule], group: Communicator) -> CutModules:
-    """Cut ``model`` in place by the ``rules`` of its modules; raises `BadInput` if one does not fit.
+    """Partition ``model`` in place by the ``rules`` of its modules; raise `BadInput` if one does not fit.
 
-    Modules that share a parameter are refused, because their parts would no longer be one tensor.
+    Modules that share a parameter are rejected, because their shards would no longer be one tensor.
     """
     result = CutModules()
     if group.size == 1:
@@ -47,18 +47,18 @@ def cut_modules(model: nn.Module, rules: Mapping[str, Rule], group: Communicator
     tied = tied_parameters(model)
     for path, rule in rules.items():
         module = model.get_submodule(path)
-        refusal = f"tensor {path}={rule}: the module cannot be cut in this way"
+        error_prefix = f"tensor {path}={rule}: the module cannot be split in this way"
         shared = min((name for name in tied if name.rpartition(".")[0] == path), default=None)
         if shared is not None:
             raise BadInput(
-                f"{refusal}: its {shared.rpartition('.')[2]} is shared with {tied[shared]}. Leave both whole."
+                f"{error_prefix}: its {shared.rpartition('.')[2]} is shared with {tied[shared]}. Leave both whole."
             )
         try:
             if rule.kind == "heads" and not _has_heads(module, path, rules):
-                raise ValueError("it is not an nn.MultiheadAttention, and none of the layers in it is cut by columns")
+                raise ValueError("it is not an nn.MultiheadAttention, and none of the layers in it is split by columns")
             new, blocks, change = _cut_module(module, rule, group)
         except ValueError as e:
-            raise BadInput(f"{refusal}: {e}. Choose another rule for it, e.g. {path}=whole.") from e
+            raise BadInput(f"{error_prefix}: {e}. Choose another rule for it, e.g. {path}=whole.") from e
         replace(model, path, new, blocks, change, result)
     return result
 
@@ -69,7 +69,7 @@ def _has_heads(module: nn.Module, path: str, rules: Mapping[str, Rule]) -> bool:
 
 
 def tied_parameters(model: nn.Module) -> dict[str, str]:
-    """The names of parameters that have several, each with another name of the same parameter."""
+    """Map each name of a tied parameter to another name of the same parameter."""
     names = parameter_names(model)
     return {n: next(m for m in same if m != n) for same in names.values() if len(same) > 1 for n in same}
 
@@ -110,7 +110,7 @@ def _cut_module(module: nn.Module, rule: Rule, group: Communicator) -> CutModule
 
 
 def _ranges(count: int, rule: Rule, group: Communicator) -> tuple[list[tuple[int, int]], list[int]]:
-    """This rank's ranges of ``count`` outputs or inputs, one range per group, and how many each rank has in all."""
+    """Return this rank's ranges of ``count`` outputs or inputs, one per group, and every rank's total."""
     units, rest = divmod(count, rule.groups * rule.unit)
     features = f"its {count} {'outputs' if rule.kind == 'column' else 'inputs'}"
     if rest:
@@ -119,19 +119,20 @@ def _ranges(count: int, rule: Rule, group: Communicator) -> tuple[list[tuple[int
         raise ValueError(f"{features} give {units} units in each group, fewer than the {group.size} ranks")
     parts = shares(units, group.size)
     lo, hi = parts[group.rank]
-    own = [((k * units + lo) * rule.unit, (k * units + hi) * rule.unit) for k in range(rule.groups)]
-    return own, [(b - a) * rule.unit * rule.groups for a, b in parts]
+    local_ranges = [((k * units + lo) * rule.unit, (k * units + hi) * rule.unit) for k in range(rule.groups)]
+    return local_ranges, [(b - a) * rule.unit * rule.groups for a, b in parts]
 
 
 def _linear_or_convolution(module: Any, rule: Rule, group: Communicator) -> CutModule:
-    linear, column = computes_as(module, nn.Linear), rule.kind == "column"
+    linear = computes_as(module, nn.Linear)
+    column = rule.kind == "column"
     if not linear and (module.groups != 1 or module.padding_mode != "zeros"):
-        raise ValueError("only convolutions with one group and zero padding can be cut")
+        raise ValueError("only convolutions with one group and zero padding can be split")
     if rule.groups > 1 and (not column or rule.gathered):
         raise ValueError("groups= is for column layers that are not gathered")
     dim = 0 if column else 1
-    own, lengths = _ranges(module.weight.shape[dim], rule, group)
-    weight, bias, blocks = layers.cut_weights(module.weight, module.bias, dim, own)
+    local_ranges, lengths = _ranges(module.weight.shape[dim], rule, group)
+    weight, bias, blocks = layers.cut_weights(module.weight, module.bias, dim, local_ranges)
     part = weight, bias, group, lengths if rule.gathered else None
     if linear:
         new: nn.Module = layers.ColumnLinear(*part) if column else layers.RowLinear(*part)
@@ -144,16 +145,16 @@ def _embedding(module: nn.Embedding, rule: Rule, group: Communicator) -> CutModu
     if module.max_norm is not None or module.scale_grad_by_freq or module.sparse:
         raise ValueError("it has max_norm, scale_grad_by_freq or sparse gradients")
     dim = 1 if rule.kind == "column" else 0  # the inputs of an embedding are its words
-    own, lengths = _ranges(module.weight.shape[dim], Rule(rule.kind, unit=rule.unit), group)
-    weight, _, blocks = layers.cut_weights(module.weight, None, dim, own)
+    local_ranges, lengths = _ranges(module.weight.shape[dim], Rule(rule.kind, unit=rule.unit), group)
+    weight, _, blocks = layers.cut_weights(module.weight, None, dim, local_ranges)
     new = layers.CutEmbedding(
-        weight, module.padding_idx, group, first=own[0][0], lengths=lengths if rule.kind == "column" else None
+        weight, module.padding_idx, group, first=local_ranges[0][0], lengths=lengths if rule.kind == "column" else None
     )
     return new, blocks, _change(rule, module.weight, weight)
 
 
 def _channels(module: nn.Module, group: Communicator) -> CutModule:
-    """Cut the tensors of a norm in place to this rank's channels."""
+    """Reduce the tensors of a BatchNorm, in place, to this rank's channels."""
     if not isinstance(module, NORMS):
         raise ValueError(f"channels is for BatchNorm, and this is a {type(module).__name__}")
     count = module.num_features

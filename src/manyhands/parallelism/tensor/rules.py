@@ -1,21 +1,21 @@
-"""Decides which modules are cut along the tensor axis, and how: by the user's rules, or found by ``auto``.
+"""Decides which modules are partitioned along the tensor axis, and how: by the user's rules, or by ``auto``.
 
     mlp.up=column, mlp.down=row, *.attention=heads
 
 A pattern matches the end of a module's path, and ``*`` any text: ``mlp.up`` matches ``blocks.0.mlp.up``,
 ``blocks.1.mlp.up`` and so on. The rules are:
 
-    column      cut the outputs, with these options:
+    column      split the outputs, with these options:
                     gathered    whether to join the outputs after the layer
-                    groups      the number of matrices that are stacked in the weight; each of them is cut
+                    groups      the number of matrices that are stacked in the weight; each of them is split
                     unit        the number of outputs that stay together (a head's width)
-    row         cut the inputs; it takes the option unit
-    channels    cut a norm's channels, between a column and a row convolution
-    heads       cut an nn.MultiheadAttention by heads; of a module whose projections are cut, divide the number of heads
-    whole       do not cut a module that auto would cut
+    row         split the inputs; it takes the option unit
+    channels    split a norm's channels, between a column and a row convolution
+    heads       split an nn.MultiheadAttention by heads; in a module with split projections, divide the head count
+    whole       replicate a module that auto would split
 
-``auto`` uses `found`, which recognises multi-head attention, projections and feed-forward parts by their usual names,
-and in an `nn.Sequential` pairs of layers with only element by element functions between them.
+``auto`` uses `found`, which recognizes multi-head attention, projections and feed-forward parts by their usual names,
+and in an `nn.Sequential` pairs of layers with only elementwise functions between them.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ KINDS = ("column", "row", "channels", "heads", "whole")
 
 @dataclass(frozen=True)
 class Rule:
-    """How a module is cut; see the top of this file."""
+    """How one module is partitioned; see the module docstring."""
 
     kind: str
     gathered: bool = False
@@ -51,7 +51,7 @@ class Rule:
 
 
 def parse(text: str) -> dict[str, Rule]:
-    """``pattern=rule, …`` in the order given; raises `BadInput`."""
+    """Parse ``pattern=rule, …`` in the order given; raises `BadInput`."""
     rules = {}
     for part in parts(text):
         pattern, equals, rule_text = part.partition("=")
@@ -65,13 +65,13 @@ def parse(text: str) -> dict[str, Rule]:
         except TypeError:
             raise BadInput(f"tensor {part!r}: {call.name} takes gathered=, groups= and unit=.") from None
         if not (is_whole(rule.groups, 1) and is_whole(rule.unit, 1)):
-            raise BadInput(f"tensor {part!r}: groups and unit are whole numbers from 1.")
+            raise BadInput(f"tensor {part!r}: groups and unit must be positive integers.")
         rules[pattern.strip()] = rule
     return rules
 
 
 def match_patterns(model: nn.Module, rules: Mapping[str, Rule]) -> dict[str, Rule]:
-    """The rule of each module that a pattern names; the last one wins. Raises `BadInput` if a pattern names none."""
+    """Map each module that a pattern matches to its rule; the last wins. Raise `BadInput` if a pattern matches none."""
     result: dict[str, Rule] = {}
     for pattern, rule in rules.items():
         result |= dict.fromkeys(_paths_matching(model, pattern, rule), rule)
@@ -79,7 +79,7 @@ def match_patterns(model: nn.Module, rules: Mapping[str, Rule]) -> dict[str, Rul
 
 
 def _paths_matching(model: nn.Module, pattern: str, rule: Rule) -> list[str]:
-    """The modules that ``pattern`` names; raises `BadInput` if there is none."""
+    """Return the modules that ``pattern`` names; raises `BadInput` if there is none."""
     paths = [path for path, _ in model.named_modules() if path]
     result = [
         p for p in paths if any(fnmatch.fnmatchcase(f".{p}", x) for x in (f".{pattern}", f"*.{pattern}", pattern))
@@ -118,7 +118,7 @@ UP_AND_DOWN = (
 HEADS = ("heads", "n_heads", "num_heads", "n_head", "nhead", "num_attention_heads", "num_key_value_heads")
 HEAD_WIDTHS = ("head_width", "head_dim", "head_size", "attention_head_size", "d_head")
 
-#: Functions that work on a part of the elements (ELEMENTWISE) or of the channels (BY_CHANNEL), between two cut layers.
+#: Modules that may lie between two split layers, since they work on a shard of the elements or of the channels.
 ELEMENTWISE = (
     *(nn.ReLU, nn.ReLU6, nn.LeakyReLU, nn.ELU, nn.SELU, nn.CELU, nn.GELU, nn.SiLU, nn.Mish, nn.Softplus, nn.Hardswish),
     *(nn.Tanh, nn.Sigmoid, nn.Hardtanh, nn.Hardsigmoid, nn.Identity),
@@ -131,7 +131,7 @@ BY_CHANNEL = (
 
 
 def found(model: nn.Module, size: int) -> dict[str, Rule]:
-    """Rules that cut ``model`` among ``size`` ranks, by path; empty if nothing is recognised."""
+    """Detect rules, by path, that partition ``model`` among ``size`` ranks; empty if nothing is recognized."""
     rules: dict[str, Rule] = {}
     for path, module in model.named_modules():
         if isinstance(module, nn.MultiheadAttention):
@@ -145,7 +145,7 @@ def found(model: nn.Module, size: int) -> dict[str, Rule]:
 
 
 def auto_rules(model: nn.Module, size: int, text: str) -> dict[str, Rule]:
-    """The rules of `found`, overridden by those in ``text``; ``whole`` removes a module and everything in it."""
+    """Return the rules of `found`, overridden by those in ``text``; ``whole`` removes a module and everything in it."""
     rules = found(model, size)
     for pattern, rule in parse(text).items():
         for path in _paths_matching(model, pattern, rule):
@@ -154,7 +154,7 @@ def auto_rules(model: nn.Module, size: int, text: str) -> dict[str, Rule]:
 
 
 def _within_attention(model: nn.Module, path: str) -> bool:
-    """Whether the module is a part of torch's attention, which is cut as a whole."""
+    """Return whether the module is a child of an `nn.MultiheadAttention`, which is partitioned as a whole."""
     parent = path.rpartition(".")[0]
     return bool(parent) and isinstance(model.get_submodule(parent), nn.MultiheadAttention)
 
@@ -164,8 +164,9 @@ def _linear_layers(module: nn.Module) -> dict[str, nn.Linear]:
 
 
 def _attention(module: nn.Module, size: int) -> dict[str, Rule]:
-    """Rules for an attention's projections and output; none if it is no attention or its head width is unknown."""
-    layers, width = _linear_layers(module), _head_width(module)
+    """Return rules for an attention module's projections; none for other modules or an unknown head width."""
+    layers = _linear_layers(module)
+    width = _head_width(module)
     output = next((name for name in OUTPUTS if name in layers), None)
     if width is None or output is None:
         return {}
@@ -178,7 +179,7 @@ def _attention(module: nn.Module, size: int) -> dict[str, Rule]:
 
 
 def _head_width(module: nn.Module) -> int | None:
-    """The width of one of a module's heads, or None if its attributes do not tell."""
+    """Return the width of one of a module's heads, or None if its attributes do not tell."""
     widths = [n for name in HEAD_WIDTHS if isinstance(n := getattr(module, name, None), int)]
     if widths:
         return widths[0]
@@ -201,7 +202,7 @@ def _feed_forward(module: nn.Module, size: int) -> dict[str, Rule]:
 
 
 def _pairs(chain: nn.Sequential, size: int) -> dict[str, Rule]:
-    """Cut layers by column and row in turn, if everything between them works on parts."""
+    """Return column and row rules for pairs of layers, if everything between them works on shards."""
     rules: dict[str, Rule] = {}
     column: tuple[str, int] | None = None  # the last layer that may become a column layer, and its number of outputs
     between: list[str] = []  # norms since then
@@ -222,7 +223,7 @@ def _pairs(chain: nn.Sequential, size: int) -> dict[str, Rule]:
 
 
 def _sizes(module: nn.Module) -> tuple[int | None, int | None]:
-    """The numbers of inputs and outputs of a layer that can be cut; (None, None) for any other module."""
+    """Return the input and output sizes of a layer that can be partitioned; (None, None) for other modules."""
     if computes_as(module, nn.Linear):
         return module.in_features, module.out_features
     if torch_class(module) in CONVOLUTIONS and module.groups == 1 and module.padding_mode == "zeros":
@@ -231,5 +232,5 @@ def _sizes(module: nn.Module) -> tuple[int | None, int | None]:
 
 
 def without(rules: Mapping[str, Rule], path: str) -> dict[str, Rule]:
-    """The rules without those of the module ``path`` and of modules in it."""
+    """Return the rules without those of the module ``path`` and of modules in it."""
     return {p: rule for p, rule in rules.items() if p != path and not p.startswith(f"{path}.")}

@@ -1,4 +1,4 @@
-"""Reads models that are a sequence of modules, as the schemes of network parallelism need them."""
+"""Inspects sequential models for the schemes that partition a whole network."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ BY_CHANNEL = (nn.Dropout1d, nn.Dropout2d, nn.Dropout3d)
 
 
 def elementwise(module: nn.Module) -> bool:
-    """Whether ``module`` computes each element from that element alone."""
+    """Return whether ``module`` computes each element from that element alone."""
     return isinstance(module, ELEMENTWISE) and not isinstance(module, BY_CHANNEL)
 
 
 def sequence(model: nn.Module, scheme: str) -> list[tuple[str, nn.Module]]:
-    """Paths and modules in the order of the forward pass, including those of inner sequences."""
+    """Return paths and modules in the order of the forward pass, including those of inner sequences."""
     if type(model) is not nn.Sequential:
         raise BadInput(
             f"tensor={scheme}: {type(model).__name__} is not an nn.Sequential, so the order of its modules is "
@@ -37,48 +37,48 @@ def sequence(model: nn.Module, scheme: str) -> list[tuple[str, nn.Module]]:
 
 
 def perceptron(model: nn.Module, scheme: str, most: int, *, draws: bool = True) -> list[tuple[str, nn.Linear]]:
-    """The Linear layers of a perceptron: a sequence of Flatten, Linear and functions of single elements.
+    """Return the Linear layers of a perceptron: a sequence of Flatten, Linear and functions of single elements.
 
     Raises `BadInput`, naming the module, for any other model, for a layer with fewer than ``most`` outputs (one of
     ``most`` parts would be empty) and, unless ``draws``, for a dropout between two layers.
     """
 
-    def refuse(why: str) -> None:
-        raise BadInput(f"tensor={scheme}: {why}")
+    def reject(reason: str) -> None:
+        raise BadInput(f"tensor={scheme}: {reason}")
 
     layers: list[tuple[str, nn.Linear]] = []
-    between: list[str] = []
+    dropouts: list[str] = []
     tied = tied_parameters(model)
     for path, module in sequence(model, scheme):
         if computes_as(module, nn.Linear):
             if module.out_features < most:
-                refuse(f"{path} has {module.out_features} outputs, too few for {most} parts. Use fewer ranks.")
+                reject(f"{path} has {module.out_features} outputs, too few for {most} parts. Use fewer ranks.")
             shared = next((name for name in tied if name.rpartition(".")[0] == path), None)
             if shared is not None:
-                refuse(f"{path} shares a parameter with {tied[shared]}. Cut other layers by rules, or none.")
-            if between and not draws:
-                refuse(
-                    f"{between[0]} draws random numbers, which would differ between the two ranks that compute each "
+                reject(f"{path} shares a parameter with {tied[shared]}. Split other layers by rules, or none.")
+            if dropouts and not draws:
+                reject(
+                    f"{dropouts[0]} draws random numbers, which would differ between the two ranks that compute each "
                     "neuron. Remove it."
                 )
             layers.append((path, module))
         elif elementwise(module):
             if layers and isinstance(module, nn.Dropout | nn.AlphaDropout) and module.p > 0:
-                between.append(path)
+                dropouts.append(path)
         elif not (isinstance(module, nn.Flatten) and not layers):
-            refuse(
-                f"{path} is a {type(module).__name__}. The scheme cuts an nn.Sequential of Flatten, Linear and "
-                "elementwise functions, such as perceptron(hidden=(512, 512)). Cut other models by rules or auto, "
+            reject(
+                f"{path} is a {type(module).__name__}. The scheme splits an nn.Sequential of Flatten, Linear and "
+                "elementwise functions, such as perceptron(hidden=(512, 512)). Split other models by rules or auto, "
                 "convolutions also by spatial."
             )
     if not layers:
-        refuse("the model has no Linear layer. There is nothing to cut.")
+        reject("the model has no Linear layer. There is nothing to split.")
     return layers
 
 
 def parts(linear: nn.Linear, weight: Block, bias: Block) -> tuple[Tensor, Tensor | None, dict[str, Block]]:
-    """This rank's part of a layer's weight and bias, and the blocks that describe it."""
-    own = weight.take(linear.weight.detach())
+    """Return this rank's shards of a layer's weight and bias, and the blocks that describe them."""
+    shard = weight.take(linear.weight.detach())
     if "bias" not in dict(linear.named_parameters()):
-        return own, None, {"weight": weight}
-    return own, bias.take(linear.bias.detach()), {"weight": weight, "bias": bias}
+        return shard, None, {"weight": weight}
+    return shard, bias.take(linear.bias.detach()), {"weight": weight, "bias": bias}

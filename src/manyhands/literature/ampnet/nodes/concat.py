@@ -1,4 +1,4 @@
-"""Nodes that join or divide messages of one state: `Concat`, `Split`, `Broadcast`."""
+"""Nodes that join or split messages of one state: `Concat`, `Split`, `Broadcast`."""
 
 from __future__ import annotations
 
@@ -51,15 +51,15 @@ class Concat(Node):
             parts = [(None,)] * self.ways if g is None else [(x,) for x in g.split_with_sizes(sizes, self.dim)]
         return [(i, Message(part, message.state)) for i, part in enumerate(parts)]
 
-    def widths(self, before: Sequence[int | None]) -> list[int | None]:
-        if self.dim != -1 or None in before:
+    def widths(self, input_widths: Sequence[int | None]) -> list[int | None]:
+        if self.dim != -1 or None in input_widths:
             return [None]
-        return [sum(w for w in before if w is not None)]
+        return [sum(w for w in input_widths if w is not None)]
 
 
 @dataclass(frozen=True, eq=False)
 class Split(Node):
-    """Divides a message into one for each port: its tensor into ``sizes`` along ``dim``.
+    """Splits a message into one for each port: its tensor into ``sizes`` along ``dim``.
 
     ``dim=None``: ``sizes`` are the numbers of tensors that each port gets.
     """
@@ -93,11 +93,11 @@ class Split(Node):
             return [(0, Message(tuple(g for m in gradients for g in m.payload), message.state))]
         return [(0, Message((join_gradients([m.payload[0] for m in gradients], likes, self.dim),), message.state))]
 
-    def widths(self, before: Sequence[int | None]) -> list[int | None]:
+    def widths(self, input_widths: Sequence[int | None]) -> list[int | None]:
         if self.dim != -1:
             return [None] * self.ways_out
-        if before[0] is not None and before[0] != sum(self.sizes):
-            raise ValueError(f"splits {sum(self.sizes)} features and is sent {before[0]}")
+        if input_widths[0] is not None and input_widths[0] != sum(self.sizes):
+            raise ValueError(f"splits {sum(self.sizes)} features and is sent {input_widths[0]}")
         return list(self.sizes)
 
 
@@ -122,8 +122,8 @@ class Broadcast(Node):
         store.take(message.state)
         return [(0, Message(add_gradients([m.payload for m in gradients]), message.state))]
 
-    def widths(self, before: Sequence[int | None]) -> list[int | None]:
-        return [before[0]] * self.ways
+    def widths(self, input_widths: Sequence[int | None]) -> list[int | None]:
+        return [input_widths[0]] * self.ways
 
 
 def _split_payload(payload: Payload, sizes: Sequence[int]) -> list[Payload]:

@@ -16,7 +16,7 @@ from manyhands.literature.ampnet.nodes.node import Node, Sent, Store
 
 @dataclass(frozen=True, eq=False)
 class Cond(Node):
-    """A branch: a message leaves by the port ``choose(state)``; True is 1."""
+    """A branch that sends each message to the output port ``choose(state)``; True is port 1."""
 
     choose: Callable[[State], int]
     ways: int = 2
@@ -34,13 +34,15 @@ class Cond(Node):
     def backward(self, port: int, message: Message, store: Store) -> Sent:
         return [(0, message)]
 
-    def widths(self, before: Sequence[int | None]) -> list[int | None]:
-        return [before[0]] * self.ways
+    def widths(self, input_widths: Sequence[int | None]) -> list[int | None]:
+        return [input_widths[0]] * self.ways
 
 
 @dataclass(frozen=True, eq=False)
 class Phi(Node):
-    """A join of branches or of a loop: every message goes on, and its gradient goes back the way it came."""
+    """Merges branches or the entries of a loop: forwards every message, and returns its gradient to the port it came
+    from.
+    """
 
     ways: int = 2
 
@@ -55,8 +57,8 @@ class Phi(Node):
     def backward(self, port: int, message: Message, store: Store) -> Sent:
         return [(store.take(message.state), message)]
 
-    def widths(self, before: Sequence[int | None]) -> list[int | None]:
-        known = {w for w in before if w is not None}
+    def widths(self, input_widths: Sequence[int | None]) -> list[int | None]:
+        known = {w for w in input_widths if w is not None}
         if len(known) > 1:
             raise ValueError(f"joins branches of {' and '.join(map(str, sorted(known)))} features")
         return [known.pop() if known else None]
@@ -64,7 +66,7 @@ class Phi(Node):
 
 @dataclass(frozen=True)
 class Add:
-    """A change of state: adds ``by`` to a counter."""
+    """A state update that adds ``by`` to a counter."""
 
     name: str
     by: int = 1
@@ -80,7 +82,7 @@ class Add:
 
 @dataclass(frozen=True)
 class Begin:
-    """A change of state: adds a counter that begins at ``value``."""
+    """A state update that creates a counter with the initial ``value``."""
 
     name: str
     value: int = 0
@@ -98,7 +100,7 @@ class Begin:
 
 @dataclass(frozen=True)
 class Drop:
-    """A change of state: removes counters. It has no inverse of its own, so the earlier state must be stored."""
+    """A state update that removes counters. It has no inverse, so the earlier state must be stored."""
 
     names: tuple[str, ...]
 
@@ -111,7 +113,7 @@ class Drop:
 
 @dataclass(frozen=True, eq=False)
 class Isu(Node):
-    """An invertible change of state.
+    """An invertible state update (ISU): applies ``change`` to a message's state, and undoes it for the gradient.
 
     ``inverse=None`` means that of ``change``; if that has none, the node stores the earlier states.
     """
@@ -125,12 +127,13 @@ class Isu(Node):
         return self.inverse or getattr(self.change, "inverse", None)
 
     def forward(self, port: int, message: Message, store: Store) -> Sent:
-        after, back = self.change(message.state), self._inverse_change
-        if back is None:
+        after = self.change(message.state)
+        inverse = self._inverse_change
+        if inverse is None:
             store.keep(after, message.state)
-        elif back(after) != message.state:
+        elif inverse(after) != message.state:
             raise BadInput(
-                f"the inverse of a change of state must restore the state: it turns {after} into {back(after)}, not "
+                f"the inverse of a change of state must restore the state: it turns {after} into {inverse(after)}, not "
                 f"{message.state}."
             )
         return [(0, Message(message.payload, after))]
@@ -139,8 +142,8 @@ class Isu(Node):
         before = store.take(message.state) if self._inverse_change is None else self._inverse_change(message.state)
         return [(0, Message(message.payload, before))]
 
-    def widths(self, before: Sequence[int | None]) -> list[int | None]:
-        return [before[0]]
+    def widths(self, input_widths: Sequence[int | None]) -> list[int | None]:
+        return [input_widths[0]]
 
     def __str__(self) -> str:
         return f"Isu({self.change})"

@@ -1,4 +1,4 @@
-"""Nodes that divide a message among states (`Ungroup`, `Flatmap`) or join them (`Group`); the data decide how many."""
+"""Nodes that expand a message into a data-dependent number of states (`Ungroup`, `Flatmap`) or join them (`Group`)."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ ToStates = Callable[[State, Payload], Sequence[State]]
 
 @dataclass(frozen=True, eq=False)
 class Ungroup(Node):
-    """Divides a message into one for each row of its tensors, with the states ``to``; rows keep their first dim."""
+    """Splits a message into one for each row of its tensors, with the states ``to``; rows keep their first dim."""
 
     to: ToStates
     changes_state: ClassVar[bool] = True
@@ -46,8 +46,8 @@ class Ungroup(Node):
         ]
 
     def backward(self, port: int, message: Message, store: Store) -> Sent:
-        before, i, states, tensors = store.held[message.state]
-        returned = store.join(before, i, message, len(states))
+        parent, i, states, tensors = store.held[message.state]
+        returned = store.join(parent, i, message, len(states))
         if returned is None:
             return []
         for state in states:
@@ -55,7 +55,7 @@ class Ungroup(Node):
         gradients = [
             join_gradients([m.payload[k] for m in returned], [x[:1]] * len(states), 0) for k, x in enumerate(tensors)
         ]
-        return [(0, Message(tuple(gradients), before))]
+        return [(0, Message(tuple(gradients), parent))]
 
 
 @dataclass(frozen=True, eq=False)
@@ -72,16 +72,16 @@ class Flatmap(Node):
         return [(0, Message(message.payload, state)) for state in states]
 
     def backward(self, port: int, message: Message, store: Store) -> Sent:
-        before, i, states = store.held[message.state]
-        gradients = store.join(before, i, message, len(states))
+        parent, i, states = store.held[message.state]
+        gradients = store.join(parent, i, message, len(states))
         if gradients is None:
             return []
         for state in states:
             store.take(state)
-        return [(0, Message(add_gradients([m.payload for m in gradients]), before))]
+        return [(0, Message(add_gradients([m.payload for m in gradients]), parent))]
 
-    def widths(self, before: Sequence[int | None]) -> list[int | None]:
-        return [before[0]]
+    def widths(self, input_widths: Sequence[int | None]) -> list[int | None]:
+        return [input_widths[0]]
 
 
 @dataclass(frozen=True, eq=False)

@@ -1,4 +1,4 @@
-"""The interface of an AMPNet node, what it stores for instances under way, and a graph's ends: `Source` and `Loss`.
+"""The interface of an AMPNet node, what it stores for instances in flight, and a graph's ends: `Source` and `Loss`.
 
 A node defines what it sends for a message that comes forward and for a gradient that comes back. All nodes keep one
 invariant: each message that went along an edge forward comes back along it once, with the same state and the gradient
@@ -28,14 +28,14 @@ Sent = list[tuple[int, Message]]
 
 @dataclass
 class Store:
-    """What one node holds: data for gradients that will come back, and messages that wait in a join."""
+    """One node's data during a run: what it saved for backward, and messages that wait in a join."""
 
     learning: bool = True
     held: dict[Hashable, Any] = field(default_factory=dict)
     joining: dict[Hashable, dict[int, Message]] = field(default_factory=dict)
 
     def keep(self, state: Hashable, what: Any) -> None:
-        """Hold ``what`` until the gradient of ``state`` comes back; does nothing if none will."""
+        """Save ``what`` until the gradient of ``state`` comes back; does nothing in evaluation."""
         if not self.learning:
             return
         if state in self.held:
@@ -45,13 +45,13 @@ class Store:
         self.held[state] = what
 
     def take(self, state: Hashable) -> Any:
-        """What was held for ``state``; it is no longer held."""
+        """Remove and return what was saved for ``state``."""
         if state not in self.held:
             raise BadInput(f"a gradient of {state} came back, but the node holds nothing for it.")
         return self.held.pop(state)
 
     def join(self, state: Hashable, port: int, message: Message, ways: int) -> list[Message] | None:
-        """All ``ways`` messages in the order of their ports when the last one has come; None until then."""
+        """Add ``message`` to a join; return all ``ways`` messages in port order once they have arrived, else None."""
         waiting = self.joining.setdefault(state, {})
         if port in waiting:
             raise BadInput(f"two messages of {state} arrived for the same place in a join.")
@@ -67,7 +67,7 @@ class Store:
         return not self.held and not self.joining
 
     def left(self) -> str:
-        """The first thing that is left, for messages."""
+        """Describe the first thing that the node is waiting for, for error messages."""
         if self.joining:
             state, messages = next(iter(self.joining.items()))
             return f"has {len(messages)} messages of {state} and waits for the others"
@@ -75,7 +75,7 @@ class Store:
 
 
 class Node(ABC):
-    """The description of a node. Ports are numbered from 0."""
+    """Base class of the nodes of an AMPNet graph. Ports are numbered from 0."""
 
     #: Whether messages leave with another state than they came with, so that a loop may lead through the node.
     changes_state: ClassVar[bool] = False
@@ -92,14 +92,14 @@ class Node(ABC):
 
     @abstractmethod
     def forward(self, port: int, message: Message, store: Store) -> Sent:
-        """What to send, by out port, for a ``message`` that came in by ``port``."""
+        """Process a ``message`` from input ``port``; return the messages to send, with their output ports."""
 
     @abstractmethod
     def backward(self, port: int, message: Message, store: Store) -> Sent:
-        """What to send back, by in port, for the gradient ``message`` that came back by out port ``port``."""
+        """Process a gradient ``message`` from output ``port``; return the gradients to send, with their input ports."""
 
-    def widths(self, before: Sequence[int | None]) -> list[int | None]:
-        """The last dim of what leaves by each port, given that of what comes in by each; None: not known.
+    def widths(self, input_widths: Sequence[int | None]) -> list[int | None]:
+        """Return the size of the last dim at each output port, given that at each input port; None is unknown.
 
         Raises ValueError where they do not fit.
         """
@@ -111,7 +111,7 @@ class Node(ABC):
 
 @dataclass(frozen=True, eq=False)
 class Source(Node):
-    """Where instances enter: ``pick(inputs) → (tensors, counters)``, from an instance's rows of the batch's inputs.
+    """The node where instances enter; ``pick(inputs)`` returns the tensors and counters for an instance's inputs.
 
     Sends one message for each instance, with the counters in its state; when it is back, that part of the instance is
     over.
@@ -124,7 +124,7 @@ class Source(Node):
         return 0
 
     def begin(self, key: int, inputs: Any) -> Message:
-        """The message of instance ``key``."""
+        """Create the first message of instance ``key``."""
         payload, counters = self.pick(inputs)
         return Message(tuple(payload), State.of(key, **counters))
 
@@ -137,7 +137,7 @@ class Source(Node):
 
 @dataclass(frozen=True, eq=False)
 class Loss(Node):
-    """Where an instance's output arrives, once: the runtime compares it with the target and sends back the gradient.
+    """The node where an instance's output arrives, once; the runtime computes the loss and sends back its gradient.
 
     The loss function is the task's.
     """

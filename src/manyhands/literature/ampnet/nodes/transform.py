@@ -1,4 +1,4 @@
-"""A module as a node; with parameters it is AMPNet's parameterised payload transform (PPT)."""
+"""A module as a node; with parameters it is AMPNet's parameterized payload transform (PPT)."""
 
 from __future__ import annotations
 
@@ -20,8 +20,8 @@ from manyhands.replica.backward import backward_from
 class Transform(Node):
     """Calls a module with the tensors of the payload; the module returns a tensor or a tuple of them.
 
-    With trainable parameters it is AMPNet's *parameterised payload transform*, which gathers gradients and updates by
-    itself; without, its plain one. Inputs and autograd's graph are stored until the gradient comes back.
+    With trainable parameters it is AMPNet's *parameterized payload transform*, which accumulates gradients and
+    updates itself; without, its plain one. Inputs and autograd's graph are stored until the gradient comes back.
     """
 
     module: nn.Module
@@ -45,7 +45,7 @@ class Transform(Node):
         return any(getattr(m, "inplace", False) for m in self.module.modules())
 
     def _copied_if_overwritten(self, payload: Sequence[Tensor | None]) -> Sequence[Tensor | None]:
-        """The payload, copied for a module that overwrites its input: the original may be stored elsewhere."""
+        """Return the payload, copied for a module that overwrites its input: the original may be stored elsewhere."""
         return [x if x is None else x.clone() for x in payload] if self._overwrites else payload
 
     def backward(self, port: int, message: Message, store: Store) -> Sent:
@@ -55,11 +55,11 @@ class Transform(Node):
             backward_from(tuple(x for x, _ in pairs), tuple(g for _, g in pairs))
         return [(0, Message(tuple(None if x is None else x.grad for x in leaves), message.state))]
 
-    def widths(self, before: Sequence[int | None]) -> list[int | None]:
-        takes, gives = width_of(self.module)
-        if takes is not None and before[0] is not None and takes != before[0]:
-            raise ValueError(f"takes {takes} features and is sent {before[0]}")
-        return [gives]
+    def widths(self, input_widths: Sequence[int | None]) -> list[int | None]:
+        in_features, out_features = width_of(self.module)
+        if in_features is not None and input_widths[0] is not None and in_features != input_widths[0]:
+            raise ValueError(f"takes {in_features} features and is sent {input_widths[0]}")
+        return [out_features]
 
     def __str__(self) -> str:
         n = sum(p.numel() for p in self.module.parameters())
@@ -67,17 +67,17 @@ class Transform(Node):
 
 
 def width_of(module: nn.Module) -> tuple[int | None, int | None]:
-    """The number of features (the last dim) that a module takes and returns; None: not known without a trial."""
+    """Return the sizes of the last dim of a module's input and output; None if unknown without running it."""
     if isinstance(module, nn.Linear):
         return module.in_features, module.out_features
     if isinstance(module, nn.Embedding):
         return None, module.embedding_dim
     if type(module) is nn.Sequential and len(module):
-        takes, gives = width_of(module[0])
+        in_features, out_features = width_of(module[0])
         for part in list(module)[1:]:
             elementwise = isinstance(part, nn.ReLU | nn.Tanh | nn.Sigmoid | nn.GELU | nn.Dropout | nn.LayerNorm)
-            gives = gives if elementwise else width_of(part)[1]
-        return takes, gives
+            out_features = out_features if elementwise else width_of(part)[1]
+        return in_features, out_features
     return None, None
 
 

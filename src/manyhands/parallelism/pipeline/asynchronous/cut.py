@@ -1,4 +1,4 @@
-"""PipeDream's cut: stages that update after every micro-batch. See `pipedream_strategy` for the rule and the paper."""
+"""PipeDream's partition: stages that update after every micro-batch. See `strategy` for the rule and the paper."""
 
 from __future__ import annotations
 
@@ -11,11 +11,10 @@ from torch import nn
 
 from manyhands.communication.counting import reference_B
 from manyhands.parallelism.cut import Held, MakesReplica, Workload
-from manyhands.parallelism.pipeline import options as pipelining
 from manyhands.parallelism.pipeline.asynchronous.strategy import PipeDream
 from manyhands.parallelism.pipeline.asynchronous.weight_stashing import StashingReplica
 from manyhands.parallelism.pipeline.cut import PipelineCut
-from manyhands.parallelism.pipeline.options import Pipelining
+from manyhands.parallelism.pipeline.options import Pipelining, parse
 from manyhands.parallelism.pipeline.scheduling.pipedream import versions_of_stage
 
 
@@ -25,12 +24,12 @@ class PipeDreamCut(PipelineCut):
 
     @property
     def strategy(self) -> PipeDream:
-        """The plan's strategy, to which this cut belongs."""
+        """The plan's strategy, to which this partition belongs."""
         return cast(PipeDream, self.asked.strategy)
 
     @property
     def pipelining(self) -> Pipelining:
-        return pipelining.parse(self.asked.pipeline, self.strategy)
+        return parse(self.asked.pipeline, self.strategy)
 
     @property
     def supports_engine(self) -> bool:
@@ -42,21 +41,21 @@ class PipeDreamCut(PipelineCut):
         return functools.partial(StashingReplica, strategy=self.strategy)
 
     def fit(self, model: nn.Module, workload: Workload, notes: list[str]) -> dict[str, str]:
-        decided = super().fit(model, workload, notes)
+        resolved = super().fit(model, workload, notes)
         if self.asked.mesh["pipeline"] == 1:
             notes.append(
                 "pipedream without a pipeline axis: with one stage, this is plain synchronous training with an update "
                 "for every micro-batch. For a pipeline, use e.g. mesh=pipeline=2 (--mesh pipeline=2)"
             )
-        return decided
+        return resolved
 
     def stashed(self, stage: int) -> int:
         return len(versions_of_stage(self.schedule, stage, vertical_sync=self.strategy.vertical_sync).outlived)
 
     def outline(self, model: nn.Module, workload: Workload, ranks: Sequence[int]) -> Iterator[Held]:
-        """Adds what replicas send to average the gradients of every micro-batch."""
+        """Yield the base outline plus the bytes that replicas send to average each micro-batch's gradients."""
         updates = min(self.micro_batches, self.share(workload))
-        for held in super().outline(model, workload, ranks):
-            learnt_B = sum(p.nbytes for p in held.model.parameters() if p.requires_grad)
-            averaged_B = updates * reference_B("all_reduce", learnt_B, self.asked.mesh["data"])
-            yield held._replace(sent_B=held.sent_B + averaged_B)
+        for outline in super().outline(model, workload, ranks):
+            trainable_B = sum(p.nbytes for p in outline.model.parameters() if p.requires_grad)
+            averaged_B = updates * reference_B("all_reduce", trainable_B, self.asked.mesh["data"])
+            yield outline._replace(sent_B=outline.sent_B + averaged_B)

@@ -6,7 +6,7 @@ SOSP, arXiv 1806.03377, section 3.3. With p stages, w_k those of stage k and u_t
     stashing        w_k(t+1) = u_t(w_k(t), ∇_k f(w_1(t − p + 1), w_2(t − p + 2), …, w_p(t)))
     vertical sync   w_k(t+1) = u_t(w_k(t), ∇_k f(w_1(t − p + 1), w_2(t − p + 1), …, w_p(t − p + 1)))
 
-It lies in ``partition`` because the update is part of the cut. The order of actions is `pipedream.pipedream`.
+It is in ``parallelism`` because the update is part of the partition. The schedule is in `scheduling.pipedream`.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ class PipeDream(SelfUpdating):
     learning rate see whole updates. A step of many micro-batches comes close to the paper's pipeline, which is never
     drained.
 
-    - ``in_flight``: how many micro-batches are under way at once (default: as many as there are stages).
+    - ``in_flight``: how many micro-batches are in flight at once (default: as many as there are stages).
     - ``vertical_sync``: a micro-batch uses the same version of the weights at all stages.
 
     *Guarantee*: results repeat bit for bit, on any transport; with one stage, or ``in_flight=1``, it is SGD over the
@@ -38,9 +38,9 @@ class PipeDream(SelfUpdating):
     updates of the p − 1 − k micro-batches before it (``vertical_sync``: of p − 1).
 
     Replicas along the data axis divide every micro-batch and average their gradients stage by stage. Sends activations
-    and gradients at each cut and, with R replicas, 2(R−1)/R · n a micro-batch; all of it counted as ``cut``. Beside the
-    newest weights, stage k keeps min(p − k, in_flight) versions, the last stage none (``vertical_sync``: in_flight at
-    every stage).
+    and gradients between stages and, with R replicas, 2(R−1)/R · n per micro-batch, all counted as ``cut``. Besides
+    the newest weights, stage k keeps min(p − k, in_flight) versions, the last stage none (``vertical_sync``: in_flight
+    at every stage).
     """
 
     in_flight: int | None = None
@@ -54,7 +54,7 @@ class PipeDream(SelfUpdating):
     steadier: ClassVar[str] = "with pipedream, a smaller in_flight="
 
     def problems(self, setting: Setting) -> list[Problem]:
-        """Refuses a ``vertical_sync`` that is not boolean, and gradient clipping."""
+        """Reject gradient clipping and a ``vertical_sync`` that is not boolean."""
         problems = []
         if self.vertical_sync not in (True, False):
             problems.append(

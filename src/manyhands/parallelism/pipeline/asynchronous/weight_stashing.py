@@ -1,11 +1,11 @@
 """PipeDream's replica: its stage updates after every backward, and keeps (stashes) old weights while they are needed.
 
-See `pipedream_strategy` for the rule and the paper. The newest weights lie in the pieces, where the optimizer,
-checkpoints and evaluation find them. If a backward comes after later updates, its forward and backward run on a copy of
-the weights, made once for each version; meanwhile the model's parameters point to the copy. Gradients always go to the
-pieces.
+See `strategy` for the rule and the paper. The newest weights are in the flat buffers, where the optimizer, checkpoints
+and evaluation find them. If a backward comes after later updates, its forward and backward run on a copy of the
+weights, made once for each version; meanwhile the model's parameters point to the copy. Gradients always go to the
+flat buffers.
 
-*Guarantee*: a micro-batch's backward uses the version of its forward; `StashingReplica.log` says which.
+*Guarantee*: a micro-batch's backward uses the same version as its forward; `StashingReplica.log` records which.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from manyhands.replica.views import Homes
 
 
 class Visit(NamedTuple):
-    """The log of one micro-batch at a stage. A version is the number of updates since the run began."""
+    """The weight versions that one micro-batch used at a stage. A version counts the updates since the run began."""
 
     stage: int
     micro_batch: int
@@ -46,20 +46,22 @@ class Visit(NamedTuple):
 
 
 class _Copy(NamedTuple):
-    """A copy of a stage's weights: a flat vector for each piece, and the parameters' views into them."""
+    """A copy of a stage's flat buffers, and the parameters' views into it."""
 
     flats: list[Tensor]
     views: list[Tensor]
 
 
 class Stash:
-    """Versions of a stage's weights by number; the newest lies in the pieces."""
+    """The versions of a stage's weights, by number; the newest is in the flat buffers."""
 
     def __init__(self, pieces: Sequence[Piece], spans: Sequence[Sequence[Span]]) -> None:
-        self.newest = self.at = 0  # ``at``: the version that the model uses now
+        self.newest = 0
+        self.at = 0  # the version that the model uses now
         self.copies: dict[int, _Copy] = {}
         self._spare: list[_Copy] = []
-        self._pieces, self.spans = pieces, [(i, s) for i, of_piece in enumerate(spans) for s in of_piece]
+        self._pieces = pieces
+        self.spans = [(i, s) for i, of_piece in enumerate(spans) for s in of_piece]
         self._own = self._current = [s.parameter.data for _, s in self.spans]
 
     def keep(self) -> None:
@@ -70,13 +72,14 @@ class Stash:
                 flat.copy_(piece.flat)
 
     def use(self, version: int) -> None:
-        """Point the model's parameters to ``version``: to its copy if there is one, else to the pieces."""
+        """Point the model's parameters to ``version``: to its copy if there is one, else to the flat buffers."""
         assert version in self.copies or version == self.newest, f"version {version} is gone"
         values = self.copies[version].views if version in self.copies else self._own
         if values is not self._current:
             for (_, span), value in zip(self.spans, values, strict=True):
                 span.parameter.data = value
-        self.at, self._current = version, values
+        self.at = version
+        self._current = values
 
     def drop(self, version: int) -> None:
         """Release the copy of ``version``, which is no longer needed."""
@@ -96,28 +99,28 @@ class StashingReplica(PipelineReplica):
         self._vertical_sync = strategy.vertical_sync
         self.pipeline.apart = self
         self._stash = Stash(self.pieces, self.spans)
-        #: One visit for each micro-batch of the last step.
+        #: One record for each micro-batch of the last step.
         self.log: list[Visit] = []
         self.staleness: Counter[int] = Counter()
         self._stage_replicas = self._comm.over(frozenset({"data"}))  # the same stage of other replicas
-        self._order: Schedule | None = None  # of the batch under way, and what it uses
+        self._order: Schedule | None = None  # the schedule of the current batch
         self._versions = Versions({}, {})
         self._version_at_start = 0  # the newest version when the step began
-        self._used_forward: dict[int, int] = {}  # of micro-batches under way: the version their forward has used
-        self._weights: dict[int, float] = {}  # by micro-batch: this replica's part of it
+        self._used_forward: dict[int, int] = {}  # by micro-batch in flight: the version of its forward
+        self._weights: dict[int, float] = {}  # by micro-batch: this replica's fraction of it
         self._finite = True
 
     def update_state(self) -> dict[str, Any]:
-        """The number of updates; between steps nothing is in flight and nothing is stashed."""
+        """Return the number of updates; between steps nothing is in flight and nothing is stashed."""
         return {"updates": self._stash.newest}
 
     def load_update_state(self, state: Mapping[str, Any]) -> None:
         self._stash.newest = state["updates"]
 
     def gradients(self, batch: Batch, ready: Ready | None = None) -> tuple[Tensor, float]:
-        """Pass all micro-batches forward and backward; the stages have updated when this returns. Collective.
+        """Run all micro-batches forward and backward, updating after each. Collective.
 
-        Unlike `contract.Replica.gradients` it leaves nothing in the pieces. Raises `NonFiniteLoss` on all ranks if a
+        Unlike `Replica.gradients` it leaves no gradient in the flat buffers. Raises `NonFiniteLoss` on all ranks if a
         loss or a gradient was not finite; such gradients have not been applied.
         """
         t0 = time.perf_counter()
@@ -125,7 +128,9 @@ class StashingReplica(PipelineReplica):
             piece.grad.zero_()
         for parameter in self._left_out:
             parameter.grad = None
-        self.log, self._finite, self._version_at_start = [], True, self._stash.newest
+        self.log = []
+        self._finite = True
+        self._version_at_start = self._stash.newest
         n = self._stage_replicas.size
         others = () if n == 1 or batch.total is None else (batch.total // n, -(-batch.total // n))
         self._whole.begin(batch)
@@ -139,7 +144,7 @@ class StashingReplica(PipelineReplica):
         return torch.tensor(loss, dtype=torch.float64), self.count
 
     def _all_finite(self) -> bool:
-        """Whether losses and gradients were finite at all stages of all replicas. Collective."""
+        """Return whether losses and gradients were finite at all stages of all replicas. Collective."""
         bad = torch.tensor([float(not self._finite)])
         with self._comm.counting("control"):
             self._comm.all_reduce(bad).wait()
@@ -149,35 +154,34 @@ class StashingReplica(PipelineReplica):
 
     def begin(self, order: Schedule) -> None:
         if order is not self._order:
-            self._order, self._versions = (
-                order,
-                versions_of_stage(order, self._stage, vertical_sync=self._vertical_sync),
-            )
+            self._order = order
+            self._versions = versions_of_stage(order, self._stage, vertical_sync=self._vertical_sync)
         self._weights.clear()
 
     @contextlib.contextmanager
     def around(self, action: Action) -> Iterator[None]:
-        """Selects the micro-batch's weights, and updates after its backward."""
-        i, stash = action.micro_batch, self._stash
+        """Select the micro-batch's weights for ``action``, and update after its backward."""
+        i = action.micro_batch
+        stash = self._stash
         version = self._versions.by[i]
         if action.kind == "F":
             if version in self._versions.outlived and self._version_at_start + version == stash.newest:
                 stash.keep()
             stash.use(self._version_at_start + version)
             self._used_forward[i] = stash.at
-            homes = Homes(span.parameter for _, span in stash.spans)
+            storage = Homes(span.parameter for _, span in stash.spans)
             yield
-            homes.bring_back()
+            storage.bring_back()
             if self._stage_replicas.size > 1 and self._stage == self.pipeline.schedule.stages - 1:
                 self._part(i, 1.0 if self._sums() else 0.0)  # in case no sample of it was here
             return
         stash.use(self._version_at_start + version)
-        homes = Homes(span.parameter for _, span in stash.spans)  # backward may repeat the forward pass
+        storage = Homes(span.parameter for _, span in stash.spans)  # backward may repeat the forward pass
         yield
-        homes.bring_back()
-        visit = Visit(self._stage, i, self._used_forward.pop(i), stash.at, stash.newest)
-        self.log.append(visit)
-        self.staleness[visit.staleness] += 1
+        storage.bring_back()
+        record = Visit(self._stage, i, self._used_forward.pop(i), stash.at, stash.newest)
+        self.log.append(record)
+        self.staleness[record.staleness] += 1
         if stash.newest - self._version_at_start in self._versions.outlived:
             stash.keep()
         self._update_stage()
@@ -185,20 +189,20 @@ class StashingReplica(PipelineReplica):
             stash.drop(self._version_at_start + version)
 
     def objective(self, micro_batch: int, mean: Tensor, weight: float) -> Tensor:
-        """Scaled so that all replicas' gradients add up to that of the joined mean."""
+        """Scale ``mean`` so that the replicas' gradients add up to the gradient of their joint mean."""
         if not math.isfinite(mean.item()):
             self._finite = False
             return mean * math.nan  # so that no stage applies its gradient
         return mean if self._stage_replicas.size == 1 else mean * self._part(micro_batch, weight)
 
     def _part(self, micro_batch: int, weight: float) -> float:
-        """This replica's part of a micro-batch that all replicas divide. Collective among the last stages."""
+        """Return this replica's fraction of a micro-batch that all replicas share. Collective among the last stages."""
         if micro_batch not in self._weights:
             t0 = time.perf_counter()
-            of_all = torch.tensor([weight], dtype=torch.float64)
+            total = torch.tensor([weight], dtype=torch.float64)
             with self._comm.counting("control"):
-                self._stage_replicas.all_reduce(of_all).wait()
-            self._weights[micro_batch] = weight / (of_all.item() or 1.0)
+                self._stage_replicas.all_reduce(total).wait()
+            self._weights[micro_batch] = weight / (total.item() or 1.0)
             self.pipeline.times.compute_s -= time.perf_counter() - t0  # a forward, which is being timed, calls this
         return self._weights[micro_batch]
 

@@ -1,4 +1,4 @@
-"""A schedule written by hand: one line for each rank, as every schedule prints itself."""
+"""A schedule written by the user, with one line for each rank, in the format in which schedules are printed."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from manyhands.parallelism.pipeline.scheduling.schedule import Schedule, parse
 
 
 def written(ranks: int, micro_batches: int, *, rows: str | None = None, file: str | None = None) -> Schedule:
-    """The schedule in ``rows`` or in the text file ``file``, such as ``rows="F0 F1 B0 B1 / F0 B0 F1 B1"``.
+    """Parse the schedule in ``rows`` or in the text file ``file``, such as ``rows="F0 F1 B0 B1 / F0 B0 F1 B1"``.
 
     There is a row for each rank; ``/`` or a new line separates them. The form is that of `manyhands plan`, see
     `schedule.parse`. The schedule determines the number of micro-batches.
@@ -34,7 +34,7 @@ def written(ranks: int, micro_batches: int, *, rows: str | None = None, file: st
 
 
 def text_of(rows: str | None, file: str | None) -> str:
-    """The text of the schedule, from ``rows`` or ``file``; refuses both, neither, and a file that cannot be read."""
+    """Return the schedule's text from ``rows`` or ``file``; raise `BadInput` for both, neither or a bad file."""
     if (rows is None) == (file is None) or not isinstance(rows if file is None else file, str):
         raise BadInput(
             "pipeline=written needs either rows= or file=, with a row for each rank, e.g. written(rows='F0 F1 B0 B1 / "

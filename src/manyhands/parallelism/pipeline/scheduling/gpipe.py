@@ -3,7 +3,7 @@
 Y. Huang, Y. Cheng, A. Bapna and others (2019), GPipe: efficient training of giant neural networks using pipeline
 parallelism, NeurIPS 32, arXiv 1811.06965.
 
-With p stages, m micro-batches and equal stages, whatever a forward and a backward cost:
+With p stages, m micro-batches and equal stages, for any cost of a forward and a backward:
 
     bubble      (p − 1) / (m + p − 1)
     in flight   m on every rank, so the paper recomputes activations
@@ -16,7 +16,7 @@ from manyhands.parallelism.pipeline.scheduling.schedule import Action, Schedule,
 
 
 def gpipe(ranks: int, micro_batches: int) -> Schedule:
-    """GPipe on ``ranks`` stages.
+    """Build the GPipe schedule: all forwards, then all backwards.
 
     Backwards run in the order of the forwards, so that gradients add up in the order of one worker's micro-batches. The
     paper's figure has them in reverse; the bubble is the same.
@@ -27,7 +27,7 @@ def gpipe(ranks: int, micro_batches: int) -> Schedule:
 
 
 def bubble(ranks: int, micro_batches: int) -> float:
-    """The closed form of the bubble, for equal stages."""
+    """Return GPipe's idle fraction in closed form, for equal stages."""
     return (ranks - 1) / (micro_batches + ranks - 1)
 
 

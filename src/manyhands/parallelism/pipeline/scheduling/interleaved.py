@@ -18,16 +18,16 @@ from manyhands.parallelism.pipeline.scheduling.schedule import Action, Schedule,
 
 
 def interleaved(ranks: int, micro_batches: int, *, chunks: int = 2) -> Schedule:
-    """Interleaved 1F1B on ``ranks · chunks`` stages.
+    """Build the interleaved 1F1B schedule, with ``chunks`` stages on each rank.
 
     Micro-batches go in groups of ``ranks``. If their number is no multiple of ``ranks``, the order is that of the next
     multiple without the micro-batches that do not exist: correct, with a somewhat larger bubble.
     """
     sizes("interleaved", ranks, micro_batches)
     whole("pipeline schedule interleaved: chunks", chunks)
-    full = -(-micro_batches // ranks) * ranks
-    order = schedule([_rank(r, ranks, full, chunks) for r in range(ranks)])
-    return order.without(range(micro_batches, full))
+    padded = -(-micro_batches // ranks) * ranks
+    order = schedule([_rank(r, ranks, padded, chunks) for r in range(ranks)])
+    return order.without(range(micro_batches, padded))
 
 
 def _rank(r: int, ranks: int, micro_batches: int, chunks: int) -> list[Action]:
@@ -36,20 +36,20 @@ def _rank(r: int, ranks: int, micro_batches: int, chunks: int) -> list[Action]:
     backwards = [Action("B", c * ranks + r, i) for group in groups for c in reversed(range(chunks)) for i in group]
     # Forwards before a rank's first backward: its micro-batch passes all chunks, and goes to the last rank and back,
     # which takes 2·(p − 1 − r) steps.
-    ahead = min(len(forwards), 2 * (ranks - 1 - r) + (chunks - 1) * ranks)
-    row = forwards[:ahead]
+    warmup = min(len(forwards), 2 * (ranks - 1 - r) + (chunks - 1) * ranks)
+    row = forwards[:warmup]
     for n, backward in enumerate(backwards):
-        row += [*forwards[ahead + n : ahead + n + 1], backward]
+        row += [*forwards[warmup + n : warmup + n + 1], backward]
     return row
 
 
 def bubble(ranks: int, micro_batches: int, chunks: int = 2) -> float:
-    """The closed form of the bubble, for equal stages and ``micro_batches`` a multiple of ``ranks``."""
+    """Return the idle fraction in closed form, for equal stages and ``micro_batches`` a multiple of ``ranks``."""
     return (ranks - 1) / (chunks * micro_batches + ranks - 1)
 
 
 def in_flight(ranks: int, micro_batches: int, chunks: int = 2) -> list[int]:
-    """The closed form of how many (stage, micro-batch) pairs each rank holds at most."""
+    """Return the peak number of (stage, micro-batch) pairs that each rank holds, in closed form."""
     return [min(chunks * micro_batches, (chunks + 1) * ranks - 2 * r - 1) for r in range(ranks)]
 
 

@@ -16,23 +16,23 @@ from manyhands.parallelism.pipeline.scheduling.schedule import Action, Schedule,
 
 
 def one_f_one_b(ranks: int, micro_batches: int) -> Schedule:
-    """1F1B on ``ranks`` stages."""
+    """Build the 1F1B schedule: after a warm-up, each stage alternates forwards and backwards."""
     sizes("one_f_one_b", ranks, micro_batches)
     return schedule([alternating(k, min(ranks - 1 - k, micro_batches), micro_batches) for k in range(ranks)])
 
 
-def alternating(k: int, ahead: int, micro_batches: int) -> list[Action]:
-    """The actions of stage ``k``: ``ahead`` forwards first, then a forward and a backward in turn."""
-    row = [Action("F", k, i) for i in range(ahead)]
+def alternating(stage: int, warmup: int, micro_batches: int) -> list[Action]:
+    """Return the actions of ``stage``: ``warmup`` forwards, then alternating forwards and backwards."""
+    row = [Action("F", stage, i) for i in range(warmup)]
     for i in range(micro_batches):
-        if ahead + i < micro_batches:
-            row.append(Action("F", k, ahead + i))
-        row.append(Action("B", k, i))
+        if warmup + i < micro_batches:
+            row.append(Action("F", stage, warmup + i))
+        row.append(Action("B", stage, i))
     return row
 
 
 def in_flight(ranks: int, micro_batches: int) -> list[int]:
-    """The closed form of how many micro-batches each rank holds at most."""
+    """Return the peak number of micro-batches that each rank holds, in closed form."""
     return [min(ranks - k, micro_batches) for k in range(ranks)]
 
 

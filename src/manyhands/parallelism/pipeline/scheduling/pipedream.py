@@ -9,7 +9,7 @@ SOSP, arXiv 1806.03377, section 3.
     versions    min(p − k, d) of the weights at stage k: a backward uses the version of its forward (stashing)
 
 With *vertical sync* a mini-batch uses at every stage the version that it used at the first one: staleness d − 1
-everywhere, and d versions. `pipedream_strategy` trains in this order.
+everywhere, and d versions. `asynchronous.strategy` trains in this order.
 """
 
 from __future__ import annotations
@@ -24,9 +24,9 @@ from manyhands.parallelism.pipeline.scheduling.schedule import Schedule, schedul
 
 
 def pipedream(ranks: int, micro_batches: int, *, in_flight: int | None = None) -> Schedule:
-    """PipeDream's order on ``ranks`` stages over ``micro_batches`` mini-batches, each with its own update.
+    """Build PipeDream's schedule for ``micro_batches`` mini-batches, each with its own update.
 
-    ``in_flight``: how many are under way at once, from 1 (one after the other) to the number of stages.
+    ``in_flight``: how many are in flight at once, from 1 (one after the other) to the number of stages.
     """
     sizes("pipedream", ranks, micro_batches)
     if in_flight is None:
@@ -42,7 +42,7 @@ def pipedream(ranks: int, micro_batches: int, *, in_flight: int | None = None) -
 
 
 def versions(schedule: Schedule, *, vertical_sync: bool = False) -> dict[tuple[int, int], int]:
-    """(stage, mini-batch) → the version of the stage's weights that it uses, as the number of their updates."""
+    """Map (stage, mini-batch) to the weight version that it uses, counted in updates of that stage."""
     result = {}
     for row in schedule.rows:
         updates = 0
@@ -66,7 +66,7 @@ class Versions(NamedTuple):
 
 
 def versions_of_stage(schedule: Schedule, stage: int, *, vertical_sync: bool = False) -> Versions:
-    """The versions that ``stage`` uses and has to keep. Backwards come in the order of forwards."""
+    """Return the versions that ``stage`` uses and has to keep. Backwards come in the order of forwards."""
     all_versions = versions(schedule, vertical_sync=vertical_sync)
     order = [a.micro_batch for a in schedule.rows[schedule.stage_rank(stage)] if a.kind == "B" and a.stage == stage]
     version_of = {i: all_versions[stage, i] for i in order}
@@ -74,7 +74,7 @@ def versions_of_stage(schedule: Schedule, stage: int, *, vertical_sync: bool = F
 
 
 def staleness(ranks: int, stage: int, *, in_flight: int | None = None, vertical_sync: bool = False) -> int:
-    """The closed form of how many updates a forward at ``stage`` lacks once the pipeline is full."""
+    """Return how many updates a forward at ``stage`` lacks once the pipeline is full, in closed form."""
     ahead = (ranks if in_flight is None else in_flight) - 1
     return min(ranks - 1 if vertical_sync else ranks - 1 - stage, ahead)
 

@@ -1,6 +1,6 @@
 """A pipeline schedule as data: what each rank computes, in which order. It can be printed, parsed, validated and timed.
 
-An action is a piece of compute of one stage on one micro-batch:
+An action is one computation of one stage on one micro-batch:
 
     F   forward                                   needs F of the stage before
     B   backward, whole                           needs F here, and B or I of the stage after
@@ -36,7 +36,7 @@ _CELL = re.compile(r"(\d*)([FBIW])(\d+)")
 
 
 class Action(NamedTuple):
-    """One piece of compute; prints as ``2F0``: stage 2, forward, micro-batch 0."""
+    """One forward or backward of a stage on a micro-batch; prints as ``2F0``: stage 2, forward, micro-batch 0."""
 
     kind: Kind
     stage: int
@@ -62,7 +62,7 @@ class Timed(NamedTuple):
 
 
 class _Fault(NamedTuple):
-    """Where a schedule is wrong, and why. ``at``: the place in the rank's list; its length if something is missing."""
+    """Where and why a schedule is invalid. `at` indexes the rank's actions; it is their length if one is missing."""
 
     rank: int
     at: int
@@ -71,7 +71,7 @@ class _Fault(NamedTuple):
 
 @dataclass(frozen=True)
 class Schedule:
-    """``rows[r]`` is what rank r does, in order. Prints as a grid that `parse` reads back."""
+    """A pipeline schedule: ``rows[r]`` lists the actions of rank r in order. Prints as a grid that `parse` reads."""
 
     rows: tuple[tuple[Action, ...], ...]
 
@@ -96,11 +96,11 @@ class Schedule:
         return any(a.kind == "I" for row in self.rows for a in row)
 
     def stage_rank(self, stage: int) -> int:
-        """The rank that holds ``stage``."""
+        """Return the rank that holds ``stage``."""
         return stage % self.ranks
 
     def stages_of(self, rank: int) -> range:
-        """The stages that ``rank`` holds, in order."""
+        """Return the stages that ``rank`` holds, in order."""
         return range(rank, self.stages, self.ranks)
 
     @functools.cached_property
@@ -108,11 +108,11 @@ class Schedule:
         return [frozenset(row) for row in self.rows]
 
     def without(self, micro_batches: Collection[int]) -> Schedule:
-        """The same order without these micro-batches; a valid schedule stays valid."""
+        """Return the schedule without these micro-batches; a valid schedule stays valid."""
         return Schedule(tuple(tuple(a for a in row if a.micro_batch not in micro_batches) for row in self.rows))
 
     def of(self, micro_batches: Sequence[int]) -> Schedule:
-        """The order for these micro-batches alone: the n-th of them takes the place of micro-batch n."""
+        """Return the schedule for only these micro-batches: the n-th of them takes the place of micro-batch n."""
         left = self.without(range(len(micro_batches), self.micro_batches))
         return Schedule(
             tuple(tuple(a._replace(micro_batch=micro_batches[a.micro_batch]) for a in row) for row in left.rows)
@@ -139,7 +139,7 @@ class Schedule:
         return all(a.stage == rank for rank, row in enumerate(self.rows) for a in row)
 
     def validate(self, in_flight: int | Sequence[int] | None = None) -> Schedule:
-        """Raise `BadInput` with the grid and an arrow if it cannot be run; returns itself.
+        """Return the schedule if it can run; otherwise raise `BadInput` with a listing that marks the faulty action.
 
         Each stage does each micro-batch's F once and its B (or I and W) once, on the stage's own rank, in an order
         without deadlock. ``in_flight``: how many micro-batches a rank may hold between forward and backward; several
@@ -149,7 +149,7 @@ class Schedule:
         if fault is not None:
             raise BadInput(
                 f"This pipeline schedule cannot be run: rank {fault.rank}, {fault.why}. Every stage does each "
-                f"micro-batch's F once and then its B once (or I and W), when its neighbours have done theirs.\n"
+                f"micro-batch's F once and then its B once (or I and W), when its neighbors have done theirs.\n"
                 + _listing(self, fault)
             )
         return self
@@ -157,13 +157,13 @@ class Schedule:
     def _misplaced(self) -> _Fault | None:
         seen: set[Action] = set()
         for rank, row in enumerate(self.rows):
-            for at, a in enumerate(row):
+            for index, a in enumerate(row):
                 if self.stage_rank(a.stage) != rank:
-                    return _Fault(rank, at, f"{a}: stage {a.stage} is on rank {self.stage_rank(a.stage)}")
+                    return _Fault(rank, index, f"{a}: stage {a.stage} is on rank {self.stage_rank(a.stage)}")
                 if a in seen:
-                    return _Fault(rank, at, f"{a} appears a second time")
+                    return _Fault(rank, index, f"{a} appears a second time")
                 if (a._replace(kind="B") in seen and a.kind in "IW") or (a.kind == "B" and _split(a) & seen):
-                    return _Fault(rank, at, f"{a}: its backward is whole (B) or in two parts (I and W), not both")
+                    return _Fault(rank, index, f"{a}: its backward is whole (B) or in two parts (I and W), not both")
                 seen.add(a)
         return None
 
@@ -188,29 +188,31 @@ class Schedule:
         if not stuck:
             return None
         done = {t.action for row in times for t in row}
-        rank, at = min(stuck.items(), key=lambda entry: entry[1])
-        action = self.rows[rank][at]
+        rank, index = min(stuck.items(), key=lambda entry: entry[1])
+        action = self.rows[rank][index]
         needed = " and ".join(str(d) for d in _needs(action, self) if d not in done)
-        return _Fault(rank, at, f"{action} waits for ever: {needed} cannot come before it")
+        return _Fault(rank, index, f"{action} waits forever: {needed} cannot come before it")
 
     def _too_many(self, in_flight: int | Sequence[int] | None) -> _Fault | None:
         if in_flight is None:
             return None
         bounds = [in_flight] * self.ranks if isinstance(in_flight, int) else list(in_flight)
         for rank, (row, bound) in enumerate(zip(self.rows, bounds, strict=True)):
-            for at, held in enumerate(_held(row)):
+            for index, held in enumerate(_held(row)):
                 if held > bound:
-                    return _Fault(rank, at, f"{row[at]} puts {held} micro-batches in flight, and {bound} are allowed")
+                    return _Fault(
+                        rank, index, f"{row[index]} puts {held} micro-batches in flight, and {bound} are allowed"
+                    )
         return None
 
 
 def schedule(rows: Sequence[Sequence[Action]]) -> Schedule:
-    """A `Schedule` from plain lists."""
+    """Create a `Schedule` from plain lists."""
     return Schedule(tuple(tuple(row) for row in rows))
 
 
 def sizes(what: str, ranks: int, micro_batches: int) -> None:
-    """Raise `BadInput` unless ``ranks`` and ``micro_batches`` are whole numbers from 1."""
+    """Raise `BadInput` unless ``ranks`` and ``micro_batches`` are positive integers."""
     whole(f"pipeline schedule {what}: ranks", ranks)
     whole(f"pipeline schedule {what}: micro_batches", micro_batches)
 
@@ -243,10 +245,10 @@ def parse(text: str) -> Schedule:
 def simulate(
     schedule: Schedule, costs: Costs, hop_s: Callable[[Action, Action], float] | None = None
 ) -> tuple[list[list[Timed]], dict[int, int]]:
-    """When each action runs, if it costs what ``costs`` says and starts as early as it can.
+    """Compute when each action runs, given its cost, if every action starts as early as it can.
 
     ``hop_s``: the delay between the end of an action and the start of one on another rank that needs it; nothing else
-    costs anything. Also returns, for each rank that is stuck for ever, its position in its list (empty: all finish).
+    costs anything. Also returns, for each rank that is deadlocked, its position in its list (empty: all finish).
     """
     cost = costs if callable(costs) else lambda action: costs[action.kind]
     ends: dict[Action, float] = {}
@@ -272,12 +274,12 @@ def simulate(
 
 
 def makespan(schedule: Schedule, costs: Costs = UNIT, hop_s: Callable[[Action, Action], float] | None = None) -> float:
-    """How long a batch takes, in the unit of ``costs``; see `simulate`."""
+    """Return the duration of a batch, in the unit of ``costs``; see `simulate`."""
     return max((t.end for row in simulate(schedule, costs, hop_s)[0] for t in row), default=0.0)
 
 
 def bubble(schedule: Schedule, costs: Mapping[Kind, float] = UNIT) -> float:
-    """The part of all ranks' time in which they are idle, from 0 to 1."""
+    """Return the fraction of all ranks' time in which they are idle."""
     times, _ = simulate(schedule, costs)
     whole_time = schedule.ranks * makespan(schedule, costs)
     busy = sum(t.end - t.start for row in times for t in row)
@@ -285,22 +287,22 @@ def bubble(schedule: Schedule, costs: Mapping[Kind, float] = UNIT) -> float:
 
 
 def in_flight(schedule: Schedule) -> list[int]:
-    """By rank: the most (stage, micro-batch) pairs that are held between forward and the end of backward."""
+    """Return each rank's peak number of (stage, micro-batch) pairs between forward and the end of backward."""
     return [max(_held(row), default=0) for row in schedule.rows]
 
 
 def in_flight_of_stage(schedule: Schedule, stage: int) -> int:
-    """The same for one stage alone, but held only until its input gradient is done (B or I)."""
+    """Return the peak number of micro-batches of ``stage`` between forward and input gradient (B or I)."""
     return max(_held([a for a in schedule.rows[schedule.stage_rank(stage)] if a.stage == stage], "BI"), default=0)
 
 
 def _held(row: Sequence[Action], until: str = "BW") -> list[int]:
-    """How many are held after each action: those that have had their F, but no action of a kind in ``until`` yet."""
+    """Count the micro-batches in flight after each action: after their F, before an action of a kind in ``until``."""
     return list(itertools.accumulate(1 if a.kind == "F" else -1 if a.kind in until else 0 for a in row))
 
 
 def _needs(action: Action, schedule: Schedule) -> list[Action]:
-    """The actions that must be done before, on any rank."""
+    """Return the actions, on any rank, that must finish before ``action`` starts."""
     kind, stage, i = action
     if kind == "F":
         return [Action("F", stage - 1, i)] if stage else []
@@ -319,7 +321,7 @@ def _split(action: Action) -> set[Action]:
 
 
 def _listing(schedule: Schedule, fault: _Fault | None = None) -> str:
-    """Each rank's actions in order, regardless of time, with an arrow at a fault."""
+    """Format each rank's actions in order, without idle slots, with an arrow at ``fault``."""
     table = [[schedule._cell(a) for a in row] for row in schedule.rows]
     if fault is not None:
         row = table[fault.rank]

@@ -17,19 +17,19 @@ from manyhands.parallelism.pipeline.scheduling.schedule import Action, Schedule,
 
 
 def zero_bubble(ranks: int, micro_batches: int) -> Schedule:
-    """ZB-H1 on ``ranks`` stages."""
+    """Build the zero-bubble schedule ZB-H1, which computes weight gradients in idle time."""
     sizes("zero_bubble", ranks, micro_batches)
     return schedule([_stage(k, ranks, micro_batches) for k in range(ranks)])
 
 
 def _stage(k: int, ranks: int, micro_batches: int) -> list[Action]:
-    ahead = min(ranks - 1 - k, micro_batches)
-    row = [Action("F", k, i) for i in range(ahead)]
+    warmup = min(ranks - 1 - k, micro_batches)
+    row = [Action("F", k, i) for i in range(warmup)]
     done = 0  # weight gradients so far
     for i in range(micro_batches):
-        forward = ahead + i < micro_batches
+        forward = warmup + i < micro_batches
         if forward:
-            row.append(Action("F", k, ahead + i))
+            row.append(Action("F", k, warmup + i))
         row.append(Action("I", k, i))
         # While there are forwards, k weight gradients are postponed; then one fills each wait for the next I.
         if done <= i - k or not forward:
@@ -39,13 +39,13 @@ def _stage(k: int, ranks: int, micro_batches: int) -> list[Action]:
 
 
 def bubble(ranks: int, micro_batches: int, f: float = 1, i: float = 1, w: float = 1) -> float:
-    """The closed form of the bubble, for equal stages, ``micro_batches`` ≥ ``ranks`` and w no more than f and i."""
+    """Return the idle fraction in closed form, for equal stages, ``micro_batches`` ≥ ``ranks`` and w ≤ min(f, i)."""
     idle = (ranks - 1) * (f + i - w)
     return idle / (micro_batches * (f + i + w) + idle)
 
 
 def in_flight(ranks: int, micro_batches: int) -> list[int]:
-    """The bound: how many micro-batches a rank holds at most, each until its W is done."""
+    """Return an upper bound on the micro-batches that each rank holds, each until its W is done."""
     return [min(ranks, micro_batches)] * ranks
 
 

@@ -1,4 +1,4 @@
-"""Divides a sequence into contiguous runs so that the most expensive run costs least (survey §V-C).
+"""Splits a sequence into contiguous runs so that the cost of the most expensive run is minimal (survey §V-C).
 
 Dynamic programming over the last run finds
 
@@ -19,35 +19,35 @@ def balance(
     forbidden: Collection[int] = (),
     trains: Sequence[bool] | None = None,
 ) -> list[int]:
-    """The starts of ``stages`` contiguous runs, chosen so that the largest sum of ``costs`` is least.
+    """Return the starts of ``stages`` contiguous runs that minimize the largest sum of ``costs``.
 
-    Among equals, the largest sum of ``parameters`` is least. No run begins at a ``forbidden`` index, and each contains
+    Ties go to the smallest maximum of ``parameters``. No run begins at a ``forbidden`` index, and each contains
     an item that ``trains`` marks (None: all are marked).
     """
     seconds, sizes = _sums(costs), _sums(parameters)
-    learning = _sums([True] * len(costs) if trains is None else trains)
+    trainable = _sums([True] * len(costs) if trains is None else trains)
 
-    def allowed(lo: int, hi: int) -> bool:
-        return learning[hi] > learning[lo] and (lo == 0 or lo not in forbidden)
+    def is_allowed(lo: int, hi: int) -> bool:
+        return trainable[hi] > trainable[lo] and (lo == 0 or lo not in forbidden)
 
     def cost(lo: int, hi: int) -> float:
-        return seconds[hi] - seconds[lo] if allowed(lo, hi) else math.inf
+        return seconds[hi] - seconds[lo] if is_allowed(lo, hi) else math.inf
 
-    within = cheapest_runs(len(costs), stages, cost)[0] * (1 + 1e-9)
+    max_cost = cheapest_runs(len(costs), stages, cost)[0] * (1 + 1e-9)
 
     def size(lo: int, hi: int) -> float:
-        return sizes[hi] - sizes[lo] if cost(lo, hi) <= within else math.inf
+        return sizes[hi] - sizes[lo] if cost(lo, hi) <= max_cost else math.inf
 
     return cheapest_runs(len(costs), stages, size)[1]
 
 
 def _sums(values: Sequence[float]) -> list[float]:
-    """The sums of the first 0, 1, 2 … values."""
+    """Return the sums of the first 0, 1, 2 … values."""
     return list(itertools.accumulate(values, initial=0))
 
 
 def cheapest_runs(n: int, count: int, cost: Callable[[int, int], float]) -> tuple[float, list[int]]:
-    """Divide ``n`` items into ``count`` contiguous runs: the cost of the most expensive one, and their starts.
+    """Split ``n`` items into ``count`` contiguous runs; return the smallest possible maximum cost and the starts.
 
     ``cost(lo, hi)`` is infinite for a run that is not allowed; some division must be allowed. Takes count · n² steps.
     """

@@ -1,7 +1,7 @@
-"""Divides a model into a sequence of parts, between which a pipeline may cut it.
+"""Represents a model as a sequence of parts, between which a pipeline may split it.
 
 A stage is a run of consecutive parts, and each parameter belongs to one stage. If two parts use the same parameter
-(tied weights), its gradient would be in two places, so no cut may lie between them.
+(tied weights), its gradient would be in two places, so no boundary may lie between them.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ class Tied:
 
 
 class Parts(ABC):
-    """A model as a sequence of parts, between any two of which it can be cut."""
+    """A model as a sequence of parts, between which stage boundaries can be placed."""
 
     model: nn.Module
     names: list[str]  # of the module that each part begins with
@@ -41,7 +41,7 @@ class Parts(ABC):
 
     @abstractmethod
     def module(self, lo: int, hi: int) -> nn.Module:
-        """Parts ``[lo, hi)`` as one module, whose input and output are a tensor or a tuple."""
+        """Return parts ``[lo, hi)`` as one module, whose input and output are a tensor or a tuple."""
 
     @functools.cached_property
     def parameters(self) -> list[list[nn.Parameter]]:
@@ -49,7 +49,7 @@ class Parts(ABC):
         return [list(self.module(k, k + 1).parameters()) for k in range(len(self))]
 
     def why_one_part(self, name: str) -> str:
-        """For messages: why there can be no cut inside this module, and what would work."""
+        """Explain, for an error message, why the module ``name`` cannot be split and what would work."""
         kind = type(self.model.get_submodule(name)).__name__
         if name not in self.closed:
             return f"{name} ({kind}) cannot be divided. Cut before it, or before what comes after it."
@@ -65,21 +65,22 @@ class Parts(ABC):
             raise BadInput(f"Cannot cut before {name}, which is inside {outer[-1]}. {self.why_one_part(outer[-1])}")
 
     def trains(self) -> list[bool]:
-        """Whether each part has trainable parameters."""
+        """Return whether each part has trainable parameters."""
         return [any(p.requires_grad for p in parameters) for parameters in self.parameters]
 
     def forbidden(self) -> set[int]:
-        """Parts with which no stage may begin, because two stages would share parameters."""
+        """Return the parts with which no stage may begin, because two stages would share parameters."""
         return {b for t in self.tied() for b in range(t.first + 1, t.last + 1)}
 
     def most_stages(self) -> int:
-        """The largest number of stages that all have something to train."""
-        forbidden, trains = self.forbidden(), self.trains()
+        """Return the largest number of stages that all have something to train."""
+        forbidden = self.forbidden()
+        trains = self.trains()
         bounds = [*(b for b in range(len(self)) if b not in forbidden), len(self)]
         return sum(any(trains[lo:hi]) for lo, hi in itertools.pairwise(bounds))
 
     def tied(self) -> list[Tied]:
-        """Parameters that more than one part uses."""
+        """Return the parameters that more than one part uses."""
         users: dict[int, list[int]] = {}
         for k in range(len(self)):
             for p in self.parameters[k]:
@@ -107,7 +108,7 @@ def in_mode(stage: nn.Module, model: nn.Module) -> nn.Module:
 
 
 def is_chain(module: nn.Module) -> bool:
-    """Whether ``module`` does nothing but call its children in order."""
+    """Return whether ``module`` does nothing but call its children in order."""
     hooked = forward_hooks(module) or forward_pre_hooks(module) or backward_hooks(module)
     return isinstance(module, nn.Sequential) and type(module).forward is nn.Sequential.forward and not hooked
 
@@ -117,7 +118,8 @@ class Chain(Parts):
 
     def __init__(self, model: nn.Module) -> None:
         self.model = model
-        self.names, self.starts = [], {}
+        self.names = []
+        self.starts = {}
         self.modules: list[nn.Module] = []
         self._walk(model, "")
         if not self.names:

@@ -1,8 +1,8 @@
-"""Cuts a model into contiguous stages, by measured cost or at modules that the user names.
+"""Splits a model into contiguous stages, by measured cost or at modules that the user names.
 
-Two kinds of models can be cut without a change: a `Chain`, and anything whose forward `torch.fx` can trace (`Traced`).
-Tracing keeps only operations (see `tracing`). So a chain is traced only if its own boundaries do not suffice, and of
-other models only the forwards around a cut are traced: modules without a cut stay whole. `rehearsal` detects what
+Two kinds of models can be split unchanged: a `Chain`, and anything whose forward `torch.fx` can trace (`Traced`).
+Tracing keeps only operations (see `tracing`). So a sequential model is traced only if the boundaries between its
+children do not suffice, and in other models only the forwards around a boundary are traced. `dry_run` detects what
 tracing loses.
 
 The stages hold the model's own modules and parameters, so training them trains the model.
@@ -29,13 +29,13 @@ from manyhands.parallelism.pipeline.splitting.model_parts import Chain, Parts, i
 from manyhands.parallelism.pipeline.splitting.tracing import Traced
 from manyhands.parallelism.pipeline.state_guard import cuda_devices, undo_changes
 
-_REPEATS = 3  # timings of each part, of which the least counts
+_REPEATS = 3  # timings of each part, of which the fastest is used
 _INSIDE = "A cut lies between modules of a chain or of a forward that torch.fx can trace."
 
 
 @dataclass(frozen=True)
 class Stages:
-    """A model as stages; prints what each of them contains."""
+    """A model split into stages; prints the first module and the parameter count of each."""
 
     stages: tuple[nn.Module, ...]
     #: The names of the modules with which stages begin.
@@ -50,9 +50,9 @@ class Stages:
 
 
 def cut_into_stages(model: nn.Module, at: str | Sequence[str]) -> Stages:
-    """Cut ``model`` before the modules named in ``at``: ``"block2, head"`` makes three stages.
+    """Split ``model`` before the modules named in ``at``: ``"block2, head"`` makes three stages.
 
-    Raises `BadInput` where the model cannot be cut, has no such module, or stages would share parameters.
+    Raises `BadInput` where the model cannot be split, has no such module, or stages would share parameters.
     """
     names = [x for x in (n.strip() for n in at.split(",")) if x] if isinstance(at, str) else list(at)
     parts = _parts_from(model, names)
@@ -79,10 +79,10 @@ def cut_into_stages(model: nn.Module, at: str | Sequence[str]) -> Stages:
 
 
 def cut_points(model: nn.Module, stages: int, sample: Any, *, fused: bool = False) -> list[str]:
-    """Where to cut ``model`` into ``stages`` so that the slowest takes as little time as possible.
+    """Return the modules before which to split ``model`` into ``stages`` so that the slowest stage is fastest.
 
     Each part's forward and backward are timed on ``sample``, the inputs of one micro-batch; parameters, gradients,
-    buffers and random numbers stay as they were. Equal times are divided by parameters. Every stage has something to
+    buffers and random numbers stay as they were. Parameter counts break ties. Every stage has something to
     train. Timings differ from run to run and from worker to worker, so one worker should find the points for all.
 
     ``fused``: the engine fuses activations and pooling into the layer before them, so stages begin only with parts that
@@ -91,13 +91,13 @@ def cut_points(model: nn.Module, stages: int, sample: Any, *, fused: bool = Fals
     whole("pipeline: stages", stages)
     parts = _parts(model, lambda parts: parts.most_stages() >= stages)
     if parts.most_stages() < stages:
-        learning = sum(parts.trains())
-        if learning >= stages:
+        trainable = sum(parts.trains())
+        if trainable >= stages:
             refuse_tied(model, parts.tied())
         raise BadInput(
             f"{type(model).__name__} cut into {stages} stages: it can be divided into {len(parts)} parts "
-            f"({', '.join(parts.names)}), {learning} of them with trainable parameters, and each stage needs at least "
-            f"one of those. Use {learning} stages or fewer."
+            f"({', '.join(parts.names)}), {trainable} of them with trainable parameters, and each stage needs at least "
+            f"one of those. Use {trainable} stages or fewer."
             + "".join(f" {parts.why_one_part(name)}" for name in parts.closed)
         )
     costs = _time_parts(parts, sample)
@@ -108,7 +108,7 @@ def cut_points(model: nn.Module, stages: int, sample: Any, *, fused: bool = Fals
 
 
 def _parts(model: nn.Module, enough: Callable[[Parts], bool]) -> Parts:
-    """The parts of the chain that a model is, if they are ``enough``; otherwise those that tracing finds."""
+    """Return the children of a sequential model if they are ``enough``, otherwise the parts that tracing finds."""
     if not (is_chain(model) or type(model) is nn.TransformerEncoder):
         return Traced(model)
     chain = Chain(model)
@@ -119,27 +119,27 @@ def _parts(model: nn.Module, enough: Callable[[Parts], bool]) -> Parts:
 
 
 def _parts_from(model: nn.Module, names: Sequence[str]) -> Parts:
-    """Parts that begin with ``names``, if there are such; traces as little as possible."""
+    """Return parts that begin at the modules ``names``, if possible, tracing as little as possible."""
 
-    def begin(parts: Parts) -> bool:
+    def has_all_starts(parts: Parts) -> bool:
         return all(name in parts.starts for name in names)
 
     if not is_chain(model):
         with contextlib.suppress(BadInput):
             parts = Traced(model, names)
-            if begin(parts):
+            if has_all_starts(parts):
                 return parts
-    return _parts(model, begin)
+    return _parts(model, has_all_starts)
 
 
 def _may_be_opened(module: nn.Module) -> bool:
-    """Whether it is the user's own container, with a forward of its own."""
+    """Return whether ``module`` is a container defined by the user, which tracing may split further."""
     from_library = type(module).__module__.startswith(("torch.", "manyhands.operators.", *PARTITIONED_LAYERS))
     return not from_library and next(module.children(), None) is not None
 
 
 def _time_parts(parts: Parts, sample: Any) -> list[float]:
-    """Seconds of forward and backward of each part; its inputs are the outputs of the part before."""
+    """Time forward and backward of each part, in seconds, on the outputs of the previous part."""
     result = []
     inputs = sample
     with undo_changes(parts.model):

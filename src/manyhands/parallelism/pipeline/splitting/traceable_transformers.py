@@ -1,4 +1,4 @@
-"""Forwards of torch's transformer containers that torch.fx can trace, so that a pipeline can cut between layers.
+"""Forwards of torch's transformer containers that torch.fx can trace, so that a pipeline can split between layers.
 
 The original forwards look at values before they call the first layer (is this mask causal? may tensors be nested?),
 which torch.fx cannot trace. These make the same calls without that: a mask is used as it is given. *Guarantee*: equal
@@ -17,7 +17,7 @@ from torch import nn
 def encoder(
     m: nn.TransformerEncoder, src: Any, mask: Any = None, src_key_padding_mask: Any = None, is_causal: Any = None
 ) -> Any:
-    """`nn.TransformerEncoder.forward`."""
+    """Run `nn.TransformerEncoder.forward` without its checks of tensor values."""
     for layer in m.layers:
         src = layer(src, src_mask=mask, src_key_padding_mask=src_key_padding_mask, is_causal=bool(is_causal))
     return src if m.norm is None else m.norm(src)
@@ -34,7 +34,7 @@ def decoder(
     tgt_is_causal: Any = None,
     memory_is_causal: bool = False,
 ) -> Any:
-    """`nn.TransformerDecoder.forward`."""
+    """Run `nn.TransformerDecoder.forward` without its checks of tensor values."""
     for layer in m.layers:
         tgt = layer(
             tgt,
@@ -63,7 +63,7 @@ def transformer(
     tgt_is_causal: Any = None,
     memory_is_causal: bool = False,
 ) -> Any:
-    """`nn.Transformer.forward`."""
+    """Run `nn.Transformer.forward` without its checks of tensor values."""
     memory = m.encoder(src, mask=src_mask, src_key_padding_mask=src_key_padding_mask, is_causal=src_is_causal)
     return m.decoder(
         tgt,

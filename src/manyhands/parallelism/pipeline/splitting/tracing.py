@@ -1,4 +1,4 @@
-"""Traces a forward with `torch.fx` and divides its operations, the same in training and evaluation, into parts.
+"""Traces a forward with `torch.fx` and groups its operations, which must not depend on the mode, into parts.
 
 Only operations are traced, and the rest of a forward is lost: ``torch.no_grad()``, a buffer that counts, Python's own
 state. Modules that cannot be traced, or do something else in training, are left whole. Torch's own transformers are
@@ -36,7 +36,7 @@ CURE = (
 
 
 def trace(model: nn.Module, into: Sequence[str] | None) -> tuple[fx.Graph, dict[str, str]]:
-    """The operations of a forward; and by name, the modules that are left whole, with the reason.
+    """Trace ``model``; return its graph and, by name, the modules that stay leaves, each with the reason.
 
     What the forward does to buffers and attributes while it is traced is undone.
     """
@@ -48,51 +48,52 @@ def trace(model: nn.Module, into: Sequence[str] | None) -> tuple[fx.Graph, dict[
             raise BadInput(f"{name} cannot be cut: its forward takes {p.name} beside the inputs. {CURE}")
         if p.default is not p.empty:
             defaults[p.name] = p.default
-    whole: dict[str, str] = {}  # modules left whole, and why
+    leaves: dict[str, str] = {}  # modules left whole, and why
     while True:
         graphs = []
         try:
             for mode in (False, True):
-                tracer = _Tracer(whole, into)
+                tracer = _Tracer(leaves, into)
                 with undo_changes(model), _len_recorded():
                     model.train(mode)
                     graphs.append(_without_checks(tracer.trace(model, concrete_args=defaults or None)))
         except Exception as e:
             reason = str(e).partition("\n")[0]
             if tracer.failed:
-                whole[tracer.failed] = reason
+                leaves[tracer.failed] = reason
                 continue
             raise BadInput(f"{name} cannot be cut: torch.fx cannot trace its forward ({reason}). {CURE}") from e
         differing = _difference(*graphs)
         if differing is None:
-            return graphs[1], whole
+            return graphs[1], leaves
         if not differing[1]:
             raise BadInput(
                 f"{name} cannot be cut: its forward does something else in training than in evaluation, outside of its "
                 f"modules ({differing[0]}). Use a module for it, such as nn.Dropout for functional.dropout."
             )
-        whole[differing[1]] = f"it does something else in training than in evaluation: {differing[0]}"
+        leaves[differing[1]] = f"it does something else in training than in evaluation: {differing[0]}"
 
 
 class _Tracer(fx.Tracer):
-    """Leaves some modules whole, and notes the module in which tracing failed."""
+    """A tracer that treats given modules as leaves and records the module in which tracing failed."""
 
-    def __init__(self, whole: Collection[str], into: Sequence[str] | None) -> None:
+    def __init__(self, leaves: Collection[str], into: Sequence[str] | None) -> None:
         super().__init__()
-        self._whole, self._into = whole, into
+        self._whole = leaves
+        self._into = into
         self.failed = ""
 
     def is_leaf_module(self, m: nn.Module, module_qualified_name: str) -> bool:
-        """Whether it stays whole: torch's own modules, cut layers, those asked for, and those without a cut inside."""
+        """Return whether ``m`` is not traced: library layers, given leaves, and modules without a split point."""
         if self._into is not None and not any(name.startswith(f"{module_qualified_name}.") for name in self._into):
             return True
         if module_qualified_name in self._whole or type(m) in OPENED:
             return module_qualified_name in self._whole
-        ours = isinstance(m, Operator) or type(m).__module__.startswith(PARTITIONED_LAYERS)
-        return ours or super().is_leaf_module(m, module_qualified_name)
+        is_library_layer = isinstance(m, Operator) or type(m).__module__.startswith(PARTITIONED_LAYERS)
+        return is_library_layer or super().is_leaf_module(m, module_qualified_name)
 
     def call_module(self, m: nn.Module, forward: Any, args: Any, kwargs: Any) -> Any:
-        """Trace a module as torch does, but open torch's containers; notes the innermost module that fails."""
+        """Trace a call, substituting traceable transformer forwards, and record the innermost module that fails."""
         if type(m) in OPENED:
             forward = functools.partial(OPENED[type(m)], m)
         try:
@@ -106,22 +107,24 @@ class _Tracer(fx.Tracer):
 def _len_recorded() -> Iterator[None]:
     """Record ``len`` of a traced value as an operation.
 
-    Python accepts only a whole number from ``len``, which torch.fx does not have.
+    Python accepts only an integer from ``len``, which torch.fx does not have.
     """
-    plain = builtins.len
+    builtin_len = builtins.len
 
     def recorded_len(x: Any) -> Any:
-        return x.tracer.create_proxy("call_function", plain, (x,), {}) if isinstance(x, fx.Proxy) else plain(x)
+        return (
+            x.tracer.create_proxy("call_function", builtin_len, (x,), {}) if isinstance(x, fx.Proxy) else builtin_len(x)
+        )
 
     builtins.len = recorded_len
     try:
         yield
     finally:
-        builtins.len = plain
+        builtins.len = builtin_len
 
 
 def _difference(evaluating: fx.Graph, training: fx.Graph) -> tuple[str, str] | None:
-    """The first difference between two graphs of one model: the operation, and the module that contains it.
+    """Return the first difference between two graphs of one model: the operation, and the module that contains it.
 
     The module is "" for the model's own forward.
     """
@@ -159,13 +162,17 @@ class Traced(Parts):
     """The operations of a traced forward, in parts that each begin with a module's first operation."""
 
     def __init__(self, model: nn.Module, into: Sequence[str] | None = None) -> None:
-        """``into``: modules to cut before; the user's modules without one inside stay whole. None: all are opened."""
+        """Trace ``model``.
+
+        ``into`` names the modules to split before; modules that contain none of them stay leaves. None traces all.
+        """
         self.model = model
         graph, self.closed = trace(model, into)
         self._nodes = [n for n in graph.nodes if n.op not in ("placeholder", "output")]
         self._input = next(n for n in graph.nodes if n.op == "placeholder")
         self._output = next(n for n in graph.nodes if n.op == "output")
-        self.names, self.starts = [], {}
+        self.names = []
+        self.starts = {}
         self._first: list[int] = []  # the node with which each part begins
         for at, node in enumerate(self._nodes):
             self._begin(at, node)
@@ -187,33 +194,34 @@ class Traced(Parts):
             self._first.append(at)
 
     def module(self, lo: int, hi: int) -> nn.Module:
-        """A new graph of these parts, with the model's own modules."""
+        """Build a graph module of parts ``[lo, hi)``, which uses the model's own submodules."""
         start = self._first[lo]
         stop = self._first[hi] if hi < len(self) else len(self._nodes)
-        graph, copies = fx.Graph(), dict[fx.Node, fx.Node]()
+        graph = fx.Graph()
+        copies: dict[fx.Node, fx.Node] = {}
         received = self._live(start)
         value = graph.placeholder("value")
         for k, node in enumerate(received):
             copies[node] = value if len(received) == 1 else graph.call_function(operator.getitem, (value, k))
 
-        def take(node: fx.Node) -> fx.Node:
+        def copy_node(node: fx.Node) -> fx.Node:
             if node not in copies:  # fetched or computed again rather than handed over
                 assert _is_derived(node) or self._place[node] >= start
-                copies[node] = graph.node_copy(node, take)
+                copies[node] = graph.node_copy(node, copy_node)
             return copies[node]
 
         for node in self._nodes[start:stop]:
             if not _is_derived(node):  # derived nodes are added when another needs them
-                take(node)
+                copy_node(node)
         if stop == len(self._nodes):
-            graph.output(fx.map_arg(self._output.args[0], take))
+            graph.output(fx.map_arg(self._output.args[0], copy_node))
         else:
-            outputs = [take(node) for node in self._live(stop)]
+            outputs = [copy_node(node) for node in self._live(stop)]
             graph.output(outputs[0] if len(outputs) == 1 else tuple(outputs))
         return in_mode(fx.GraphModule(self.model, graph, type(self.model).__name__), self.model)
 
     def _live(self, at: int) -> list[fx.Node]:
-        """What is computed before node ``at`` and needed from there on, in order."""
+        """Return the nodes computed before index ``at`` and used from there on, in order."""
         if at == 0:
             return [self._input]
         needed: set[fx.Node] = set()
@@ -231,7 +239,7 @@ class Traced(Parts):
 
 
 def _is_derived(node: fx.Node) -> bool:
-    """Whether each stage computes it itself: a parameter or buffer, or a number that depends on shapes alone."""
+    """Return whether each stage computes ``node`` itself: a parameter, a buffer, or a function of shapes alone."""
     if node.op == "get_attr" or (node.op == "call_method" and node.target in ("size", "dim")):
         return True
     if node.op != "call_function":
