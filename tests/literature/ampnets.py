@@ -1,4 +1,4 @@
-"""What ranks of AMPNet tests do, and the same models in plain torch; a file of its own because workers import it."""
+"""Per-rank functions for the AMPNet tests and plain torch references, in a module that workers can import."""
 
 import copy
 import itertools
@@ -37,7 +37,7 @@ def no_chain(classes: int) -> nn.Module:
 
 
 def plain_list(model: Graph, inputs: dict[str, Tensor]) -> Tensor:
-    """The recurrence as one would write it, for one list."""
+    """Compute the recurrence for one list in plain torch."""
     linear = model.cell[0]
     h = model.start.state
     for t in range(int(inputs["length"][0])):
@@ -47,7 +47,7 @@ def plain_list(model: Graph, inputs: dict[str, Tensor]) -> Tensor:
 
 
 def plain_tree(model: Graph, inputs: dict[str, Tensor]) -> Tensor:
-    """The recursion as one would write it, for one tree."""
+    """Compute the recursion for one tree in plain torch."""
     tokens = {p: t for p, t in zip(inputs["place"][0].tolist(), inputs["token"][0], strict=True) if p}
     linear = model.cell.linear
 
@@ -80,13 +80,13 @@ def batch(model: str, n: int, seed: int = 0) -> tuple[Any, Tensor]:
 
 
 def build(model: str) -> nn.Module:
-    """The same everywhere; from a generator, since ranks that are threads share the global one."""
-    made = MODELS[model][0]().double()
+    """Build an identical model on every rank, with a local generator since threads share the global one."""
+    module = MODELS[model][0]().double()
     generator = torch.Generator().manual_seed(7)
     with torch.no_grad():
-        for p in made.parameters():
+        for p in module.parameters():
             p.copy_(torch.randn(p.shape, generator=generator, dtype=torch.float64) / 2)
-    return made
+    return module
 
 
 def optimizer(name: str, parameters: Any) -> torch.optim.Optimizer:
@@ -98,13 +98,13 @@ def optimizer(name: str, parameters: Any) -> torch.optim.Optimizer:
 def replica_of(
     comm: Communicator, model: nn.Module, strategy: AMPNet, sample: Any, loss: Any = F.cross_entropy, opt: str = "sgd"
 ) -> GraphReplica:
-    """As the training loop makes it."""
+    """Build this rank's replica as the training loop does."""
     comm.mesh = Mesh(pipeline=comm.size)
     graph = graph_of(model)
     place = place_nodes(graph, comm.size, sample)
     keep_nodes(model, graph, place, comm.rank)
-    made = optimizer(opt, model.parameters())
-    return GraphReplica(model, made, loss, comm, graph=graph, place=place, strategy=strategy, common=False)
+    local_optimizer = optimizer(opt, model.parameters())
+    return GraphReplica(model, local_optimizer, loss, comm, graph=graph, place=place, strategy=strategy, common=False)
 
 
 def instances(x: Any, y: Tensor, samples: int) -> list[tuple[Any, Tensor]]:
@@ -112,13 +112,13 @@ def instances(x: Any, y: Tensor, samples: int) -> list[tuple[Any, Tensor]]:
 
 
 def differences(model: nn.Module, other: nn.Module) -> float:
-    """The largest difference of any parameter that is here."""
+    """Return the largest difference of any parameter on this rank."""
     theirs = dict(other.named_parameters())
     return max(float((p - theirs[name]).detach().abs().max()) for name, p in model.named_parameters())
 
 
 def sequential_difference(comm: Communicator, name: str, samples: int, opt: str) -> list[float]:
-    """With one active key, against torch: instance after instance. The largest difference, and of the loss."""
+    """Train with one active key; return the largest parameter and loss differences from SGD on each instance."""
     model = build(name)
     plain, forward = copy.deepcopy(model), MODELS[name][1]
     theirs = optimizer(opt, plain.parameters())
@@ -126,25 +126,25 @@ def sequential_difference(comm: Communicator, name: str, samples: int, opt: str)
     strategy = AMPNet(max_active_keys=1, samples=samples)
     replica = replica_of(comm, model, strategy, first, opt=opt)
     worker = strategy.start(replica, comm)
-    apart = 0.0
+    loss_difference = 0.0
     for seed in range(2):
         x, y = batch(name, 7, seed)
         loss = worker.step(Batch(x, y, 7))
         total = 0.0
         for inputs, target in instances(x, y, samples):
             theirs.zero_grad()
-            found = F.cross_entropy(forward(plain, inputs), target)
-            found.backward()
+            instance_loss = F.cross_entropy(forward(plain, inputs), target)
+            instance_loss.backward()
             theirs.step()
-            total += found.item() * len(target)
-        apart = max(apart, abs(float(loss) - total / 7))
+            total += instance_loss.item() * len(target)
+        loss_difference = max(loss_difference, abs(float(loss) - total / 7))
         assert set(replica.runtime.staleness) <= {0}
     assert replica.runtime.peak_active == (1 if comm.rank == 0 else 0)
-    return [differences(model, plain), apart]
+    return [differences(model, plain), loss_difference]
 
 
 def gradient_difference(comm: Communicator, name: str, max_active_keys: int) -> float:
-    """Gathered over a batch without an update, against autograd on the same model in plain torch."""
+    """Return the largest difference between gradients accumulated without an update and autograd's."""
     model = build(name)
     plain, forward = copy.deepcopy(model), MODELS[name][1]
     first, _ = batch(name, 1)
@@ -162,7 +162,7 @@ def gradient_difference(comm: Communicator, name: str, max_active_keys: int) -> 
 
 
 def relaxed(comm: Communicator, name: str, max_active_keys: int, frequency: int) -> dict[str, Any]:
-    """Some steps with many keys: what is logged, and how far the answers are from the model put together."""
+    """Train two steps with several active keys; return the logs, outputs, parameters and traffic."""
     model = build(name)
     before = {purpose: comm.counters.sent_B(purpose) for purpose in ("cut", "step")}  # of tests before this one
     first, _ = batch(name, 1)
@@ -177,13 +177,13 @@ def relaxed(comm: Communicator, name: str, max_active_keys: int, frequency: int)
     x, _ = batch(name, 5, 9)
     model.eval()
     with torch.no_grad():
-        answers = replica.answering(x)
+        outputs = replica.answering(x)
     return {
         "updates": [list(u) for u in runtime.updates],
         "left": [n.gathered for n in runtime.learning.values()],
         "visits": [len(n.visits) for n in runtime.learning.values()],
         "peak": runtime.peak_active,
-        "answers": answers,
+        "answers": outputs,
         "parameters": {n: p.detach().clone() for n, p in model.named_parameters()},
         "sent_B": comm.counters.sent_B("cut") - before["cut"],
         "step_B": comm.counters.sent_B("step") - before["step"],
@@ -191,7 +191,7 @@ def relaxed(comm: Communicator, name: str, max_active_keys: int, frequency: int)
 
 
 def not_finite(comm: Communicator) -> str:
-    """One instance's loss is not finite: all ranks say so, and no parameter is spoilt."""
+    """Make one instance's loss infinite; check that parameters stay finite, and return the error's name."""
     model = build("chain")
     x, y = batch("chain", 8)
     x[3] = float("inf")
@@ -205,7 +205,7 @@ def not_finite(comm: Communicator) -> str:
 
 
 def a_rank_does_not_come(comm: Communicator) -> str:
-    """Rank 1 takes no part in the second batch."""
+    """Return the error that rank 0 gets when rank 1 skips the second batch."""
     model = build("chain")
     x, y = batch("chain", 4)
     replica = replica_of(comm, model, AMPNet(2), x[:1])
@@ -224,16 +224,16 @@ def a_rank_does_not_come(comm: Communicator) -> str:
 
 
 def resumed_difference(comm: Communicator) -> float:
-    """Half of a run, its state, the other half in a new worker: as without the break, gathered gradients included."""
+    """Return the largest parameter difference that a resume causes, with gradients accumulated across it."""
     ends = []
-    for breaks in (False, True):
+    for resumes in (False, True):
         model = build("list")
         first, _ = batch("list", 1)
         strategy = AMPNet(max_active_keys=1, min_update_frequency=4)
         replica = replica_of(comm, model, strategy, first, opt="momentum")
         worker = strategy.start(replica, comm)
         worker.step(Batch(*batch("list", 7, 0), 7))
-        if breaks:
+        if resumes:
             state, moments = worker.state_dict(), replica.optimizer_state()
             assert any(gathered for _, gathered, _ in state["gathered"].values())
             kept = {n: p.detach().clone() for n, p in model.named_parameters()}

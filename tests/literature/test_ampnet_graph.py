@@ -1,4 +1,4 @@
-"""A graph that does not hold together is refused; states have a way back; what has gone forward comes back."""
+"""Invalid graphs are rejected, state updates are invertible, and every forward message gets its gradient back."""
 
 import itertools
 
@@ -44,14 +44,14 @@ STATES = st.builds(
 )
 
 
-def nodes(**changes):
-    made = {
+def make_nodes(**changes):
+    defaults = {
         "x": Source(whole_input),
         "a": Transform(nn.Linear(4, 3)),
         "b": Transform(nn.Linear(3, 2)),
         "loss": Loss(),
     }
-    return made | changes
+    return defaults | changes
 
 
 EDGES = ["x -> a", "a -> b", "b -> loss"]
@@ -61,7 +61,7 @@ EDGES = ["x -> a", "a -> b", "b -> loss"]
 
 
 @given(STATES, NAMES, st.integers(-3, 3))
-def test_a_change_of_state_and_its_inverse_cancel(state, name, by):
+def test_state_update_and_its_inverse_cancel(state, name, by):
     if name in state:
         assert Add(name, by).inverse(Add(name, by)(state)) == state
         with pytest.raises(BadInput, match="already has"):
@@ -72,7 +72,7 @@ def test_a_change_of_state_and_its_inverse_cancel(state, name, by):
 
 
 @given(STATES, st.dictionaries(NAMES, st.integers(-5, 5)))
-def test_a_state_is_its_key_and_counters_in_whatever_order(state, counters):
+def test_state_equality_ignores_counter_order(state, counters):
     forth, back = State(state.key), State(state.key)
     for name, value in counters.items():
         forth = forth.put(**{name: value})
@@ -83,44 +83,44 @@ def test_a_state_is_its_key_and_counters_in_whatever_order(state, counters):
     assert all(forth[name] == value for name, value in counters.items())
 
 
-def test_an_inverse_that_is_none_is_found_out():
+def test_wrong_inverse_is_rejected():
     wrong = Isu(Add("t"), inverse=Add("t"))
     with pytest.raises(BadInput, match="inverse"):
         wrong.forward(0, Message((), State.of(0, t=0)), Store())
 
 
-def tensors(n, width, *, wants=True):
-    return tuple(torch.randn(2, width, dtype=torch.float64).requires_grad_(wants) for _ in range(n))
+def make_tensors(n, width, *, requires_grad=True):
+    return tuple(torch.randn(2, width, dtype=torch.float64).requires_grad_(requires_grad) for _ in range(n))
 
 
 #: Nodes with what comes to each of their in ports.
 STRUCTURAL = {
-    "cond": (Cond(lambda s: s["t"] % 3, 3), [tensors(1, 4)]),
-    "phi": (Phi(2), [tensors(1, 4), tensors(2, 3)]),
-    "isu": (Isu(Add("t", 2)), [tensors(1, 4)]),
-    "isu that remembers": (Isu(Drop("t")), [tensors(1, 4)]),
-    "concat": (Concat(2, dim=-1), [tensors(1, 4), tensors(1, 3)]),
-    "concat side by side": (Concat(2), [tensors(1, 4), tensors(2, 3)]),
-    "split": (Split((1, 3), dim=-1), [tensors(1, 4)]),
-    "split of tensors": (Split((1, 2)), [tensors(3, 4)]),
-    "broadcast": (Broadcast(3), [tensors(2, 4)]),
-    "ungroup": (Ungroup(lambda s, p: [s.put(i=i) for i in range(2)]), [tensors(2, 4)]),
-    "flatmap": (Flatmap(lambda s, p: [s.put(i=i) for i in range(3)]), [tensors(1, 4)]),
-    "transform": (Transform(nn.Linear(4, 3).double()), [tensors(1, 4)]),
+    "cond": (Cond(lambda s: s["t"] % 3, 3), [make_tensors(1, 4)]),
+    "phi": (Phi(2), [make_tensors(1, 4), make_tensors(2, 3)]),
+    "isu": (Isu(Add("t", 2)), [make_tensors(1, 4)]),
+    "isu that remembers": (Isu(Drop("t")), [make_tensors(1, 4)]),
+    "concat": (Concat(2, dim=-1), [make_tensors(1, 4), make_tensors(1, 3)]),
+    "concat side by side": (Concat(2), [make_tensors(1, 4), make_tensors(2, 3)]),
+    "split": (Split((1, 3), dim=-1), [make_tensors(1, 4)]),
+    "split of tensors": (Split((1, 2)), [make_tensors(3, 4)]),
+    "broadcast": (Broadcast(3), [make_tensors(2, 4)]),
+    "ungroup": (Ungroup(lambda s, p: [s.put(i=i) for i in range(2)]), [make_tensors(2, 4)]),
+    "flatmap": (Flatmap(lambda s, p: [s.put(i=i) for i in range(3)]), [make_tensors(1, 4)]),
+    "transform": (Transform(nn.Linear(4, 3).double()), [make_tensors(1, 4)]),
 }
 
 
 @pytest.mark.parametrize("name", STRUCTURAL)
-def test_what_has_gone_forward_comes_back_with_autograds_gradient(name):
+def test_node_backward_matches_autograd(name):
     """Same ports and states, nothing is left in the store, and the gradient is that of the node as torch sees it."""
-    node, come = STRUCTURAL[name]
-    states = [State.of(3, t=4 + (i if name == "phi" else 0)) for i in range(len(come))]
+    node, payloads = STRUCTURAL[name]
+    states = [State.of(3, t=4 + (i if name == "phi" else 0)) for i in range(len(payloads))]
     weight = lambda x: torch.arange(1.0, 1 + x.numel(), dtype=torch.float64).view(x.shape)  # noqa: E731
     with torch.no_grad():
         store = Store()
         leaving = [
             sent
-            for port, payload in enumerate(come)
+            for port, payload in enumerate(payloads)
             for sent in node.forward(port, Message(payload, states[port]), store)
         ]
         back = [
@@ -131,9 +131,9 @@ def test_what_has_gone_forward_comes_back_with_autograds_gradient(name):
     assert store.empty
     assert sorted((port, str(m.state)) for port, m in back) == [(i, str(s)) for i, s in enumerate(states)]
     plain = Store(learning=False)
-    seen = [s for i, p in enumerate(come) for s in node.forward(i, Message(p, states[i]), plain)]
+    seen = [s for i, p in enumerate(payloads) for s in node.forward(i, Message(p, states[i]), plain)]
     total = sum((x * weight(x)).sum() for _, message in seen for x in message.payload)
-    theirs = torch.autograd.grad(total, [x for payload in come for x in payload])
+    theirs = torch.autograd.grad(total, [x for payload in payloads for x in payload])
     ours = [g for _, m in sorted(back, key=lambda sent: sent[0]) for g in m.payload]
     for a, b in zip(ours, theirs, strict=True):
         torch.testing.assert_close(a, b, rtol=1e-12, atol=1e-12)
@@ -152,10 +152,10 @@ def test_a_group_gives_each_message_its_part_back():
     assert store.empty
 
 
-def test_no_gradient_stays_none():
+def test_missing_gradient_stays_none():
     store = Store()
     with torch.no_grad():
-        Broadcast(2).forward(0, Message(tensors(1, 2), State(0)), store)
+        Broadcast(2).forward(0, Message(make_tensors(1, 2), State(0)), store)
         Broadcast(2).backward(0, Message((None,), State(0)), store)
         ((_, back),) = Broadcast(2).backward(1, Message((None,), State(0)), store)
     assert back.payload == (None,)
@@ -164,32 +164,32 @@ def test_no_gradient_stays_none():
 # -- graphs ------------------------------------------------------------------------------------------------------------
 
 BAD = {
-    "no such node": (nodes(), [*EDGES, "a -> c"], "no node named 'c'"),
-    "no arrow": (nodes(), ["x a"], "the form is 'a -> b'"),
-    "no such port": (nodes(), [*EDGES, "a.1 -> b.1"], "a has no out port 1; b has no in port 1"),
-    "a port is a number": (nodes(), ["x.y -> a"], "a port is a number"),
-    "dangling": (nodes(), EDGES[:2], "out port 0 of b has no edge; in port 0 of loss has no edge"),
-    "twice": (nodes(), [*EDGES, "x -> b"], "out port 0 of x has 2 edges instead of one"),
-    "no source": (nodes(x=Transform(nn.Identity())), EDGES, "it has no source"),
+    "no such node": (make_nodes(), [*EDGES, "a -> c"], "no node named 'c'"),
+    "no arrow": (make_nodes(), ["x a"], "the form is 'a -> b'"),
+    "no such port": (make_nodes(), [*EDGES, "a.1 -> b.1"], "a has no out port 1; b has no in port 1"),
+    "a port is a number": (make_nodes(), ["x.y -> a"], "a port is a number"),
+    "dangling": (make_nodes(), EDGES[:2], "out port 0 of b has no edge; in port 0 of loss has no edge"),
+    "twice": (make_nodes(), [*EDGES, "x -> b"], "out port 0 of x has 2 edges instead of one"),
+    "no source": (make_nodes(x=Transform(nn.Identity())), EDGES, "it has no source"),
     "two losses": (
-        nodes(both=Broadcast(2), other=Loss()),
+        make_nodes(both=Broadcast(2), other=Loss()),
         ["x -> a", "a -> b", "b -> both", "both.0 -> loss", "both.1 -> other"],
         "it has 2 losses instead of one",
     ),
     "a loop that never changes": (
-        nodes(join=Phi(2), more=Cond(lambda s: 0), b=Transform(nn.Linear(3, 3))),
+        make_nodes(join=Phi(2), more=Cond(lambda s: 0), b=Transform(nn.Linear(3, 3))),
         ["x -> a", "a -> join.0", "join -> b", "b -> more", "more.1 -> join.1", "more.0 -> loss"],
         "a cycle among .*join.* has no node that changes the state",
     ),
-    "features": (nodes(b=Transform(nn.Linear(4, 2))), EDGES, "b takes 4 features and is sent 3"),
+    "features": (make_nodes(b=Transform(nn.Linear(4, 2))), EDGES, "b takes 4 features and is sent 3"),
     "features of branches": (
-        nodes(way=Cond(lambda s: 0), c=Transform(nn.Linear(4, 5)), join=Phi(2)),
+        make_nodes(way=Cond(lambda s: 0), c=Transform(nn.Linear(4, 5)), join=Phi(2)),
         ["x -> way", "way.0 -> a", "way.1 -> c", "a -> join.0", "c -> join.1", "join -> b", "b -> loss"],
         "joins branches of 3 and 5 features",
     ),
-    "a name": (nodes() | {"a.b": Broadcast(1)}, EDGES, "a name must be a Python identifier"),
+    "a name": (make_nodes() | {"a.b": Broadcast(1)}, EDGES, "a name must be a Python identifier"),
     "a name of the module's own": (
-        nodes() | {"forward": Transform(nn.Identity())},
+        make_nodes() | {"forward": Transform(nn.Identity())},
         EDGES,
         "no attribute that a Graph already has",
     ),
@@ -197,66 +197,66 @@ BAD = {
 
 
 @pytest.mark.parametrize("case", BAD)
-def test_a_graph_that_does_not_hold_together_is_refused(case):
-    made, edges, message = BAD[case]
+def test_invalid_graph_is_rejected(case):
+    graph_nodes, edges, message = BAD[case]
     with pytest.raises(BadInput, match=message):
-        Graph(made, edges)
+        Graph(graph_nodes, edges)
 
 
-def test_two_nodes_do_not_share_a_parameter():
+def test_shared_parameter_is_rejected():
     shared = nn.Linear(4, 4)
     with pytest.raises(BadInput, match="a and b share a parameter"):
-        Graph(nodes(a=Transform(shared), b=Transform(shared)), EDGES)
+        Graph(make_nodes(a=Transform(shared), b=Transform(shared)), EDGES)
 
 
-def test_an_island_is_found():
+def test_unreachable_nodes_are_rejected():
     island = {"join": Phi(1), "count": Isu(Add("t"))}
     with pytest.raises(BadInput, match="no source leads to join; no source leads to count"):
-        Graph(nodes(**island), [*EDGES, "join -> count", "count -> join"])
+        Graph(make_nodes(**island), [*EDGES, "join -> count", "count -> join"])
 
 
 @given(st.permutations(range(len(EDGES))), st.sets(st.integers(0, len(EDGES) - 1)))
-def test_a_graph_is_whole_whatever_the_order_of_its_edges_and_not_without_one(order, missing):
+def test_edge_order_is_free_and_missing_edges_are_rejected(order, missing):
     edges = [EDGES[i] for i in order if i not in missing]
     if not missing:
-        assert [str(e) for e in Graph(nodes(), edges).edges] == edges
+        assert [str(e) for e in Graph(make_nodes(), edges).edges] == edges
         return
     with pytest.raises(BadInput, match="has no edge"):
-        Graph(nodes(), edges)
+        Graph(make_nodes(), edges)
 
 
 @given(st.lists(st.integers(1, 4), min_size=1, max_size=5), st.integers(0, 3))
-def test_features_fit_along_a_chain_or_are_refused(widths, gives):
+def test_feature_mismatch_along_a_chain_is_rejected(widths, broken_layer):
     """Each layer takes what the one before gives, but perhaps for one."""
     sizes = [(a, b) for a, b in itertools.pairwise([2, *widths, 3])]
-    at = min(gives, len(sizes) - 1)
+    at = min(broken_layer, len(sizes) - 1)
     broken = [(a + (i == at and i > 0), b) for i, (a, b) in enumerate(sizes)]
     for layers, fits in ((sizes, True), (broken, at == 0)):
-        made = nn.Sequential(*(nn.Linear(a, b) for a, b in layers))
+        model = nn.Sequential(*(nn.Linear(a, b) for a, b in layers))
         if fits:
-            assert len(graph_of(made).learners) == len(layers)
+            assert len(graph_of(model).learners) == len(layers)
         else:
             with pytest.raises(BadInput, match="features and is sent"):
-                graph_of(made)
+                graph_of(model)
 
 
 def test_a_printed_graph_names_nodes_and_edges():
-    made = str(Graph(nodes(), EDGES))
-    assert "a: Transform(Linear, 15 parameters)" in made
-    assert all(edge in made for edge in EDGES)
+    text = str(Graph(make_nodes(), EDGES))
+    assert "a: Transform(Linear, 15 parameters)" in text
+    assert all(edge in text for edge in EDGES)
 
 
-def test_an_unknown_node_is_answered_with_the_nearest():
+def test_unknown_node_error_suggests_the_nearest_name():
     with pytest.raises(UnknownName, match="Did you mean 'loss'"):
-        Graph(nodes(), ["x -> los"])
+        Graph(make_nodes(), ["x -> los"])
 
 
-def test_what_is_no_chain_and_no_graph_is_refused():
+def test_model_that_is_neither_graph_nor_sequential_is_rejected():
     with pytest.raises(BadInput, match="must be an ampnet Graph or a plain"):
         graph_of(nn.Linear(2, 2))
 
 
-def test_a_module_that_comes_again_in_a_chain_is_there_again():
+def test_repeated_module_in_a_sequential_is_kept():
     act, tied, x = nn.Tanh(), nn.Linear(4, 4), torch.randn(3, 4)
     model = nn.Sequential(nn.Linear(4, 4), act, nn.Linear(4, 4), act, nn.Linear(4, 2))
     graph = graph_of(model)
@@ -266,7 +266,7 @@ def test_a_module_that_comes_again_in_a_chain_is_there_again():
         graph_of(nn.Sequential(tied, act, tied, nn.Linear(4, 2)))
 
 
-def test_batch_norm_wants_two_samples_in_every_instance():
+def test_batch_norm_needs_two_samples_in_every_instance():
     model = nn.Sequential(nn.Linear(4, 4), nn.BatchNorm1d(4), nn.Linear(4, 2))
     check_norms(graph_of(model), 8, {24, 6})
     check_norms(graph_of(nn.Sequential(nn.Linear(4, 2))), 1, {24})
@@ -282,8 +282,8 @@ def test_batch_norm_wants_two_samples_in_every_instance():
 
 
 @given(st.lists(st.tuples(st.integers(1, 9), st.integers(0, 4)), min_size=1, max_size=6), st.integers(1, 6))
-def test_runs_are_the_best_there_are(costs_and_messages, ranks):
-    """Whatever messages go between neighbours, and between the first and the last."""
+def test_placement_matches_exhaustive_search(costs_and_messages, ranks):
+    """Whatever messages go between neighbors, and between the first and the last."""
     n = len(costs_and_messages)
     if ranks > n:
         return
@@ -292,22 +292,22 @@ def test_runs_are_the_best_there_are(costs_and_messages, ranks):
     for i, (_, messages) in enumerate(costs_and_messages):
         between[i][(i + 1) % n] = between[(i + 1) % n][i] = messages
 
-    def dearest(blocks):
+    def max_run_cost(blocks):
         at = [k for k, (lo, hi) in enumerate(blocks) for _ in range(lo, hi)]
         spent = [0] * len(blocks)
         for i in range(n):
             spent[at[i]] += costs[i] + sum(between[i][j] for j in range(n) if at[j] != at[i])
         return max(spent)
 
-    found = _balance(costs, between, [True] * n, ranks)
-    assert [i for lo, hi in found for i in range(lo, hi)] == list(range(n))
+    runs = _balance(costs, between, [True] * n, ranks)
+    assert [i for lo, hi in runs for i in range(lo, hi)] == list(range(n))
     cuts = itertools.combinations(range(1, n), ranks - 1)
-    assert dearest(found) == min(dearest(list(itertools.pairwise((0, *c, n)))) for c in cuts)
+    assert max_run_cost(runs) == min(max_run_cost(list(itertools.pairwise((0, *c, n)))) for c in cuts)
 
 
 @pytest.mark.parametrize("name", ampnets.MODELS)
 @pytest.mark.parametrize("ranks", [1, 2, 3])
-def test_every_rank_owns_something_that_learns(name, ranks):
+def test_every_rank_owns_a_trainable_node(name, ranks):
     graph = graph_of(ampnets.build(name))
     place = place_nodes(graph, ranks, ampnets.batch(name, 1)[0])
     assert set(place) == set(graph.nodes)
@@ -318,7 +318,7 @@ def test_every_rank_owns_something_that_learns(name, ranks):
 
 
 @given(st.integers(1, 4), st.integers(1, 4), st.randoms(use_true_random=False))
-def test_no_visit_is_staler_than_allowed_whatever_the_order(keys, frequency, random):
+def test_staleness_is_bounded_in_any_message_order(keys, frequency, random):
     """Visits of instances that begin, loop and come back in any order, some of them very late."""
     node = Learning("a", keys, frequency)
     ahead = [State.of(key, t=t) for key in range(8) for t in range(random.randint(1, 3))]
@@ -347,9 +347,9 @@ def test_a_list_is_reduced_to_a_digit(operator, digits):
     assert 0 <= reduced(operator, digits) <= 9
 
 
-def test_lists_are_what_their_generator_says():
-    made = list_reduction(samples=50, test=5, longest=6, seed=3)
-    inputs, target = made.train.rows(torch.arange(50))
+def test_list_reduction_targets_match_the_lists():
+    data = list_reduction(samples=50, test=5, longest=6, seed=3)
+    inputs, target = data.train.rows(torch.arange(50))
     for token, length, digit in zip(inputs["token"].tolist(), inputs["length"].tolist(), target.tolist(), strict=True):
         assert 2 <= length <= 6
         assert not any(token[length:])
@@ -358,7 +358,7 @@ def test_lists_are_what_their_generator_says():
     assert [reduced(op, [7, 2, 3]) for op in range(4)] == [4, 5, 8, 3]
 
 
-def test_trees_are_what_their_generator_says():
+def test_boolean_tree_targets_match_the_trees():
     inputs, target = boolean_trees(samples=50, test=5, leaves=6, seed=3).train.rows(torch.arange(50))
     for token, place, answer in zip(inputs["token"].tolist(), inputs["place"].tolist(), target.tolist(), strict=True):
         tokens = {p: t for t, p in zip(token, place, strict=True) if p}

@@ -1,4 +1,4 @@
-"""Cannon's algorithm: blocks meet where they are multiplied, for a layer's three products."""
+"""Cannon's algorithm for a layer's three products: skews, results and traffic."""
 
 import pytest
 import torch
@@ -17,7 +17,7 @@ grids = st.integers(1, 5).flatmap(lambda q: st.tuples(st.just(q), st.integers(0,
 
 @given(grid=grids, transposed=st.booleans())
 @pytest.mark.parametrize("skew", [skew_left, skew_right])
-def test_what_goes_somewhere_is_what_that_rank_waits_for(skew, grid, transposed):
+def test_skew_destinations_and_sources_are_consistent(skew, grid, transposed):
     q, i, j = grid
     to, frm = skew(i, j, q, transposed=transposed)
     assert skew(*to, q, transposed=transposed).frm == (i, j)
@@ -25,7 +25,7 @@ def test_what_goes_somewhere_is_what_that_rank_waits_for(skew, grid, transposed)
 
 
 @given(grid=grids)
-def test_the_blocks_that_meet_first_have_their_inner_index_in_common(grid):
+def test_skewed_blocks_share_their_inner_index(grid):
     q, i, j = grid
     inner = (i + j) % q
     assert skew_left(i, j, q).frm == (i, inner)
@@ -45,14 +45,14 @@ def test_only_the_first_row_and_column_stay_in_a_skew(q, m, k, n):
 @pytest.mark.parametrize("sizes", [(6, 6, 6), (7, 5, 4), (3, 8, 2)])
 @pytest.mark.parametrize("q", [2, 3])
 @pytest.mark.parametrize("transposed", [(False, False), (True, False), (False, True), (True, True)])
-def test_a_product_equals_the_dense_one_and_sends_what_the_closed_form_says(sizes, q, transposed):
+def test_product_matches_dense_result_and_closed_form_traffic(sizes, q, transposed):
     m, k, n = sizes
     left, right = samples(m, k), samples(k, n)
 
     def run(comm):
         grid = Grid(comm, q)
 
-        def stored(whole, is_transposed):  # as the rank has it, filled up, and then turned
+        def get_stored_block(whole, is_transposed):  # as the rank has it, padded, and then transposed
             whole = whole.t() if is_transposed else whole
             rows, columns = (-(-size // q) for size in whole.shape)
             i, j = grid.place
@@ -60,8 +60,10 @@ def test_a_product_equals_the_dense_one_and_sends_what_the_closed_form_says(size
             block = grid.pad(part, *whole.shape)
             return block.t().contiguous() if is_transposed else block
 
-        got = grid.multiply(stored(left, transposed[0]), stored(right, transposed[1]), transposed=transposed)
-        return grid.place, got, comm.counters.sent_B("cut")
+        product = grid.multiply(
+            get_stored_block(left, transposed[0]), get_stored_block(right, transposed[1]), transposed=transposed
+        )
+        return grid.place, product, comm.counters.sent_B("cut")
 
     rows, columns = -(-m // q), -(-n // q)
     for (i, j), block, sent_B in SimulatedWorld(q * q).run(run):
@@ -77,13 +79,13 @@ def test_a_grid_equals_the_whole_network(size, rows):
 
 
 def test_each_rank_has_a_block_of_each_weight():
-    found = agree(perceptron(6, 8, 4), samples(4, 6), "cannon", 4)
-    assert [tuple(mine[1].weight.shape) for _, mine in found] == [(4, 3)] * 4
-    assert all(blocks.keys() == {"1.weight", "3.weight"} for blocks, _ in found), "biases are whole"
+    results = agree(perceptron(6, 8, 4), samples(4, 6), "cannon", 4)
+    assert [tuple(local[1].weight.shape) for _, local in results] == [(4, 3)] * 4
+    assert all(blocks.keys() == {"1.weight", "3.weight"} for blocks, _ in results), "biases are whole"
 
 
 @pytest.mark.parametrize("size", [4, 9])
-def test_bytes_are_those_of_the_closed_form(size):
+def test_traffic_matches_the_closed_form(size):
     sizes, rows, q = (11, 13, 9), 7, {4: 2, 9: 3}[size]
     for rank, (forward, backward) in enumerate(sent(perceptron(*sizes), samples(rows, 11), "cannon", size)):
         place = divmod(rank, q)
@@ -99,16 +101,16 @@ def test_bytes_are_those_of_the_closed_form(size):
 
 @pytest.mark.parametrize(("data", "tensor"), [(1, 4), (2, 4)])
 @pytest.mark.parametrize("clip", [None, 0.05])
-def test_some_steps_end_where_those_of_one_worker_do(data, tensor, clip):
+def test_training_matches_one_worker(data, tensor, clip):
     trains_alike("cannon", perceptron(6, 7, 8, 5), samples(10, 6), samples(10, 5), data=data, tensor=tensor, clip=clip)
 
 
 @pytest.mark.parametrize(("size", "fits"), [(2, "tensor=1 or tensor=4"), (6, "tensor=4 or tensor=9")])
-def test_ranks_that_are_no_square_are_refused_with_what_would_fit(size, fits):
+def test_non_square_rank_count_is_rejected_with_alternatives(size, fits):
     with pytest.raises(BadInput, match=fits):
         rehearsed(perceptron(6, 8, 4), "cannon", size, samples(1, 6))
 
 
-def test_layers_narrower_than_the_grid_are_refused():
+def test_layers_narrower_than_the_grid_are_rejected():
     with pytest.raises(BadInput, match="1 has 2 inputs"):
         rehearsed(perceptron(2, 8, 4), "cannon", 9, samples(1, 2))

@@ -1,4 +1,4 @@
-"""Published formulas against the papers' own numbers, their limits, and what ranks that follow them do."""
+"""Published formulas against their papers' numbers, their limiting cases, and simulated ranks."""
 
 import itertools
 import math
@@ -58,25 +58,25 @@ def test_every_formula_names_its_paper(name):
         (thakur.binomial_reduce_s, {2: (1, 1, 1), 3: (2, 2, 2), 8: (3, 3, 3)}),
     ],
 )
-def test_a_formula_counts_what_ranks_do(formula, expected):
+def test_collective_formulas_match_simulated_counts(formula, expected):
     """Messages in a row, and the parts of the vector sent and added in them, from playing the ranks one by one."""
     for size, counts in expected.items():
         assert [formula(1.0, size, hop) for hop in (MESSAGES, BYTES, ADDED)] == pytest.approx(counts, rel=1e-12)
 
 
 @given(sizes, ranks)
-def test_the_quickest_all_reduce_is_none_of_the_slower(size_B, p):
+def test_default_all_reduce_is_the_fastest_algorithm(size_B, p):
     best = thakur.all_reduce_s(size_B, p, HOP)
     assert all(best <= thakur.all_reduce_s(size_B, p, HOP, algorithm=name) for name in thakur.ALL_REDUCES)
 
 
-def test_small_vectors_take_few_messages_and_large_ones_few_bytes():
-    quickest = [min(thakur.ALL_REDUCES, key=lambda a: thakur.all_reduce_s(n, 16, HOP, algorithm=a)) for n in (8, 1e9)]
-    assert quickest[0] == "recursive_doubling"
-    assert quickest[1] != "recursive_doubling"
+def test_recursive_doubling_wins_only_for_small_vectors():
+    fastest = [min(thakur.ALL_REDUCES, key=lambda a: thakur.all_reduce_s(n, 16, HOP, algorithm=a)) for n in (8, 1e9)]
+    assert fastest[0] == "recursive_doubling"
+    assert fastest[1] != "recursive_doubling"
 
 
-def test_one_rank_costs_nothing_and_an_unknown_algorithm_is_refused():
+def test_one_rank_is_free_and_unknown_algorithm_is_rejected():
     assert thakur.all_reduce_s(1e6, 1, HOP) == 0
     with pytest.raises(UnknownName, match="rabenseifner"):
         thakur.all_reduce_s(1e6, 2, HOP, algorithm="rabenseifer")
@@ -88,7 +88,7 @@ def test_a_reduce_scatter_and_a_gather_are_an_all_reduce(size_B, p):
     assert halves == pytest.approx(thakur.ring_all_reduce_s(size_B, p, HOP), rel=1e-12)
 
 
-def test_the_other_collectives_of_the_paper():
+def test_bruck_pairwise_and_scatter_gather_costs():
     assert thakur.bruck_all_gather_s(6.0, 6, MESSAGES) == 3
     assert thakur.bruck_all_gather_s(6.0, 6, BYTES) == 5
     assert thakur.pairwise_all_to_all_s(8.0, 8, Hop(1, 1)) == 7 + 7
@@ -123,11 +123,11 @@ def test_the_outer_link_carries_the_least():
 @given(st.integers(1, 64), st.floats(1e8, 1e11), st.floats(1e8, 1e11))
 def test_with_enough_servers_the_workers_own_port_is_the_bound(workers, worker_Bps, server_Bps):
     servers = parameter_server.enough_servers(workers, worker_Bps=worker_Bps, server_Bps=server_Bps)
-    took = parameter_server.exchange_s(1e8, workers, servers, worker_Bps=worker_Bps, server_Bps=server_Bps)
-    assert took == pytest.approx(2e8 / worker_Bps, rel=1e-9)
+    seconds = parameter_server.exchange_s(1e8, workers, servers, worker_Bps=worker_Bps, server_Bps=server_Bps)
+    assert seconds == pytest.approx(2e8 / worker_Bps, rel=1e-9)
     if servers > 1:
         less = parameter_server.exchange_s(1e8, workers, servers - 1, worker_Bps=worker_Bps, server_Bps=server_Bps)
-        assert less >= took * (1 - 1e-9)
+        assert less >= seconds * (1 - 1e-9)
 
 
 # -- Paleo -------------------------------------------------------------------------------------------------------------
@@ -141,7 +141,7 @@ def test_a_layer_reads_computes_and_writes_one_after_the_other():
 
 
 @pytest.mark.parametrize(("scheme", "times"), [("one_to_all", 14), ("tree", 6), ("butterfly", 3)])
-def test_the_three_exchanges_of_the_paper(scheme, times):
+def test_paleo_exchange_schemes(scheme, times):
     assert paleo.exchange_s(2.5e9, 8, GPU, scheme=scheme) == times
     assert paleo.exchange_s(2.5e9, 1, GPU, scheme=scheme) == 0
 
@@ -154,12 +154,12 @@ def test_a_step_is_its_layers_and_the_exchange():
 
 def test_hybrid_parallelism_exchanges_no_dense_weights():
     conv, dense = LAYERS[:1], LAYERS[1:]
-    took = paleo.hybrid_step_s(conv, dense, 0.0, 0.0, 4, GPU)
-    assert took == pytest.approx(paleo.layer_s(conv[0], GPU) + paleo.layer_s(dense[0], GPU) / 4, rel=1e-12)
+    seconds = paleo.hybrid_step_s(conv, dense, 0.0, 0.0, 4, GPU)
+    assert seconds == pytest.approx(paleo.layer_s(conv[0], GPU) + paleo.layer_s(dense[0], GPU) / 4, rel=1e-12)
 
 
 @given(st.floats(0.05, 1.0))
-def test_the_platform_percent_is_found_again(percent):
+def test_percent_of_peak_is_recovered_from_timings(percent):
     real = paleo.Platform(GPU.peak_flops_per_s, GPU.memory_Bps, percent_of_peak=percent)
     pairs = [(paleo.layer_s(x, GPU), paleo.layer_s(x, real)) for x in LAYERS]
     assert paleo.percent_of_peak(pairs) == pytest.approx(percent, rel=1e-12)
@@ -168,7 +168,7 @@ def test_the_platform_percent_is_found_again(percent):
 # -- roofline, Winograd ------------------------------------------------------------------------------------------------
 
 
-def test_the_roof_has_its_ridge_where_both_bounds_meet():
+def test_roofline_bounds_are_equal_at_the_ridge():
     machine = {"peak_flops_per_s": 10.6e12, "memory_Bps": 732e9}
     at = roofline.ridge(**machine)
     assert roofline.seconds(at * 1e9, 1e9, **machine) == pytest.approx(1e9 / 732e9, rel=1e-12)
@@ -177,12 +177,12 @@ def test_the_roof_has_its_ridge_where_both_bounds_meet():
 
 
 @pytest.mark.parametrize(("tile", "kernel", "fewer"), [(2, 3, 2.25), (4, 3, 4.0), (4, 5, 6.25), (6, 3, 5.0625)])
-def test_winograd_saves_what_the_paper_says(tile, kernel, fewer):
+def test_winograd_savings_match_the_paper(tile, kernel, fewer):
     conv = winograd.Convolution(2, 3, 5, 12, 24, kernel)
     assert winograd.direct_multiplications(conv) / winograd.multiplications(conv, tile) == fewer
 
 
-def test_tiles_that_stick_out_count_whole():
+def test_partial_winograd_tiles_count_as_whole():
     conv = winograd.Convolution(1, 1, 1, 5, 5, 3)
     assert winograd.multiplications(conv, 4) == 4 * 36
     assert winograd.transformed(conv, 4) == (4 * 36, 4 * 36, 36)
@@ -194,38 +194,38 @@ periods = st.floats(1e-3, 10)
 
 
 @given(st.integers(1, 20), st.integers(1, 300), periods, periods)
-def test_no_gradient_is_lost_on_its_way_to_an_update(workers, batch, gradient_s, update_s):
-    found = oyama.effective_batch(workers, batch, gradient_s, update_s)
-    assert math.fsum(found.probabilities) == pytest.approx(1, abs=1e-12)
-    assert found.mean == pytest.approx(workers * batch * update_s / gradient_s, rel=1e-9)
+def test_effective_batch_conserves_gradients(workers, batch, gradient_s, update_s):
+    distribution = oyama.effective_batch(workers, batch, gradient_s, update_s)
+    assert math.fsum(distribution.probabilities) == pytest.approx(1, abs=1e-12)
+    assert distribution.mean == pytest.approx(workers * batch * update_s / gradient_s, rel=1e-9)
 
 
 @given(periods, periods)
 def test_the_mean_staleness_is_the_ratio_of_the_two_times(gradient_s, update_s):
-    found = oyama.staleness(gradient_s, update_s)
-    assert found.mean == pytest.approx(gradient_s / update_s, rel=1e-9)
-    assert len(found.probabilities) <= 2
+    distribution = oyama.staleness(gradient_s, update_s)
+    assert distribution.mean == pytest.approx(gradient_s / update_s, rel=1e-9)
+    assert len(distribution.probabilities) <= 2
 
 
-def test_the_distributions_are_those_of_workers_with_chance_phases():
+def test_effective_batch_matches_random_phase_simulation():
     workers, batch, gradient_s, update_s = 6, 50, 0.35, 1.0
     draw, seen, rounds = random.Random(3), {}, 40_000
     for _ in range(rounds):
         # Events of a worker at phase, phase + T_g, …; how many of them lie in an interval of T_u.
         events = sum(math.floor((update_s - draw.uniform(0, gradient_s)) / gradient_s) + 1 for _ in range(workers))
         seen[events * batch] = seen.get(events * batch, 0) + 1
-    found = oyama.effective_batch(workers, batch, gradient_s, update_s)
-    for value, p in zip(found.values, found.probabilities, strict=True):
+    distribution = oyama.effective_batch(workers, batch, gradient_s, update_s)
+    for value, p in zip(distribution.values, distribution.probabilities, strict=True):
         assert seen.get(value, 0) / rounds == pytest.approx(p, abs=4 * math.sqrt(0.25 / rounds))
-    assert sum(seen.values()) == sum(n for v, n in seen.items() if v in found.values)
+    assert sum(seen.values()) == sum(n for v, n in seen.items() if v in distribution.values)
 
 
-def test_equal_workers_at_a_server_are_stale_by_all_the_others():
-    found = oyama.server_staleness([2.0] * 5, 0)
-    assert (found.first, found.probabilities) == (4, (1.0,))
+def test_equal_workers_have_staleness_of_workers_minus_one():
+    distribution = oyama.server_staleness([2.0] * 5, 0)
+    assert (distribution.first, distribution.probabilities) == (4, (1.0,))
 
 
-def test_a_slow_worker_is_stale_by_more_and_a_fast_one_by_less():
+def test_slow_worker_is_staler_than_fast_ones():
     cycles = [1.0, 1.0, 4.0]
     means = [oyama.server_staleness(cycles, w).mean for w in range(3)]
     assert means == pytest.approx([1.25, 1.25, 8.0], rel=1e-12)
@@ -233,7 +233,7 @@ def test_a_slow_worker_is_stale_by_more_and_a_fast_one_by_less():
     assert oyama.server_staleness(cycles, 0).variance == pytest.approx(0.25 * 0.75, rel=1e-12)
 
 
-def test_a_server_is_the_bound_from_saturation_on():
+def test_server_limits_the_cycle_after_saturation():
     assert oyama.server_cycle_s(3, 1.0, 0.1) == 1.1
     assert oyama.server_cycle_s(20, 1.0, 0.1) == 2.0
     assert oyama.sweep_s(60_000, 4, 50, 0.01) == pytest.approx(3.0, rel=1e-12)
@@ -246,11 +246,11 @@ XEON = yan.Machine(flops_per_s=2e10, interference=0.1, threads=8, network_Bps=1.
 
 
 def test_one_machine_alone_is_serial_training():
-    took = yan.epoch_s(NET, XEON, yan.Configuration(1, 1, 0, 1), examples=1000, batch=10)
-    assert took == pytest.approx(1000 * 7e8 / 2e10, rel=1e-12)
+    seconds = yan.epoch_s(NET, XEON, yan.Configuration(1, 1, 0, 1), examples=1000, batch=10)
+    assert seconds == pytest.approx(1000 * 7e8 / 2e10, rel=1e-12)
 
 
-def test_threads_that_do_not_disturb_each_other_share_the_examples():
+def test_threads_without_interference_scale_linearly():
     alone = yan.Machine(2e10, 0.0, 8, 1.25e9)
     one, eight = (yan.epoch_s(NET, alone, yan.Configuration(1, 1, 0, h), examples=800, batch=8) for h in (1, 8))
     assert one / eight == pytest.approx(8, rel=1e-12)
@@ -261,25 +261,25 @@ def test_a_free_network_makes_replicas_and_partitions_linear():
     free = yan.Machine(2e10, 0.0, 1, math.inf)
     serial = yan.epoch_s(NET, free, yan.Configuration(1, 1, 0, 1), examples=1000, batch=10)
     for p, r in ((4, 1), (1, 4), (2, 3)):
-        took = yan.epoch_s(NET, free, yan.Configuration(p, r, 1, 1), examples=1000, batch=10)
-        assert took == pytest.approx(serial / (p * r), rel=1e-12)
+        seconds = yan.epoch_s(NET, free, yan.Configuration(p, r, 1, 1), examples=1000, batch=10)
+        assert seconds == pytest.approx(serial / (p * r), rel=1e-12)
 
 
 @pytest.mark.parametrize(("network_Bps", "batch"), list(itertools.product((1.25e7, 1.25e8, 1.25e10), (1, 64))))
 @pytest.mark.parametrize("overlapped", [True, False])
-def test_the_optimizer_picks_the_best_of_all(network_Bps, batch, overlapped):
+def test_best_allocation_matches_exhaustive_search(network_Bps, batch, overlapped):
     machine = yan.Machine(2e10, 0.3, 4, network_Bps, 5e-5)
-    said = {"examples": 10_000, "batch": batch, "overlapped": overlapped}
-    best = yan.epoch_s(NET, machine, yan.best(NET, machine, 9, **said), **said)
-    every = min(yan.epoch_s(NET, machine, c, **said) for c in yan.configurations(9, 4))
-    assert best == pytest.approx(every, rel=1e-12)
+    options = {"examples": 10_000, "batch": batch, "overlapped": overlapped}
+    best = yan.epoch_s(NET, machine, yan.best(NET, machine, 9, **options), **options)
+    exhaustive_best = min(yan.epoch_s(NET, machine, c, **options) for c in yan.configurations(9, 4))
+    assert best == pytest.approx(exhaustive_best, rel=1e-12)
 
 
-def test_a_model_larger_than_a_machine_is_cut_and_one_larger_than_all_is_refused():
-    said = {"examples": 1000, "batch": 10}
-    assert yan.best(NET, XEON, 8, memory_B=4e7, **said).partitions >= 4
+def test_memory_limit_forces_partitions_or_is_rejected():
+    options = {"examples": 1000, "batch": 10}
+    assert yan.best(NET, XEON, 8, memory_B=4e7, **options).partitions >= 4
     with pytest.raises(BadInput, match="13 would"):
-        yan.best(NET, XEON, 8, memory_B=1e7, **said)
+        yan.best(NET, XEON, 8, memory_B=1e7, **options)
 
 
 # -- Färber & Asanović: bunches ----------------------------------------------------------------------------------------
@@ -296,7 +296,7 @@ def test_an_online_pattern_on_one_node_is_plain_training():
 
 @pytest.mark.parametrize("units", [(64, 128, 64), (64, 128, 128, 64)])
 @pytest.mark.parametrize("nodes", [2, 4, 8])
-def test_the_two_cost_models_meet_at_the_crossover(units, nodes):
+def test_the_two_cost_models_are_equal_at_the_crossover(units, nodes):
     where = bunch_mode.crossover(units, nodes, SPERT)
     below, above = (max(1, int(where * x)) // nodes * nodes for x in (0.5, 2.0))
     for bunch, quicker in ((below, "network"), (above + nodes, "pattern")):
@@ -306,11 +306,11 @@ def test_the_two_cost_models_meet_at_the_crossover(units, nodes):
             assert ("network" if network < pattern else "pattern") == quicker
 
 
-def test_without_hidden_units_cutting_the_network_exchanges_nothing():
+def test_no_crossover_without_hidden_layers():
     assert bunch_mode.crossover((10, 10), 4, SPERT) == math.inf
 
 
-def test_eight_nodes_bring_what_the_paper_predicts_from_five():
+def test_eight_nodes_reach_the_rate_that_the_paper_predicts():
     """More than 530 MCUPS on 5 nodes, more than 800 on 8: 1.5 times as much, of 1.6 at most."""
     bunch = 4000
     rates = [
@@ -331,7 +331,7 @@ SCALAR = null_step.Service(16, worker_Bps=_BPS, server_Bps=_BPS, step_s=1.73e-3,
 
 
 @pytest.mark.parametrize(("moved_B", "measured_s", "within"), [(1e8, 0.613, 0.1), (1e9, 7.16, 0.2)])
-def test_one_worker_tells_what_a_hundred_take(moved_B, measured_s, within):
+def test_one_worker_timing_predicts_a_hundred_workers(moved_B, measured_s, within):
     assert null_step.step_s(moved_B, 100, SERVICE) == pytest.approx(measured_s, rel=within)
 
 
@@ -345,7 +345,7 @@ def test_a_sparse_step_takes_milliseconds_whatever_the_table():
     assert null_step.step_s(null_step.sparse_B(32, row_B), 1, SCALAR) < 20e-3
 
 
-def test_a_backup_worker_gains_less_than_it_costs_at_some_number():
+def test_backup_workers_gain_only_if_the_step_shortens():
     """Figure 8: four backups cut the median step by 23 % to 1.93 s; divided by 54/50 that gains 20 %."""
     assert null_step.backup_gain(1.93 / 0.77, 1.93, 50, 4) == pytest.approx(1.2, abs=0.01)
     assert null_step.backup_gain(2.0, 2.0, 50, 5) < 1
@@ -356,7 +356,7 @@ def test_a_backup_worker_gains_less_than_it_costs_at_some_number():
 
 @pytest.mark.parametrize(("stages", "micro_batches"), [(2, 4), (4, 8), (4, 4), (3, 7)])
 @pytest.mark.parametrize("make", [gpipe.gpipe, one_f_one_b.one_f_one_b])
-def test_a_pipelines_step_is_its_schedules_longest_path(make, stages, micro_batches):
+def test_pipeline_step_matches_the_simulated_schedule(make, stages, micro_batches):
     rows = make(stages, micro_batches)
     assert pipeline.bubble(stages, micro_batches) == pytest.approx(schedule.bubble(rows), rel=1e-12)
     assert pipeline.step_s(1, 1, stages, micro_batches) == pytest.approx(schedule.makespan(rows), rel=1e-12)
@@ -372,7 +372,7 @@ def test_interleaving_divides_the_bubble(chunks):
     assert pipeline.step_s(chunks, chunks, 4, 8, chunks=chunks) == pytest.approx(schedule.makespan(rows), rel=1e-12)
 
 
-def test_a_hand_over_is_paid_on_the_way_through_the_pipe_and_back():
+def test_transfer_time_is_paid_once_in_each_direction():
     assert pipeline.step_s(1, 2, 4, 8, hand_over_s=0.5) == pipeline.step_s(1, 2, 4, 8) + 3
 
 
@@ -383,7 +383,7 @@ GPT_175B = megatron.Transformer(96, 12288, 96)
 GPT_530B = megatron.Transformer(105, 20480, 128)
 
 
-def test_operations_are_those_of_the_papers_closed_form():
+def test_megatron_flops_match_the_closed_form():
     for m, sequences in ((GPT_22B, 4), (GPT_175B, 64)):
         s, l, h, v = m.length, m.layers, m.width, m.vocabulary  # noqa: E741
         full = 96 * sequences * s * l * h**2 * (1 + s / (6 * h) + v / (16 * l * h))
@@ -411,7 +411,7 @@ def test_activations_are_those_of_figure_1_of_korthikanti(model, micro_batch, pi
     assert held / 2**30 == pytest.approx(gib, rel=1e-12)
 
 
-def test_doing_everything_again_keeps_a_layers_input_only():
+def test_full_recomputation_keeps_only_the_layer_input():
     assert megatron.activation_B_per_layer(GPT_22B, 4, 8, recompute="full") == 2 * 2048 * 4 * 6144
     traffic = [megatron.tensor_traffic_B(GPT_22B, 4, recompute=r) for r in ("none", "full")]
     assert traffic[1] / traffic[0] == 1.5
@@ -426,14 +426,14 @@ def test_daly_refines_young_where_failures_are_rare(write_s, failure_s):
     assert daly == pytest.approx(young, rel=0.03)
 
 
-def test_the_interval_is_the_best_of_the_expected_time():
+def test_daly_interval_minimizes_the_expected_time():
     write_s, failure_s = 60.0, 3600.0
     best = min(range(60, 3600), key=lambda t: checkpoint_interval.wall_s(1e6, t, write_s, 30, failure_s))
     assert checkpoint_interval.daly_s(write_s, failure_s) == pytest.approx(best, rel=0.005)
     assert checkpoint_interval.daly_s(7200, 3600) == 3600
 
 
-def test_a_cluster_that_fails_every_three_hours_can_work_nine_tenths_of_the_time():
+def test_cluster_failing_every_three_hours_is_90_percent_efficient():
     """419 unexpected interruptions of 16,384 devices in 54 days: one in 3.1 h."""
     failure_s = 54 * 86400 / 419
     interval = checkpoint_interval.daly_s(30, failure_s)

@@ -1,4 +1,4 @@
-"""Convolutions by images and dense layers by neurons on the same workers: equal to one worker, and what it sends."""
+"""One weird trick: equivalence to one worker, passes, traffic and rejected models."""
 
 import functools
 from itertools import pairwise
@@ -33,7 +33,7 @@ STEPS = 3
 counts_of_workers = st.lists(st.integers(0, 9), min_size=2, max_size=5)
 
 
-def built():
+def build_model():
     torch.manual_seed(3)
     return nn.Sequential(
         *(nn.Conv2d(2, 3, 3), nn.ReLU(), nn.Flatten()),
@@ -48,33 +48,33 @@ def batch(step, samples):
     return x, torch.randint(0, WIDTHS[-1], (samples,), generator=generator)
 
 
-def rehearse(model, said):
-    """What becomes of it on two workers."""
-    return cut_of(mh.Plan(mesh="data=2", tensor=said)).rehearse(model.float(), torch.zeros(1, 2, 6, 6))
+def dry_run(model, option):
+    """Dry-run the partition of ``model`` on two workers."""
+    return cut_of(mh.Plan(mesh="data=2", tensor=option)).rehearse(model.float(), torch.zeros(1, 2, 6, 6))
 
 
-def trained(comm, how, counts, *, update="replicated", loss=F.cross_entropy, clip=None, poison=None):
-    """Parameters after some steps, what part of the model's they are, and losses; shares have ``counts`` samples."""
-    model, strategy = built(), strategy_from(f"synchronous(update='{update}')")
-    cut = split_network(model, comm, **how)
+def train_rank(comm, how, counts, *, update="replicated", loss=F.cross_entropy, clip=None, poison=None):
+    """Train on shares of ``counts`` samples; return this rank's parameters, blocks, losses and counters."""
+    model, strategy = build_model(), strategy_from(f"synchronous(update='{update}')")
+    network = split_network(model, comm, **how)
     optimizer = torch.optim.Adam(model.parameters(), lr=0.01)
-    options = {"common": strategy.parameters == "common", "blocks": cut.blocks, "clip": clip}
-    kind, more = (DataReplica, {}) if comm.size == 1 else (SplitNetworkReplica, {"network": cut})
+    options = {"common": strategy.parameters == "common", "blocks": network.blocks, "clip": clip}
+    kind, more = (DataReplica, {}) if comm.size == 1 else (SplitNetworkReplica, {"network": network})
     worker = strategy.start(kind(model, optimizer, loss, comm, **options, **more), comm)
-    lo, own, found = sum(counts[: comm.rank]), counts[comm.rank], []
+    lo, own, step_losses = sum(counts[: comm.rank]), counts[comm.rank], []
     for step in range(STEPS):
         comm.step = step
         x, y = batch(step, sum(counts))
         if step == poison:
             x[0] = float("nan")
         x, y = (x[lo : lo + own], y[lo : lo + own]) if own else (None, None)  # what a share of no samples may be
-        found.append(float(worker.step(Batch(x, y, own, sum(counts)))))
-    return {n: v.clone() for n, v in model.state_dict().items()}, cut.blocks, found, comm.counters
+        step_losses.append(float(worker.step(Batch(x, y, own, sum(counts)))))
+    return {n: v.clone() for n, v in model.state_dict().items()}, network.blocks, step_losses, comm.counters
 
 
-def difference(how, counts, **options):
-    """Between workers and one worker on the joined batch; and the workers' results."""
-    run = functools.partial(trained, **options)
+def compare_with_one_worker(how, counts, **options):
+    """Return the largest parameter difference from one worker, that worker's losses, and each rank's results."""
+    run = functools.partial(train_rank, **options)
     ((whole, _, losses_, _),) = SimulatedWorld(1).run(run, {}, [sum(counts)])
     results = SimulatedWorld(len(counts)).run(run, how, counts)
     largest = 0.0
@@ -93,12 +93,12 @@ def difference(how, counts, **options):
     halved([[4, 6], [5, 0, 3, 2], [10, 0], [1, 0, 1]], ["replicated", "sharded"], SCHEMES),
     ids=str,
 )
-def test_workers_equal_one_on_the_joined_batch(scheme, update, counts):
-    largest, expected, results = difference({"scheme": scheme}, counts, update=update)
+def test_workers_match_one_worker_on_the_joined_batch(scheme, update, counts):
+    largest, expected, results = compare_with_one_worker({"scheme": scheme}, counts, update=update)
     assert largest < 1e-12
-    for _, blocks, found, _ in results:
+    for _, blocks, step_losses, _ in results:
         assert len(blocks) == 6, "weights and biases of three layers"
-        assert found == pytest.approx(expected, rel=1e-12), "every worker knows the loss of all"
+        assert step_losses == pytest.approx(expected, rel=1e-12), "every worker knows the loss of all"
 
 
 LOSSES = {
@@ -109,38 +109,38 @@ LOSSES = {
 
 
 @pytest.mark.parametrize(("clip", "loss", "scheme"), halved([None, 0.2], LOSSES, SCHEMES))
-def test_so_they_do_with_losses_that_count_for_themselves_and_sums(scheme, loss, clip):
-    assert difference({"scheme": scheme}, [4, 0, 3], loss=LOSSES[loss], clip=clip)[0] < 1e-12
+def test_counting_and_sum_losses_match_one_worker(scheme, loss, clip):
+    assert compare_with_one_worker({"scheme": scheme}, [4, 0, 3], loss=LOSSES[loss], clip=clip)[0] < 1e-12
 
 
 @pytest.mark.parametrize("scheme", ["b", "c"])
-def test_dense_layers_that_are_updated_after_each_pass_differ_and_say_so(scheme):
+def test_updates_after_each_pass_differ_and_are_noted(scheme):
     how = {"scheme": scheme, "updates": "each"}
-    largest, _, results = difference(how, [4, 6])
+    largest, _, results = compare_with_one_worker(how, [4, 6])
     assert largest > 1e-3
     convolutions = [parameters["0.weight"] for parameters, *_ in results]
     assert torch.equal(*convolutions), "which are averaged all the same"
-    said = f"one_weird_trick(scheme={scheme}, updates=each)"
-    assert "unlike on one worker" in str(rehearse(built(), said))
+    option = f"one_weird_trick(scheme={scheme}, updates=each)"
+    assert "unlike on one worker" in str(dry_run(build_model(), option))
 
 
-def test_an_update_after_each_pass_is_plain_sgd_on_that_passs_rows():
+def test_update_after_each_pass_is_sgd_on_its_rows():
     """Two workers under b: the dense layers take two steps, on the first share and then on the second."""
 
     def run(comm):
-        model = built()
-        cut = split_network(model, comm, "b", "each")
+        model = build_model()
+        network = split_network(model, comm, "b", "each")
         optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
         replica = SplitNetworkReplica(
-            model, optimizer, F.cross_entropy, comm, network=cut, common=False, blocks=cut.blocks
+            model, optimizer, F.cross_entropy, comm, network=network, common=False, blocks=network.blocks
         )
         worker = strategy_from("synchronous(update='replicated')").start(replica, comm)
         x, y = batch(0, 5)
         lo, hi = [(0, 2), (2, 5)][comm.rank]
         worker.step(Batch(x[lo:hi], y[lo:hi], hi - lo, 5))
-        return {n: v.clone() for n, v in model.state_dict().items()}, cut.blocks
+        return {n: v.clone() for n, v in model.state_dict().items()}, network.blocks
 
-    model = built()
+    model = build_model()
     front, dense = model[:3], model[3:]
     x, y = batch(0, 5)
     features = front(x)
@@ -161,17 +161,17 @@ def test_an_update_after_each_pass_is_plain_sgd_on_that_passs_rows():
 
 @pytest.mark.parametrize("update", ["replicated", "sharded"])
 @pytest.mark.parametrize("how", [{"scheme": "a"}, {"scheme": "b", "updates": "each"}], ids=str)
-def test_a_loss_that_is_not_finite_stops_every_worker_at_the_same_step(how, update):
+def test_nonfinite_loss_stops_every_worker_at_the_same_step(how, update):
     def run(comm):
         with pytest.raises(NonFiniteLoss):
-            trained(comm, how, [2, 0, 3], update=update, poison=1)
+            train_rank(comm, how, [2, 0, 3], update=update, poison=1)
         return comm.step
 
     assert SimulatedWorld(3).run(run) == [1, 1, 1]
 
 
 def test_one_worker_is_left_whole():
-    ((_, blocks, _, counters),) = SimulatedWorld(1).run(trained, {"scheme": "b"}, [4])
+    ((_, blocks, _, counters),) = SimulatedWorld(1).run(train_rank, {"scheme": "b"}, [4])
     assert not blocks
     assert counters.sent_B("cut") == 0
 
@@ -181,16 +181,16 @@ def test_one_worker_is_left_whole():
 
 @given(scheme=st.sampled_from(SCHEMES), counts=counts_of_workers)
 def test_each_row_passes_exactly_once_and_no_pass_is_empty(scheme, counts):
-    made = passes(scheme, counts)
-    assert len(made) <= (1 if scheme == "a" else len(counts))
-    assert all(sum(hi - lo for lo, hi in rows) for rows in made)
+    planned = passes(scheme, counts)
+    assert len(planned) <= (1 if scheme == "a" else len(counts))
+    assert all(sum(hi - lo for lo, hi in rows) for rows in planned)
     for rank, n in enumerate(counts):
-        bounds = [rows[rank] for rows in made if rows[rank][0] < rows[rank][1]]
+        bounds = [rows[rank] for rows in planned if rows[rank][0] < rows[rank][1]]
         assert [0, *(hi for _, hi in bounds)] == [*(lo for lo, _ in bounds), n]
         assert all(a[1] == b[0] for a, b in pairwise(bounds))
 
 
-def test_b_takes_a_worker_at_a_time_and_c_some_of_each():
+def test_scheme_b_passes_by_worker_and_c_mixes_workers():
     assert passes("b", [2, 1]) == [[(0, 2), (0, 0)], [(0, 0), (0, 1)]]
     assert passes("c", [4, 4]) == [[(0, 2), (0, 2)], [(2, 4), (2, 4)]]
 
@@ -200,15 +200,15 @@ def test_b_takes_a_worker_at_a_time_and_c_some_of_each():
 
 @pytest.mark.parametrize("scheme", SCHEMES)
 @pytest.mark.parametrize("counts", [[4, 4], [5, 0, 3, 2], [7, 3], [1, 0]], ids=str)
-def test_bytes_that_are_counted_are_those_of_the_closed_form(scheme, counts):
-    for rank, (*_, counters) in enumerate(SimulatedWorld(len(counts)).run(trained, {"scheme": scheme}, counts)):
+def test_traffic_matches_the_closed_form(scheme, counts):
+    for rank, (*_, counters) in enumerate(SimulatedWorld(len(counts)).run(train_rank, {"scheme": scheme}, counts)):
         assert counters.sent_B("cut") == STEPS * sum(exchanged_B(scheme, counts, WIDTHS, rank, itemsize=8))
         averaged = counters.tallies["step"]["all_reduce"].sent_B
         assert averaged == STEPS * averaged_B(2 * 3 * 9 + 3, len(counts), itemsize=8), "convolutions alone"
 
 
 @given(size=st.integers(2, 8), each=st.integers(1, 5), widths=st.lists(st.integers(1, 5), min_size=3, max_size=5))
-def test_all_schemes_send_the_same_where_shares_and_neurons_come_out_even(size, each, widths):
+def test_all_schemes_send_the_same_for_even_shares(size, each, widths):
     widths, counts = [size * n for n in widths], [size * each] * size
     (sent,) = {exchanged_B(scheme, counts, widths, rank) for scheme in SCHEMES for rank in range(size)}
     once = 4 * sum(counts) * (size - 1) // size
@@ -252,23 +252,23 @@ class Named(nn.Module):
         return self.classifier(torch.flatten(self.features(x), 1))
 
 
-def test_a_model_with_a_forward_of_its_own_names_them():
-    said = "one_weird_trick(dense=classifier)"
-    assert rehearse(Named(), said).done == {
+def test_dense_option_names_the_layers_of_a_custom_model():
+    option = "one_weird_trick(dense=classifier)"
+    assert dry_run(Named(), option).done == {
         "classifier.0": "neurons 8 → 4",
         "classifier.2": "neurons 5 → 3",
     }
 
 
 @pytest.mark.parametrize(
-    ("model", "said", "error", "says"),
+    ("model", "option", "error", "message"),
     [
         (Named, "", BadInput, "one_weird_trick.dense=classifier"),
         (Named, "dense=middle", UnknownName, "middle"),
-        (built, "dense='9'", UnknownName, "module for dense="),
-        (built, "dense='0', scheme=d", UnknownName, "scheme of one_weird_trick"),
-        (built, "scheme=a, updates=each", BadInput, "scheme a has only one pass"),
-        (built, "updates=never", UnknownName, "updates of one_weird_trick"),
+        (build_model, "dense='9'", UnknownName, "module for dense="),
+        (build_model, "dense='0', scheme=d", UnknownName, "scheme of one_weird_trick"),
+        (build_model, "scheme=a, updates=each", BadInput, "scheme a has only one pass"),
+        (build_model, "updates=never", UnknownName, "updates of one_weird_trick"),
         (lambda: nn.Sequential(nn.Conv2d(2, 3, 3)), "", BadInput, "no Linear layer"),
         (lambda: nn.Sequential(nn.Flatten(), nn.Linear(72, 5)), "", BadInput, "no gradient to average"),
         (lambda: nn.Sequential(nn.Conv2d(2, 3, 3), nn.Flatten(), nn.Linear(48, 1)), "", BadInput, "1 neurons"),
@@ -286,28 +286,28 @@ def test_a_model_with_a_forward_of_its_own_names_them():
         ),
     ],
 )
-def test_what_cannot_be_cut_is_refused(model, said, error, says):
-    with pytest.raises(error, match=says):
-        rehearse(model(), f"one_weird_trick({said})")
+def test_unsupported_model_or_option_is_rejected(model, option, error, message):
+    with pytest.raises(error, match=message):
+        dry_run(model(), f"one_weird_trick({option})")
 
 
 # -- evaluation --------------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("samples", [1, 7, 2 * CHUNK + 1])
-def test_workers_with_unlike_shares_of_a_test_set_answer_together(samples):
+def test_evaluation_with_unequal_shares_matches_one_worker(samples):
     """With one sample the second worker has none, with 2 · 500 + 1 the first has a chunk more."""
     x, y = batch(0, samples)
 
     def run(comm):
-        model = built()
+        model = build_model()
         if comm.size > 1:
             split_network(model, comm)
         return evaluate(model, F.cross_entropy, Arrays(x, y), comm)
 
     (expected,) = SimulatedWorld(1).run(run)
-    for found in SimulatedWorld(2).run(run):
-        assert found == pytest.approx(expected, rel=1e-12)
+    for metrics in SimulatedWorld(2).run(run):
+        assert metrics == pytest.approx(expected, rel=1e-12)
 
 
 # -- from a user's side ------------------------------------------------------------------------------------------------
@@ -324,15 +324,15 @@ def run(mesh, transport="threads", *, out=None, resume=False, how=(), **changes)
     return mh.train(task, plan, out=out, resume=resume, progress=False, evaluate="end")
 
 
-def close(a, b):
+def assert_same_parameters(a, b):
     for name, value in a.model.state_dict().items():
         torch.testing.assert_close(value, b.model.state_dict()[name], rtol=1e-4, atol=1e-5)  # float32
 
 
 @pytest.mark.parametrize(("transport", "workers", "part"), [("threads", 3, 4), ("shared", 2, 5)])
-def test_it_trains_as_one_worker_does(transport, workers, part):
+def test_training_matches_one_worker(transport, workers, part):
     one, several = run("data=1"), run(f"data={workers}", transport, how={"tensor": TRICK})
-    close(one, several)
+    assert_same_parameters(one, several)
     assert several.summary.test_accuracy == pytest.approx(one.summary.test_accuracy, abs=0.01)
     assert several.summary.train_loss == pytest.approx(one.summary.train_loss, rel=1e-4)
     assert several.summary.parameters == one.summary.parameters
@@ -341,19 +341,19 @@ def test_it_trains_as_one_worker_does(transport, workers, part):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("transport", "scheme"), [("gloo", "a"), ("gloo", "b"), ("gloo", "c"), ("mpi", "b")])
-def test_it_trains_as_one_worker_does_everywhere(transport, scheme):
-    close(run("data=1"), run("data=3", transport, how={"tensor": f"one_weird_trick(scheme={scheme})"}))
+def test_training_matches_one_worker_on_gloo_and_mpi(transport, scheme):
+    assert_same_parameters(run("data=1"), run("data=3", transport, how={"tensor": f"one_weird_trick(scheme={scheme})"}))
 
 
 @pytest.mark.parametrize(("first", "then", "update"), halved([(3, 2), (2, 1), (1, 2)], ["sharded", "replicated"]))
-def test_a_run_goes_on_on_another_number_of_workers(tmp_path, first, then, update):
+def test_run_resumes_on_another_number_of_workers(tmp_path, first, then, update):
     how = {"tensor": TRICK, "strategy": f"synchronous(update={update})"}
     run(f"data={first}", out=tmp_path, steps=5, how=how)
-    close(run("data=1"), run(f"data={then}", out=tmp_path, resume=True, how=how))
+    assert_same_parameters(run("data=1"), run(f"data={then}", out=tmp_path, resume=True, how=how))
 
 
-def test_the_outline_of_a_plan_tells_what_a_step_sends():
-    """The same as is counted: of the cut, and of the mean over the convolutions' gradients."""
+def test_outline_matches_measured_traffic():
+    """Includes the dense layers' exchanges and the averaging of the convolutions' gradients."""
     how = {"tensor": TRICK, "strategy": "synchronous(update=replicated)"}
     counted = run("data=2", how=how).summary.sent_B_per_step
     task = mh.Task(model="cnn", data="digits", steps=8, batch_size=20)
@@ -366,12 +366,12 @@ def test_a_resume_on_as_many_workers_is_exact(tmp_path):
     how = {"tensor": "one_weird_trick(scheme=b, updates=each)"}
     once = run("data=2", how=how).model.state_dict()
     run("data=2", how=how, out=tmp_path, steps=5)
-    again = run("data=2", how=how, out=tmp_path, resume=True).model.state_dict()
-    assert all(torch.equal(value, again[name]) for name, value in once.items())
+    resumed = run("data=2", how=how, out=tmp_path, resume=True).model.state_dict()
+    assert all(torch.equal(value, resumed[name]) for name, value in once.items())
 
 
 @pytest.mark.parametrize(
-    ("plan", "task", "says"),
+    ("plan", "task", "message"),
     [
         ({"mesh": "data=2,tensor=2"}, {}, "Use a mesh with a data axis only, e.g. mesh=data=4"),
         ({"mesh": "data=2", "strategy": "local"}, {}, "Use strategy=synchronous"),
@@ -380,8 +380,8 @@ def test_a_resume_on_as_many_workers_is_exact(tmp_path):
         ({"mesh": "data=2", "tensor": "one_weird_trick(scheme=b, updates=each)"}, {"clip": 1.0}, "Leave clip out"),
     ],
 )
-def test_a_plan_that_cannot_be_is_refused(plan, task, says):
-    with pytest.raises(InvalidPlan, match=says):
+def test_invalid_plan_is_rejected(plan, task, message):
+    with pytest.raises(InvalidPlan, match=message):
         mh.train(
             mh.Task(model="cnn", data="digits", steps=2, **task),
             mh.Plan(**{"tensor": TRICK} | plan, transport="threads"),

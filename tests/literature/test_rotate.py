@@ -1,4 +1,6 @@
-"""The ring: activations and partial sums go round, and every rank keeps its rows."""
+"""The ring scheme: activations and partial sums rotate, and every rank keeps its rows of weights."""
+
+import copy
 
 import pytest
 import torch
@@ -15,14 +17,14 @@ from tests.parallelism.schemes import agree, perceptron, samples, sent, trains_a
 
 
 @given(size=st.integers(1, 9), rank=st.integers(0, 8))
-def test_every_rank_has_had_everybodys_activations_after_a_round(size, rank):
+def test_every_rank_sees_every_block_in_one_rotation(size, rank):
     seen = [at_hand(rank % size, shift, size) for shift in range(size)]
     assert sorted(seen) == list(range(size))
     assert seen[0] == rank % size
 
 
 @given(size=st.integers(1, 9), width=st.integers(1, 5), rows=st.integers(1, 9), extra=st.integers(0, 8))
-def test_all_ranks_together_send_each_activation_over_all_links_but_one(size, width, rows, extra):
+def test_each_activation_crosses_all_links_but_one(size, width, rows, extra):
     widths = [hi - lo for lo, hi in shares(size * width + extra, size)]
     totals = [sum(products) for products in zip(*(shifted_B(widths, r, rows, 8) for r in range(size)), strict=True)]
     assert totals == [(size - 1) * sum(widths) * rows * 8] * 3
@@ -41,10 +43,10 @@ def test_biases_may_be_missing_and_sequences_nested():
 
 
 @pytest.mark.parametrize("size", [2, 3, 4])
-def test_bytes_are_those_of_the_closed_form(size):
+def test_traffic_matches_the_closed_form(size):
     sizes, rows = (11, 13, 17, 9), 7
-    found = sent(perceptron(*sizes), samples(rows, 11), "rotate", size)
-    for rank, (forward, backward) in enumerate(found):
+    traffic = sent(perceptron(*sizes), samples(rows, 11), "rotate", size)
+    for rank, (forward, backward) in enumerate(traffic):
         products = [
             shifted_B([hi - lo for lo, hi in shares(count, size)], rank, rows, 8) for count in sizes[1:-1]
         ]  # of the layers but the first
@@ -52,18 +54,16 @@ def test_bytes_are_those_of_the_closed_form(size):
         assert backward == {"send": sum(p[1] + p[2] for p in products), "all_gather": 0}
 
 
-def test_messages_go_to_the_right_neighbour_only():
+def test_messages_go_only_to_the_right_neighbor():
     whole, x, size = perceptron(6, 8, 8, 8), samples(4, 6), 4
-    how, seen = rehearsed(whole, "rotate", size, x[:1]), set()
+    partition, seen = rehearsed(whole, "rotate", size, x[:1]), set()
 
     def run(comm):
-        import copy
-
-        mine = copy.deepcopy(whole)
-        how.cut(mine, comm)
+        local = copy.deepcopy(whole)
+        partition.cut(local, comm)
         send = comm.send
         comm.send = lambda t, to, tag=0: (seen.add((to - comm.rank) % size), send(t, to, tag))[1]
-        mine(x).sum().backward()
+        local(x).sum().backward()
         return comm.counters.tallies["cut"]["send"].calls
 
     layers, products = 2, 3
@@ -73,17 +73,17 @@ def test_messages_go_to_the_right_neighbour_only():
 
 @pytest.mark.parametrize(("data", "tensor"), [(1, 3), (2, 2)])
 @pytest.mark.parametrize("clip", [None, 0.05])
-def test_some_steps_end_where_those_of_one_worker_do(data, tensor, clip):
+def test_training_matches_one_worker(data, tensor, clip):
     trains_alike("rotate", perceptron(6, 7, 8, 5), samples(10, 6), samples(10, 5), data=data, tensor=tensor, clip=clip)
 
 
-def test_a_dropout_draws_for_each_neuron_alone():
+def test_sharded_dropout_gets_its_own_random_stream():
     whole = nn.Sequential(nn.Linear(4, 8), nn.Dropout(0.5), nn.Linear(8, 8), nn.Linear(8, 3))
     assert rehearsed(whole, "rotate", 2, torch.ones(1, 4)).parts == ["1"]
 
 
 @pytest.mark.parametrize(
-    ("model", "says"),
+    ("model", "message"),
     [
         (nn.Sequential(nn.Conv1d(1, 2, 3), nn.Flatten(0), nn.Linear(4, 4)), "0 is a Conv1d"),
         (nn.Sequential(nn.Linear(4, 4), nn.LayerNorm(4), nn.Linear(4, 4)), "1 is a LayerNorm"),
@@ -94,12 +94,12 @@ def test_a_dropout_draws_for_each_neuron_alone():
         (nn.Linear(4, 4), "Linear is not an nn.Sequential"),
     ],
 )
-def test_what_is_no_perceptron_is_refused_with_the_module(model, says):
-    with pytest.raises(BadInput, match=says):
+def test_non_perceptron_is_rejected_with_the_module(model, message):
+    with pytest.raises(BadInput, match=message):
         rehearsed(model, "rotate", 3, torch.ones(1, 4))
 
 
-def test_layers_that_share_a_weight_are_refused():
+def test_tied_weights_are_rejected():
     model = perceptron(4, 4, 4)
     model[3].weight = model[1].weight
     with pytest.raises(BadInput, match=r"shares a parameter with 3.weight"):
@@ -107,6 +107,6 @@ def test_layers_that_share_a_weight_are_refused():
 
 
 @pytest.mark.parametrize("text", ["rotates", "rotate(speed=2)", "nowhere:scheme"])
-def test_what_is_said_wrongly_is_refused(text):
+def test_unknown_scheme_or_option_is_rejected(text):
     with pytest.raises(BadInput, match=r"rotate|nowhere"):
         rehearsed(perceptron(4, 4), text, 2, samples(1, 4))

@@ -1,4 +1,4 @@
-"""What the ranks of pipeline tests do; a file of its own because worker processes import it by name."""
+"""Per-rank functions for the pipeline tests, in a module of their own because worker processes import them by name."""
 
 import itertools
 
@@ -21,7 +21,7 @@ WIDTH = 6
 
 
 class Pair(nn.Module):
-    """Hands over a tuple: numbers that flow on, whole numbers without a gradient, and what it was given."""
+    """A stage that returns a tuple: activations, integers without a gradient, and a skip connection."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -43,10 +43,10 @@ class Single(nn.Module):
 
 
 def tied() -> nn.Module:
-    """One weight twice within a stage."""
-    made = nn.Sequential(nn.Linear(WIDTH, WIDTH), nn.Tanh(), nn.Linear(WIDTH, WIDTH), nn.Tanh())
-    made[2].weight = made[0].weight
-    return made
+    """Build a stage that uses one weight twice."""
+    stage = nn.Sequential(nn.Linear(WIDTH, WIDTH), nn.Tanh(), nn.Linear(WIDTH, WIDTH), nn.Tanh())
+    stage[2].weight = stage[0].weight
+    return stage
 
 
 def plain() -> nn.Module:
@@ -61,7 +61,7 @@ def frozen() -> nn.Module:
     return plain().requires_grad_(False)
 
 
-#: A model by what its stages are: the i-th of them, and how many there are in all.
+#: By model name, a function that builds stage i of n.
 MODELS = {
     "plain": lambda i, n: plain(),
     "pairs": lambda i, n: Single() if i == n - 1 else Pair(),
@@ -74,13 +74,13 @@ MODELS = {
 
 
 def build(model: str, stages: int) -> list[nn.Module]:
-    """The same everywhere; from a generator, since ranks that are threads share the global one."""
+    """Build identical stages on every rank, with a local generator since threads share the global one."""
     generator = torch.Generator().manual_seed(stages)
-    made = [MODELS[model](i, stages).double() for i in range(stages)]
+    modules = [MODELS[model](i, stages).double() for i in range(stages)]
     with torch.no_grad():
-        for p in itertools.chain(*(m.parameters() for m in made)):
+        for p in itertools.chain(*(m.parameters() for m in modules)):
             p.copy_(torch.randn(p.shape, generator=generator, dtype=torch.float64) / 2)
-    return made
+    return modules
 
 
 def batch(n: int, seed: int = 0) -> tuple[Tensor, Tensor]:
@@ -94,7 +94,7 @@ def mean(outputs: Tensor, target: Tensor) -> Tensor:
 
 
 def counted(outputs: Tensor, target: Tensor) -> tuple[Tensor, Tensor]:
-    """Of the rows that count, which are more in some micro-batches."""
+    """Return the total loss and count of the kept rows, whose number differs between micro-batches."""
     kept = target[:, 0] > -0.7
     return (outputs - target)[kept].square().sum(), kept.sum()
 
@@ -107,7 +107,7 @@ vars(summed)["reduction"] = "sum"
 
 
 def unsure(outputs: Tensor, target: Tensor) -> Tensor:
-    """A mean that cannot tell what it counts: it weighs as many as there are samples."""
+    """Return a mean whose count is unknown, so that it is weighted by the number of samples."""
     return mean(outputs, target)
 
 
@@ -118,20 +118,20 @@ LOSSES = {"mean": mean, "counted": counted, "summed": summed, "unsure": unsure}
 def reference(
     model: str, stages: int, loss: str, n: int, seed: int, shares: int
 ) -> tuple[list[nn.Module], float, float]:
-    """The whole model on the whole batch, in one process: gradients, loss and count."""
-    made = build(model, stages)
+    """Run the whole model on the whole batch in one process; return the stages with gradients, loss and count."""
+    modules = build(model, stages)
     x, y = batch(n, seed)
-    for m in made:
+    for m in modules:
         x = m(x)
     result = LOSSES[loss](x, y)
     value, count = (result, n) if isinstance(result, Tensor) else result
     objective = value * shares if count is None else value / count if loss == "counted" else value
     objective.backward()
-    return made, objective.item(), 1.0 if count is None else float(count)
+    return modules, objective.item(), 1.0 if count is None else float(count)
 
 
 def written_order(comm: Communicator, rows: str, samples: list[int]) -> list[int]:
-    """The same as below, of a schedule written by hand."""
+    """Run `gradients_are_the_single_process` with a custom schedule."""
     return gradients_are_the_single_process(comm, parse(rows), 0, samples, {})
 
 
@@ -142,14 +142,14 @@ def gradients_are_the_single_process(
     samples: list[int],
     options: dict,
 ) -> list[int]:
-    """Over batches of these sizes; returns the most that was in flight, and payload bytes of the last batch."""
+    """Compare gradients with one process on batches of these sizes; return peak in flight and the last payload."""
     model, loss = options.get("model", "plain"), options.get("loss", "mean")
-    made = schedules.load(schedule)(comm.size, micro_batches) if isinstance(schedule, str) else schedule
-    stages = {s: m for s, m in enumerate(build(model, made.stages)) if s in made.stages_of(comm.rank)}
+    order = schedules.load(schedule)(comm.size, micro_batches) if isinstance(schedule, str) else schedule
+    stages = {s: m for s, m in enumerate(build(model, order.stages)) if s in order.stages_of(comm.rank)}
     shares = options.get("shares", 1)
-    is_last = made.stages - 1 in stages
+    is_last = order.stages - 1 in stages
     pipeline = Pipeline(
-        stages, made, comm, LOSSES[loss] if is_last else None, recompute=options.get("recompute", False), shares=shares
+        stages, order, comm, LOSSES[loss] if is_last else None, recompute=options.get("recompute", False), shares=shares
     )
     sent = 0
     for seed, n in enumerate(samples):
@@ -164,17 +164,17 @@ def gradients_are_the_single_process(
         if n == 0:
             assert outcome is None or (outcome.loss.item(), outcome.count, outcome.divisor) == (0.0, 0.0, 1.0)
             continue
-        whole, value, count = reference(model, made.stages, loss, n, seed, shares)
-        # Only the last stage knows by how much; a replica would tell the others.
+        whole, value, count = reference(model, order.stages, loss, n, seed, shares)
+        # Only the last stage knows the divisor; a replica would broadcast it.
         divisor = count if loss == "counted" else 1.0
         for s, m in stages.items():
-            for ours, theirs in zip(m.parameters(), whole[s].parameters(), strict=True):
-                if views[ours] is not None:
-                    assert ours.grad is views[ours]
+            for actual, theirs in zip(m.parameters(), whole[s].parameters(), strict=True):
+                if views[actual] is not None:
+                    assert actual.grad is views[actual]
                 if theirs.grad is not None:
-                    torch.testing.assert_close(ours.grad / divisor, theirs.grad, rtol=1e-12, atol=1e-12)
-                elif ours.grad is not None:
-                    assert not ours.grad.any()
+                    torch.testing.assert_close(actual.grad / divisor, theirs.grad, rtol=1e-12, atol=1e-12)
+                elif actual.grad is not None:
+                    assert not actual.grad.any()
         assert (outcome is not None) == is_last
         if outcome is not None:
             assert outcome.count == count
@@ -188,12 +188,12 @@ def gradients_are_the_single_process(
 
 
 def two_ways(comm: Communicator, schedule: str, micro_batches: int, model: str) -> bool:
-    """With recomputation and without, the same seed: gradients, loss and buffers are equal bit for bit."""
-    found = []
+    """Return whether gradients, loss and buffers are bit-identical with and without recomputation."""
+    runs = []
     for recompute in (False, True):
-        made = schedules.load(schedule)(comm.size, micro_batches)
-        stages = {s: m for s, m in enumerate(build(model, made.stages)) if s in made.stages_of(comm.rank)}
-        pipeline = Pipeline(stages, made, comm, mean, recompute=recompute)
+        order = schedules.load(schedule)(comm.size, micro_batches)
+        stages = {s: m for s, m in enumerate(build(model, order.stages)) if s in order.stages_of(comm.rank)}
+        pipeline = Pipeline(stages, order, comm, mean, recompute=recompute)
         torch.manual_seed(comm.rank)
         results = []
         for seed in range(3):
@@ -202,26 +202,26 @@ def two_ways(comm: Communicator, schedule: str, micro_batches: int, model: str) 
             results += [] if outcome is None else [outcome.loss]
         results += [p.grad for m in stages.values() for p in m.parameters()]
         results += [b for m in stages.values() for b in m.buffers()]
-        found.append([*results, torch.get_rng_state()])
-    return len(found[0]) == len(found[1]) and all(torch.equal(a, b) for a, b in zip(*found, strict=True))
+        runs.append([*results, torch.get_rng_state()])
+    return len(runs[0]) == len(runs[1]) and all(torch.equal(a, b) for a, b in zip(*runs, strict=True))
 
 
 def batchnorm_once(comm: Communicator, schedule: str) -> None:
-    """Running statistics see each micro-batch once, and gradients are those of micro-batches one after the other."""
-    made = schedules.load(schedule)(comm.size, 2)
-    stages = {s: m for s, m in enumerate(build("batchnorm", made.stages)) if s in made.stages_of(comm.rank)}
-    Pipeline(stages, made, comm, mean, recompute=True).run(*batch(8), 8)
-    whole = build("batchnorm", made.stages)
+    """Check that running statistics see each micro-batch once, and that gradients match sequential micro-batches."""
+    order = schedules.load(schedule)(comm.size, 2)
+    stages = {s: m for s, m in enumerate(build("batchnorm", order.stages)) if s in order.stages_of(comm.rank)}
+    Pipeline(stages, order, comm, mean, recompute=True).run(*batch(8), 8)
+    whole = build("batchnorm", order.stages)
     x, y = batch(8)
     for part, target in zip(x.chunk(2), y.chunk(2), strict=True):
         for m in whole:
             part = m(part)
         (mean(part, target) / 2).backward()
     for s, m in stages.items():
-        for ours, theirs in zip(m.state_dict().values(), whole[s].state_dict().values(), strict=True):
-            torch.testing.assert_close(ours, theirs, rtol=1e-12, atol=1e-12)
-        for ours, theirs in zip(m.parameters(), whole[s].parameters(), strict=True):
-            torch.testing.assert_close(ours.grad, theirs.grad, rtol=1e-12, atol=1e-12)
+        for actual, theirs in zip(m.state_dict().values(), whole[s].state_dict().values(), strict=True):
+            torch.testing.assert_close(actual, theirs, rtol=1e-12, atol=1e-12)
+        for actual, theirs in zip(m.parameters(), whole[s].parameters(), strict=True):
+            torch.testing.assert_close(actual.grad, theirs.grad, rtol=1e-12, atol=1e-12)
 
 
 class Elapsing(nn.Module):
@@ -240,10 +240,10 @@ class Elapsing(nn.Module):
 
 
 def virtual_bubble(comm, schedule: str, micro_batches: int) -> list[float]:
-    """How long a batch takes in virtual time, and how much of it this rank waited."""
-    made = schedules.load(schedule)(comm.size, micro_batches)
-    stages = {s: Elapsing(comm) for s in made.stages_of(comm.rank)}
-    pipeline = Pipeline(stages, made, comm, mean)
+    """Return the virtual duration of a batch, and how much of it this rank waited."""
+    order = schedules.load(schedule)(comm.size, micro_batches)
+    stages = {s: Elapsing(comm) for s in order.stages_of(comm.rank)}
+    pipeline = Pipeline(stages, order, comm, mean)
     x, y = batch(4 * micro_batches)
     for _ in range(2):
         comm.barrier()
@@ -255,15 +255,15 @@ def virtual_bubble(comm, schedule: str, micro_batches: int) -> list[float]:
 
 
 def refused(comm: Communicator, case: str, batches: int = 2) -> str:
-    """The message that a wrong request gets; without batches a rank that is not refused waits for nobody."""
-    made = schedules.load("gpipe")(comm.size, 2)
+    """Return the error message for an invalid ``case``; with no batches, a rank without an error does not block."""
+    order = schedules.load("gpipe")(comm.size, 2)
     stages: dict[int, nn.Module] = {comm.rank: plain().double()}
     loss = mean
     x, y = batch(4)
     if case == "schedule":
-        made = parse("F0 B0 F1 B1 \n F1 F0 B0 B1")
+        order = parse("F0 B0 F1 B1 \n F1 F0 B0 B1")
     elif case == "ranks":
-        made = schedules.load("gpipe")(comm.size + 1, 2)
+        order = schedules.load("gpipe")(comm.size + 1, 2)
     elif case == "stages":
         stages = {1 - comm.rank: plain()}
     elif case == "loss" and comm.rank == 1:
@@ -278,7 +278,7 @@ def refused(comm: Communicator, case: str, batches: int = 2) -> str:
     elif case == "dtype" and comm.rank == 0:
         stages[0].register_forward_hook(lambda m, args, out: out.to(torch.float8_e5m2))
     try:
-        pipeline = Pipeline(stages, made, comm, loss)
+        pipeline = Pipeline(stages, order, comm, loss)
         for _ in range(batches):
             pipeline.run(x, y, 4)
     except BadInput as e:
@@ -292,14 +292,14 @@ class Failing(nn.Module):
 
 
 def a_stage_breaks(comm: Communicator) -> None:
-    made = schedules.load("one_f_one_b")(comm.size, 4)
+    order = schedules.load("one_f_one_b")(comm.size, 4)
     stage = Failing() if comm.rank == 1 else plain().double()
-    Pipeline({comm.rank: stage}, made, comm, mean).run(*batch(8), 8)
+    Pipeline({comm.rank: stage}, order, comm, mean).run(*batch(8), 8)
 
 
 def a_stage_does_not_come(comm: Communicator) -> str:
-    made = schedules.load("one_f_one_b")(comm.size, 4)
-    pipeline = Pipeline({comm.rank: plain().double()}, made, comm, mean)
+    order = schedules.load("one_f_one_b")(comm.size, 4)
+    pipeline = Pipeline({comm.rank: plain().double()}, order, comm, mean)
     pipeline.run(*batch(8), 8)
     if comm.rank == 1:
         return ""
@@ -325,7 +325,7 @@ OPTIMIZERS = {
 def pipedream(
     comm: Communicator, micro_batches: int, strategy: PipeDream, *, model="plain", opt="sgd", loss="mean", **options
 ) -> tuple[nn.Sequential, SelfUpdatingWorker]:
-    """This rank's stage of as many as the mesh's pipeline axis is long."""
+    """Build this rank's stage and PipeDream worker, with one stage per rank of the pipeline axis."""
     group = comm.over(frozenset({"pipeline"}))
     whole = nn.Sequential(*build(model, group.size))
     stages = {group.rank: whole[group.rank]}
@@ -344,7 +344,7 @@ def pipedream(
 
 
 def one_micro_batch(stages: list[nn.Module], weights: list[dict[str, Tensor]], batches: list, loss: str) -> list:
-    """The gradients of all stages at these weights, of the joined micro-batch of all replicas; and the loss."""
+    """Return all stages' gradients at these weights, and the loss, for the joined micro-batch of all replicas."""
     total, counts = 0.0, 0.0
     for x, y in batches:
         if not len(x):
@@ -362,7 +362,7 @@ def one_micro_batch(stages: list[nn.Module], weights: list[dict[str, Tensor]], b
 def delayed_rule(
     model: str, p: int, m: int, delays: list[int], steps: list[int], replicas: int, opt: str, loss: str
 ) -> tuple[list[dict[str, Tensor]], list[float]]:
-    """PipeDream's rule step by step in one process: every version of every stage is kept, and used when it is due."""
+    """Apply PipeDream's update rule in one process, keeping every version of every stage."""
     stages = build(model, p)
     optimizers = [OPTIMIZERS[opt](s.parameters()) for s in stages]
     losses = []
@@ -374,36 +374,36 @@ def delayed_rule(
         ]  # by micro-batch: what each replica has of it
         divided = [parts for parts in divided if any(lo < hi for lo, hi in parts)]
         history = [[{k: v.detach().clone() for k, v in s.named_parameters()}] for s in stages]
-        found = []
+        step_losses = []
         for i, parts in enumerate(divided):
             used = [
-                {k: v.clone().requires_grad_() for k, v in of[max(0, i - d)].items()}
-                for of, d in zip(history, delays, strict=True)
+                {k: v.clone().requires_grad_() for k, v in versions[max(0, i - d)].items()}
+                for versions, d in zip(history, delays, strict=True)
             ]
             gradients, value = one_micro_batch(stages, used, [(x[lo:hi], y[lo:hi]) for lo, hi in parts], loss)
-            found.append(value)
-            for stage, optimizer, of in zip(stages, optimizers, history, strict=True):
+            step_losses.append(value)
+            for stage, optimizer, versions in zip(stages, optimizers, history, strict=True):
                 for parameter in stage.parameters():
                     parameter.grad = gradients.pop(0)
                 optimizer.step()
-                of.append({k: v.detach().clone() for k, v in stage.named_parameters()})
-        losses.append(found)
+                versions.append({k: v.detach().clone() for k, v in stage.named_parameters()})
+        losses.append(step_losses)
     return [dict(s.named_parameters()) for s in stages], losses
 
 
 def pipedream_is_the_delayed_rule(comm: Communicator, m: int, steps: list[int], options: dict) -> list:
-    """Parameters after these steps against the reference; what was logged; the versions that were kept at most."""
+    """Compare parameters with the reference; return the version log and the peak number of stashed versions."""
     replicas = options.get("replicas", 1)
     p = comm.size // replicas
     comm.mesh = Mesh(data=replicas, pipeline=p)
-    said = {k: options[k] for k in ("in_flight", "vertical_sync") if k in options}
-    how = {k: options[k] for k in ("model", "opt", "loss", "recompute") if k in options}
-    whole, worker = pipedream(comm, m, PipeDream(**said), **how)
+    strategy_options = {k: options[k] for k in ("in_flight", "vertical_sync") if k in options}
+    model_options = {k: options[k] for k in ("model", "opt", "loss", "recompute") if k in options}
+    whole, worker = pipedream(comm, m, PipeDream(**strategy_options), **model_options)
     at = comm.mesh.coordinates(comm.rank)
     stage, share = at.get("pipeline", 0), at.get("data", 0)
     d = options.get("in_flight") or p
     delays = [min(p - 1 if options.get("vertical_sync") else p - 1 - k, d - 1) for k in range(p)]
-    wanted, losses = delayed_rule(
+    expected, losses = delayed_rule(
         options.get("model", "plain"),
         p,
         m,
@@ -413,14 +413,14 @@ def pipedream_is_the_delayed_rule(comm: Communicator, m: int, steps: list[int], 
         options.get("opt", "sgd"),
         options.get("loss", "mean"),
     )
-    log, most = [], 0
+    log, peak_stashed = [], 0
     kept = worker.replica._stash.copies
     keep = worker.replica._stash.keep
 
     def counting() -> None:
-        nonlocal most
+        nonlocal peak_stashed
         keep()
-        most = max(most, len(kept))
+        peak_stashed = max(peak_stashed, len(kept))
 
     worker.replica._stash.keep = counting
     for seed, n in enumerate(steps):
@@ -431,15 +431,15 @@ def pipedream_is_the_delayed_rule(comm: Communicator, m: int, steps: list[int], 
         if replicas == 1 and options.get("loss", "mean") == "mean" and n % m == 0:
             assert abs(float(loss) - sum(losses[seed]) / m) <= 1e-12
     for name, value in whole[stage].named_parameters():
-        torch.testing.assert_close(value, wanted[stage][name], rtol=1e-12, atol=1e-12)
+        torch.testing.assert_close(value, expected[stage][name], rtol=1e-12, atol=1e-12)
         assert value.data_ptr() >= worker.replica.pieces[0].flat.data_ptr()
     assert sum(worker.staleness.values()) == sum(map(len, log))
     assert not any(piece.grad.any() for piece in worker.replica.pieces)
-    return [log, most]
+    return [log, peak_stashed]
 
 
 def pipedream_not_finite(comm: Communicator, replicas: int) -> list[bool]:
-    """One micro-batch of one replica has an infinite input: whether this rank stopped, and kept what it had."""
+    """Put an infinite input into one micro-batch; return whether this rank stopped and its parameters are finite."""
     comm.mesh = Mesh(data=replicas, pipeline=comm.size // replicas)
     whole, worker = pipedream(comm, 4, PipeDream(), opt="momentum")
     x, y = batch(8)
@@ -453,16 +453,16 @@ def pipedream_not_finite(comm: Communicator, replicas: int) -> list[bool]:
 
 
 def pipedream_resumed(comm: Communicator) -> float:
-    """Two steps, and the second in a new worker: how far apart the parameters are."""
+    """Return the largest parameter difference between two steps and the same steps with a resume between them."""
     comm.mesh = Mesh(pipeline=comm.size)
     whole, worker = pipedream(comm, 4, PipeDream(), opt="adam")
     worker.step(Batch(*batch(8, 0), 8))
-    other, again = pipedream(comm, 4, PipeDream(), opt="adam")
-    again.load_state_dict(worker.state_dict())
-    again.replica.load_optimizer_state(worker.replica.optimizer_state())
-    for mine, theirs in zip(again.replica.pieces, worker.replica.pieces, strict=True):
-        mine.flat.copy_(theirs.flat)
-    for each in (again, worker):  # what is loaded is read at the first update, before it goes on where it came from
+    other, resumed = pipedream(comm, 4, PipeDream(), opt="adam")
+    resumed.load_state_dict(worker.state_dict())
+    resumed.replica.load_optimizer_state(worker.replica.optimizer_state())
+    for resumed_piece, theirs in zip(resumed.replica.pieces, worker.replica.pieces, strict=True):
+        resumed_piece.flat.copy_(theirs.flat)
+    for each in (resumed, worker):  # the resumed worker first: it reads the loaded state before its source changes it
         each.step(Batch(*batch(8, 1), 8))
-    assert worker.replica.log == again.replica.log
+    assert worker.replica.log == resumed.replica.log
     return max(float((a - b).detach().abs().max()) for a, b in zip(whole.parameters(), other.parameters(), strict=True))

@@ -1,4 +1,4 @@
-"""A network cut by a scheme beside the whole one: what both answer, what is sent, and what some steps make of them."""
+"""Helpers that compare a network partitioned by a scheme with the whole one: outputs, traffic and training."""
 
 import copy
 import functools
@@ -18,7 +18,7 @@ EXACT = {"rtol": 1e-12, "atol": 1e-12}
 
 
 def perceptron(*sizes, activation=nn.Tanh):
-    """As `models.architectures.perceptron`, in float64."""
+    """Build a float64 perceptron with these layer sizes."""
     torch.manual_seed(3)
     modules = [nn.Flatten()]
     for n_in, n_out in pairwise(sizes):
@@ -30,26 +30,26 @@ def samples(rows, *shape):
     return torch.randn(rows, *shape, dtype=torch.float64, generator=torch.Generator().manual_seed(rows))
 
 
-def answered(model, x, wants_x=True):
-    """Output, gradients of the input and of each parameter, and buffers."""
-    x = x.clone().requires_grad_(wants_x)
+def answered(model, x, input_requires_grad=True):
+    """Return the output, the gradients of the input and of each parameter, and the buffers."""
+    x = x.clone().requires_grad_(input_requires_grad)
     y = model(x)
     (y * torch.linspace(-1, 1, y.numel(), dtype=y.dtype).view(y.shape)).sum().backward()
     return y.detach(), x.grad, {n: p.grad for n, p in model.named_parameters()}, dict(model.named_buffers())
 
 
 def agree(whole, x, text, size):
-    """The model cut on so many ranks answers and learns as the whole one; by rank its blocks and its model."""
-    how = rehearsed(whole, text, size, x[:1])
+    """Check outputs and gradients on ``size`` ranks against the whole model; return each rank's blocks and model."""
+    partition = rehearsed(whole, text, size, x[:1])
     y, grad_x, grads, buffers = answered(copy.deepcopy(whole), x)
 
     def run(comm):
-        mine = copy.deepcopy(whole)
-        done = how.cut(mine, comm)
-        return *answered(mine, x), done.blocks, mine
+        local = copy.deepcopy(whole)
+        result = partition.cut(local, comm)
+        return *answered(local, x), result.blocks, local
 
-    found = SimulatedWorld(size).run(run)
-    for own_y, own_grad_x, own_grads, own_buffers, blocks, _ in found:
+    results = SimulatedWorld(size).run(run)
+    for own_y, own_grad_x, own_grads, own_buffers, blocks, _ in results:
         torch.testing.assert_close(own_y, y, **EXACT)
         torch.testing.assert_close(own_grad_x, grad_x, **EXACT)
         assert own_grads.keys() == grads.keys(), "parameters keep the user's names"
@@ -57,20 +57,20 @@ def agree(whole, x, text, size):
             torch.testing.assert_close(grad, blocks[key].take(grads[key]) if key in blocks else grads[key], **EXACT)
         for key, value in own_buffers.items():
             torch.testing.assert_close(value, buffers[key], **EXACT)
-    return [(blocks, mine) for *_, blocks, mine in found]
+    return [(blocks, local) for *_, blocks, local in results]
 
 
 def sent(whole, x, text, size):
-    """By rank the bytes of a forward and of a backward by operation, where nobody wants the gradient of the samples."""
-    how = rehearsed(whole, text, size, x[:1])
+    """Return each rank's forward and backward bytes by operation; the inputs need no gradient."""
+    partition = rehearsed(whole, text, size, x[:1])
 
     def tally(comm):
         return {name: t.sent_B for name, t in comm.counters.tallies["cut"].items()}
 
     def run(comm):
-        mine = copy.deepcopy(whole)
-        how.cut(mine, comm)
-        y = mine(x)
+        local = copy.deepcopy(whole)
+        partition.cut(local, comm)
+        y = local(x)
         forward = tally(comm)
         y.sum().backward()
         both = tally(comm)
@@ -81,9 +81,9 @@ def sent(whole, x, text, size):
 
 
 def trained(comm, mesh, text, whole, x, y, *, clip=None, strategy="synchronous(update='sharded')", steps=4):
-    """Parameters, and blocks, after some steps on the batch ``x``, ``y``."""
+    """Return this rank's parameters and blocks after some steps on the batch ``x``, ``y``."""
     comm.mesh = mesh
-    model, made = copy.deepcopy(whole), strategy_from(strategy)
+    model, built_strategy = copy.deepcopy(whole), strategy_from(strategy)
     group = comm.over(frozenset({"tensor"}))
     blocks = {} if group.size == 1 else rehearsed(model, text, group.size, x[:1]).cut(model, group).blocks
     # Adam forgets the scale of a gradient, so it would not notice a wrong norm.
@@ -93,9 +93,15 @@ def trained(comm, mesh, text, whole, x, y, *, clip=None, strategy="synchronous(u
         else torch.optim.SGD(model.parameters(), lr=0.5, momentum=0.9, weight_decay=0.01)
     )
     replica = DataReplica(
-        model, optimizer, nn.functional.mse_loss, comm, common=made.parameters == "common", clip=clip, blocks=blocks
+        model,
+        optimizer,
+        nn.functional.mse_loss,
+        comm,
+        common=built_strategy.parameters == "common",
+        clip=clip,
+        blocks=blocks,
     )
-    worker = made.start(replica, comm)
+    worker = built_strategy.start(replica, comm)
     data = comm.over(frozenset({"data"}))
     lo, hi = shares(len(x), data.size)[data.rank]
     for step in range(steps):
@@ -105,14 +111,14 @@ def trained(comm, mesh, text, whole, x, y, *, clip=None, strategy="synchronous(u
     return {n: p.detach().clone() for n, p in model.named_parameters()}, blocks
 
 
-def trains_alike(text, whole, x, y, *, data=1, tensor=2, **how):
-    """Some steps on a mesh end where those of one worker end; by rank parameters and blocks."""
-    ((expected, _),) = SimulatedWorld(1).run(functools.partial(trained, **how), Mesh(data=1), text, whole, x, y)
+def trains_alike(text, whole, x, y, *, data=1, tensor=2, **options):
+    """Check that training on a mesh matches one worker; return each rank's parameters and blocks."""
+    ((expected, _),) = SimulatedWorld(1).run(functools.partial(trained, **options), Mesh(data=1), text, whole, x, y)
     mesh = Mesh(data=data, tensor=tensor)
-    found = SimulatedWorld(mesh.size).run(functools.partial(trained, **how), mesh, text, whole, x, y)
-    for parameters, blocks in found:
+    results = SimulatedWorld(mesh.size).run(functools.partial(trained, **options), mesh, text, whole, x, y)
+    for parameters, blocks in results:
         assert parameters.keys() == expected.keys()
         for name, value in parameters.items():
             part = blocks[name].take(expected[name]) if name in blocks else expected[name]
             torch.testing.assert_close(value, part, **EXACT)
-    return found
+    return results

@@ -1,4 +1,4 @@
-"""Schedules written by hand, in a text, a file or a function of one's own: what is right runs, what is not is shown."""
+"""Custom schedules from text, a file or a function: valid ones run, and invalid ones are reported."""
 
 import pytest
 import torch
@@ -16,9 +16,9 @@ GRID = "rank 0  F0 F1 ·  B0 F2 B1 ·  B2\nrank 1  ·  F0 B0 F1 B1 F2 B2 ·\n"
 ROWS = "F0 F1 B0 F2 B1 B2 / F0 B0 F1 B1 F2 B2"
 
 
-def trained(pipeline, **how):
+def train(pipeline, **plan_options):
     task = mh.Task(model="perceptron(hidden=(12, 10))", data="digits", steps=3, batch_size=24)
-    plan = mh.Plan(mesh="pipeline=2", pipeline=pipeline, transport="threads", **how)
+    plan = mh.Plan(mesh="pipeline=2", pipeline=pipeline, transport="threads", **plan_options)
     return mh.train(task, plan, progress=False, evaluate="never")
 
 
@@ -28,54 +28,54 @@ def trained(pipeline, **how):
     micro_batches=st.integers(1, 9),
     name=st.sampled_from(["gpipe", "zero_bubble", "interleaved"]),
 )
-def test_what_a_schedule_prints_can_be_said(ranks, micro_batches, name):
-    made = schedules.load(name)(ranks, micro_batches)
-    said = options.Pipelining("written", (("rows", str(made)),))
-    again = options.parse(str(said))
-    assert again.micro_batches == micro_batches
-    assert again.schedule_for(ranks, micro_batches) == made
-    assert options.parse(str(again)) == again
+def test_printed_schedule_parses_back(ranks, micro_batches, name):
+    schedule = schedules.load(name)(ranks, micro_batches)
+    spec = options.Pipelining("written", (("rows", str(schedule)),))
+    reparsed = options.parse(str(spec))
+    assert reparsed.micro_batches == micro_batches
+    assert reparsed.schedule_for(ranks, micro_batches) == schedule
+    assert options.parse(str(reparsed)) == reparsed
 
 
-def test_rows_a_file_and_a_function_are_one_schedule(tmp_path):
+def test_rows_file_and_function_give_the_same_schedule(tmp_path):
     (tmp_path / "mine.txt").write_text(GRID)
-    said = options.parse(f"written(file={str(tmp_path / 'mine.txt')!r}, cut='hidden2')")
-    assert str(said) == "written(rows='rank 0 F0 F1 · B0 F2 B1 · B2 / rank 1 · F0 B0 F1 B1 F2 B2 ·', cut='hidden2')"
-    assert said.schedule_for(2, 3) == options.parse(f"written(rows={ROWS!r})").schedule_for(2, 3)
-    assert said.schedule_for(2, 3) == options.parse(f"{__name__}:mine").schedule_for(2, 3)
+    spec = options.parse(f"written(file={str(tmp_path / 'mine.txt')!r}, cut='hidden2')")
+    assert str(spec) == "written(rows='rank 0 F0 F1 · B0 F2 B1 · B2 / rank 1 · F0 B0 F1 B1 F2 B2 ·', cut='hidden2')"
+    assert spec.schedule_for(2, 3) == options.parse(f"written(rows={ROWS!r})").schedule_for(2, 3)
+    assert spec.schedule_for(2, 3) == options.parse(f"{__name__}:user_schedule").schedule_for(2, 3)
 
 
-def mine(ranks: int, micro_batches: int) -> Schedule:
-    """One of a user's own."""
+def user_schedule(ranks: int, micro_batches: int) -> Schedule:
+    """Return a valid schedule, as a user's function would."""
     return schedules.load("one_f_one_b")(ranks, micro_batches)
 
 
-def nothing(ranks: int, micro_batches: int) -> list[int]:
-    """No schedule."""
+def not_a_schedule(ranks: int, micro_batches: int) -> list[int]:
+    """Return a value of the wrong type."""
     return []
 
 
-def other(ranks: int, micro_batches: int) -> Schedule:
-    """For more micro-batches than it was asked for."""
+def oversized_schedule(ranks: int, micro_batches: int) -> Schedule:
+    """Return a schedule with one micro-batch too many."""
     return schedules.load("gpipe")(ranks, micro_batches + 1)
 
 
-def test_a_hand_written_schedule_trains_as_the_one_it_is(tmp_path):
+def test_custom_schedule_trains_like_the_equivalent_built_in(tmp_path):
     (tmp_path / "mine.txt").write_text(GRID)
-    ours = trained(f"written(file={str(tmp_path / 'mine.txt')!r}, cut='hidden2')")
-    theirs = trained("one_f_one_b(cut='hidden2')", micro_batches=3)
+    ours = train(f"written(file={str(tmp_path / 'mine.txt')!r}, cut='hidden2')")
+    theirs = train("one_f_one_b(cut='hidden2')", micro_batches=3)
     assert ours.plan.micro_batches == 3, "the schedule sets their number"
     for name, value in theirs.model.state_dict().items():
         assert torch.equal(value, ours.model.state_dict()[name])
 
 
 @pytest.mark.parametrize("on", ["threads", "shared", pytest.param("gloo", marks=pytest.mark.slow)])
-def test_micro_batches_may_be_taken_up_in_another_order(on):
+def test_stages_may_process_micro_batches_in_different_orders(on):
     run_ranks(pipelines.written_order, 2, on=on, args=("0F0 0F1 0F2 0B0 0B2 0B1\n1F2 1F0 1B0 1B2 1F1 1B1", [7, 8, 3]))
 
 
 @pytest.mark.parametrize(
-    ("said", "how", "message"),
+    ("spec", "plan_options", "message"),
     [
         ("written(rows='F0 F1 B0 B1 / B0 F0 F1 B1')", {}, "rank 1  ⇒B0 F0  F1  B1"),
         ("written(rows='F0 B0')", {}, "has 1 row, and the mesh has 2 ranks of stages, which need a row each. W"),
@@ -86,15 +86,15 @@ def test_micro_batches_may_be_taken_up_in_another_order(on):
         ("written(rows='F0', file='x')", {}, "needs either rows= or file="),
         ("written(file='no/such.txt')", {}, "cannot be read: No such file"),
         (f"written(rows={ROWS!r}, chunks=2)", {}, "chunks"),
-        (f"{__name__}:nothing", {}, "returned a list: it must be"),
+        (f"{__name__}:not_a_schedule", {}, "returned a list: it must be"),
         (
-            f"{__name__}:other",
+            f"{__name__}:oversized_schedule",
             {"micro_batches": 2},
             "for 2 ranks and 2 micro-batches, but returned a schedule for 2 and 3",
         ),
     ],
 )
-def test_what_cannot_be_run_is_refused_before_anything_starts(said, how, message):
+def test_invalid_custom_schedule_is_rejected_before_start(spec, plan_options, message):
     with pytest.raises(BadInput, match=message.replace("(", r"\(")) as caught:
-        trained(said, **how)
+        train(spec, **plan_options)
     assert "Traceback" not in str(caught.value)

@@ -1,4 +1,4 @@
-"""A traced stage that would train another model is refused by name, what is asked of the model leaves no trace."""
+"""The dry run rejects traced stages that would train differently, and leaves the model unchanged."""
 
 import copy
 import random
@@ -15,7 +15,7 @@ from manyhands.parallelism.pipeline.dry_run import rehearse
 from manyhands.parallelism.pipeline.splitting.stages import cut_into_stages, cut_points
 
 
-class Four(nn.Module):
+class FourLayers(nn.Module):
     def __init__(self) -> None:
         super().__init__()
         self.stem, self.b, self.c, self.head = nn.Linear(8, 8), nn.Linear(8, 8), nn.Linear(8, 8), nn.Linear(8, 3)
@@ -23,7 +23,7 @@ class Four(nn.Module):
         self.times = 0
 
 
-class Plain(Four):
+class Plain(FourLayers):
     def forward(self, x: Tensor) -> Tensor:
         x = self.stem(x)
         y = self.b(x)
@@ -31,7 +31,7 @@ class Plain(Four):
         return self.head(F.relu(F.dropout(x.detach(), 0.5) + y, inplace=True))
 
 
-class Overwriting(Four):
+class Overwriting(FourLayers):
     def forward(self, x: Tensor) -> Tensor:
         x = self.stem(x)
         y = self.b(x * 2)
@@ -39,48 +39,48 @@ class Overwriting(Four):
         return self.head(x)
 
 
-class NoGrad(Four):
+class NoGrad(FourLayers):
     def forward(self, x: Tensor) -> Tensor:
         with torch.no_grad():
             x = self.stem(x)
         return self.head(self.b(x))
 
 
-class Counting(Four):
+class Counting(FourLayers):
     def forward(self, x: Tensor) -> Tensor:
         if self.training:
             self.seen += 1
         return self.head(self.b(self.stem(x)))
 
 
-class RunningMean(Four):
+class RunningMean(FourLayers):
     def forward(self, x: Tensor) -> Tensor:
         x = self.stem(x)
         self.seen.mul_(0.9).add_(x.detach().mean())
         return self.head(self.b(x))
 
 
-class Renamed(Four):
+class AliasedInplace(FourLayers):
     def forward(self, x: Tensor) -> Tensor:
         r = x = self.stem(x)
         x += self.b(x * 2)
         return self.head(x.tanh() + r)
 
 
-class OfPythons(Four):
+class UsesPythonRandom(FourLayers):
     def forward(self, x: Tensor) -> Tensor:
         x = self.stem(x)
         return self.head(self.b(x) if random.random() < 2 else x)
 
 
-class Numbered(Four):
+class CountsCalls(FourLayers):
     def forward(self, x: Tensor) -> Tensor:
         self.times += 1
         return self.head(self.b(self.stem(x)) * self.times)
 
 
 class Frozen(nn.Module):
-    """What is not an operation, in a module of its own."""
+    """Keeps ``no_grad``, which tracing would lose, inside a module of its own."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -91,7 +91,7 @@ class Frozen(nn.Module):
             return self.inner(x)
 
 
-class Cured(Four):
+class NoGradInModule(FourLayers):
     def __init__(self) -> None:
         super().__init__()
         self.c = Frozen()
@@ -100,57 +100,57 @@ class Cured(Four):
         return self.head(self.b(self.c(self.stem(x))))
 
 
-def two(model: nn.Module, at: str) -> None:
+def verify_two_stages(model: nn.Module, at: str) -> None:
     rehearse(model, cut_into_stages(model, at), schedules.load("gpipe")(2, 4), torch.randn(4, 8))
 
 
 @pytest.mark.parametrize(
-    ("made", "what"),
+    ("build", "cause"),
     [
         (NoGrad, r"stem\.weight would be trained"),
         (Counting, "buffer seen differs"),
         (RunningMean, "buffer seen differs"),
-        (Renamed, "its outputs differ"),
-        (OfPythons, "other random numbers"),
-        (Numbered, "its outputs differ"),
+        (AliasedInplace, "its outputs differ"),
+        (UsesPythonRandom, "other random numbers"),
+        (CountsCalls, "its outputs differ"),
     ],
 )
-def test_a_cut_that_would_train_another_model_is_refused_by_name(made, what):
+def test_split_that_changes_training_is_rejected_with_the_cause(build, cause):
     torch.manual_seed(0)
-    model = made()
+    model = build()
     before, times = copy.deepcopy(model.state_dict()), model.times
-    drawn, of_python = torch.get_rng_state(), random.getstate()
+    torch_rng, python_rng = torch.get_rng_state(), random.getstate()
     with pytest.raises(
-        BadInput, match=rf"cut before b would not train like the whole model.*{what}.*a module that is not cut"
+        BadInput, match=rf"cut before b would not train like the whole model.*{cause}.*a module that is not cut"
     ):
         rehearse(model, cut_into_stages(model, "b"), schedules.load("gpipe")(2, 4), torch.ones(4, 8))
     assert all(torch.equal(value, before[name]) for name, value in model.state_dict().items())
-    assert (model.times, model.training, random.getstate()) == (times, True, of_python)
-    assert torch.equal(drawn, torch.get_rng_state())
+    assert (model.times, model.training, random.getstate()) == (times, True, python_rng)
+    assert torch.equal(torch_rng, torch.get_rng_state())
     assert all(p.grad is None for p in model.parameters())
 
 
 @pytest.mark.parametrize("at", ["b", "c", "head"])
-def test_stages_that_do_what_the_model_does_pass(at):
-    for made in (
+def test_faithful_stages_pass(at):
+    for build in (
         Plain,
-        Cured,
+        NoGradInModule,
         lambda: nn.Sequential(*[nn.Linear(8, 8), nn.Dropout(), nn.BatchNorm1d(8), nn.Linear(8, 2)]),
     ):
-        model = made()
-        two(model, at if isinstance(model, Four) else "2")
+        model = build()
+        verify_two_stages(model, at if isinstance(model, FourLayers) else "2")
 
 
-def test_only_forwards_around_a_cut_are_taken_apart():
+def test_only_forwards_around_a_boundary_are_traced():
     model = nn.Sequential(nn.Linear(8, 8), Frozen(), nn.Linear(8, 8), nn.Linear(8, 3))
     assert [type(stage) for stage in cut_into_stages(model, "2").stages] == [nn.Sequential] * 2
     assert "1.inner" not in cut_points(model, 2, torch.ones(2, 8))
-    assert isinstance(cut_into_stages(Cured(), "b").stages[0].get_submodule("c"), Frozen)
+    assert isinstance(cut_into_stages(NoGradInModule(), "b").stages[0].get_submodule("c"), Frozen)
     with pytest.raises(BadInput, match=r"0\.weight would be trained"):
-        two(model, "1.inner")
+        verify_two_stages(model, "1.inner")
 
 
-def test_a_stage_without_anything_to_train_is_never_chosen_and_refused_when_named():
+def test_untrainable_stage_is_never_chosen_and_is_rejected():
     model = nn.Sequential(
         nn.Flatten(), nn.Linear(8, 8), nn.ReLU(), nn.Linear(8, 8).requires_grad_(False), nn.Linear(8, 3)
     )
@@ -158,10 +158,10 @@ def test_a_stage_without_anything_to_train_is_never_chosen_and_refused_when_name
     with pytest.raises(BadInput, match=r"into 5 parts .* 2 of them with trainable.* Use 2 stages or fewer"):
         cut_points(model, 3, torch.ones(2, 8))
     with pytest.raises(BadInput, match="stage 0 has no trainable parameters"):
-        two(model, "1")
+        verify_two_stages(model, "1")
 
 
-class Long(Four):
+class UsesLen(FourLayers):
     """Asks for lengths, of a tensor and of its shape."""
 
     def forward(self, x: Tensor) -> Tensor:
@@ -169,16 +169,16 @@ class Long(Four):
         return self.head(y / len(x) * len(x.shape)).view(len(y), 3)
 
 
-def test_len_is_an_operation():
-    model = Long()
+def test_len_is_traced_as_an_operation():
+    model = UsesLen()
     first, second = cut_into_stages(model, "head").stages
     for n in (2, 5):
         x = torch.randn(n, 8)
         assert torch.equal(second(first(x)), model(x))
-    two(model, "head")
+    verify_two_stages(model, "head")
 
 
-class Changing(nn.Module):
+class SharedBuffer(nn.Module):
     """One buffer, used on both sides of a cut."""
 
     def __init__(self) -> None:
@@ -189,9 +189,9 @@ class Changing(nn.Module):
         return self.norm(self.b(self.norm(self.a(x))))
 
 
-def test_a_changing_buffer_belongs_to_one_stage():
+def test_mutated_buffer_shared_by_stages_is_rejected():
     with pytest.raises(BadInput, match=r"changes buffer norm\.running_mean, which stages 0 and 1 use"):
-        two(Changing(), "b")
+        verify_two_stages(SharedBuffer(), "b")
 
 
 # -- trained -----------------------------------------------------------------------------------------------------------
@@ -206,21 +206,21 @@ class OnDigits(Overwriting):
         return super().forward(x.flatten(1))
 
 
-def _trained(mesh: str, **how: object) -> mh.Result:
+def _train(mesh: str, **plan_options: object) -> mh.Result:
     torch.manual_seed(3)
     task = mh.Task(model=OnDigits(), data="digits", steps=3, batch_size=24)
-    return mh.train(task, mh.Plan(mesh=mesh, transport="threads", **how), progress=False, evaluate="never")
+    return mh.train(task, mh.Plan(mesh=mesh, transport="threads", **plan_options), progress=False, evaluate="never")
 
 
 @pytest.mark.parametrize("recompute", [False, True])
-def test_what_is_received_may_be_overwritten(recompute):
-    """The operation lies behind the cut, on what came over it."""
-    part = _trained("pipeline=2", pipeline="gpipe(cut='b')", recompute=recompute).model.state_dict()
-    for name, value in _trained("data=1").model.state_dict().items():
+def test_stage_may_overwrite_its_inputs(recompute):
+    """The in-place operation is in the second stage, on a received tensor."""
+    part = _train("pipeline=2", pipeline="gpipe(cut='b')", recompute=recompute).model.state_dict()
+    for name, value in _train("data=1").model.state_dict().items():
         torch.testing.assert_close(part[name], value, rtol=1e-5, atol=1e-6)  # float32: sums in another order
 
 
-def test_too_few_micro_batches_and_a_pipedream_of_one_stage_are_noted():
+def test_too_few_micro_batches_and_one_stage_pipedream_are_noted():
     few = mh.api.outlined(
         mh.Task(model="perceptron", data="digits"), mh.Plan(mesh="pipeline=2", micro_batches=1, transport="threads")
     )

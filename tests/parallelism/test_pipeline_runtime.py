@@ -1,4 +1,4 @@
-"""Whatever the schedule and transport, gradients are the single process's; what is held is what the schedule says."""
+"""On every schedule and transport, gradients match one process and memory in flight matches the schedule."""
 
 import pytest
 import torch
@@ -16,30 +16,30 @@ from tests.matrices import halved
 from tests.parallelism import pipelines
 
 slow = pytest.mark.slow
-PLACES = [
+TRANSPORTS = [
     *(("single", 1), ("threads", 4), ("simulated", 2), ("shared", 2)),
     *(("threads", 2), ("simulated", 3), ("shared", 3), ("gloo", 2), ("gloo", 3), ("mpi", 2)),
 ]
-#: Where nothing is computed again per commit, and where all is.
+#: The transports of the quick tests, without and with recomputation.
 PLAIN, RECOMPUTED = [("single", 1), ("simulated", 2)], [("single", 1), ("threads", 4), ("shared", 2)]
-BUILT = [name for name in schedules if name != "written"]
-#: The first batch tells shapes, later ones use slots; the last ones have micro-batches that are smaller, empty, larger.
+BUILT_IN = [name for name in schedules if name != "written"]
+#: The first batch sends shapes, later ones use slots; the last ones have micro-batches that are smaller, empty, larger.
 SAMPLES = [8, 8, 7, 2, 0, 13, 8]
 
 
-def ways():
+def iter_cases():
     for recompute, quick in ((False, PLAIN), (True, RECOMPUTED)):
-        yield from (pytest.param(recompute, *place, marks=() if place in quick else slow) for place in PLACES)
+        yield from (pytest.param(recompute, *place, marks=() if place in quick else slow) for place in TRANSPORTS)
 
 
-@pytest.mark.parametrize(("schedule", "recompute", "on", "size"), halved(BUILT, list(ways())))
-def test_gradients_are_the_single_process(schedule, recompute, on, size):
+@pytest.mark.parametrize(("schedule", "recompute", "on", "size"), halved(BUILT_IN, list(iter_cases())))
+def test_gradients_match_one_process(schedule, recompute, on, size):
     options = {"recompute": recompute}
     results = run_ranks(
         pipelines.gradients_are_the_single_process, size, on=on, args=(schedule, 4, SAMPLES, options), timeout_s=30
     )
-    made = schedules.load(schedule)(size, 4)
-    assert [held for held, _ in results] == in_flight(made)  # never more, and as much as it needs
+    order = schedules.load(schedule)(size, 4)
+    assert [held for held, _ in results] == in_flight(order)  # never more, and as much as it needs
 
 
 @pytest.mark.parametrize(
@@ -64,47 +64,47 @@ def test_gradients_are_the_single_process(schedule, recompute, on, size):
     ),
     ids=str,
 )
-def test_models_and_losses_of_all_kinds(options, schedule, on):
+def test_gradients_match_for_all_models_and_losses(options, schedule, on):
     run_ranks(pipelines.gradients_are_the_single_process, 2, on=on, args=(schedule, 3, [7, 7, 5], options))
 
 
-@pytest.mark.parametrize(("model", "schedule"), halved(["dropout", "plain", "batchnorm"], BUILT))
-def test_recomputing_changes_no_bit(schedule, model):
-    """Where ranks have generators of their own; those that are threads share one."""
+@pytest.mark.parametrize(("model", "schedule"), halved(["dropout", "plain", "batchnorm"], BUILT_IN))
+def test_recomputation_is_bit_identical(schedule, model):
+    """Uses transports whose ranks have their own generators; threads would share one."""
     assert run_ranks(pipelines.two_ways, 2, on="shared", args=(schedule, 3, model)) == [True, True]
     assert run_ranks(pipelines.two_ways, 2, on="simulated", args=(schedule, 3, model)) == [True, True]
 
 
-@pytest.mark.parametrize("schedule", BUILT)
+@pytest.mark.parametrize("schedule", BUILT_IN)
 def test_running_statistics_see_each_micro_batch_once(schedule):
     run_ranks(pipelines.batchnorm_once, 2, on="simulated", args=(schedule,))
 
 
 @pytest.mark.parametrize("on", ["threads", "simulated", "shared", pytest.param("gloo", marks=slow)])
-@pytest.mark.parametrize("schedule", BUILT)
-def test_bytes_are_the_activations_and_their_gradients(schedule, on):
+@pytest.mark.parametrize("schedule", BUILT_IN)
+def test_payload_is_activations_and_their_gradients(schedule, on):
     results = run_ranks(pipelines.gradients_are_the_single_process, 2, on=on, args=(schedule, 4, [8, 8], {}))
     stages = schedules.load(schedule)(2, 4).stages
     each_way = 8 * pipelines.WIDTH * 8
     boundaries = [(s % 2, (s + 1) % 2) for s in range(stages - 1)]
-    wanted = [each_way * sum((r in b) for b in boundaries) for r in range(2)]
-    assert [sent for _, sent in results] == wanted
+    expected = [each_way * sum((r in b) for b in boundaries) for r in range(2)]
+    assert [sent for _, sent in results] == expected
 
 
 @pytest.mark.parametrize("schedule", ["gpipe", "one_f_one_b", "interleaved", "pipedream"])
 @pytest.mark.parametrize(("size", "micro_batches"), [(2, 4), (2, 16), (4, 8)])
-def test_a_batch_takes_as_long_as_its_schedule_says(schedule, size, micro_batches):
+def test_batch_duration_matches_the_schedule(schedule, size, micro_batches):
     """In virtual time, exactly: for two ranks and four micro-batches a fifth is bubble."""
     results = run_ranks(pipelines.virtual_bubble, size, on="simulated", args=(schedule, micro_batches))
-    made = schedules.load(schedule)(size, micro_batches)
-    took = makespan(made, {**PRODUCTS, "B": 2})
-    assert [r[0] for r in results] == [pytest.approx(took, rel=1e-12)] * size
+    order = schedules.load(schedule)(size, micro_batches)
+    duration = makespan(order, {**PRODUCTS, "B": 2})
+    assert [r[0] for r in results] == [pytest.approx(duration, rel=1e-12)] * size
     if schedule in ("gpipe", "one_f_one_b"):
-        waited = sum(w for _, w in results) / (size * took)
+        waited = sum(w for _, w in results) / (size * duration)
         assert waited == pytest.approx(gpipe.bubble(size, micro_batches), rel=1e-12)
 
 
-def test_the_measured_bubble_is_what_was_not_computed():
+def test_measured_bubble_is_the_idle_fraction():
     times = [Times(batch_s=10, compute_s=8), Times(batch_s=9, compute_s=8)]
     assert measured_bubble(times) == pytest.approx(0.2)
     assert measured_bubble([Times()]) == 0.0
@@ -129,7 +129,7 @@ class Counting(torch.autograd.Function):
         return g @ weight.T, x.T @ g, None
 
 
-def parts(model: nn.Module, n: int = 5) -> tuple[torch.Tensor, torch.Tensor, list[nn.Parameter]]:
+def run_forward(model: nn.Module, n: int = 5) -> tuple[torch.Tensor, torch.Tensor, list[nn.Parameter]]:
     x = torch.randn(n, 6, dtype=torch.float64, generator=torch.Generator().manual_seed(n)).requires_grad_()
     return x, model(x), list(model.parameters())
 
@@ -141,44 +141,44 @@ def parts(model: nn.Module, n: int = 5) -> tuple[torch.Tensor, torch.Tensor, lis
     pipelines.tied,
     lambda: nn.Sequential(nn.Linear(6, 6), nn.Softmax(1)),
 ])  # fmt: skip
-def test_inputs_first_and_weights_later_is_backward(make):
+def test_split_backward_matches_plain_backward(make):
     torch.manual_seed(0)
     model = make().double()
-    x, y, weights = parts(model)
+    x, y, weights = run_forward(model)
     g = torch.randn_like(y)
     y.backward(g)
-    wanted, x_wanted = [p.grad for p in weights], x.grad
+    expected, expected_input_grad = [p.grad for p in weights], x.grad
     model.zero_grad()
-    x, y, _ = parts(model)
-    (found,), later = inputs_first([y], [g], [x])
-    torch.testing.assert_close(found, x_wanted, rtol=1e-12, atol=1e-12)
+    x, y, _ = run_forward(model)
+    (input_grad,), deferred = inputs_first([y], [g], [x])
+    torch.testing.assert_close(input_grad, expected_input_grad, rtol=1e-12, atol=1e-12)
     assert x.grad is None
-    later.accumulate()
-    for p, w in zip(weights, wanted, strict=True):
+    deferred.accumulate()
+    for p, w in zip(weights, expected, strict=True):
         torch.testing.assert_close(p.grad, w, rtol=1e-12, atol=1e-12)
 
 
-def test_weight_gradients_do_wait_and_are_added_in_place():
+def test_weight_gradients_are_deferred_and_added_in_place():
     model = nn.Sequential(nn.Linear(6, 6), nn.Tanh(), nn.Linear(6, 6)).double()
-    x, y, weights = parts(model)
+    x, y, weights = run_forward(model)
     for p in weights:
         p.grad = torch.ones_like(p)
     views = [p.grad for p in weights]
-    _, later = inputs_first([y], [torch.ones_like(y)], [x])
+    _, deferred = inputs_first([y], [torch.ones_like(y)], [x])
     assert all(bool((v == 1).all()) for v in views)
     seen = []
     hooks = [p.register_post_accumulate_grad_hook(seen.append) for p in weights]
-    later.accumulate()
+    deferred.accumulate()
     assert all(p.grad is v for p, v in zip(weights, views, strict=True))
     assert not any(bool((v == 1).all()) for v in views)
-    assert len(seen) == len(weights)  # whoever watches gradients is told
+    assert len(seen) == len(weights)  # gradient hooks are called
     for h in hooks:
         h.remove()
-    later.accumulate()  # nothing is left to do
+    deferred.accumulate()  # nothing is left to do
     assert len(seen) == len(weights)
 
 
-def test_nothing_is_computed_in_the_second_part_that_the_first_has_done():
+def test_each_node_runs_once_for_inputs_and_once_for_weights():
     """The products of a chain are run through for the inputs once; later each is entered for its weights alone."""
     x = torch.ones(2, 3, dtype=torch.float64, requires_grad=True)
     weights = [torch.ones(3, 3, dtype=torch.float64, requires_grad=True) for _ in range(3)]
@@ -186,19 +186,19 @@ def test_nothing_is_computed_in_the_second_part_that_the_first_has_done():
     y = x
     for w in weights:
         y = Counting.apply(y, w, done)
-    _, later = inputs_first([y], [torch.ones_like(y)], [x])
+    _, deferred = inputs_first([y], [torch.ones_like(y)], [x])
     assert len(done) == 3
-    later.accumulate()
+    deferred.accumulate()
     assert len(done) == 6
 
 
-def test_an_output_that_no_input_reaches_has_its_weights_done():
+def test_output_independent_of_inputs_gets_weight_gradients():
     weight = torch.ones(3, dtype=torch.float64, requires_grad=True)
     x = torch.ones(3, dtype=torch.float64, requires_grad=True)
     outputs = [x * 2, weight * 3]
-    (found,), later = inputs_first(outputs, [torch.ones(3).double(), torch.ones(3).double()], [x])
-    assert found.tolist() == [2.0] * 3
-    later.accumulate()
+    (input_grad,), deferred = inputs_first(outputs, [torch.ones(3).double(), torch.ones(3).double()], [x])
+    assert input_grad.tolist() == [2.0] * 3
+    deferred.accumulate()
     assert weight.grad.tolist() == [3.0] * 3
 
 
@@ -214,10 +214,10 @@ def test_an_output_that_no_input_reaches_has_its_weights_done():
         ("loss", (1,), "without a loss"),
     ],
 )
-def test_a_pipeline_that_cannot_run_is_refused_before_it_does(case, ranks, why):
-    said = run_ranks(pipelines.refused, 2, on="threads", args=(case, 0))
+def test_invalid_pipeline_is_rejected_at_construction(case, ranks, why):
+    messages = run_ranks(pipelines.refused, 2, on="threads", args=(case, 0))
     for rank in ranks:
-        assert why in said[rank]
+        assert why in messages[rank]
 
 
 @pytest.mark.parametrize(
@@ -229,45 +229,45 @@ def test_a_pipeline_that_cannot_run_is_refused_before_it_does(case, ranks, why):
         ("dtype", "dense tensors of common dtypes"),
     ],
 )
-def test_what_a_stage_may_not_do_is_said(case, why):
+def test_invalid_stage_output_or_loss_is_reported(case, why):
     with pytest.raises((WorkerFailed, BadInput), match=why):
-        run_ranks(raises, 2, on="threads", args=(case,))
+        run_ranks(raise_error_message, 2, on="threads", args=(case,))
 
 
-def raises(comm, case: str) -> None:
-    said = pipelines.refused(comm, case)
-    if said:
-        raise BadInput(said)
+def raise_error_message(comm, case: str) -> None:
+    message = pipelines.refused(comm, case)
+    if message:
+        raise BadInput(message)
 
 
 @pytest.mark.parametrize("on", ["threads", "simulated", "shared"])
-def test_a_stage_that_breaks_ends_the_others(on):
+def test_failing_stage_stops_the_others(on):
     with pytest.raises(WorkerFailed, match="this stage breaks") as caught:
         run_ranks(pipelines.a_stage_breaks, 3, on=on)
     assert "pipeline: in the forward of stage 1, micro-batch " in caught.value.traceback
 
 
-def test_forms_that_differ_read_differently():
+def test_different_output_specs_print_differently():
     one = Described(torch.float32, (2, 3), True)
     forms = [Form(True, (one,)), Form(False, (one,)), Form(True, (Described(torch.float32, (2, 3), False),))]
     assert [str(f) for f in forms] == ["float32[2, 3]", "(float32[2, 3])", "float32[2, 3] without a gradient"]
 
 
 @pytest.mark.parametrize("on", ["threads", "shared"])
-def test_a_stage_that_does_not_come_is_named_with_what_was_waited_for(on):
-    said = run_ranks(pipelines.a_stage_does_not_come, 2, on=on)[0]
-    assert said.startswith("DeadlineExceeded")
-    assert "rank 1" in said
-    assert "(pipeline: in the backward of stage 0, micro-batch 0)" in said
+def test_timeout_names_the_absent_rank_and_pending_action(on):
+    message = run_ranks(pipelines.a_stage_does_not_come, 2, on=on)[0]
+    assert message.startswith("DeadlineExceeded")
+    assert "rank 1" in message
+    assert "(pipeline: in the backward of stage 0, micro-batch 0)" in message
 
 
-def test_a_deadlock_names_the_stage():
+def test_deadlock_names_the_waiting_rank():
     with pytest.raises(CommunicationError, match="rank 0 waits"):
-        run_ranks(one_comes_alone, 2, on="simulated")
+        run_ranks(run_only_rank_0, 2, on="simulated")
 
 
-def one_comes_alone(comm) -> None:
-    made = schedules.load("gpipe")(2, 2)
-    pipeline = pipelines.Pipeline({comm.rank: pipelines.plain().double()}, made, comm, pipelines.mean)
+def run_only_rank_0(comm) -> None:
+    order = schedules.load("gpipe")(2, 2)
+    pipeline = pipelines.Pipeline({comm.rank: pipelines.plain().double()}, order, comm, pipelines.mean)
     if comm.rank == 0:
         pipeline.run(*pipelines.batch(4), 4)

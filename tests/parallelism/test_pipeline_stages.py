@@ -1,4 +1,4 @@
-"""Stages compute what the model does, share its parameters, and are balanced; what cannot be cut is refused by name."""
+"""Stages compute what the model does, share its parameters and are balanced; invalid splits are rejected."""
 
 import itertools
 
@@ -26,7 +26,7 @@ class Block(nn.Module):
 
 
 class Transformerish(nn.Module):
-    """Positions that are a bare parameter, residual blocks, a skip over all of them, shapes that are asked for."""
+    """Has a bare position parameter, residual blocks, a skip over all of them, and shape queries."""
 
     def __init__(self, *, tied: bool = False) -> None:
         super().__init__()
@@ -91,7 +91,7 @@ class Masked(nn.Module):
         return self.head(self.encoder(self.embedding(tokens), mask=mask, src_key_padding_mask=padding))
 
 
-class BothWays(nn.Module):
+class EncoderDecoder(nn.Module):
     """torch's whole transformer: what the encoder makes of the source goes to every layer of the decoder."""
 
     def __init__(self) -> None:
@@ -118,7 +118,7 @@ class Stacked(nn.Module):
         return x
 
 
-def of_torch() -> nn.Sequential:
+def build_encoder_chain() -> nn.Sequential:
     layer = nn.TransformerEncoderLayer(8, 2, 16, dropout=0.0, batch_first=True)
     return nn.Sequential(nn.Embedding(11, 8), nn.TransformerEncoder(layer, 3), nn.Linear(8, 3))
 
@@ -151,11 +151,11 @@ CASES = {
     "torch's encoder": (Masked, tokens, ["encoder.layers.1, encoder.norm", "encoder, encoder.layers.2, head"]),
     "with padding": (lambda: Masked(padded=True), tokens, ["encoder.layers.1"]),
     "torch's transformer": (
-        BothWays,
+        EncoderDecoder,
         tokens,
         ["transformer.encoder.layers.1, transformer.decoder.layers.1", "transformer.decoder"],
     ),
-    "an encoder in a chain": (of_torch, tokens, ["1.layers.1", "1, 1.layers.2, 2"]),
+    "an encoder in a chain": (build_encoder_chain, tokens, ["1.layers.1", "1, 1.layers.2, 2"]),
     "a list in a chain": (
         lambda: nn.Sequential(nn.Linear(4, 4), Stacked(), nn.Linear(4, 2)),
         lambda: torch.ones(5, 4),
@@ -166,58 +166,58 @@ CASES = {
 
 @pytest.mark.parametrize("case", CASES.values(), ids=list(CASES))
 @pytest.mark.parametrize("training", [False, True])
-def test_stages_one_after_the_other_are_the_model(case, training):
+def test_stages_in_sequence_equal_the_model(case, training):
     make, sample, cuts = case
     torch.manual_seed(0)
     model = make().double().train(training)
     x = sample() if sample is tokens else sample().double()
     for at in cuts if cuts is not None else [cut_points(model, 3, x)]:
-        made = cut_into_stages(model, at)
-        handed = x
-        for stage in made.stages:
+        split = cut_into_stages(model, at)
+        activations = x
+        for stage in split.stages:
             assert all(m.training == training for m in stage.modules())
-            handed = stage(handed)
-        assert torch.equal(handed, model(x))
-        own = [id(p) for stage in made.stages for p in stage.parameters()]
+            activations = stage(activations)
+        assert torch.equal(activations, model(x))
+        own = [id(p) for stage in split.stages for p in stage.parameters()]
         assert sorted(own) == sorted(id(p) for p in model.parameters())  # the same objects, each once
-        assert len(str(made).splitlines()) == len(made.stages) == len(made.at)
+        assert len(str(split).splitlines()) == len(split.stages) == len(split.at)
 
 
-def test_a_stage_hands_over_no_more_than_later_ones_need():
+def test_stage_outputs_only_what_later_stages_need():
     first, second = cut_into_stages(Transformerish(), "blocks.1").stages
-    handed = first(tokens())
-    assert isinstance(handed, tuple)
-    assert sorted(t.dtype for t in handed if not t.is_floating_point()) == [torch.int64]  # asked for its shape
-    assert [tuple(t.shape) for t in handed if t.is_floating_point()] == [(3, 5, 8)] * 2  # the skip and the stream
-    assert second(handed).shape == (3, 5, 11)
+    activations = first(tokens())
+    assert isinstance(activations, tuple)
+    assert sorted(t.dtype for t in activations if not t.is_floating_point()) == [torch.int64]  # asked for its shape
+    assert [tuple(t.shape) for t in activations if t.is_floating_point()] == [(3, 5, 8)] * 2  # the skip and the stream
+    assert second(activations).shape == (3, 5, 11)
     assert isinstance(cut_into_stages(chain(), "1.1").stages[0](torch.ones(2, 4)), torch.Tensor)
 
 
-def test_cut_points_cut_and_leave_no_trace():
+def test_finding_split_points_leaves_model_and_rng_unchanged():
     torch.manual_seed(0)
     model = nn.Sequential(nn.Linear(4, 8), nn.BatchNorm1d(8), nn.Dropout(), nn.ReLU(inplace=True), nn.Linear(8, 3))
     before = {k: v.clone() for k, v in model.state_dict().items()}
-    drawn = torch.get_rng_state()
+    rng_state = torch.get_rng_state()
     points = cut_points(model, 3, torch.randn(6, 4, generator=torch.Generator().manual_seed(1)))
     assert len(cut_into_stages(model, points).stages) == 3
-    assert torch.equal(drawn, torch.get_rng_state())
+    assert torch.equal(rng_state, torch.get_rng_state())
     assert all(torch.equal(v, before[k]) for k, v in model.state_dict().items())
     assert all(p.grad is None for p in model.parameters())
 
 
-def test_the_dear_part_has_a_stage_of_its_own():
+def test_expensive_layer_gets_its_own_stage():
     wide = 512
     model = nn.Sequential(nn.Linear(4, 4), nn.Linear(4, wide), nn.Linear(wide, 8 * wide), nn.Linear(8 * wide, 4))
     model.insert(3, nn.Sequential(nn.Linear(8 * wide, 8 * wide)))
     assert cut_points(model, 3, torch.ones(64, 4))[0] in ("2", "3.0")
 
 
-def test_a_decoder_takes_all_its_arguments_by_position():
+def test_traceable_decoder_accepts_positional_arguments():
     layer = nn.TransformerDecoderLayer(8, 2, 16, dropout=0.0, batch_first=True)
     model, x = nn.TransformerDecoder(layer, 2), torch.randn(2, 5, 8)
     mask = nn.Transformer.generate_square_subsequent_mask(5)
-    given = (x, x.flip(1), mask, mask, None, None, True, True)
-    assert torch.equal(decoder(model, *given), model(*given))
+    args = (x, x.flip(1), mask, mask, None, None, True, True)
+    assert torch.equal(decoder(model, *args), model(*args))
 
 
 # -- balance -----------------------------------------------------------------------------------------------------------
@@ -227,7 +227,7 @@ ROW = st.lists(st.integers(0, 9), min_size=1, max_size=8)
 
 @settings(max_examples=60)
 @given(costs=ROW, data=st.data())
-def test_balance_is_the_best_of_all_cuts(costs, data):
+def test_balance_matches_exhaustive_search(costs, data):
     n = len(costs)
     parameters = data.draw(st.lists(st.integers(0, 9), min_size=n, max_size=n))
     forbidden = data.draw(st.sets(st.integers(1, n), max_size=3))
@@ -236,17 +236,17 @@ def test_balance_is_the_best_of_all_cuts(costs, data):
     bounds = [0, *free, n]
     stages = data.draw(st.integers(1, sum(any(trains[a:b]) for a, b in itertools.pairwise(bounds))))
 
-    def learn(starts):
+    def all_stages_train(starts):
         return all(any(trains[a:b]) for a, b in itertools.pairwise([*starts, n]))
 
     def largest(weights, starts):
         return max(sum(weights[a:b]) for a, b in itertools.pairwise([*starts, n]))
 
-    found = balance(costs, parameters, stages, forbidden, trains)
-    every = [s for inner in itertools.combinations(free, stages - 1) if learn(s := (0, *inner))]
-    assert tuple(found) in every
-    best = min((largest(costs, s), largest(parameters, s)) for s in every)
-    assert (largest(costs, found), largest(parameters, found)) == best
+    chosen = balance(costs, parameters, stages, forbidden, trains)
+    candidates = [s for inner in itertools.combinations(free, stages - 1) if all_stages_train(s := (0, *inner))]
+    assert tuple(chosen) in candidates
+    best = min((largest(costs, s), largest(parameters, s)) for s in candidates)
+    assert (largest(costs, chosen), largest(parameters, chosen)) == best
 
 
 # -- what cannot be cut ------------------------------------------------------------------------------------------------
@@ -276,12 +276,12 @@ def test_tied_weights_stay_in_one_stage():
         (nn.Sequential, "is empty"),
     ],
 )
-def test_a_model_that_cannot_be_cut_is_refused_with_the_reason(model, why):
+def test_unsplittable_model_is_rejected_with_the_reason(model, why):
     with pytest.raises(BadInput, match=why):
         cut_into_stages(model(), "b")
 
 
-def test_a_refused_model_is_in_the_mode_it_was_in():
+def test_rejected_model_keeps_its_training_mode():
     model = Branching().eval()
     with pytest.raises(BadInput):
         cut_into_stages(model, "b")
@@ -292,14 +292,14 @@ def test_a_refused_model_is_in_the_mode_it_was_in():
     ("at", "why"),
     [("9", "no module to cut before named '9'"), ("0", "is the first module"), ("3, 1", "does not come after")],
 )
-def test_cut_points_that_do_not_fit_are_refused(at, why):
+def test_invalid_split_points_are_rejected(at, why):
     with pytest.raises(BadInput, match=why) as caught:
         cut_into_stages(chain(), at)
     if at == "9":
         assert isinstance(caught.value, UnknownName)
 
 
-def test_a_cut_within_a_part_names_the_module_the_reason_and_what_works():
+def test_split_inside_a_part_names_module_reason_and_fix():
     model = nn.Sequential(nn.Linear(4, 4), Stacked(branching=True), nn.Linear(4, 2))
     with pytest.raises(
         BadInput, match=r"before 1\.layers\.1, which is inside 1\. 1 \(Stacked\) cannot be divided"
@@ -317,13 +317,13 @@ def test_a_cut_within_a_part_names_the_module_the_reason_and_what_works():
         cut_into_stages(Masked(), "encoder.layers.1.linear1")
 
 
-def test_more_stages_than_parts_are_refused():
+def test_more_stages_than_parts_are_rejected():
     with pytest.raises(BadInput, match="can be divided into 6 parts"):
         cut_points(chain(), 7, torch.ones(2, 4))
     with pytest.raises(BadInput, match="stages=0"):
         cut_points(chain(), 0, torch.ones(2, 4))
 
 
-def test_a_sample_that_does_not_fit_names_the_module():
+def test_sample_of_wrong_shape_names_the_module():
     with pytest.raises(BadInput, match="timing 0 on the sample"):
         cut_points(chain(), 2, torch.ones(2, 5))

@@ -1,4 +1,4 @@
-"""Gradients, and parameters too, shared out unit by unit: equal to one worker, what is sent, what is in memory."""
+"""Sharded gradients and parameters: equivalence to one worker, traffic, and memory."""
 
 import gc
 import weakref
@@ -30,15 +30,15 @@ EXACT = {"rtol": 1e-12, "atol": 1e-12}
 SMALL_B = 64
 
 
-def trained(comm, stage, spec, one_copy=True):
-    """The parameters after all batches, of which this rank fills in its own elements; losses; bytes counted, declared.
+def train_rank(comm, stage, spec, one_copy=True):
+    """Train on all batches; return this rank's parameter elements, the losses, and counted and declared bytes.
 
-    ``stage`` 0: nothing is shared out. ``one_copy``: as where memory is shared, whatever the transport.
+    ``stage`` 0 shards nothing. ``one_copy`` treats memory as shared, whatever the transport.
     """
     model, optimizer = jobs.build(spec)
     loss, batches = jobs.LOSSES[spec["loss"]], jobs.batches(spec)
     options = {"common": True, "clip": spec["clip"], "micro_batches": spec["micro_batches"]}
-    was, comm.shares_memory = comm.shares_memory, one_copy
+    shared_memory_before, comm.shares_memory = comm.shares_memory, one_copy
     try:
         if stage:
             sample = jobs.rows(batches[0][0], 0, 1), batches[0][1][:1]
@@ -55,7 +55,7 @@ def trained(comm, stage, spec, one_copy=True):
             share = Batch(jobs.rows(inputs, lo, hi), target[lo:hi], hi - lo, len(target))
             losses.append(float(worker.step(share)))
     finally:
-        comm.shares_memory = was
+        comm.shares_memory = shared_memory_before
     parts = []
     for name, p in model.named_parameters():
         whole = torch.zeros(replica.blocks[name].shape, dtype=p.dtype) if name in replica.blocks else p.detach().clone()
@@ -68,7 +68,7 @@ def trained(comm, stage, spec, one_copy=True):
     return jobs.vector(parts), losses, comm.counters.sent_B("cut") - before, declared
 
 
-def together(results):
+def join_parameters(results):
     return torch.stack([parameters for parameters, *_ in results]).sum(0)
 
 
@@ -91,9 +91,9 @@ CASES = {
 }
 
 
-#: Per commit stage 2 where it is about gradients and the update, stage 3 where it is about parameters too.
-AT_2 = ("clip", "decay", "two groups", "micro-batches", "used later", "used by one", "two precisions", "a sum")
-AT_3 = (
+#: The quick tests run stage 2 for cases about gradients and updates, and stage 3 for those about parameters too.
+QUICK_STAGE_2 = ("clip", "decay", "two groups", "micro-batches", "used later", "used by one", "two precisions", "a sum")
+QUICK_STAGE_3 = (
     *("clip", "state before the first step", "micro-batches", "more of them than samples", "tied", "frozen", "unused"),
     *("used later", "counts for itself", "its own loss"),
 )
@@ -104,18 +104,18 @@ AT_3 = (
     [
         pytest.param(case, *stage, marks=[] if case in quick else [pytest.mark.slow])
         for case in CASES
-        for *stage, quick in ((2, True, AT_2), (3, False, AT_3))
+        for *stage, quick in ((2, True, QUICK_STAGE_2), (3, False, QUICK_STAGE_3))
     ],
 )
-def test_workers_equal_one_on_the_joined_batch(case, stage, one_copy):
-    assert_equal_to_one(SimulatedWorld(3).run(trained, stage, CASES[case], one_copy), CASES[case])
+def test_workers_match_one_worker_on_the_joined_batch(case, stage, one_copy):
+    assert_equal_to_one(SimulatedWorld(3).run(train_rank, stage, CASES[case], one_copy), CASES[case])
 
 
 @pytest.mark.parametrize(("stage", "one_copy"), [(2, False), (3, True)], ids=str)
 @pytest.mark.parametrize("size", [2, 9])  # with nine some hold nothing
-def test_also_where_each_has_memory_of_its_own_or_all_have_one(size, stage, one_copy):
+def test_matches_one_worker_with_private_or_shared_parameters(size, stage, one_copy):
     spec = CASES["more of them than samples"]
-    assert_equal_to_one(SimulatedWorld(size).run(trained, stage, spec, one_copy), spec)
+    assert_equal_to_one(SimulatedWorld(size).run(train_rank, stage, spec, one_copy), spec)
 
 
 @pytest.mark.parametrize(
@@ -127,30 +127,32 @@ def test_also_where_each_has_memory_of_its_own_or_all_have_one(size, stage, one_
         *(pytest.param(on, 2, marks=pytest.mark.slow) for on in ("shared", "gloo")),
     ],
 )
-def test_on_other_transports_too(on, stage):
+def test_matches_one_worker_on_other_transports(on, stage):
     for spec in (CASES["clip"], CASES["used by one"]):
         one_copy = on in ("shared", "threads")
-        assert_equal_to_one(run_ranks(trained, 2, on=on, args=(stage, spec, one_copy)), spec)
+        assert_equal_to_one(run_ranks(train_rank, 2, on=on, args=(stage, spec, one_copy)), spec)
 
 
 def assert_equal_to_one(results, spec):
     expected = jobs.plain({**spec, "micro_batches": 1, "shares": "even", "delays": None})
     tolerance = 1e-6 if spec["model"] == "mixed" else 1e-12  # which is partly float32
-    torch.testing.assert_close(together(results), expected["parameters"][-1], rtol=tolerance, atol=tolerance)
+    torch.testing.assert_close(join_parameters(results), expected["parameters"][-1], rtol=tolerance, atol=tolerance)
     for _, losses, counted, declared in results:
         assert losses == pytest.approx(results[0][1], rel=1e-12), "every worker knows the loss of all"
         assert counted == declared
 
 
-def test_batchnorm_normalises_within_a_share_as_in_data_parallelism():
+def test_batch_norm_matches_data_parallelism():
     spec = problem("norm", "adam")
-    plain = SimulatedWorld(2).run(trained, 0, spec)[0][0]
+    plain = SimulatedWorld(2).run(train_rank, 0, spec)[0][0]
     for stage in (2, 3):
-        torch.testing.assert_close(together(SimulatedWorld(2).run(trained, stage, spec, False)), plain, **EXACT)
+        torch.testing.assert_close(
+            join_parameters(SimulatedWorld(2).run(train_rank, stage, spec, False)), plain, **EXACT
+        )
 
 
 @pytest.mark.parametrize("stage", [2, 3])
-def test_a_loss_that_is_not_finite_stops_every_worker_at_the_same_step(stage):
+def test_nonfinite_loss_stops_every_worker_at_the_same_step(stage):
     def run(comm):
         torch.manual_seed(0)
         model = nn.Sequential(nn.Linear(4, 8), nn.Linear(8, 2))
@@ -169,30 +171,30 @@ def test_a_loss_that_is_not_finite_stops_every_worker_at_the_same_step(stage):
 # -- what is in memory -------------------------------------------------------------------------------------------------
 
 
-def deep(layers=6):
+def build_deep_model(layers=6):
     torch.manual_seed(1)
     return nn.Sequential(*(m for _ in range(layers) for m in (nn.Linear(32, 32), nn.Tanh())))
 
 
 @pytest.mark.slow
-def test_of_all_units_one_at_a_time_is_in_memory(monkeypatch):
+def test_only_one_unit_is_gathered_at_a_time(monkeypatch):
     """Also while autograd has a graph that was made with all of them."""
-    gathered, most = [], [0]
+    gathered, peak = [], [0]
     make = Vector._empty
 
-    def noted(self, numel):
-        made = make(self, numel)
+    def record_allocation(self, numel):
+        buffer = make(self, numel)
         if numel == self.numel:
-            gathered.append(weakref.ref(made.untyped_storage()))
+            gathered.append(weakref.ref(buffer.untyped_storage()))
             gc.collect()
-            most[0] = max(most[0], sum(storage() is not None for storage in gathered))
-        return made
+            peak[0] = max(peak[0], sum(storage() is not None for storage in gathered))
+        return buffer
 
-    monkeypatch.setattr(Vector, "_empty", noted)
+    monkeypatch.setattr(Vector, "_empty", record_allocation)
 
     def run(comm):
         comm.shares_memory = False
-        model = deep()
+        model = build_deep_model()
         sample = torch.zeros(1, 32), torch.zeros(1, 32)
         optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
         replica = ShardedReplica(
@@ -200,34 +202,34 @@ def test_of_all_units_one_at_a_time_is_in_memory(monkeypatch):
         )
         assert len(replica.units.units) == 6
         gathered.clear()
-        most[0] = 0
+        peak[0] = 0
         replica.gradients(Batch(torch.ones(4, 32), torch.zeros(4, 32), 4))
         return sum(p.numel() for p in model.parameters()), [p.flat.numel() for p in replica.pieces]
 
     ((held, pieces),) = SimulatedWorld(1).run(run)
     assert held == sum(pieces)
     assert len(gathered) == 2 * 6, "each before its forward and before its backward"
-    assert most[0] == 1
+    assert peak[0] == 1
 
 
 @given(numel=st.integers(0, 400), size=st.integers(1, 7))
-def test_parts_of_a_tensor_tile_it_in_whatever_order_it_lies(numel, size):
+def test_shards_tile_a_tensor_in_any_memory_order(numel, size):
     columns = max(1, numel // 7)
     for whole in (torch.arange(7.0 * columns).view(7, columns), torch.arange(7.0 * columns).view(columns, 7).t()):
-        found, places = torch.full((7, columns), -1.0), []
+        rebuilt, places = torch.full((7, columns), -1.0), []
         for lo, hi in slices(whole.numel(), size):
             block = Block.run(whole, lo, hi, axis="data")
             part = block.take(whole)
             assert part.shape == (hi - lo,)
             assert block.numel == block.own == hi - lo
             assert block.places().tolist() == list(range(lo, hi)), "one run in memory"
-            block.put(part, found)
+            block.put(part, rebuilt)
             places += block.places().tolist()
-        assert torch.equal(found, whole)
+        assert torch.equal(rebuilt, whole)
         assert len(places) == whole.numel()
 
 
-def test_a_number_stays_one_where_it_is_held():
+def test_scalar_keeps_its_shape_on_its_owner():
     number = torch.tensor(3.0)
     assert Block.run(number, 0, 1, axis="data").take(number).shape == ()
     assert Block.run(number, 0, 0, axis="data").take(number).shape == (0,)
@@ -237,7 +239,7 @@ def test_a_number_stays_one_where_it_is_held():
 
 
 @given(size=st.integers(2, 8), units=st.lists(st.integers(1, 50), min_size=1, max_size=6), passes=st.integers(1, 4))
-def test_payload_is_that_of_data_parallelism_and_half_as_much_again(size, units, passes):
+def test_stage_2_sends_as_data_parallelism_and_stage_3_half_more(size, units, passes):
     units_B = [n * size for n in units]
     once = sum(units_B) * (size - 1) // size
     assert exchanged_B(2, units_B, [], size) == exchanged_B(2, [], units_B, size) == 2 * once
@@ -249,20 +251,20 @@ def test_payload_is_that_of_data_parallelism_and_half_as_much_again(size, units,
 # -- units -------------------------------------------------------------------------------------------------------------
 
 
-def found(model, *given, unit_B=SMALL_B, **options):
-    division = units_of(model, given, unit_B=unit_B, **options)
+def find_units(model, *args, unit_B=SMALL_B, **options):
+    division = units_of(model, args, unit_B=unit_B, **options)
     named = [name for unit in division.units for name in unit.parameters] + list(division.kept)
     assert sorted(named) == sorted(n for n, p in model.named_parameters() if p.requires_grad), "each exactly once"
     return [unit.modules for unit in division.units], set(division.kept)
 
 
 @given(widths=st.lists(st.integers(1, 20), min_size=2, max_size=6), unit_B=st.integers(1, 4000))
-def test_units_follow_each_other_and_are_no_larger_than_they_may_be(widths, unit_B):
+def test_units_are_consecutive_and_within_the_size_limit(widths, unit_B):
     layers = [nn.Linear(a, b) for a, b in pairwise(widths)]
     model = nn.Sequential(*layers)
     size = {str(k): 4 * (layer.in_features + 1) * layer.out_features for k, layer in enumerate(layers)}
     size[""] = sum(size.values())
-    modules, kept = found(model, torch.zeros(1, widths[0]), unit_B=unit_B)
+    modules, kept = find_units(model, torch.zeros(1, widths[0]), unit_B=unit_B)
     assert not kept
     order = [path for unit in modules for path in unit]
     assert order in ([""], [str(k) for k in range(len(layers))])
@@ -290,8 +292,8 @@ class Custom(nn.Module):
         return F.linear(self.recurrent(h)[0] * self.scale, self.table.weight)
 
 
-def test_what_several_modules_use_is_kept_through_a_step():
-    modules, kept = found(Custom(), torch.zeros(1, 4, dtype=torch.int64), unit_B=2400)
+def test_parameters_used_by_several_modules_stay_gathered():
+    modules, kept = find_units(Custom(), torch.zeros(1, 4, dtype=torch.int64), unit_B=2400)
     assert modules == [("layers.0",), ("layers.1",), ("recurrent",)]
     assert kept == {
         *("table.weight", "position.weight", "twice.weight", "twice.bias", "scale"),
@@ -299,18 +301,18 @@ def test_what_several_modules_use_is_kept_through_a_step():
     }
 
 
-def test_a_model_is_watched_without_being_touched():
+def test_finding_units_leaves_model_and_rng_unchanged():
     model = Custom().train()
     buffers = nn.Sequential(nn.Linear(3, 4), nn.BatchNorm1d(4), nn.Dropout(0.5))
     state, before = {n: value.clone() for n, value in buffers.state_dict().items()}, torch.get_rng_state()
-    found(model, torch.zeros(1, 4, dtype=torch.int64))
-    found(buffers, torch.ones(1, 3))
+    find_units(model, torch.zeros(1, 4, dtype=torch.int64))
+    find_units(buffers, torch.ones(1, 3))
     assert torch.equal(before, torch.get_rng_state()), "dropout has drawn, from numbers that were put back"
     assert all(torch.equal(value, buffers.state_dict()[name]) for name, value in state.items())
     assert not any(module._forward_pre_hooks for module in (*model.modules(), *buffers.modules()))
 
 
-class Turned(nn.Module):
+class DataDependentOrder(nn.Module):
     """The order of its layers depends on the data."""
 
     def __init__(self):
@@ -321,9 +323,9 @@ class Turned(nn.Module):
         return self.one(self.other(x)) if x.sum() > 5 else self.other(self.one(x))
 
 
-def test_a_model_whose_order_depends_on_the_data_is_refused_where_it_shows():
+def test_data_dependent_module_order_is_rejected():
     def run(comm):
-        model = Turned()
+        model = DataDependentOrder()
         optimizer, sample = torch.optim.SGD(model.parameters(), lr=0.1), (torch.zeros(1, 8), torch.zeros(1, 8))
         replica = ShardedReplica(
             model, optimizer, F.mse_loss, comm, stage=3, sample=sample, unit_B=SMALL_B, common=True
@@ -335,13 +337,13 @@ def test_a_model_whose_order_depends_on_the_data_is_refused_where_it_shows():
     SimulatedWorld(1).run(run)
 
 
-def test_a_layer_that_computes_anew_in_backward_is_gathered_for_it():
+def test_recomputed_layer_is_gathered_in_backward():
     """torch's checkpointing calls modules again in the middle of a backward."""
 
-    class Anew(nn.Module):
+    class Checkpointed(nn.Module):
         def __init__(self):
             super().__init__()
-            self.layers = deep(3)
+            self.layers = build_deep_model(3)
 
         def forward(self, x):
             for layer in self.layers:
@@ -350,7 +352,7 @@ def test_a_layer_that_computes_anew_in_backward_is_gathered_for_it():
 
     def run(comm, stage):
         comm.shares_memory = False
-        model = Anew()
+        model = Checkpointed()
         sample, x = (torch.zeros(1, 32), torch.zeros(1, 32)), torch.linspace(-1, 1, 64).view(2, 32)
         optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
         replica = ShardedReplica(
@@ -359,7 +361,7 @@ def test_a_layer_that_computes_anew_in_backward_is_gathered_for_it():
         replica.gradients(Batch(x, torch.zeros(2, 32), 2))
         return [p.grad.clone() for p in model.parameters()]
 
-    plain, x = Anew(), torch.linspace(-1, 1, 64).view(2, 32)
+    plain, x = Checkpointed(), torch.linspace(-1, 1, 64).view(2, 32)
     F.mse_loss(plain(x), torch.zeros(2, 32)).backward()
     for stage in (2, 3):
         (grads,) = SimulatedWorld(1).run(run, stage)

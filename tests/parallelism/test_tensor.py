@@ -1,4 +1,4 @@
-"""Layers cut among ranks equal the layers that were cut, and a rehearsal finds what does not fit."""
+"""Tensor-parallel layers equal the original layers, and the dry run finds partitions that do not fit."""
 
 import copy
 from itertools import pairwise
@@ -24,7 +24,7 @@ from manyhands.parallelism.common.single_rank import LoneRank
 from manyhands.parallelism.tensor.dry_run import rehearsed
 from manyhands.parallelism.tensor.modules import cut_modules, own_randomness
 from manyhands.parallelism.tensor.rules import Rule, found, match_patterns, parse
-from manyhands.parallelism.tensor.sequence import sequence as in_order
+from manyhands.parallelism.tensor.sequence import sequence
 from manyhands.replica.data_replica import DataReplica
 
 EXACT = {"rtol": 1e-12, "atol": 1e-12}
@@ -39,7 +39,7 @@ EXACT = {"rtol": 1e-12, "atol": 1e-12}
     cuts=st.lists(st.integers(0, 6), min_size=1, max_size=3),
     dim=st.integers(0, 1),
 )
-def test_blocks_that_tile_a_tensor_put_it_together_again(rows, columns, cuts, dim):
+def test_blocks_reassemble_the_tensor(rows, columns, cuts, dim):
     whole = torch.arange(rows * columns).view(rows, columns)
     n = whole.shape[dim]
     ends = sorted({0, n, *(min(c, n) for c in cuts)})
@@ -53,7 +53,7 @@ def test_blocks_that_tile_a_tensor_put_it_together_again(rows, columns, cuts, di
     assert torch.equal(again, whole)
 
 
-def test_places_are_those_in_the_wholes_memory():
+def test_block_indices_follow_the_memory_order():
     whole = torch.arange(24).view(1, 2, 3, 4).permute(0, 3, 1, 2)  # channels last in memory
     block = Block.of(whole, 1, [(1, 3)])
     in_memory = whole.permute(0, 2, 3, 1).reshape(-1)
@@ -63,7 +63,7 @@ def test_places_are_those_in_the_wholes_memory():
     assert torch.equal(again[:, 1:3], whole[:, 1:3])
 
 
-def test_a_block_may_take_a_range_of_each_of_several_stacked_matrices():
+def test_block_may_span_several_stacked_matrices():
     whole = torch.arange(12.0).view(6, 2)
     assert Block.of(whole, 0, [(1, 2), (4, 5)]).take(whole).tolist() == [[2.0, 3.0], [8.0, 9.0]]
 
@@ -91,16 +91,16 @@ def test_the_backward_of_each_collective_is_the_forward_of_its_conjugate(size):
 
     whole = torch.arange(6.0, dtype=torch.float64).view(2, 3)
     all_scales = sum(range(1, size + 1))
-    for rank, found_here in enumerate(SimulatedWorld(size).run(run)):
-        assert torch.equal(found_here["copied"], torch.full((2, 3), float(all_scales), dtype=torch.float64))
-        assert torch.equal(found_here["summed"], whole * all_scales)
-        assert torch.equal(found_here["grad of summed"], torch.full((2, 3), rank + 1.0, dtype=torch.float64))
-        assert torch.equal(found_here["divided"], whole.tensor_split(size, -1)[rank])
-        assert torch.equal(found_here["again"], whole)
-        assert torch.equal(found_here["grad of both"], whole)
+    for rank, rank_results in enumerate(SimulatedWorld(size).run(run)):
+        assert torch.equal(rank_results["copied"], torch.full((2, 3), float(all_scales), dtype=torch.float64))
+        assert torch.equal(rank_results["summed"], whole * all_scales)
+        assert torch.equal(rank_results["grad of summed"], torch.full((2, 3), rank + 1.0, dtype=torch.float64))
+        assert torch.equal(rank_results["divided"], whole.tensor_split(size, -1)[rank])
+        assert torch.equal(rank_results["again"], whole)
+        assert torch.equal(rank_results["grad of both"], whole)
 
 
-def test_what_a_cut_exchanges_is_counted_apart_from_the_strategys_payload():
+def test_partition_traffic_is_counted_separately():
     def run(comm):
         sum_over_ranks(torch.ones(8, requires_grad=True), comm).sum().backward()
         copy_to_ranks(torch.ones(8, requires_grad=True), comm).sum().backward()
@@ -112,7 +112,7 @@ def test_what_a_cut_exchanges_is_counted_apart_from_the_strategys_payload():
 # -- layers ------------------------------------------------------------------------------------------------------------
 
 
-class Feeding(nn.Module):
+class GatedFeedForward(nn.Module):
     """A transformer's feed-forward part with a gate."""
 
     def __init__(self):
@@ -123,7 +123,7 @@ class Feeding(nn.Module):
         return self.down_proj(F.silu(self.gate_proj(x)) * self.up_proj(x))
 
 
-class Attending(nn.Module):
+class CustomAttention(nn.Module):
     """Attention with projections of its own, which reads the number of its heads."""
 
     def __init__(self, fused):
@@ -143,7 +143,7 @@ class Attending(nn.Module):
         return self.out_proj(y.transpose(1, 2).flatten(-2))
 
 
-class Encoding(nn.Module):
+class TorchAttention(nn.Module):
     """torch's own attention, with its mask."""
 
     def __init__(self, **options):
@@ -160,16 +160,15 @@ class Encoding(nn.Module):
         return self.attention(x, x, x, need_weights=False)[0]
 
 
-def sequence(*modules):
-    return nn.Sequential(*modules)
-
-
 MODELS = {
-    "pair": (lambda: sequence(nn.Linear(6, 9), nn.Tanh(), nn.Linear(9, 5)), (4, 6)),
-    "three layers": (lambda: sequence(nn.Linear(6, 9), nn.ReLU(), nn.Linear(9, 7), nn.ReLU(), nn.Linear(7, 5)), (4, 6)),
-    "without bias": (lambda: sequence(nn.Linear(6, 8, bias=False), nn.Linear(8, 5, bias=False)), (4, 6)),
+    "pair": (lambda: nn.Sequential(nn.Linear(6, 9), nn.Tanh(), nn.Linear(9, 5)), (4, 6)),
+    "three layers": (
+        lambda: nn.Sequential(nn.Linear(6, 9), nn.ReLU(), nn.Linear(9, 7), nn.ReLU(), nn.Linear(7, 5)),
+        (4, 6),
+    ),
+    "without bias": (lambda: nn.Sequential(nn.Linear(6, 8, bias=False), nn.Linear(8, 5, bias=False)), (4, 6)),
     "convolutions": (
-        lambda: sequence(
+        lambda: nn.Sequential(
             nn.Conv2d(2, 6, 3, padding=1),
             nn.BatchNorm2d(6),
             nn.ReLU(),
@@ -181,26 +180,26 @@ MODELS = {
         (5, 2, 6, 6),
     ),
     "convolution and dense": (
-        lambda: sequence(nn.Conv2d(1, 5, 3), nn.Sigmoid(), nn.Flatten(), nn.Linear(5 * 16, 3)),
+        lambda: nn.Sequential(nn.Conv2d(1, 5, 3), nn.Sigmoid(), nn.Flatten(), nn.Linear(5 * 16, 3)),
         (4, 1, 6, 6),
     ),
-    "gated": (Feeding, (3, 4, 6)),
-    "attention": (lambda: Attending(False), (2, 5, 8)),
-    "fused attention": (lambda: Attending(True), (2, 5, 8)),
-    "torch's attention": (lambda: Encoding(batch_first=True), (2, 5, 8)),
-    "torch's attention, time first": (lambda: Encoding(), (2, 5, 8)),
+    "gated": (GatedFeedForward, (3, 4, 6)),
+    "attention": (lambda: CustomAttention(False), (2, 5, 8)),
+    "fused attention": (lambda: CustomAttention(True), (2, 5, 8)),
+    "torch's attention": (lambda: TorchAttention(batch_first=True), (2, 5, 8)),
+    "torch's attention, time first": (lambda: TorchAttention(), (2, 5, 8)),
     "encoder layer": (lambda: nn.TransformerEncoderLayer(8, 4, 12, dropout=0.0, batch_first=True), (2, 5, 8)),
 }
 
 
-def made(name):
+def build_case(name):
     torch.manual_seed(4)
     build, shape = MODELS[name]
     model = build().double().train()
     return model, torch.randn(shape, dtype=torch.float64)
 
 
-def answered(model, x):
+def run_forward_backward(model, x):
     """Output, gradient of the input and of each parameter."""
     x = x.clone().requires_grad_()
     y = model(x)
@@ -211,23 +210,23 @@ def answered(model, x):
 
 @pytest.mark.parametrize("name", MODELS)
 @pytest.mark.parametrize("size", [2, 3])
-def test_a_cut_model_equals_the_whole_one(name, size):
-    whole, x = made(name)
+def test_partitioned_model_equals_the_whole_one(name, size):
+    whole, x = build_case(name)
     rules = rehearsed(whole, None, size, x[:1]).rules
-    assert rules, "something is recognised"
-    y, grad_x, grads, buffers = answered(copy.deepcopy(whole), x)
+    assert rules, "something is recognized"
+    y, grad_x, grads, buffers = run_forward_backward(copy.deepcopy(whole), x)
 
     def run(comm):
-        mine = copy.deepcopy(whole)
-        done = cut_modules(mine, rules, comm)
-        answers = answered(mine, x)
-        mine.eval()
+        local = copy.deepcopy(whole)
+        result = cut_modules(local, rules, comm)
+        outputs = run_forward_backward(local, x)
+        local.eval()
         with torch.no_grad():
-            return *answers, done.blocks, mine(x)
+            return *outputs, result.blocks, local(x)
 
-    answers = SimulatedWorld(size).run(run)
+    outputs = SimulatedWorld(size).run(run)
     ended = whole.eval()
-    for own_y, own_grad_x, own_grads, own_buffers, blocks, evaluated in answers:
+    for own_y, own_grad_x, own_grads, own_buffers, blocks, evaluated in outputs:
         torch.testing.assert_close(own_y, y, **EXACT)
         torch.testing.assert_close(own_grad_x, grad_x, **EXACT)
         assert own_grads.keys() == grads.keys(), "parameters keep the user's names"
@@ -246,39 +245,39 @@ def test_a_cut_model_equals_the_whole_one(name, size):
 @pytest.mark.parametrize(
     ("kind", "options"), [("column", {}), ("row", {}), ("column", {"padding_idx": 3}), ("row", {"padding_idx": 3})]
 )
-def test_an_embedding_is_cut_by_its_width_or_by_its_words(kind, options):
+def test_embedding_is_split_by_width_or_vocabulary(kind, options):
     torch.manual_seed(1)
-    whole = sequence(nn.Embedding(7, 4, **options)).double()
+    whole = nn.Sequential(nn.Embedding(7, 4, **options)).double()
     indices = torch.tensor([[0, 3, 6], [2, 2, 5]])
 
-    def answered(model):
+    def run_forward_backward(model):
         y = model(indices)
         (y * torch.arange(y.numel(), dtype=y.dtype).view(y.shape)).sum().backward()
         return y.detach(), model[0].weight.grad
 
-    y, grad = answered(copy.deepcopy(whole))
+    y, grad = run_forward_backward(copy.deepcopy(whole))
 
     def run(comm):
-        mine = copy.deepcopy(whole)
-        done = cut_modules(mine, {"0": Rule(kind)}, comm)
-        own_y, own_grad = answered(mine)
-        return own_y, own_grad, done.blocks["0.weight"].take(grad)
+        local = copy.deepcopy(whole)
+        result = cut_modules(local, {"0": Rule(kind)}, comm)
+        own_y, own_grad = run_forward_backward(local)
+        return own_y, own_grad, result.blocks["0.weight"].take(grad)
 
     for own_y, own_grad, expected in SimulatedWorld(3).run(run):
         torch.testing.assert_close(own_y, y, **EXACT)
         torch.testing.assert_close(own_grad, expected, **EXACT)
 
 
-def test_a_gathered_column_layer_gives_all_outputs_to_all():
+def test_gathered_column_layer_returns_all_outputs():
     torch.manual_seed(2)
-    whole = sequence(nn.Linear(5, 7), nn.Softmax(-1)).double()
+    whole = nn.Sequential(nn.Linear(5, 7), nn.Softmax(-1)).double()
     x = torch.randn(3, 5, dtype=torch.float64)
-    y, grad_x, grads, _ = answered(copy.deepcopy(whole), x)
+    y, grad_x, grads, _ = run_forward_backward(copy.deepcopy(whole), x)
 
     def run(comm):
-        mine = copy.deepcopy(whole)
-        done = cut_modules(mine, match_patterns(mine, parse("0=column(gathered=True)")), comm)
-        return *answered(mine, x)[:3], done.blocks
+        local = copy.deepcopy(whole)
+        result = cut_modules(local, match_patterns(local, parse("0=column(gathered=True)")), comm)
+        return *run_forward_backward(local, x)[:3], result.blocks
 
     for own_y, own_grad_x, own_grads, blocks in SimulatedWorld(3).run(run):
         torch.testing.assert_close(own_y, y, **EXACT)
@@ -288,13 +287,13 @@ def test_a_gathered_column_layer_gives_all_outputs_to_all():
 
 
 def test_a_column_and_a_row_layer_exchange_one_sum_each_way():
-    whole, x = made("pair")
+    whole, x = build_case("pair")
     rules = found(whole, 2)
 
     def run(comm):
-        mine = copy.deepcopy(whole)
-        cut_modules(mine, rules, comm)
-        answered(mine, x)
+        local = copy.deepcopy(whole)
+        cut_modules(local, rules, comm)
+        run_forward_backward(local, x)
         tally = comm.counters.tallies["cut"]["all_reduce"]
         return tally.calls, tally.sent_B
 
@@ -302,14 +301,14 @@ def test_a_column_and_a_row_layer_exchange_one_sum_each_way():
     assert SimulatedWorld(2).run(run) == [(2, forward_B + backward_B)] * 2
 
 
-def test_frozen_parameters_stay_frozen_and_a_cut_model_stays_in_its_mode():
-    whole = sequence(nn.Linear(4, 4), nn.ReLU(), nn.Linear(4, 4)).eval()
+def test_frozen_parameters_and_training_mode_are_kept():
+    whole = nn.Sequential(nn.Linear(4, 4), nn.ReLU(), nn.Linear(4, 4)).eval()
     whole[0].weight.requires_grad_(False)
 
     def run(comm):
-        mine = copy.deepcopy(whole)
-        cut_modules(mine, found(mine, 2), comm)
-        return [p.requires_grad for p in mine.parameters()], mine[0].training
+        local = copy.deepcopy(whole)
+        cut_modules(local, found(local, 2), comm)
+        return [p.requires_grad for p in local.parameters()], local[0].training
 
     assert SimulatedWorld(2).run(run) == [([False, True, True, True], False)] * 2
 
@@ -317,22 +316,22 @@ def test_frozen_parameters_stay_frozen_and_a_cut_model_stays_in_its_mode():
 # -- random numbers ----------------------------------------------------------------------------------------------------
 
 
-def test_a_dropout_within_the_cut_draws_on_its_own_and_leaves_the_common_stream_alone():
-    whole = sequence(nn.Linear(4, 8), nn.Dropout(0.5), nn.Linear(8, 4), nn.Dropout(0.5))
-    how = rehearsed(whole, None, 2, torch.ones(1, 4))
-    rules, parts = how.rules, how.parts
+def test_sharded_dropout_uses_its_own_random_stream():
+    whole = nn.Sequential(nn.Linear(4, 8), nn.Dropout(0.5), nn.Linear(8, 4), nn.Dropout(0.5))
+    partition = rehearsed(whole, None, 2, torch.ones(1, 4))
+    rules, parts = partition.rules, partition.parts
     assert parts == ["1"]
 
     def run(comm):
         torch.manual_seed(7)
-        mine = copy.deepcopy(whole)
-        cut_modules(mine, rules, comm)
+        local = copy.deepcopy(whole)
+        cut_modules(local, rules, comm)
         for path in parts:
-            own_randomness(mine.get_submodule(path), comm.rank)
+            own_randomness(local.get_submodule(path), comm.rank)
         seen = []
-        mine[1].register_forward_hook(lambda m, i, o: seen.append(o == 0))
-        first = mine(torch.ones(16, 4)).detach()
-        second = mine(torch.ones(16, 4)).detach()
+        local[1].register_forward_hook(lambda m, i, o: seen.append(o == 0))
+        first = local(torch.ones(16, 4)).detach()
+        second = local(torch.ones(16, 4)).detach()
         return first, second, seen, torch.rand(3)
 
     (first, second, masks, after), (first_1, second_1, masks_1, after_1) = SimulatedWorld(2).run(run)
@@ -343,7 +342,7 @@ def test_a_dropout_within_the_cut_draws_on_its_own_and_leaves_the_common_stream_
     assert not torch.equal(masks[0], masks[1]), "and anew in every step"
 
 
-class Forgetful(Attending):
+class DropoutAttention(CustomAttention):
     """Drops within its heads, by a function and not by a module."""
 
     def forward(self, x):
@@ -354,17 +353,17 @@ class Forgetful(Attending):
         return self.out_proj((q * k * v * self.seen).transpose(1, 2).flatten(-2))
 
 
-def test_an_attention_that_drops_within_its_heads_draws_on_its_own():
-    whole = sequence(Forgetful(False), nn.Dropout(0.5))
-    how = rehearsed(whole, None, 2, torch.ones(1, 3, 8))
-    assert how.parts == ["0"]
+def test_functional_dropout_in_attention_uses_its_own_stream():
+    whole = nn.Sequential(DropoutAttention(False), nn.Dropout(0.5))
+    partition = rehearsed(whole, None, 2, torch.ones(1, 3, 8))
+    assert partition.parts == ["0"]
 
     def run(comm):
         torch.manual_seed(5)
-        mine = copy.deepcopy(whole)
-        cut_modules(mine, how.rules, comm)
-        own_randomness(mine[0], comm.rank)
-        return mine(torch.ones(4, 3, 8)).detach(), mine[0].seen, torch.rand(2)
+        local = copy.deepcopy(whole)
+        cut_modules(local, partition.rules, comm)
+        own_randomness(local[0], comm.rank)
+        return local(torch.ones(4, 3, 8)).detach(), local[0].seen, torch.rand(2)
 
     (y, seen, after), (y_1, seen_1, after_1) = SimulatedWorld(2).run(run)
     assert torch.equal(y, y_1)
@@ -376,7 +375,7 @@ def test_an_attention_that_drops_within_its_heads_draws_on_its_own():
 # -- rules -------------------------------------------------------------------------------------------------------------
 
 
-def test_rules_are_read_and_the_last_that_matches_counts():
+def test_rules_are_parsed_and_the_last_match_wins():
     rules = parse("mlp.up=column, *.qkv=column(groups=3, unit=2), mlp.*=whole,")
     assert rules == {"mlp.up": Rule("column"), "*.qkv": Rule("column", groups=3, unit=2), "mlp.*": Rule("whole")}
     model = nn.ModuleDict({"a": nn.ModuleDict({"mlp": nn.ModuleDict({"up": nn.Linear(2, 2)}), "qkv": nn.Linear(2, 6)})})
@@ -384,11 +383,11 @@ def test_rules_are_read_and_the_last_that_matches_counts():
 
 
 @pytest.mark.parametrize(
-    ("text", "error", "says"),
+    ("text", "error", "message"),
     [
         ("up", BadInput, "pattern=rule"),
         ("up=sideways", UnknownName, "column"),
-        ("up=column(groups=0)", BadInput, "whole numbers from 1"),
+        ("up=column(groups=0)", BadInput, "positive integers"),
         ("up=column(colour=1)", BadInput, "gathered="),
         ("nowhere=column", BadInput, "no module has this name"),
         ("1=column", BadInput, "Tanh"),
@@ -400,21 +399,21 @@ def test_rules_are_read_and_the_last_that_matches_counts():
         ("0=column(gathered=True), 2=row", BadInput, "2 raised RuntimeError"),
     ],
 )
-def test_what_cannot_be_cut_is_refused_with_the_module_and_the_reason(text, error, says):
-    model, x = made("pair")
-    with pytest.raises(error, match=None) as refused:
+def test_invalid_rule_is_rejected_with_module_and_reason(text, error, message):
+    model, x = build_case("pair")
+    with pytest.raises(error, match=None) as caught:
         rehearsed(model, text, 2, x[:1])
-    assert says in str(refused.value)
+    assert message in str(caught.value)
     assert not any(isinstance(m, nn.Linear) and m.out_features in (4, 5) and m is model[0] for m in model.modules())
 
 
-def test_a_norm_between_cut_convolutions_is_told_how_it_is_cut():
-    model = sequence(nn.Conv2d(1, 4, 3), nn.BatchNorm2d(4), nn.ReLU(), nn.Conv2d(4, 2, 3))
-    with pytest.raises(BadInput, match=r"cut its own in the same way: 1=channels"):
+def test_error_suggests_the_channels_rule_for_batch_norm():
+    model = nn.Sequential(nn.Conv2d(1, 4, 3), nn.BatchNorm2d(4), nn.ReLU(), nn.Conv2d(4, 2, 3))
+    with pytest.raises(BadInput, match=r"split its channels in the same way: 1=channels"):
         rehearsed(model, "0=column, 3=row", 2, torch.ones(1, 1, 8, 8))
 
 
-def test_a_model_in_which_nothing_is_recognised_is_refused():
+def test_model_without_recognized_layers_is_rejected():
     class Opaque(nn.Module):
         def __init__(self):
             super().__init__()
@@ -423,12 +422,12 @@ def test_a_model_in_which_nothing_is_recognised_is_refused():
         def forward(self, x):
             return self.first(x)
 
-    with pytest.raises(BadInput, match="found no layer of Opaque to cut"):
+    with pytest.raises(BadInput, match="found no layer of Opaque to split"):
         rehearsed(Opaque(), None, 2, torch.ones(1, 4))
 
 
-def test_what_is_found_and_does_not_run_is_left_whole():
-    class Stubborn(Attending):
+def test_auto_leaves_a_module_that_fails_whole():
+    class FixedHeadCount(CustomAttention):
         def forward(self, x):
             q, k, v = (p(x).view(*x.shape[:2], 4, 2).transpose(1, 2) for p in (self.q_proj, self.k_proj, self.v_proj))
             return self.out_proj(F.scaled_dot_product_attention(q, k, v).transpose(1, 2).flatten(-2))
@@ -436,7 +435,7 @@ def test_what_is_found_and_does_not_run_is_left_whole():
     class Both(nn.Module):
         def __init__(self):
             super().__init__()
-            self.attention, self.norm, self.feeding = Stubborn(False), nn.LayerNorm(8), nn.ModuleDict()
+            self.attention, self.norm, self.feeding = FixedHeadCount(False), nn.LayerNorm(8), nn.ModuleDict()
             self.fc1, self.fc2 = nn.Linear(8, 12), nn.Linear(12, 8)
 
         def forward(self, x):
@@ -445,15 +444,15 @@ def test_what_is_found_and_does_not_run_is_left_whole():
     assert rehearsed(Both(), None, 2, torch.ones(1, 3, 8)).rules.keys() == {"fc1", "fc2"}
 
 
-def test_modules_that_share_a_parameter_are_not_cut():
-    model = sequence(nn.Linear(4, 4), nn.ReLU(), nn.Linear(4, 4))
+def test_tied_parameters_are_rejected():
+    model = nn.Sequential(nn.Linear(4, 4), nn.ReLU(), nn.Linear(4, 4))
     model[2].weight = model[0].weight
     with pytest.raises(WorkerFailed, match=r"its weight is shared with 2.weight"):
         SimulatedWorld(2).run(lambda comm: cut_modules(copy.deepcopy(model), found(model, 2), comm))
 
 
-def test_uneven_heads_that_draw_unlike_amounts_of_random_numbers_are_refused():
-    class Dropping(Attending):
+def test_uneven_random_draws_across_ranks_are_rejected():
+    class Dropping(CustomAttention):
         def forward(self, x):
             q, k, v = (p(x) for p in (self.q_proj, self.k_proj, self.v_proj))
             return self.out_proj(F.dropout(q * k * v, 0.5, self.training))
@@ -470,7 +469,7 @@ def test_uneven_heads_that_draw_unlike_amounts_of_random_numbers_are_refused():
 # -- one mesh ----------------------------------------------------------------------------------------------------------
 
 
-def test_the_mesh_is_where_ranks_are_told_apart():
+def test_collectives_follow_the_mesh_axes():
     def run(comm):
         comm.mesh = Mesh(data=2, tensor=3)
         x = torch.full((1,), float(comm.rank))
@@ -481,7 +480,7 @@ def test_the_mesh_is_where_ranks_are_told_apart():
     assert SimulatedWorld(6).run(run) == [(3.0, 3.0), (3.0, 5.0), (3.0, 7.0), (12.0, 3.0), (12.0, 5.0), (12.0, 7.0)]
 
 
-# -- what a shape does not tell ----------------------------------------------------------------------------------------
+# -- errors that keep the shape ----------------------------------------------------------------------------------------
 
 
 class Between(nn.Module):
@@ -496,7 +495,7 @@ class Between(nn.Module):
         return self.fc2(self.between(self.fc1(x)))
 
 
-UNEVEN = {
+NON_ELEMENTWISE = {
     "softmax": lambda h: h.softmax(-1),
     "norm": lambda h: h / h.norm(),
     "layer norm": lambda h: F.layer_norm(h, h.shape[-1:]),
@@ -506,51 +505,56 @@ UNEVEN = {
 }
 
 
-@pytest.mark.parametrize("name", UNEVEN)
-def test_what_would_compute_something_else_is_refused_or_left_whole(name):
-    model = Between(UNEVEN[name])
+@pytest.mark.parametrize("name", NON_ELEMENTWISE)
+def test_non_elementwise_function_is_rejected_or_left_whole(name):
+    model = Between(NON_ELEMENTWISE[name])
     with pytest.raises(BadInput, match="its outputs differ"):
         rehearsed(model, "fc1=column, fc2=row", 2, torch.ones(1, 6), checked=True)
-    both = sequence(nn.Linear(6, 6), model, nn.ReLU(), nn.Linear(4, 5), nn.ReLU(), nn.Linear(5, 3))
-    how = rehearsed(both, None, 2, torch.ones(1, 6), checked=True)
-    assert how.rules.keys() == {"3", "5"}
-    assert list(how.left) == ["1"]
-    assert "left whole: 1" in str(how)
-    assert rehearsed(both, how.text, 2, torch.ones(1, 6)).rules == how.rules, "by this text others cut alike unchecked"
+    both = nn.Sequential(nn.Linear(6, 6), model, nn.ReLU(), nn.Linear(4, 5), nn.ReLU(), nn.Linear(5, 3))
+    partition = rehearsed(both, None, 2, torch.ones(1, 6), checked=True)
+    assert partition.rules.keys() == {"3", "5"}
+    assert list(partition.left) == ["1"]
+    assert "left whole: 1" in str(partition)
+    assert rehearsed(both, partition.text, 2, torch.ones(1, 6)).rules == partition.rules, (
+        "the text reproduces the partition"
+    )
 
 
 @pytest.mark.parametrize("name", MODELS)
-def test_what_is_recognised_computes_the_same(name):
-    whole, x = made(name)
+def test_detected_rules_pass_the_output_check(name):
+    whole, x = build_case(name)
     assert not rehearsed(whole.float(), None, 2, x[:1].float(), checked=True).left
 
 
-def test_heads_without_projections_that_are_cut_are_refused():
-    for model, rule in ((sequence(nn.Linear(4, 4)), "0=heads"), (nn.ModuleDict({"a": Attending(False)}), "a=heads")):
-        with pytest.raises(BadInput, match="none of the layers in it is cut"):
+def test_heads_rule_without_split_projections_is_rejected():
+    for model, rule in (
+        (nn.Sequential(nn.Linear(4, 4)), "0=heads"),
+        (nn.ModuleDict({"a": CustomAttention(False)}), "a=heads"),
+    ):
+        with pytest.raises(BadInput, match="none of the layers in it is split"):
             cut_modules(model, match_patterns(model, parse(rule)), LoneRank(0, 2))
 
 
-def test_a_dropout_of_a_part_keeps_its_own_stream_when_a_replica_starts_alike():
-    whole = sequence(nn.Linear(4, 8), nn.Dropout(0.5), nn.Linear(8, 4))
-    how = rehearsed(whole, None, 2, torch.ones(1, 4))
+def test_replica_start_keeps_rank_local_dropout_streams():
+    whole = nn.Sequential(nn.Linear(4, 8), nn.Dropout(0.5), nn.Linear(8, 4))
+    partition = rehearsed(whole, None, 2, torch.ones(1, 4))
 
     def run(comm):
         comm.mesh = Mesh(tensor=2)
-        mine = copy.deepcopy(whole)
-        blocks = how.cut(mine, comm.over(frozenset({"tensor"}))).blocks
-        DataReplica(mine, torch.optim.SGD(mine.parameters(), lr=0.1), None, comm, common=False, blocks=blocks)
+        local = copy.deepcopy(whole)
+        blocks = partition.cut(local, comm.over(frozenset({"tensor"}))).blocks
+        DataReplica(local, torch.optim.SGD(local.parameters(), lr=0.1), None, comm, common=False, blocks=blocks)
         seen = []
-        mine[1].register_forward_hook(lambda m, i, o: seen.append(o == 0))
-        mine(torch.ones(64, 4))
+        local[1].register_forward_hook(lambda m, i, o: seen.append(o == 0))
+        local(torch.ones(64, 4))
         return seen[0]
 
     first, second = SimulatedWorld(2).run(run)
     assert not torch.equal(first, second)
 
 
-def test_a_module_that_comes_again_in_a_sequence_is_seen_again():
+def test_repeated_module_in_a_sequential_is_listed_twice():
     again = nn.Softmax(-1)
     model = nn.Sequential(nn.Linear(8, 8), again, nn.Linear(8, 8), again, nn.Linear(8, 4))
-    assert [path for path, _ in in_order(model, "rotate")] == ["0", "1", "2", "3", "4"]
+    assert [path for path, _ in sequence(model, "rotate")] == ["0", "1", "2", "3", "4"]
     assert found(model, 2) == {}, "a softmax lies between any two layers, and wants all of its inputs"
