@@ -1,4 +1,4 @@
-// Which library this is, and what it is given once: Python calls these before anything else.
+// The ABI version, the vector width and the OpenMP runtime. Python calls these before anything else.
 #include "team.h"
 
 EXPORT int mh_abi() { return 4; }

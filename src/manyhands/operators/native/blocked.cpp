@@ -1,8 +1,8 @@
 // The three products of a linear layer in float32, blocked for registers and caches; see linear.py.
 //
-// With few samples a product is bound by reading the weights, so they are read once, where they lie. With many, a block
-// of the right factor is packed for the second cache and a few rows of the left one for the first (Goto and van de
-// Geijn 2008). Threads share out the results, never a sum.
+// With few samples a product is bound by reading the weights, so they are read once, in place. With many, a block
+// of the right factor is packed for the L2 cache and a few rows of the left one for L1 (Goto and van de
+// Geijn 2008). Threads divide the outputs, never a single sum.
 #include <algorithm>
 
 #include "product.h"
@@ -12,13 +12,13 @@ namespace {
 
 constexpr int64_t ROWS = 6, PANEL = 2 * W;  // a tile of sums: 12 of AVX2's 16 registers
 constexpr int64_t DEPTH = 256;              // terms of a sum in one pass: the tile's two factors fit 32 kB
-constexpr int64_t BLOCK = 48 * 1024;        // floats of a packed block: under half of a second cache of 512 kB
+constexpr int64_t BLOCK = 48 * 1024;        // floats of a packed block: under half of a L2 cache of 512 kB
 constexpr int64_t LINE = 16;                // floats in a cache line
-constexpr int64_t STREAMS = 8;              // rows that are read side by side: the ways of the first cache
-// Up to so many samples packing the weights costs more than it gains (measured on Zen 3).
-constexpr int64_t FEW_FORWARD = 24, FEW_BACKWARD = 8;
+constexpr int64_t STREAMS = 8;              // rows that are read side by side: the ways of the L1 cache
+// Up to this many samples, packing the weights costs more than it gains (measured on Zen 3).
+constexpr int64_t MAX_UNPACKED_FORWARD = 24, MAX_UNPACKED_BACKWARD = 8;
 
-// A factor. One of its strides is 1.
+// An operand of a product. One of its strides is 1.
 struct Matrix {
     const float *data;
     int64_t row_stride, column_stride;
@@ -35,7 +35,7 @@ struct Product {
     int64_t c_stride;
 
     // A thread's part: whole tiles of the longer side.
-    Product share(Member member) const {
+    Product share(TeamMember member) const {
         const bool by_rows = rows > columns;
         const int64_t length = by_rows ? rows : columns, tile = by_rows ? ROWS : PANEL;
         const int64_t tiles = (length + tile - 1) / tile, first = member.first(tiles) * tile;
@@ -69,7 +69,7 @@ KERNEL void tile(int64_t depth, const float *a, const float *panel, const float 
                  int64_t c_stride) {
     v total[R][2] = {};
     UNROLL for (int r = 0; r < R; r++) __builtin_prefetch(c + r * c_stride + 2 * PANEL - 1, 1);
-    ONCE for (int64_t k = 0; k < depth; k++) {
+    NO_UNROLL for (int64_t k = 0; k < depth; k++) {
         v left = load(panel + k * PANEL), right = load(panel + k * PANEL + W);
         HOLD(left);
         HOLD(right);
@@ -105,12 +105,12 @@ void strip(const Product &p, const float *panels, const float *start, int64_t st
 }
 
 void packed_product(const Product &p, float *panels) {
-    const int64_t passes = (p.depth + DEPTH - 1) / DEPTH, most_depth = (p.depth + passes - 1) / passes;
-    const int64_t most_columns = BLOCK / most_depth / PANEL * PANEL;
-    for (int64_t n = 0; n < p.columns; n += most_columns)
-        for (int64_t k = 0; k < p.depth; k += most_depth) {
+    const int64_t passes = (p.depth + DEPTH - 1) / DEPTH, max_depth = (p.depth + passes - 1) / passes;
+    const int64_t max_columns = BLOCK / max_depth / PANEL * PANEL;
+    for (int64_t n = 0; n < p.columns; n += max_columns)
+        for (int64_t k = 0; k < p.depth; k += max_depth) {
             Product part = p;
-            part.columns = std::min(most_columns, p.columns - n), part.depth = std::min(most_depth, p.depth - k);
+            part.columns = std::min(max_columns, p.columns - n), part.depth = std::min(max_depth, p.depth - k);
             pack(p.b.from(k, n), part.depth, part.columns, panels);
             for (int64_t m = 0; m < p.rows; m += ROWS) {
                 part.rows = std::min(ROWS, p.rows - m), part.a = p.a.from(m, k), part.c = p.c + m * p.c_stride + n;
@@ -121,7 +121,7 @@ void packed_product(const Product &p, float *panels) {
 }
 
 // The dot products of R rows of a from m on with N columns of b from n on. Unlike `dots`, it can FETCH the next columns
-// meanwhile: they come from far away, and the processor finds a new stream only after some misses.
+// meanwhile: they are not cached, and the hardware prefetcher detects a new stream only after some misses.
 template <int R, int N, bool FETCH> KERNEL void dot_tile(const Product &p, int64_t m, int64_t n) {
     const int64_t depth = p.depth, whole = depth / W * W;
     const float *a = p.a.data + m * depth, *b = p.b.data + n * depth;
@@ -144,7 +144,7 @@ template <int R, int N, bool FETCH> KERNEL void dot_tile(const Product &p, int64
         const vi mask = lanes >= alli(whole + W - depth);
         add(depth - W, [&](const float *at) { return (v)((vi)load(at) & mask); });
     }
-    ONCE for (int64_t k = 0; k < whole; k += W) {
+    NO_UNROLL for (int64_t k = 0; k < whole; k += W) {
         if (FETCH) UNROLL for (int i = 0; i < N * W; i += LINE) __builtin_prefetch(b + N * (depth + k) + i, 0, 2);
         add(k, [](const float *at) { return load(at); });
     }
@@ -167,9 +167,9 @@ template <int N> void dot_tiles(const Product &p, int64_t m, int64_t end, int64_
 
 // Few rows of a against the columns of b, both contiguous and at least a vector long: forward.
 void product_by_dots(const Product &p) {
-    const int64_t most_rows = std::max<int64_t>(8, BLOCK / p.depth / 4 * 4);
-    for (int64_t m = 0; m < p.rows; m += most_rows) {
-        int64_t n = 0, end = std::min(p.rows, m + most_rows);
+    const int64_t max_rows = std::max<int64_t>(8, BLOCK / p.depth / 4 * 4);
+    for (int64_t m = 0; m < p.rows; m += max_rows) {
+        int64_t n = 0, end = std::min(p.rows, m + max_rows);
         for (; n + 3 <= p.columns; n += 3) dot_tiles<3>(p, m, end, n);
         for (; n < p.columns; n++) dot_tiles<1>(p, m, end, n);
     }
@@ -182,7 +182,7 @@ void product_by_sums(const Product &p) {
              p.b.row_stride, p.c, p.c_stride, k > 0);
 }
 
-float *block_of(float *workspace, Member member) {
+float *get_thread_block(float *workspace, TeamMember member) {
     return workspace + member.thread * BLOCK + -((uintptr_t)workspace / sizeof(float)) % LINE;
 }
 
@@ -195,22 +195,22 @@ EXPORT int64_t mh_blocked_workspace(int threads) { return threads * BLOCK + LINE
 EXPORT void mh_blocked_forward(int64_t samples, int in, int out, const float *x, const float *weight, const float *bias,
                                float *y, float *workspace, int threads) {
     const Product product = {samples, out, in, {x, in, 1}, {weight, 1, in}, bias, y, out};
-    // A dot product ends with a sum across a vector, which only long rows pay for.
-    const bool by_dots = samples <= std::min<int64_t>(FEW_FORWARD, in / W) || (out < PANEL && in >= DEPTH);
-    team(threads, [&](Member member) {
+    // A dot product ends with a horizontal sum, which pays off only for long rows.
+    const bool by_dots = samples <= std::min<int64_t>(MAX_UNPACKED_FORWARD, in / W) || (out < PANEL && in >= DEPTH);
+    team(threads, [&](TeamMember member) {
         if (by_dots) product_by_dots(product.share(member));
-        else packed_product(product.share(member), block_of(workspace, member));
+        else packed_product(product.share(member), get_thread_block(workspace, member));
     });
 }
 
 // dx = dy · weight and dweight = dyᵀ · x; a null result is left out.
 EXPORT void mh_blocked_backward(int64_t samples, int in, int out, const float *x, const float *weight, const float *dy,
                                 float *dx, float *dweight, float *workspace, int threads) {
-    const Product of_inputs = {samples, in, out, {dy, out, 1}, {weight, in, 1}, nullptr, dx, in};
-    const Product of_weight = {out, in, samples, {dy, 1, out}, {x, in, 1}, nullptr, dweight, in};
-    team(threads, [&](Member member) {
-        if (dx && samples <= FEW_BACKWARD) product_by_sums(of_inputs.share(member));
-        else if (dx) packed_product(of_inputs.share(member), block_of(workspace, member));
-        if (dweight) packed_product(of_weight.share(member), block_of(workspace, member));
+    const Product input_product = {samples, in, out, {dy, out, 1}, {weight, in, 1}, nullptr, dx, in};
+    const Product weight_product = {out, in, samples, {dy, 1, out}, {x, in, 1}, nullptr, dweight, in};
+    team(threads, [&](TeamMember member) {
+        if (dx && samples <= MAX_UNPACKED_BACKWARD) product_by_sums(input_product.share(member));
+        else if (dx) packed_product(input_product.share(member), get_thread_block(workspace, member));
+        if (dweight) packed_product(weight_product.share(member), get_thread_block(workspace, member));
     });
 }

@@ -1,7 +1,7 @@
-// Depthwise convolution with channels last, on the images where they lie. Along a row the kernel has K taps, padding
+// Depthwise convolution with channels last, on the images in place. Along a row the kernel has K taps, padding
 // K / 2, stride S = 1 or 2 and no dilation; across the rows any sizes will do.
 //
-// A block of four neighbouring pixels runs through all channels, so that memory is read in order. Its sums stay in
+// A block of four neighboring pixels runs through all channels, so that memory is read in order. Its sums stay in
 // registers, and each vector that is loaded serves up to K of them.
 #include "conv2d_job.h"
 
@@ -10,8 +10,8 @@ namespace {
 
 template <int K, int S> struct Channelwise : Job {
     static constexpr int BLOCK = 4, PADDING = K / 2;
-    static constexpr Index BLOCKS_A_SUM = 256;  // the weights' gradient is summed in two levels, for accuracy
-    static constexpr Index AHEAD = 2048;        // memory is fetched so many floats before it is needed
+    static constexpr Index BLOCKS_PER_SUM = 256;      // the weights' gradient is summed in two levels, for accuracy
+    static constexpr Index PREFETCH_DISTANCE = 2048;  // in floats
 
     // A row of the source, and the weights that join it with the target's row.
     struct Row {
@@ -32,19 +32,19 @@ template <int K, int S> struct Channelwise : Job {
     }
 
     Index list_rows(Index n, Index target_row) {
-        Index found = 0;
+        Index listed = 0;
         for (Index tap = 0; tap < y.kernel; tap++) {
             const Index shift = tap * y.dilation - y.padding;
             Index row = target_row * y.stride + shift;
             if (pass == INPUT_GRADIENT) row = (target_row - shift) % y.stride ? -1 : (target_row - shift) / y.stride;
             if (row >= 0 && row < source.height)
-                rows[found++] = {source.data + source.at(n, row, 0) + first, weights + tap * K * pitch};
+                rows[listed++] = {source.data + source.at(n, row, 0) + first, weights + tap * K * pitch};
         }
-        return found;
+        return listed;
     }
 
     // The tap that joins the block's pixel i with its source column j; there is none outside [0, K).
-    template <Pass P> static constexpr int tap_of(int i, int j) {
+    template <Pass P> static constexpr int get_tap(int i, int j) {
         return P == INPUT_GRADIENT ? i + PADDING - (j - PADDING / S) * S : j - i * S;
     }
 
@@ -57,7 +57,8 @@ template <int K, int S> struct Channelwise : Job {
         unsigned inside = 0;
         UNROLL for (int j = 0; j < COLUMNS; j++) inside |= unsigned(uint64_t(left + j) < uint64_t(source.width)) << j;
         const auto compute_vector = LAMBDA(Index c, int lanes) {
-            UNROLL for (int i = 0; i < BLOCK * W; i += LINE) __builtin_prefetch(to + AHEAD + c * BLOCK + i, 0, 2);
+            UNROLL for (int i = 0; i < BLOCK * W; i += LINE)
+                __builtin_prefetch(to + PREFETCH_DISTANCE + c * BLOCK + i, 0, 2);
             UNROLL for (int i = 0; i < SOURCES * W; i += LINE)
                 __builtin_prefetch(ahead + c * SOURCES + i, 0, 2);
             v sums[BLOCK];  // or the outputs' gradient
@@ -65,7 +66,7 @@ template <int K, int S> struct Channelwise : Job {
                 if (P != WEIGHT_GRADIENT) sums[i] = load(start + c);
                 else sums[i] = IS_INSIDE || i < width ? load(to + i * target_step + c, lanes) : v{};
             }
-            ONCE for (const Row *row = begin; row != end; row++) {
+            NO_UNROLL for (const Row *row = begin; row != end; row++) {
                 float *const filter = row->weights + c;
                 const Index corner = left * source_step + c;
                 v w[K];
@@ -75,7 +76,7 @@ template <int K, int S> struct Channelwise : Job {
                     v value = load(row->source + (corner + j * source_step), lanes);
                     HOLD(value);
                     UNROLL for (int i = 0; i < BLOCK; i++) {
-                        const int tap = tap_of<P>(i, j);
+                        const int tap = get_tap<P>(i, j);
                         if (tap < 0 || tap >= K) continue;
                         if (P != WEIGHT_GRADIENT) sums[i] += value * w[tap];
                         else w[tap] += value * sums[i];
@@ -88,7 +89,7 @@ template <int K, int S> struct Channelwise : Job {
                 if (P != WEIGHT_GRADIENT && (IS_INSIDE || i < width)) store(to + i * target_step + c, sums[i], lanes);
         };
         Index c = 0;
-        ONCE for (; c + W <= channels; c += W) compute_vector(c, W);
+        NO_UNROLL for (; c + W <= channels; c += W) compute_vector(c, W);
         if (c < channels) compute_vector(c, int(channels - c) & (W - 1));
     }
 
@@ -109,14 +110,14 @@ template <int K, int S> struct Channelwise : Job {
             const Index n = row / target.height, i = row % target.height, row_count = list_rows(n, i);
             const float *lowest = row_count ? rows[P == INPUT_GRADIENT ? 0 : row_count - 1].source : source.data;
             for (Index column = 0; column < target.width; column += BLOCK) {
-                const float *ahead = lowest + AHEAD + column / BLOCK * count_sources<P>() * source.column;
+                const float *ahead = lowest + PREFETCH_DISTANCE + column / BLOCK * count_sources<P>() * source.column;
                 float *const to = target.data + target.at(n, i, column) + first;
                 const Index left = P == INPUT_GRADIENT ? column / S - PADDING / S : column * S - PADDING;
                 const Index width = target.width - column;
                 if (left >= 0 && left + count_columns<P>() <= source.width && width >= BLOCK)
                     compute_block<P, true>(to, width, left, row_count, ahead);
                 else compute_block<P, false>(to, width, left, row_count, ahead);
-                if (P == WEIGHT_GRADIENT && ++blocks % BLOCKS_A_SUM == 0) add_to_totals();
+                if (P == WEIGHT_GRADIENT && ++blocks % BLOCKS_PER_SUM == 0) add_to_totals();
             }
         }
     }

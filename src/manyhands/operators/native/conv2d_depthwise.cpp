@@ -1,7 +1,7 @@
-// Depthwise convolution with kernels of 3×3, padding 1 and stride S = 1 or 2, on the images where they lie.
+// Depthwise convolution with 3×3 kernels, padding 1 and stride S = 1 or 2, on the images in place.
 //
 // A strip is one vector wide. It walks along one axis of an image and keeps the nine weights and the unfinished sums in
-// registers, so that three loads serve nine multiply-adds. In NCHW its lanes are neighbouring columns and it walks down
+// registers, so that three loads serve nine multiply-adds. In NCHW its lanes are neighboring columns and it walks down
 // a plane. With channels last (LAST) they are channels, a multiple of 8, and it walks along a row. Vectors have 8 lanes
 // on every processor, since images of 7 or 14 columns are common.
 #include "conv2d_job.h"
@@ -54,7 +54,7 @@ template <int S, bool LAST> struct Walk {
         UNROLL for (int i = 0; i < 9; i++) w[i] = weights[i];
         if (S == 1) sum = taps(s, 0).added_to(bias, w + 3), next = taps(s, 0).added_to(bias, w);
         const Index whole = S == 1 ? s.inputs - 1 : s.inputs / 2;
-        ONCE for (Index i = 0; i < whole; i++) {
+        NO_UNROLL for (Index i = 0; i < whole; i++) {
             fetch(s, i);
             if (S == 2) sum = taps(s, 2 * i).added_to(sum, w + 3);
             const Taps t = taps(s, S * i + 1);
@@ -79,7 +79,7 @@ template <int S, bool LAST> struct Walk {
             }
             previous = current, current = next;
         };
-        ONCE for (Index i = 0; i + 1 < s.outputs; i++) fetch(s, i), add(i, gradient(s, i + 1), true);
+        NO_UNROLL for (Index i = 0; i + 1 < s.outputs; i++) fetch(s, i), add(i, gradient(s, i + 1), true);
         add(s.outputs - 1, v8{}, s.inputs % 2 == 0);
         UNROLL for (int i = 0; i < 9; i++) totals[i] += sums[i];
     }
@@ -95,7 +95,7 @@ template <int S, bool LAST> struct Walk {
             store8(to + 8, v8{e[4], o[4], e[5], o[5], e[6], o[6], e[7], o[7]});
         };
         v8 a = gradient(s, 0), b = beside(0);
-        ONCE for (Index i = 0; i < s.outputs; i++) {
+        NO_UNROLL for (Index i = 0; i < s.outputs; i++) {
             fetch(s, i);
             v8 c = {}, d = {};
             if (i + 1 < s.outputs) c = gradient(s, i + 1), d = beside(i + 1);
@@ -113,18 +113,18 @@ template <int S, bool LAST> struct Walk {
 };
 
 template <int S> struct Depthwise : Job {
-    static constexpr Index MARGIN = 32;  // strips in NCHW reach less than this beyond their plane
-    static constexpr Index NEAR = 1024;  // fetching less than this ahead comes too late
+    static constexpr Index MARGIN = 32;                   // strips in NCHW reach less than this beyond their plane
+    static constexpr Index MIN_PREFETCH_DISTANCE = 1024;  // a prefetch over fewer floats comes too late
     Index input_plane, output_plane, strips;
-    bool turned = false;
+    bool is_flipped = false;
     float *input_copy = nullptr, *output_copy = nullptr;
     vi8 *masks = nullptr;
     v8 *weights;
 
-    // From here on `source` is the larger side. With stride 1, the inputs' gradient is forward with turned filters.
+    // From here on `source` is the larger side. With stride 1, the inputs' gradient is forward with flipped filters.
     Depthwise(const Job &job, Workspace &workspace)
         : Job(job), input_plane(y.input * x.input), output_plane(y.output * x.output), strips(ceil_div(x.output, 8)) {
-        if (pass == INPUT_GRADIENT && S == 1) pass = FORWARD, turned = true;
+        if (pass == INPUT_GRADIENT && S == 1) pass = FORWARD, is_flipped = true;
         if (pass == INPUT_GRADIENT) std::swap(source, target);
         weights = workspace.take<v8>(channels_last ? groups / 8 * 9 : 9);
         if (channels_last) return;
@@ -132,7 +132,7 @@ template <int S> struct Depthwise : Job {
         masks = workspace.take<vi8>(4 * strips);
     }
 
-    float &weight(Index channel, int tap) const { return filters.data[9 * channel + (turned ? 8 - tap : tap)]; }
+    float &weight(Index channel, int tap) const { return filters.data[9 * channel + (is_flipped ? 8 - tap : tap)]; }
 
     void mask_at(vi8 places, vi8 *to) const {
         const Axis &across = channels_last ? y : x;
@@ -161,9 +161,9 @@ template <int S> struct Depthwise : Job {
 
     void run_planes() {
         for (Index i = 0; i < strips; i++) mask_at(alli8(8 * i) + vi8{0, 1, 2, 3, 4, 5, 6, 7}, masks + 4 * i);
-        const Index planes = batch * groups, ahead = ceil_div(NEAR, input_plane);
+        const Index planes = batch * groups, ahead = ceil_div(MIN_PREFETCH_DISTANCE, input_plane);
         if (pass != WEIGHT_GRADIENT) {
-            const Member job = {int(part * slices + slice), int(parts * slices)};
+            const TeamMember job = {int(part * slices + slice), int(parts * slices)};
             const Index first = job.first(planes), last = job.last(planes);
             for (Index plane = first, c = first % groups; plane < last; plane++, c = c + 1 < groups ? c + 1 : 0) {
                 for (int tap = 0; tap < 9; tap++) weights[tap] = all8(weight(c, tap));

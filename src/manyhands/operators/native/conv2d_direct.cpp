@@ -1,4 +1,4 @@
-// Convolution by its definition, one tap after the other, on the images where they lie. Pixels whose tap falls into the
+// Convolution by its definition, one tap after the other, on the images in place. Pixels whose tap falls into the
 // padding are left out of that tap's product. It needs no workspace, only 40 kB of stack (75 kB with AVX-512).
 #include "conv2d_job.h"
 
@@ -6,7 +6,7 @@ namespace conv2d {
 namespace {
 
 struct Direct : Job {
-    static constexpr Index PIXELS = 256, SOURCES = 64;  // the most at once; convolution/direct.py has the same numbers
+    static constexpr Index PIXELS = 256, SOURCES = 64;  // block sizes; convolution/direct.py has the same
     alignas(64) float results[PIXELS * PANEL], gradients[PIXELS * PANEL], weights[SOURCES * PANEL];
     Index pixels[PIXELS], places[PIXELS], channels[SOURCES];
 
@@ -19,7 +19,7 @@ struct Direct : Job {
         return (at - shift) % a.stride == 0 && (at - shift) / a.stride < a.output ? (at - shift) / a.stride : -1;
     }
 
-    Table list_pixels(const Box &box, Index tap) {
+    OffsetTable list_pixels(const Box &box, Index tap) {
         Index rows[PIXELS], columns[PIXELS], count = 0;
         for (Index i = 0; i < box.height; i++) rows[i] = partner(y, box.y + i, tap / x.kernel);
         for (Index i = 0; i < box.width; i++) columns[i] = partner(x, box.x + i, tap % x.kernel);
@@ -32,9 +32,9 @@ struct Direct : Job {
 
     void add_tap(const Box &box, Index panel, Channels sources, Index tap, bool first) {
         const Channels lanes = target.panel(panel);
-        const Table rows = list_pixels(box, tap), depths = {channels, sources.count};
-        const float *a = source.data + (group_of(panel) * source.channels + sources.first) * source.channel;
-        Ahead nothing;
+        const OffsetTable rows = list_pixels(box, tap), depths = {channels, sources.count};
+        const float *a = source.data + (get_group(panel) * source.channels + sources.first) * source.channel;
+        EvenPrefetcher nothing;
         Filters one = filters;
         one.data += tap * filters.tap, one.taps = 1;
         if (pass != WEIGHT_GRADIENT || !first) one.read(lanes, sources, weights);

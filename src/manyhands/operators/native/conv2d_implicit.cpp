@@ -37,12 +37,12 @@ template <bool DEPTHWISE> struct Implicit : Job {
         // Too few planes to transpose them in registers stay planes: panels of one lane.
         pitch = DEPTHWISE ? PANEL : sources < 8 && source.channel != 1 ? 1 : sources < 2 * PANEL ? sources : PANEL;
         const Index size = largest_box().size(), patch = sources * filters.taps, back = pass == INPUT_GRADIENT;
-        panel_size = (window_of(largest_box()).size() | 1) * pitch;  // odd, so that panels use different cache sets
+        panel_size = (get_window(largest_box()).size() | 1) * pitch;  // odd, so that panels use different cache sets
         const bool is_dense = target.row == target.width * target.column && target.image == target.height * target.row;
         is_in_place = pass == WEIGHT_GRADIENT ? is_dense && uses_target(depth + 1) : uses_target(patch);
         phase_count = back ? min(y.stride, box_height) * min(x.stride, box_width) : 0;
         staged = workspace.take(ceil_div(sources, pitch) * panel_size);
-        all_weights = workspace.take((keeps_filters ? most_panels() : 1) * patch * panel_width);
+        all_weights = workspace.take((keeps_filters ? max_panels() : 1) * patch * panel_width);
         sorted = workspace.take(y.stride * x.stride > 1 && !by_taps ? back * patch * panel_width : 0);
         results = workspace.take(size * panel_width);
         const Index listed = size * (by_taps ? filters.taps : 1);
@@ -56,7 +56,7 @@ template <bool DEPTHWISE> struct Implicit : Job {
         if (axis.kernel == 1 && !axis.padding) size = axis.input = axis.output, step *= axis.stride, axis.stride = 1;
     }
 
-    Box window_of(const Box &box) const {
+    Box get_window(const Box &box) const {
         const bool back = pass == INPUT_GRADIENT;
         const auto first = [&](const Axis &a, Index at) {
             return back ? -floor_div(a.reach() - a.padding - at, a.stride) : at * a.stride - a.padding;
@@ -71,26 +71,26 @@ template <bool DEPTHWISE> struct Implicit : Job {
         return pitch == 1 ? c * panel_size : pitch == PANEL ? c / PANEL * panel_size + c % PANEL : c;
     }
 
-    // Whether products can use the target where it lies. Sums in several pieces would thrash the cache if it is wide.
+    // Whether products can use the target in place. Sums in several chunks would thrash the cache if it is wide.
     bool uses_target(Index terms) const {
         const bool is_whole = target.channel == 1 && target.channels % panel_width == 0;
         return is_whole && !by_taps && (terms <= depth || target.column <= 64);
     }
-    Index place_of(const Box &box, Index n, Index row, Index column) const {
+    Index get_place(const Box &box, Index n, Index row, Index column) const {
         return is_in_place ? target.at(n, row, column) : box.at(n, row, column) * panel_width;
     }
 
     void list_patches(const Box &box, const Box &window) {
         box.each([&](Index i, Index n, Index row, Index column) {
             pixels[i] = window.at(n, row * y.stride, column * x.stride) * pitch;
-            places[i] = place_of(box, n, row, column);
+            places[i] = get_place(box, n, row, column);
         });
         Box{0, 0, 0, sources, y.kernel, x.kernel}.each([&](Index i, Index c, Index row, Index column) {
             depths[i] = channel_at(c) + window.at(0, row * y.dilation, column * x.dilation) * pitch;
         });
     }
 
-    // Input i gets a gradient through tap r from output (i + padding − r·dilation) / stride, if that is whole.
+    // Input i gets a gradient through tap r from output (i + padding − r·dilation) / stride, if that is an integer.
     void list_phases(const Box &box, const Box &window) {
         const Index across = min(x.stride, box_width);
         for (Index f = 0, pixel = 0, k = 0; f < phase_count; f++) {
@@ -99,7 +99,7 @@ template <bool DEPTHWISE> struct Implicit : Job {
                               ceil_div(box.width - left, x.stride)};
             grid.each([&](Index, Index n, Index row, Index column) {
                 pixels[pixel] = window.at(n, row, column) * pitch;
-                places[pixel++] = place_of(box, n, top + row * y.stride, left + column * x.stride);
+                places[pixel++] = get_place(box, n, top + row * y.stride, left + column * x.stride);
             });
             const Index first = k;
             Box{0, 0, 0, 1, y.kernel, x.kernel}.each([&](Index tap, Index, Index r, Index s) {
@@ -117,12 +117,12 @@ template <bool DEPTHWISE> struct Implicit : Job {
         }
     }
 
-    void multiply_phases(float *c, const float *start, Ahead &ahead) {
+    void multiply_phases(float *c, const float *start, EvenPrefetcher &ahead) {
         const bool strided = y.stride * x.stride > 1;
         for (Index f = 0, pixel = 0, k = 0; f < phase_count; pixel += phases[f].pixels, k += phases[f++].depths) {
             for (Index i = 0; strided && i < phases[f].depths; i++)
                 copy_lanes(weights + order[k + i] * panel_width, sorted + i * panel_width, panel_width);
-            const Table rows = {pixels + pixel, phases[f].pixels}, taps = {depths + k, phases[f].depths};
+            const OffsetTable rows = {pixels + pixel, phases[f].pixels}, taps = {depths + k, phases[f].depths};
             const float *b = strided ? sorted : weights;
             multiply_in_pieces<DEPTHWISE>({panel_width, staged, rows, taps, b, c, start, places + pixel}, depth, ahead);
         }
@@ -154,16 +154,16 @@ template <bool DEPTHWISE> struct Implicit : Job {
         return back ? Partners{count, begin, 1, input, a.stride} : Partners{count, input, a.stride, begin, 1};
     }
 
-    // Filters are read a piece at a time, while the next piece is fetched unless they are kept.
-    void multiply_taps(const Box &box, Channels lanes, const float *start, bool reads_filters, Ahead &ahead) {
+    // Reads the filters chunk by chunk, and prefetches the next chunk unless they are kept.
+    void multiply_taps(const Box &box, Channels lanes, const float *start, bool reads_filters, EvenPrefetcher &ahead) {
         for (Index i = 0; i < box.size(); i++) copy_lanes(start, results + i * panel_width, panel_width);
         const Index stride = filters.taps * panel_width;
         for (Index c = 0; c < sources; c += depth) {
-            const Table channels = {depths + c, min(depth, sources - c)};
+            const OffsetTable channels = {depths + c, min(depth, sources - c)};
             float *const piece = weights + (keeps_filters ? c * stride : 0);
             if (reads_filters) filters.read(lanes, {c, channels.count}, piece);
             const Channels following = {c + channels.count, min(depth, sources - c - channels.count)};
-            Lines next = keeps_filters || !following.count ? Span{} : memory_of(filters, lanes, following);
+            LinePrefetcher next = keeps_filters || !following.count ? Span{} : get_memory(filters, lanes, following);
             const Index lines = ceil_div(next.count(), filters.taps);
             for (Index tap = 0, i = 0; tap < filters.taps; i += phases[tap++].pixels) {
                 next.fetch(lines);
@@ -173,8 +173,8 @@ template <bool DEPTHWISE> struct Implicit : Job {
         }
     }
 
-    // One product for each tap and each run of neighbouring outputs.
-    void add_tap_gradients(Ahead &ahead) {
+    // One product for each tap and each run of neighboring outputs.
+    void add_tap_gradients(EvenPrefetcher &ahead) {
         for (Index tap = 0, i = 0; tap < filters.taps; tap++)
             for (Index end = i + phases[tap].pixels, length; i < end; i += length) {
                 for (length = 1; i + length < end && places[i + length] == places[i] + length * panel_width;) length++;
@@ -185,30 +185,30 @@ template <bool DEPTHWISE> struct Implicit : Job {
 
     void stage(const Box &window, Index panel) {
         if (DEPTHWISE) return source.read(window, source.panel(panel), staged);
-        const Index first = group_of(panel) * sources;
+        const Index first = get_group(panel) * sources;
         for (Index c = 0; begins_group(panel) && c < sources; c += pitch)
             source.read(window, {first + c, min(pitch, sources - c)}, staged + channel_at(c), pitch);
     }
 
-    // While a panel is computed: the targets that are moved next, and a share of the next box's sources.
-    Ahead ahead_of(const Box &box, const Box &next, Index panel) const {
+    // What to prefetch while a panel is computed: the next targets, and a share of the next box's sources.
+    EvenPrefetcher plan_prefetch(const Box &box, const Box &next, Index panel) const {
         const Index panels = last_panel() - first_panel(), done = panel - first_panel();
         const Index every = groups * source.channels, first = every * done / panels;
-        const Span later = memory_of(source, window_of(next), {first, every * (done + 1) / panels - first});
+        const Span later = get_memory(source, get_window(next), {first, every * (done + 1) / panels - first});
         const Index moved = done + (pass == WEIGHT_GRADIENT && target.channel != 1);
         const Channels lanes = target.panel(first_panel() + moved % panels);
-        const Span soon = memory_of(target, target.channel == 1 || moved == panels ? next : box, lanes);
+        const Span soon = get_memory(target, target.channel == 1 || moved == panels ? next : box, lanes);
         const Index terms = ceil_div(sources * filters.taps, max<Index>(phase_count, 1));
-        return Ahead(box.size(), terms, panel_width, soon, later);
+        return EvenPrefetcher(box.size(), terms, panel_width, soon, later);
     }
 
     void compute_panel(Index b, const Box &box, Index panel) {
         const Channels lanes = target.panel(panel), every = {0, sources};
-        const Table rows = {pixels, box.size()}, patch = {depths, sources * filters.taps};
+        const OffsetTable rows = {pixels, box.size()}, patch = {depths, sources * filters.taps};
         const bool is_first = b == first_box();
         float *const c = is_in_place ? target.data + target.at(box.image, box.y, box.x) + lanes.first : results;
         weights = all_weights + (keeps_filters ? panel - first_panel() : 0) * patch.count * panel_width;
-        Ahead ahead = ahead_of(box, box_at(b + 1), panel);
+        EvenPrefetcher ahead = plan_prefetch(box, box_at(b + 1), panel);
         if (pass == WEIGHT_GRADIENT) {
             const float *start = is_first ? ZEROS : nullptr;
             if (!is_first && !keeps_filters) filters.read(lanes, every, weights);
@@ -234,7 +234,7 @@ template <bool DEPTHWISE> struct Implicit : Job {
     void run() {
         Box listed = {};
         for (Index b = first_box(); b < last_box(); b++) {
-            const Box box = box_at(b), window = by_taps ? source.inside(window_of(box)) : window_of(box);
+            const Box box = box_at(b), window = by_taps ? source.inside(get_window(box)) : get_window(box);
             const bool is_listed = box.images == listed.images && box.height == listed.height &&
                                    box.width == listed.width && box.y % y.stride == listed.y % y.stride &&
                                    box.x % x.stride == listed.x % x.stride;

@@ -1,6 +1,6 @@
 // How a pass of Conv2d is described, and divided among threads.
 //
-// The pixels are cut into boxes, and the target channels into panels. A job takes one part of the boxes and one slice
+// The pixels are split into boxes, and the target channels into panels. A job takes one part of the boxes and one slice
 // of the panels, and has a workspace of its own. Jobs never wait for each other, and results do not depend on how many
 // threads run them. Each part sums a gradient of the weights of its own, and those are added in their order.
 #pragma once
@@ -30,7 +30,7 @@ struct Plan {
     Index keeps_filters;  // whether a job reorders its filters once, and not for each box
     Index parts, slices;
     Index by_taps;   // for the implicit product: whether each tap has a product of its own, without the padding
-    Index scatters;  // for Winograd's gradient of the inputs: whether boxes cut the source, and tiles are added up
+    Index scatters;  // for Winograd's input gradient: whether boxes split the source, and tiles are added up
 };
 
 // One of the first three is the result, by the pass. In backward, `output` is the gradient of the outputs.
@@ -39,7 +39,7 @@ struct Tensors {
     float *partial_sums;  // the weights' gradients of all parts but the first
 };
 
-// Deals out a job's workspace, or only counts it.
+// Allocates from a job's workspace; with null `data` it only counts the bytes.
 struct Workspace {
     char *data;
     Index used_B = 0;
@@ -51,7 +51,7 @@ struct Workspace {
 };
 
 struct Job : Plan {
-    // The inputs and the outputs; for the gradient of the inputs, the outputs and the inputs. Boxes cut the target.
+    // The inputs and the outputs; for the gradient of the inputs, the reverse. Boxes split the target.
     Images source, target;
     Filters filters;
     const float *bias;
@@ -71,13 +71,13 @@ struct Job : Plan {
 
     Index first_panel() const { return groups * target.panels() * slice / slices; }
     Index last_panel() const { return groups * target.panels() * (slice + 1) / slices; }
-    Index most_panels() const { return ceil_div(groups * target.panels(), slices); }
-    Index group_of(Index panel) const { return panel / target.panels(); }
+    Index max_panels() const { return ceil_div(groups * target.panels(), slices); }
+    Index get_group(Index panel) const { return panel / target.panels(); }
     bool begins_group(Index panel) const { return panel == first_panel() || panel % target.panels() == 0; }
 
     Box largest_box() const { return {0, 0, 0, box_images, box_height, box_width}; }
-    Index first_box() const { return first_box_of(part); }
-    Index last_box() const { return first_box_of(part + 1); }
+    Index first_box() const { return get_first_box(part); }
+    Index last_box() const { return get_first_box(part + 1); }
     Box box_at(Index i) const {
         const Index n = i / across() / down() * box_images;
         const Index top = i / across() % down() * box_height, left = i % across() * box_width;
@@ -92,7 +92,7 @@ struct Job : Plan {
   private:
     const Images &boxed() const { return scatters ? source : target; }
     // Boxes that add to the same image belong to one part.
-    Index first_box_of(Index p) const {
+    Index get_first_box(Index p) const {
         const Index together = scatters ? down() * across() : 1;
         return boxes() / together * p / parts * together;
     }
@@ -110,7 +110,7 @@ template <class Kernel> static Index count_workspace_B(const Plan &plan) {
     return counted.used_B;
 }
 
-// Runs one thread's jobs, and its share of adding up the parts. `Worker` is `Member` or `Thread`.
+// Runs one thread's jobs, and its share of adding up the parts. `Worker` is `TeamMember` or `Thread`.
 template <class Kernel, class Worker>
 static void run_share(Worker worker, const Plan &plan, const Tensors &tensors, char *workspace) {
     const Index jobs = plan.parts * plan.slices;
@@ -126,11 +126,11 @@ static void run_share(Worker worker, const Plan &plan, const Tensors &tensors, c
         for (Index i = first; i < last; i++) tensors.weight[i] += tensors.partial_sums[(part - 1) * size + i];
 }
 
-// Runs all jobs in a team of their own, unless there are no tensors. Returns the bytes of workspace that they need.
+// Runs all jobs in an OpenMP team, unless there are no tensors. Returns the bytes of workspace that they need.
 template <class Kernel> static Index run(const Plan &plan, const Tensors &tensors, char *workspace) {
     const Index jobs = plan.parts * plan.slices, each_B = count_workspace_B<Kernel>(plan);
     if (tensors.input)
-        team(jobs, [&](Member member) {
+        team(jobs, [&](TeamMember member) {
             run_share<Kernel>(member, plan, tensors, workspace + member.thread * each_B);
         });
     return jobs * each_B;

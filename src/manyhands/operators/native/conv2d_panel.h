@@ -18,7 +18,7 @@ INLINE Index floor_div(Index n, Index by) { return n >= 0 ? n / by : -ceil_div(-
 INLINE void clear(float *to, Index n) { memset(to, 0, n * sizeof(float)); }
 INLINE void copy_lanes(const float *from, float *to, Index lanes) {
     Index l = 0;
-    ONCE for (; l + W <= lanes; l += W) {
+    NO_UNROLL for (; l + W <= lanes; l += W) {
         v x = load(from + l);
         HOLD(x);  // or the loop becomes a call of memcpy
         store(to + l, x);
@@ -48,7 +48,7 @@ template <Direction D> INLINE void move_one(float &tensor, float &panel) {
     else tensor = panel;
 }
 
-// Eight lanes of four positions that are neighbours in the tensor. Loads and stores of halves save a third of the
+// Eight lanes of four positions that are neighbors in the tensor. Loads and stores of halves save a third of the
 // shuffles, and images of 7 or 14 columns waste less than with blocks of 8×8.
 template <Direction D> INLINE void move_transposed(float *tensor, Index lane, float *panel, Index pitch) {
 #if defined(__AVX2__)

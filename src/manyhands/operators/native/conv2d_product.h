@@ -1,4 +1,4 @@
-// The product that all kernels of Conv2d end in:
+// The matrix product on which all kernels of Conv2d are built:
 //
 //     c[row][lane] = start[lane] + Σ_k a[rows[row] + depths[k]] · b[k][lane]
 //
@@ -11,10 +11,10 @@
 namespace conv2d {
 
 // The rows whose sums are in registers, for panels of so many vectors. Each row also takes an integer register.
-constexpr int rows_for(Index vectors) { return int(min<Index>(8, (W == 16 ? 24 : 12) / vectors)); }
+constexpr int max_rows_for(Index vectors) { return int(min<Index>(8, (W == 16 ? 24 : 12) / vectors)); }
 alignas(64) static constexpr float ZEROS[WIDEST_PANEL] = {};
 
-struct Table {
+struct OffsetTable {
     const Index *offsets;
     Index count;
 };
@@ -25,17 +25,17 @@ struct Span {
     Index length = 0, runs = 0, stride = 0;
 };
 
-// Memory that is needed next. It is fetched at an even pace while products of this many rows, depths and lanes compute.
-class Ahead {
+// Prefetches memory at an even pace during products of this many rows, depths and lanes.
+class EvenPrefetcher {
     Span now, later;
     Index done = 0;
 
   public:
     Index pace = 0;  // floats in a round of the innermost loop
-    Ahead() = default;
-    Ahead(Index rows, Index depths, Index lanes, Span first, Span second = {}) : now(first), later(second) {
+    EvenPrefetcher() = default;
+    EvenPrefetcher(Index rows, Index depths, Index lanes, Span first, Span second = {}) : now(first), later(second) {
         const Index size = first.length * first.runs + second.length * second.runs;
-        pace = min(LINE, ceil_div(size, ceil_div(rows, rows_for(lanes / W)) * depths));
+        pace = min(LINE, ceil_div(size, ceil_div(rows, max_rows_for(lanes / W)) * depths));
     }
     // Where the next `rounds` rounds begin to fetch.
     const float *next(Index rounds) {
@@ -47,13 +47,13 @@ class Ahead {
     }
 };
 
-// Memory in runs too short for `Ahead`. It is fetched a few lines at a time, between other work.
-class Lines {
+// Prefetches runs that are too short for `EvenPrefetcher`, a few cache lines at a time, between other work.
+class LinePrefetcher {
     Span left;
     Index done = 0;
 
   public:
-    Lines(Span span = {}) : left(span) {}
+    LinePrefetcher(Span span = {}) : left(span) {}
     Index count() const { return left.runs * (ceil_div(left.length, LINE) + 1); }
     void fetch(Index lines) {
         for (; lines && left.runs; lines--) {
@@ -67,7 +67,7 @@ class Lines {
 struct Product {
     Index lanes;
     const float *a;
-    Table rows, depths;
+    OffsetTable rows, depths;
     const float *b;
     float *c;
     const float *start;             // null: add to c
@@ -86,7 +86,7 @@ INLINE void multiply_rows(const Product &p, Index row, const float *ahead, Index
     }
     const Index *depth = p.depths.offsets, *const end = depth + p.depths.count;
     const Index b_stride = p.b_stride;
-    ONCE for (; depth != end; depth++, b += b_stride, ahead += pace) {
+    NO_UNROLL for (; depth != end; depth++, b += b_stride, ahead += pace) {
         const Index k = *depth;
         v right[V];
         UNROLL for (int h = 0; h < V; h++) {
@@ -116,11 +116,12 @@ INLINE void multiply_some_rows(const Product &p, Index row, Index rows, const fl
 }
 
 // Not static: one copy serves all files.
-template <int V, bool LANEWISE> __attribute__((noinline)) void multiply_panel(const Product &p, Ahead &fetching) {
-    constexpr int R = rows_for(V);
+template <int V, bool LANEWISE> __attribute__((noinline)) void multiply_panel(const Product &p,
+                                                                              EvenPrefetcher &fetching) {
+    constexpr int R = max_rows_for(V);
     for (Index row = 0, count = p.rows.count; row < count;) {
         const float *ahead = fetching.next(p.depths.count);
-        // Few rows wait for their own sums: 14 are 5, 5 and 4, not 6, 6 and 2.
+        // A tile of few rows stalls on its own sums, so 14 rows are 5, 5 and 4, not 6, 6 and 2.
         const Index left = count - row;
         const Index rows = left > 3 * R ? R : left > 2 * R ? (left + 2) / 3 : left > R ? (left + 1) / 2 : left;
         multiply_some_rows<R, V, LANEWISE>(p, row, rows, ahead, fetching.pace);
@@ -128,17 +129,17 @@ template <int V, bool LANEWISE> __attribute__((noinline)) void multiply_panel(co
     }
 }
 
-template <bool LANEWISE = false> INLINE void multiply(const Product &p, Ahead &ahead) {
+template <bool LANEWISE = false> INLINE void multiply(const Product &p, EvenPrefetcher &ahead) {
     if (LANEWISE || p.lanes == 2 * W) multiply_panel<2, LANEWISE>(p, ahead);
     else if (p.lanes == W) multiply_panel<1, false>(p, ahead);
     else if (W == 8 || p.lanes == 3 * W) multiply_panel<3, false>(p, ahead);
     else if constexpr (W == 16) multiply_panel<4, false>(p, ahead);
 }
 
-// The same in equal pieces of at most `most` depths, so that a piece of b stays in the first cache.
-template <bool LANEWISE = false> static void multiply_in_pieces(Product p, Index most, Ahead &ahead) {
+// Multiplies in equal chunks of at most `max_depth` terms, so that a chunk of b stays in the L1 cache.
+template <bool LANEWISE = false> static void multiply_in_pieces(Product p, Index max_depth, EvenPrefetcher &ahead) {
     Index left = p.depths.count;
-    for (Index pieces = max<Index>(ceil_div(left, most), 1); pieces; pieces--) {
+    for (Index pieces = max<Index>(ceil_div(left, max_depth), 1); pieces; pieces--) {
         const Index depth = p.depths.count = ceil_div(left, pieces);
         multiply<LANEWISE>(p, ahead);
         left -= depth, p.depths.offsets += depth, p.b += depth * p.b_stride, p.start = nullptr;
@@ -148,7 +149,8 @@ template <bool LANEWISE = false> static void multiply_in_pieces(Product p, Index
 // For layers of W channels, whose products are too short for tables: c = start + a · b, or c = start + aᵀ · b if it
 // TRANSPOSES. All rows have W numbers, and a has `count` of them. The square matrix stays in registers.
 template <bool TRANSPOSES>
-KERNEL void multiply_narrow(Index count, const float *a, const float *b, float *c, bool adds, Ahead &fetching) {
+KERNEL void multiply_narrow(Index count, const float *a, const float *b, float *c, bool adds,
+                            EvenPrefetcher &fetching) {
     constexpr int BLOCK = 4;
     const float *ahead = fetching.next(2 * count);
     const Index pace = fetching.pace;
@@ -169,13 +171,13 @@ KERNEL void multiply_narrow(Index count, const float *a, const float *b, float *
         if (TRANSPOSES) b += rows * W;
         else c += rows * W;
     };
-    ONCE for (; count >= BLOCK && !TRANSPOSES; count -= BLOCK) multiply_block(BLOCK);
-    ONCE for (; count; count--) multiply_block(1);
+    NO_UNROLL for (; count >= BLOCK && !TRANSPOSES; count -= BLOCK) multiply_block(BLOCK);
+    NO_UNROLL for (; count; count--) multiply_block(1);
     if (TRANSPOSES) UNROLL for (int k = 0; k < W; k++) store(c + k * W, square[k] + (adds ? load(c + k * W) : v{}));
 }
 
 // The memory of some channels in a box; with channels last, a share of the box's memory that is as large.
-static Span memory_of(const Images &images, const Box &box, Channels channels) {
+static Span get_memory(const Images &images, const Box &box, Channels channels) {
     const Box part = images.inside(box);
     if (!part.size() || !channels.count || part.width < images.width / 2) return {};
     const float *first = images.data + images.at(part.image, part.y, 0);
@@ -186,7 +188,7 @@ static Span memory_of(const Images &images, const Box &box, Channels channels) {
 }
 
 // The memory of some weights.
-static Span memory_of(const Filters &filters, Channels lanes, Channels sources) {
+static Span get_memory(const Filters &filters, Channels lanes, Channels sources) {
     const float *first = filters.at(lanes, sources.first);
     if (filters.target < filters.source) return {first, lanes.count * filters.taps, sources.count, filters.source};
     return {first, sources.count * filters.taps, lanes.count, filters.target};

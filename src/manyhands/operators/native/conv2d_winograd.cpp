@@ -1,8 +1,8 @@
 // Winograd's convolution F(M×M, R×R) in all three passes (Lavin and Gray 2016); formulas in convolution/winograd.py.
 // For sequences it is F(M, R) along the one row; with a dilation, the pixels of a tile lie that far apart.
 //
-// The gradient of the inputs is a convolution with turned filters, or the transpose of forward, whose tiles overlap and
-// are added up. That has fewer tiles where the outputs are smaller than the inputs.
+// The gradient of the inputs is a convolution with flipped filters, or the transpose of forward, whose tiles overlap
+// and are added up. That has fewer tiles where the outputs are smaller than the inputs.
 //
 // The tiles of one box are transformed for all source channels. Then each panel of target channels is multiplied and
 // transformed back while it is in the cache. Transformed filters are four times the weights. Unless a job keeps them,
@@ -53,36 +53,36 @@ template <class F, bool IS_SEQUENCE = false> struct Winograd : Job {
         float *at(Index point, Index offset = 0) const { return data + point * stride + offset; }
     };
     Matrices sources, targets, all_kernels;  // [vector][tile][W], [tile][lane] and [source channel][lane]
-    Index most_tiles, *tile_offsets, *channel_offsets;
+    Index max_tiles, *tile_offsets, *channel_offsets;
     float *staged, *weights;
-    Lines next_weights;
+    LinePrefetcher next_weights;
 
     Winograd(const Job &job, Workspace &workspace) : Job(job) {
-        if (turns_filters()) y.padding = y.reach() - y.padding, x.padding = x.reach() - x.padding;
-        most_tiles = tiles_of(largest_box()).size() | 1;
+        if (flips_filters()) y.padding = y.reach() - y.padding, x.padding = x.reach() - x.padding;
+        max_tiles = get_tiles(largest_box()).size() | 1;
         depth = min(ceil_div(depth, W) * W, source.channels);
-        sources.take(workspace, ceil_div(source.channels, W) * most_tiles * W);
-        targets.take(workspace, most_tiles * panel_width);
-        if (keeps_filters) all_kernels.take(workspace, source.channels * panel_width, most_panels() * FILTER_POINTS);
+        sources.take(workspace, ceil_div(source.channels, W) * max_tiles * W);
+        targets.take(workspace, max_tiles * panel_width);
+        if (keeps_filters) all_kernels.take(workspace, source.channels * panel_width, max_panels() * FILTER_POINTS);
         else all_kernels.take(workspace, depth * panel_width, FILTER_POINTS);
         const bool is_staged = source.channel != 1 || target.channel != 1;
-        staged = workspace.take(is_staged ? window_of(largest_box(), 0).size() * panel_width : 0);
+        staged = workspace.take(is_staged ? get_window(largest_box(), 0).size() * panel_width : 0);
         filters.panel_width = W, weights = workspace.take(SOURCES * TAPS * W);
-        tile_offsets = workspace.take<Index>(most_tiles), channel_offsets = workspace.take<Index>(depth);
+        tile_offsets = workspace.take<Index>(max_tiles), channel_offsets = workspace.take<Index>(depth);
     }
 
-    bool turns_filters() const { return pass == INPUT_GRADIENT && !scatters; }
+    bool flips_filters() const { return pass == INPUT_GRADIENT && !scatters; }
     Index dilation() const { return IS_SEQUENCE ? x.dilation : 1; }
     // The corner stays in pixels, the sizes count tiles. A box begins at a multiple of M · dilation.
-    Box tiles_of(const Box &b) const {
+    Box get_tiles(const Box &b) const {
         const Index span = M * dilation(), across = b.width / span * dilation() + min(b.width % span, dilation());
         return {b.image, b.y, b.x, b.images, ceil_div(b.height, MY), across};
     }
-    Box window_of(const Box &b, Index n) const {
+    Box get_window(const Box &b, Index n) const {
         const Index height = (b.height - 1) * S + y.reach() + 1, width = (b.width - 1) * S + x.reach() + 1;
         return {b.image + n, b.y * S - y.padding, b.x * S - x.padding, 1, height, width};
     }
-    static Box image_of(const Box &b, Index n) { return {b.image + n, b.y, b.x, 1, b.height, b.width}; }
+    static Box get_image(const Box &b, Index n) { return {b.image + n, b.y, b.x, 1, b.height, b.width}; }
 
     // Calls visit(tile, row, column, lane, pixels) for each tile of image n and each vector of `lanes`. The first
     // tile begins at the corner of `area`. Unless the channels are last, the pixels are moved through a panel.
@@ -127,13 +127,13 @@ template <class F, bool IS_SEQUENCE = false> struct Winograd : Job {
 
     template <class T> __attribute__((noinline)) void read_sources(const Box &box, Index group) {
         constexpr int ROWS = Vertical<T>::FROM, COLUMNS = T::FROM;
-        const Index most = source.channel == 1 ? source.channels : panel_width, tiles = most_tiles;
+        const Index most = source.channel == 1 ? source.channels : panel_width, tiles = max_tiles;
         const Matrices to = sources;
         for (Index n = 0; n < box.images; n++)
             for (Index c = 0; c < source.channels; c += most) {
                 const Channels lanes = {group * source.channels + c, min(most, source.channels - c)};
-                const Box area = scatters ? image_of(box, n) : window_of(box, n);
-                each_tile<READ, ROWS, COLUMNS>(source, area, lanes, tiles_of(box), n,
+                const Box area = scatters ? get_image(box, n) : get_window(box, n);
+                each_tile<READ, ROWS, COLUMNS>(source, area, lanes, get_tiles(box), n,
                                        LAMBDA(Index tile, Index, Index, Index l, const Pixels<ROWS, COLUMNS> &pixels) {
                     transform_to<T>(LAMBDA(int i, int j) { return pixels.read(i, j); },
                                     to.at(0, (c + l) * tiles + tile * W), to.stride);
@@ -144,7 +144,7 @@ template <class F, bool IS_SEQUENCE = false> struct Winograd : Job {
     __attribute__((noinline)) void read_targets(const Box &box, Channels lanes) {
         const Matrices to = targets;
         for (Index n = 0, width = panel_width; n < box.images; n++)
-            each_tile<READ, MY, M>(target, image_of(box, n), lanes, tiles_of(box), n,
+            each_tile<READ, MY, M>(target, get_image(box, n), lanes, get_tiles(box), n,
                                    LAMBDA(Index tile, Index, Index, Index l, const Pixels<MY, M> &pixels) {
                 transform_to<typename F::OutputGradient>(LAMBDA(int i, int j) { return pixels.read(i, j); },
                                                     to.at(0, tile * width + l), to.stride);
@@ -156,7 +156,7 @@ template <class F, bool IS_SEQUENCE = false> struct Winograd : Job {
         read_bias(lanes, start);
         const Matrices from = targets;
         for (Index n = 0, width = panel_width; n < box.images; n++)
-            each_tile<WRITE, MY, M>(target, image_of(box, n), lanes, tiles_of(box), n,
+            each_tile<WRITE, MY, M>(target, get_image(box, n), lanes, get_tiles(box), n,
                                     LAMBDA(Index tile, Index, Index, Index l, const Pixels<MY, M> &pixels) {
                 const v bias = load(start + l);
                 const auto write = LAMBDA(int i, int j, v value) { pixels.write(i, j, value + bias); };
@@ -171,7 +171,7 @@ template <class F, bool IS_SEQUENCE = false> struct Winograd : Job {
         read_bias(lanes, start);
         const Matrices from = targets;
         for (Index n = 0, width = panel_width; n < box.images; n++)
-            each_tile<WRITE, N, N>(target, window_of(box, n), lanes, tiles_of(box), n,
+            each_tile<WRITE, N, N>(target, get_window(box, n), lanes, get_tiles(box), n,
                                    LAMBDA(Index tile, Index row, Index column, Index l, const Pixels<N, N> &pixels) {
                 const v bias = load(start + l);
                 const bool has_above = row || box.y, has_left = column || box.x;
@@ -183,7 +183,7 @@ template <class F, bool IS_SEQUENCE = false> struct Winograd : Job {
             });
     }
 
-    // Calls visit(lanes, sources, offset in the kernels) for blocks of a piece of filters that fit the first cache.
+    // Calls visit(lanes, sources, offset in the kernels) for blocks of a piece of filters that fit the L1 cache.
     template <class Visit> void each_block(Channels lanes, Channels piece, Visit visit) const {
         for (Index c = 0; c < piece.count; c += SOURCES)
             for (Index l = 0; l < lanes.count; l += W)
@@ -192,8 +192,8 @@ template <class F, bool IS_SEQUENCE = false> struct Winograd : Job {
     }
 
     __attribute__((noinline)) void read_kernels(Channels lanes, Channels piece, const Matrices kernels) {
-        const Index width = panel_width, step = turns_filters() ? -W : W;
-        Lines next = next_weights;
+        const Index width = panel_width, step = flips_filters() ? -W : W;
+        LinePrefetcher next = next_weights;
         each_block(lanes, piece, LAMBDA(Channels some_lanes, Channels some, Index offset) {
             filters.read(some_lanes, some, weights);
             const float *first = weights + (step < 0 ? TAPS - 1 : 0) * W;
@@ -222,8 +222,9 @@ template <class F, bool IS_SEQUENCE = false> struct Winograd : Job {
         });
     }
 
-    void multiply_points(Index tile_count, Channels piece, const Matrices &kernels, bool is_first, Ahead &ahead) {
-        const Table tiles = {tile_offsets, tile_count}, channels = {channel_offsets, piece.count};
+    void multiply_points(Index tile_count, Channels piece, const Matrices &kernels, bool is_first,
+                         EvenPrefetcher &ahead) {
+        const OffsetTable tiles = {tile_offsets, tile_count}, channels = {channel_offsets, piece.count};
         const bool is_narrow = W == 16 && panel_width == W && piece.count == W;
         const Index lines = ceil_div(next_weights.count(), POINTS);
         for (int i = 0; i < POINTS; i++) {
@@ -231,7 +232,7 @@ template <class F, bool IS_SEQUENCE = false> struct Winograd : Job {
             // Several points may share one of the filters'; their gradients are added.
             const int row = F::filter_point(i / N), column = F::filter_point(i % N);
             const bool adds = !is_first || (pass == WEIGHT_GRADIENT && row * N + column != i);
-            const float *a = sources.at(i, piece.first * most_tiles), *start = adds ? nullptr : ZEROS;
+            const float *a = sources.at(i, piece.first * max_tiles), *start = adds ? nullptr : ZEROS;
             float *const kernel = kernels.at(row * FILTER_N + column), *const sums = targets.at(i);
             if (pass == WEIGHT_GRADIENT) {
                 if (is_narrow) multiply_narrow<true>(tile_count, a, sums, kernel, adds, ahead);
@@ -241,33 +242,33 @@ template <class F, bool IS_SEQUENCE = false> struct Winograd : Job {
         }
     }
 
-    // While a panel is computed: a share of the images that are moved next.
-    Ahead fetch_images(const Box &box, const Box &next, Index panel) const {
+    // What to prefetch while a panel is computed: a share of the next images.
+    EvenPrefetcher fetch_images(const Box &box, const Box &next, Index panel) const {
         const Index panels = last_panel() - first_panel(), done = panel - first_panel();
         const Index every = groups * source.channels, first = every * done / panels;
         const auto widen = [&](const Box &b, bool is_input) {
-            Box area = is_input ? window_of(b, 0) : b;
+            Box area = is_input ? get_window(b, 0) : b;
             area.images = b.images;
             return area;
         };
-        const Span later = memory_of(source, widen(next, !scatters), {first, every * (done + 1) / panels - first});
+        const Span later = get_memory(source, widen(next, !scatters), {first, every * (done + 1) / panels - first});
         const Box &moved = pass == WEIGHT_GRADIENT || panels > 1 ? next : box;
-        const Span soon = memory_of(target, widen(moved, scatters), target.panel(panel));
-        return Ahead(tiles_of(box).size(), POINTS * source.channels, panel_width, soon, later);
+        const Span soon = get_memory(target, widen(moved, scatters), target.panel(panel));
+        return EvenPrefetcher(get_tiles(box).size(), POINTS * source.channels, panel_width, soon, later);
     }
 
-    // While a piece is computed: the weights that are moved next.
+    // What to prefetch while a chunk of channels is computed: the next weights.
     Span find_next_weights(Index panel, Channels piece) const {
         Index first = piece.first + (pass == WEIGHT_GRADIENT ? 0 : piece.count);
         if (first == source.channels) first = 0, panel = panel + 1 < last_panel() ? panel + 1 : first_panel();
-        return memory_of(filters, target.panel(panel), {first, min(depth, source.channels - first)});
+        return get_memory(filters, target.panel(panel), {first, min(depth, source.channels - first)});
     }
 
     void compute_panel(Index b, const Box &box, Index panel) {
         const Channels lanes = target.panel(panel);
-        const Index tile_count = tiles_of(box).size();
+        const Index tile_count = get_tiles(box).size();
         const bool is_first = b == first_box();
-        Ahead ahead = keeps_filters ? fetch_images(box, box_at(b + 1), panel) : Ahead();
+        EvenPrefetcher ahead = keeps_filters ? fetch_images(box, box_at(b + 1), panel) : EvenPrefetcher();
         if (pass == WEIGHT_GRADIENT) read_targets(box, lanes);
         for (Index c = 0; c < source.channels; c += depth) {
             const Channels piece = {c, min(depth, source.channels - c)};
@@ -291,18 +292,18 @@ template <class F, bool IS_SEQUENCE = false> struct Winograd : Job {
     void run() {
         // Vectors without any channel are multiplied too. Denormal numbers there would slow some processors down.
         if (ceil_div(target.channels, W) * W % panel_width) {
-            const Index kernels = (keeps_filters ? most_panels() : 1) * FILTER_POINTS;
+            const Index kernels = (keeps_filters ? max_panels() : 1) * FILTER_POINTS;
             if (pass == WEIGHT_GRADIENT) clear(targets.data, POINTS * targets.stride);
             else clear(all_kernels.data, kernels * all_kernels.stride);
         }
-        for (Index t = 0; t < most_tiles; t++) tile_offsets[t] = t * W;
-        for (Index c = 0; c < depth; c++) channel_offsets[c] = c / W * most_tiles * W + c % W;
+        for (Index t = 0; t < max_tiles; t++) tile_offsets[t] = t * W;
+        for (Index c = 0; c < depth; c++) channel_offsets[c] = c / W * max_tiles * W + c % W;
         for (Index b = first_box(); b < last_box(); b++)
             for (Index p = first_panel(); p < last_panel(); p++) {
                 const Box box = box_at(b);
-                if (begins_group(p) && !scatters) read_sources<typename F::Inputs>(box, group_of(p));
+                if (begins_group(p) && !scatters) read_sources<typename F::Inputs>(box, get_group(p));
                 if constexpr (!IS_SEQUENCE)
-                    if (begins_group(p) && scatters) read_sources<typename F::OutputGradient>(box, group_of(p));
+                    if (begins_group(p) && scatters) read_sources<typename F::OutputGradient>(box, get_group(p));
                 compute_panel(b, box, p);
             }
     }

@@ -2,12 +2,14 @@
 
 #include "winograd.h"
 
-// ---- sizes -------------------------------------------------------------------------------------------------------------
+// ---- sizes ----------------------------------------------------------------------------------------------------------
 
-Convolution::Convolution(const Options &o, const Parameter &weight, const Parameter &bias, int c, int h, int w, bool first)
+Convolution::Convolution(const Options &o, const Parameter &weight, const Parameter &bias, int c, int h, int w,
+                         bool first)
     : o(o), weight(weight), bias(bias) {
-    channels = o.channels, height = ((h + 2 * o.py - o.ky) / o.sy + 1) / o.pool, width = ((w + 2 * o.px - o.kx) / o.sx + 1) / o.pool;
-    ci = first ? c : up(c), co = up(channels);
+    channels = o.channels, height = ((h + 2 * o.py - o.ky) / o.sy + 1) / o.pool,
+        width = ((w + 2 * o.px - o.kx) / o.sx + 1) / o.pool;
+    ci = first ? c : pad_to_vector(c), co = pad_to_vector(channels);
     int rows = 0, columns = 0;
     if (o.ky == o.kx && (o.ky == 3 || o.ky == 5) && o.sy == 1 && o.sx == 1 && ci % W == 0) {
         // Larger tiles have fewer products, unless too much of the last ones lies beyond the map.
@@ -28,11 +30,11 @@ Convolution::Convolution(const Options &o, const Parameter &weight, const Parame
         tile_rows = (11 + tiles_x) / tiles_x;
         if (tile_rows > tiles_y) tile_rows = tiles_y;
     }
-    in = Map::of(c, h, w, ci, o.py, o.px, rows, columns);
+    in = MapLayout::of(c, h, w, ci, o.py, o.px, rows, columns);
     right = o.sx * ci, below = o.sy * in.row;
     frame_y = o.sy * (o.pool - 1), frame_x = o.sx * (o.pool - 1);
     wb_row = (o.kx + 2 * frame_x) * ci + W, wb_size = (o.ky + 2 * frame_y) * wb_row;
-    dw_row = up(o.kx * ci), dw_size = o.ky * dw_row;
+    dw_row = pad_to_vector(o.kx * ci), dw_size = o.ky * dw_row;
     wb.resize((size_t)co * wb_size), dw.resize((size_t)channels * dw_size), db.resize(co), biases.resize(co);
     if (tile_side) {
         const size_t products = read_side * read_side;
@@ -44,16 +46,17 @@ Convolution::Convolution(const Options &o, const Parameter &weight, const Parame
     by_channel.resize((size_t)co * (Q + 8)), inputs.resize((size_t)co * (Q + 8)), in_channel.resize(co);
     by_pixel.resize((size_t)Q * (co + 8)), weights.resize((size_t)Q * (co + 8)), in_pixel.resize(Q);
     from.resize(Q + 8), to.resize(Q + 8);
-    for_weights = Pieces(o.ky, dw_row / W), for_inputs = Pieces(o.ky + frame_y, up((o.kx + frame_x) * ci) / W);
+    for_weights = GatherTiles(o.ky, dw_row / W),
+        for_inputs = GatherTiles(o.ky + frame_y, pad_to_vector((o.kx + frame_x) * ci) / W);
 }
 
 void Convolution::reserve(int samples) {
-    winner.resize((size_t)samples * height * width * co);
+    argmax.resize((size_t)samples * height * width * co);
     for (int oy = 0, q = 0; oy < height; oy++)
         for (int ox = 0; ox < width; ox++, q++) to[q] = out.at(oy, ox), from[q] = o.pool * (oy * below + ox * right);
 }
 
-// ---- weights in, gradients out: once a step ------------------------------------------------------------------------------
+// ---- weights in, gradients out: once a step -------------------------------------------------------------------------
 
 template <int T, int K> void Convolution::transform_weights() {
     for (int out = 0; out < channels; out++)
@@ -106,23 +109,24 @@ void Convolution::end(bool add) {
                 for (int kx = 0; kx < o.kx; kx++) {
                     float *g = weight.gradient + out * s[0] + ky * s[2] + kx * s[3];
                     const float *d = &dw[(size_t)out * dw_size + ky * dw_row + kx * ci];
-                    if (add || weight.again)
+                    if (add || weight.is_tied)
                         for (int i = 0; i < in.channels; i++) g[i * s[1]] += d[i];
                     else if (s[1] == 1) memcpy(g, d, in.channels * sizeof(float));
                     else
                         for (int i = 0; i < in.channels; i++) g[i * s[1]] = d[i];
                 }
     if (bias.gradient)
-        for (int out = 0; out < channels; out++) bias.gradient[out] = add || bias.again ? bias.gradient[out] + db[out] : db[out];
+        for (int out = 0; out < channels; out++)
+            bias.gradient[out] = add || bias.is_tied ? bias.gradient[out] + db[out] : db[out];
 }
 
-// ---- forward -------------------------------------------------------------------------------------------------------------
+// ---- forward --------------------------------------------------------------------------------------------------------
 
 typedef VECTOR(uint8_t, W) bytes;
 
-// P sums that belong to one pooling window, or P outputs side by side.
+// Adds the bias and applies pooling and ReLU to P sums: those of one pooling window, or P adjacent outputs.
 template <int n, int P>
-INLINE void emit(const float *bias, bool pool, bool cut, v (&sums)[P][n], float *out, int depth, uint8_t *win) {
+INLINE void emit(const float *bias, bool pool, bool has_relu, v (&sums)[P][n], float *out, int depth, uint8_t *win) {
     UNROLL for (int i = 0; i < n; i++) {
         const v b = load(bias + i * W);
         if (pool) {
@@ -130,23 +134,25 @@ INLINE void emit(const float *bias, bool pool, bool cut, v (&sums)[P][n], float 
             vi which = alli(0);
             UNROLL for (int p = 1; p < P; p++) {
                 const v a = sums[p][i];
-                const vi more = (a > best) | (a != a);  // as torch: what is not a number wins
+                const vi more = (a > best) | (a != a);  // as in torch, NaN wins
                 best = more ? a : best, which = more ? alli(p) : which;
             }
             best += b;
-            store(out + i * W, cut ? relu(best) : best);
+            store(out + i * W, has_relu ? relu(best) : best);
             const bytes narrow = __builtin_convertvector(which, bytes);
             memcpy(win + i * W, &narrow, sizeof narrow);
         } else
             UNROLL for (int p = 0; p < P; p++) {
                 const v a = sums[p][i] + b;
-                store(out + p * depth + i * W, cut ? relu(a) : a);
+                store(out + p * depth + i * W, has_relu ? relu(a) : a);
             }
     }
 }
 
-// T: how many numbers of a row an output sees, where that is known when this is compiled.
-template <int n, int P, int T> inline __attribute__((always_inline)) void Convolution::tile(const float *x, int ch, int oy, int ox, float *y, uint8_t *win) const {
+// T: the inputs per row that an output reads, if known at compile time; else 0.
+template <int n, int P, int T>
+inline __attribute__((always_inline)) void Convolution::tile(const float *x, int ch, int oy, int ox, float *y,
+                                                             uint8_t *win) const {
     v acc[P][n] = {};
     const float *src = x + o.pool * (oy * below + ox * right), *k = &wf[(size_t)ch * o.ky * o.kx * ci];
     const int taps = T ? T : o.kx * ci;
@@ -168,7 +174,7 @@ template <int n, int P, int T> inline __attribute__((always_inline)) void Convol
         if constexpr (T > 0) {
             UNROLL for (int t = 0; t < T; t++) add(t);
         } else
-            ONCE for (int t = 0; t < taps; t++) add(t);
+            NO_UNROLL for (int t = 0; t < taps; t++) add(t);
     }
     emit<n, P>(&biases[ch], o.pool == 2, o.relu, acc, y + out.at(oy, ox) + ch, co, win + (oy * width + ox) * co + ch);
 }
@@ -188,7 +194,7 @@ template <int T> void Convolution::direct(const float *x, float *y, uint8_t *win
     if (ch < co) direct<1, T>(x, ch, y, win);
 }
 
-// T: a side of the tiles that are read, m: of those that are written.
+// T is the side of an input tile, m that of an output tile.
 template <int T, int m> void Convolution::winograd(const float *x, float *y, uint8_t *win) {
     for (int first = 0; first < tiles_y; first += tile_rows) {
         const int rows = tiles_y - first < tile_rows ? tiles_y - first : tile_rows, tiles = rows * tiles_x;
@@ -206,17 +212,20 @@ template <int T, int m> void Convolution::winograd(const float *x, float *y, uin
                         v d[T], z[T];
                         UNROLL for (int s = 0; s < T; s++) d[s] = load(&across[t * in.row + (m * j + s) * ci + ch]);
                         winograd_in(d, z);
-                        UNROLL for (int s = 0; s < T; s++) store(&V[((t * T + s) * tiles + i * tiles_x + j) * ci + ch], z[s]);
+                        UNROLL for (int s = 0; s < T; s++)
+                            store(&V[((t * T + s) * tiles + i * tiles_x + j) * ci + ch], z[s]);
                     }
         }
-        for (int f = 0; f < T * T; f++) block_product(tiles, co, ci, &V[f * tiles * ci], &wf[(size_t)f * ci * co], &M[f * tiles * co]);
+        for (int f = 0; f < T * T; f++)
+            block_product(tiles, co, ci, &V[f * tiles * ci], &wf[(size_t)f * ci * co], &M[f * tiles * co]);
         for (int i = 0; i < rows; i++)
             for (int j = 0; j < tiles_x; j++)
                 for (int ch = 0; ch < co; ch += W) {
                     v half[m][T], z[m][m];
                     for (int s = 0; s < T; s++) {
                         v a[T], b[m];
-                        UNROLL for (int t = 0; t < T; t++) a[t] = load(&M[((t * T + s) * tiles + i * tiles_x + j) * co + ch]);
+                        UNROLL for (int t = 0; t < T; t++)
+                            a[t] = load(&M[((t * T + s) * tiles + i * tiles_x + j) * co + ch]);
                         winograd_out(a, b);
                         UNROLL for (int k = 0; k < m; k++) half[k][s] = b[k];
                     }
@@ -224,9 +233,11 @@ template <int T, int m> void Convolution::winograd(const float *x, float *y, uin
                     const int oy = (first + i) * m / o.pool, ox = j * m / o.pool;
                     if (o.pool == 2) {
                         UNROLL for (int a = 0; a < m / 2; a++) UNROLL for (int b = 0; b < m / 2; b++) {
-                            v four[4][1] = {{z[2 * a][2 * b]}, {z[2 * a][2 * b + 1]}, {z[2 * a + 1][2 * b]}, {z[2 * a + 1][2 * b + 1]}};
+                            v four[4][1] = {{z[2 * a][2 * b]}, {z[2 * a][2 * b + 1]}, {z[2 * a + 1][2 * b]},
+                                            {z[2 * a + 1][2 * b + 1]}};
                             if (oy + a < height && ox + b < width)
-                                emit<1, 4>(&biases[ch], true, o.relu, four, y + out.at(oy + a, ox + b) + ch, co, win + ((oy + a) * width + ox + b) * co + ch);
+                                emit<1, 4>(&biases[ch], true, o.relu, four, y + out.at(oy + a, ox + b) + ch, co,
+                                           win + ((oy + a) * width + ox + b) * co + ch);
                         }
                     } else
                         UNROLL for (int a = 0; a < m; a++) UNROLL for (int b = 0; b < m; b++) {
@@ -239,9 +250,9 @@ template <int T, int m> void Convolution::winograd(const float *x, float *y, uin
 }
 
 void Convolution::forward(const float *x, float *y, int s) {
-    uint8_t *win = &winner[(size_t)s * height * width * co];
+    uint8_t *win = &argmax[(size_t)s * height * width * co];
     if (tile_side) return (this->*by_tiles)(x, y, win);
-    switch (o.kx * ci) {  // what first layers see: images of one channel or three
+    switch (o.kx * ci) {  // common in first layers: images of one or three channels
         case 3: return direct<3>(x, y, win);
         case 5: return direct<5>(x, y, win);
         case 9: return direct<9>(x, y, win);
@@ -250,9 +261,9 @@ void Convolution::forward(const float *x, float *y, int s) {
     }
 }
 
-// ---- backward ------------------------------------------------------------------------------------------------------------
+// ---- backward -------------------------------------------------------------------------------------------------------
 
-void Convolution::list(const float *y, const float *dy, const uint8_t *win, bool for_pixels) {
+void Convolution::list_nonzero_gradients(const float *y, const float *dy, const uint8_t *win, bool for_pixels) {
     const int Q = height * width, slot = Q + 8, pixel_slot = co + 8;
     in_channel.clear(), in_pixel.clear();
     const vi8 step = {0, 1, 2, 3, 4, 5, 6, 7};
@@ -276,7 +287,8 @@ void Convolution::list(const float *y, const float *dy, const uint8_t *win, bool
                 }
                 if (for_pixels) {
                     const int at = (q + j) * pixel_slot + in_pixel[q + j];
-                    in_pixel[q + j] += compress(g[j], offset - (p & 1) * less_x - (p >> 1) * less_y, &by_pixel[at], &weights[at]);
+                    in_pixel[q + j] += compress(g[j], offset - (p & 1) * less_x - (p >> 1) * less_y, &by_pixel[at],
+                                                &weights[at]);
                 }
             }
             transpose(g);
@@ -291,7 +303,7 @@ void Convolution::list(const float *y, const float *dy, const uint8_t *win, bool
 
 void Convolution::backward(const float *x, const float *y, float *dy, float *dx, int s) {
     const int Q = height * width;
-    list(y, dy, &winner[(size_t)s * Q * co], dx != nullptr);
+    list_nonzero_gradients(y, dy, &argmax[(size_t)s * Q * co], dx != nullptr);
     for (int ch = 0; ch < channels; ch++) {
         const int n = in_channel[ch];
         const float *g = &by_channel[(size_t)ch * (Q + 8)];
@@ -303,17 +315,17 @@ void Convolution::backward(const float *x, const float *y, float *dy, float *dx,
         db[ch] += total;
         if (weight.gradient)
             for (int i = 0; i < for_weights.count; i++) {
-                const Pieces::Piece &p = for_weights.piece[i];
+                const GatherTiles::Tile &p = for_weights.items[i];
                 p.sum(n, &inputs[(size_t)ch * (Q + 8)], g, x + p.row * in.row + p.vector * W, in.row,
                       &dw[(size_t)ch * dw_size + p.row * dw_row + p.vector * W], dw_row);
             }
     }
     if (!dx) return;
     memset(dx, 0, in.size * sizeof(float));
-    for (int i = 0; i < for_inputs.count; i++) {  // piece by piece, so that its weights stay in the first cache
-        const Pieces::Piece &p = for_inputs.piece[i];
+    for (int i = 0; i < for_inputs.count; i++) {  // tile by tile, so that its weights stay in the L1 cache
+        const GatherTiles::Tile &p = for_inputs.items[i];
         for (int q = 0; q < Q; q++)
-            p.sum(in_pixel[q], &weights[q * (co + 8)], &by_pixel[q * (co + 8)], &wb[p.row * wb_row + p.vector * W], wb_row,
-                  dx + from[q] + p.row * in.row + p.vector * W, in.row);
+            p.sum(in_pixel[q], &weights[q * (co + 8)], &by_pixel[q * (co + 8)], &wb[p.row * wb_row + p.vector * W],
+                  wb_row, dx + from[q] + p.row * in.row + p.vector * W, in.row);
     }
 }

@@ -1,4 +1,4 @@
-// Layers that work number by number: activations, and dropout by numbers that torch has drawn.
+// Elementwise layers: activations, and dropout with masks that torch has drawn.
 #pragma once
 #include "layer.h"
 
@@ -10,10 +10,10 @@ INLINE v hyperbolic_tangent(v x) {  // (e²ˣ − 1) / (e²ˣ + 1), whose numera
     return less / (less + all(2));
 }
 
-// How much of a normal distribution lies below x, and its density there. The error function: Abramowitz & Stegun 7.1.26,
-// off by at most 1.5e-7.
+// The standard normal distribution's CDF and density at x. The error function is Abramowitz & Stegun 7.1.26,
+// with an error of at most 1.5e-7.
 struct Normal {
-    v below, density;
+    v cdf, density;
 };
 INLINE Normal normal(v x) {
     const v size = x < all(0) ? -x : x, t = all(1) / (all(1) + all(0.3275911f * 0.70710678f) * size);
@@ -27,39 +27,40 @@ INLINE Normal normal(v x) {
     return {x < all(0) ? above : all(1) - above, all(0.39894228f) * bell};
 }
 
-// The functions: of(x), and slope(x, y) for y = of(x).
+// Each activation has apply(x), and its derivative slope(x, y) for y = apply(x).
 struct Relu {
-    static v of(v x) { return relu(x); }
+    static v apply(v x) { return relu(x); }
     static v slope(v, v y) { return y > all(0) ? all(1) : all(0); }
 };
 struct Sigmoid {
-    static v of(v x) { return sigmoid(x); }
+    static v apply(v x) { return sigmoid(x); }
     static v slope(v, v y) { return y * (all(1) - y); }
 };
 struct Tanh {
-    static v of(v x) { return hyperbolic_tangent(x); }
+    static v apply(v x) { return hyperbolic_tangent(x); }
     static v slope(v, v y) { return all(1) - y * y; }
 };
 struct Gelu {
-    static v of(v x) { return x * normal(x).below; }
+    static v apply(v x) { return x * normal(x).cdf; }
     static v slope(v x, v) {
         const Normal n = normal(x);
-        return n.below + x * n.density;
+        return n.cdf + x * n.density;
     }
 };
 
-struct SameSize : Layer {
-    SameSize(int c, int h, int w) {
+struct SameSizeLayer : Layer {
+    SameSizeLayer(int c, int h, int w) {
         channels = c, height = h, width = w;
-        in = Map::of(c, h, w, up(c));
+        in = MapLayout::of(c, h, w, pad_to_vector(c));
     }
 };
 
-template <class F> struct Activation final : SameSize {
-    using SameSize::SameSize;
+template <class F> struct Activation final : SameSizeLayer {
+    using SameSizeLayer::SameSizeLayer;
     void forward(const float *x, float *y, int) override {
         for (int i = 0; i < height; i++)
-            for (int j = 0; j < width * in.depth; j += W) store(y + out.at(i, 0) + j, F::of(load(x + in.at(i, 0) + j)));
+            for (int j = 0; j < width * in.depth; j += W)
+                store(y + out.at(i, 0) + j, F::apply(load(x + in.at(i, 0) + j)));
     }
     void backward(const float *x, const float *y, float *dy, float *dx, int) override {
         if (!dx) return;
@@ -71,17 +72,17 @@ template <class F> struct Activation final : SameSize {
     }
 };
 
-// Each number times one that torch has drawn for it: 0, or 1 / (1 − p). They come sample by sample, channel by channel.
-struct Dropout final : SameSize {
-    Array<float> mine;
-    Dropout(int c, int h, int w) : SameSize(c, h, w) { mine.resize((size_t)h * w * in.depth); }
-    size_t draws() const override { return (size_t)channels * height * width; }
-    void scale(const float *from, const Map &f, float *to, const Map &t, int s) {
-        if (height * width == 1) memcpy(mine, drawn + s * draws(), draws() * sizeof(float));
-        else transpose(channels, height * width, drawn + s * draws(), height * width, mine, in.depth);
+// Multiplies by a mask of 0 and 1 / (1 − p) that torch has drawn, ordered by sample and then by channel.
+struct Dropout final : SameSizeLayer {
+    Array<float> mask;
+    Dropout(int c, int h, int w) : SameSizeLayer(c, h, w) { mask.resize((size_t)h * w * in.depth); }
+    size_t random_count() const override { return (size_t)channels * height * width; }
+    void scale(const float *from, const MapLayout &f, float *to, const MapLayout &t, int s) {
+        if (height * width == 1) memcpy(mask, random_numbers + s * random_count(), random_count() * sizeof(float));
+        else transpose(channels, height * width, random_numbers + s * random_count(), height * width, mask, in.depth);
         for (int i = 0; i < height; i++)
             for (int j = 0; j < width * in.depth; j += W)
-                store(to + t.at(i, 0) + j, load(from + f.at(i, 0) + j) * load(mine + (size_t)i * width * in.depth + j));
+                store(to + t.at(i, 0) + j, load(from + f.at(i, 0) + j) * load(mask + (size_t)i * width * in.depth + j));
     }
     void forward(const float *x, float *y, int s) override { scale(x, in, y, out, s); }
     void backward(const float *, const float *, float *dy, float *dx, int s) override {

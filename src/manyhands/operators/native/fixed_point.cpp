@@ -1,7 +1,7 @@
 // A linear layer's forward in 8-bit fixed point; fixed_point.py has the formulas and the bound on the error.
 //
-// Weights lie as [stream][output / PANEL][input / STEP][PANEL][GROUP], so every lane of a vector sums for an output of
-// its own. Groups of inputs are dealt to the streams in turn. Scales are doubles: no float32 makes them, or their
+// The weights' layout is [stream][output / PANEL][input / STEP][PANEL][GROUP], so each lane sums for an output of
+// its own. Groups of inputs go to the streams round-robin. Scales are doubles: no float32 makes them, or their
 // products, overflow.
 #include <algorithm>
 
@@ -12,13 +12,13 @@ namespace {
 constexpr int LEVELS = 127;
 constexpr int64_t ROWS = 4, PANEL = 2 * W;  // a tile of sums
 constexpr int64_t GROUP = 4;                // bytes in a lane
-constexpr int64_t BLOCK_B = 128 * 1024;     // samples that stay in the second cache while the weights pass
+constexpr int64_t BLOCK_B = 128 * 1024;     // samples that stay in the L2 cache while the weights pass
 constexpr int64_t STACK_B = 16 * 1024;      // as in fixed_point.py
-// A Zen 3 reads four streams from its third cache up to 1.7 times as fast as one, with or without prefetches.
+// A Zen 3 reads four streams from its L3 cache up to 1.7 times as fast as one, with or without prefetches.
 constexpr int64_t STREAMS = 4, STEP = STREAMS * GROUP;
-// The most rows that are watched for changes, and the fewest floats of each. A row costs a miss in the table of pages:
+// The maximum of rows that are watched for changes, and the minimum of floats in each. A row costs a TLB miss:
 // watching all of 2048 made a call for one sample 1.6 times as long.
-constexpr int64_t RUNS = 128, RUN = 16;
+constexpr int64_t MAX_WATCHED_ROWS = 128, MIN_WATCHED_FLOATS = 16;
 
 INLINE int64_t round_up(int64_t n, int64_t unit) { return (n + unit - 1) / unit * unit; }
 
@@ -58,19 +58,20 @@ void to_levels(const float *__restrict x, int64_t n, double factor, int zero, in
     std::fill(q + known, q + round_up(n, STEP), 0);
 }
 
-// The parts of the memory that holds a quantised weight.
-struct Weights {
+// The parts of the memory that holds a quantized weight.
+struct QuantizedWeights {
     int64_t in, out, depth, columns, runs, run;
     int8_t *levels;
     double *scales;
     int32_t *sums;
-    // A copy of `run` neighbouring floats in each of `runs` rows: a staircase that meets every column.
+    // A copy of `run` adjacent floats in each of `runs` rows: a staircase that covers every column.
     float *watched;
 
-    Weights(int64_t in, int64_t out)
-        : in(in), out(out), depth(round_up(in, STEP)), columns(round_up(out, PANEL)), runs(std::min(out, RUNS)),
-          run(std::min(in, round_up((in + runs - 1) / runs, RUN))) {}
-    Weights(int64_t in, int64_t out, int8_t *memory) : Weights(in, out) {
+    QuantizedWeights(int64_t in, int64_t out)
+        : in(in), out(out), depth(round_up(in, STEP)), columns(round_up(out, PANEL)),
+            runs(std::min(out, MAX_WATCHED_ROWS)),
+          run(std::min(in, round_up((in + runs - 1) / runs, MIN_WATCHED_FLOATS))) {}
+    QuantizedWeights(int64_t in, int64_t out, int8_t *memory) : QuantizedWeights(in, out) {
         levels = memory, scales = (double *)(levels + columns * depth);
         sums = (int32_t *)(scales + columns), watched = (float *)(sums + columns);
     }
@@ -85,13 +86,13 @@ struct Weights {
     // Calls visit(run in the weight, its copy) for the first row, the last one and those at even steps between.
     template <class Visit> void for_watched(const float *weight, Visit visit) const {
         for (int64_t i = 0, k = 0; i < runs; i++, k = k + run < in ? k + run : 0) {
-            const int64_t row = out <= RUNS ? i : i * (out - 1) / (RUNS - 1);
+            const int64_t row = out <= MAX_WATCHED_ROWS ? i : i * (out - 1) / (MAX_WATCHED_ROWS - 1);
             visit(weight + row * in + std::min(k, in - run), watched + i * run);
         }
     }
 };
 
-void quantise_row(const float *row, int64_t n, const Weights w) {
+void quantize_row(const float *row, int64_t n, const QuantizedWeights w) {
     const Range range(row, w.in);
     const double top = std::max(range.high, -range.low), factor = range.finite && top ? LEVELS / top : 0;
     int8_t piece[1024];
@@ -105,7 +106,7 @@ void quantise_row(const float *row, int64_t n, const Weights w) {
     w.scales[n] = range.finite ? top / LEVELS : NAN, w.sums[n] = total;
 }
 
-bool has_changed(const float *weight, const Weights &w) {
+bool has_changed(const float *weight, const QuantizedWeights &w) {
     bool changed = false;
     w.for_watched(weight, [](const float *now, const float *) { __builtin_prefetch(now); });
     w.for_watched(weight, [&](const float *now, const float *copy) {
@@ -120,7 +121,7 @@ struct Sample {
 };
 static_assert(sizeof(Sample) == 16, "as in fixed_point.py");
 
-Sample quantise_sample(const float *x, int64_t in, int8_t *levels) {
+Sample quantize_sample(const float *x, int64_t in, int8_t *levels) {
     const Range range(x, in);
     const double width = range.high - range.low, factor = range.finite && width ? LEVELS / width : 0;
     const int zero = factor ? (int)__builtin_nearbyint(-range.low * factor) : 0;
@@ -129,10 +130,10 @@ Sample quantise_sample(const float *x, int64_t in, int8_t *levels) {
 }
 
 // The integer sums of R samples for the panel that begins at output `first`.
-template <int R> KERNEL void tile(const int8_t *x, const Weights &w, int64_t first, int32_t (*totals)[PANEL]) {
+template <int R> KERNEL void tile(const int8_t *x, const QuantizedWeights &w, int64_t first, int32_t (*totals)[PANEL]) {
     const int8_t *panel = w.at(first, 0);
     vi total[R][2] = {};
-    ONCE for (int64_t k = 0; k < w.depth; k += STEP, panel += GROUP * PANEL)
+    NO_UNROLL for (int64_t k = 0; k < w.depth; k += STEP, panel += GROUP * PANEL)
         UNROLL for (int s = 0; s < STREAMS; s++) {
             const float *vectors = (const float *)(panel + s * w.stream_B());
             vi left = (vi)load(vectors), right = (vi)load(vectors + W);
@@ -153,8 +154,8 @@ template <int R> KERNEL void tile(const int8_t *x, const Weights &w, int64_t fir
 }
 constexpr decltype(&tile<1>) TILES[ROWS] = {tile<1>, tile<2>, tile<3>, tile<4>};
 
-// One sample's outputs of the panel that begins at `first`. All tiles share it, so they all round alike.
-KERNEL void to_floats(const int32_t *totals, Sample sample, const Weights &w, int64_t first, const float *bias,
+// Dequantizes one sample's outputs in the panel from `first`. All tiles share it, so they round identically.
+KERNEL void to_floats(const int32_t *totals, Sample sample, const QuantizedWeights &w, int64_t first, const float *bias,
                       float *__restrict y) {
     for (int64_t n = first, end = std::min(w.out, first + PANEL); n < end; n++)
         y[n] = (totals[n - first] - sample.zero * w.sums[n]) * sample.scale * w.scales[n] + (bias ? bias[n] : 0);
@@ -162,40 +163,40 @@ KERNEL void to_floats(const int32_t *totals, Sample sample, const Weights &w, in
 
 }  // namespace
 
-EXPORT int64_t mh_int8_bytes(int64_t in, int64_t out) { return Weights(in, out).bytes(); }
+EXPORT int64_t mh_int8_bytes(int64_t in, int64_t out) { return QuantizedWeights(in, out).bytes(); }
 
 // `memory` has mh_int8_bytes, all zero.
 EXPORT void mh_int8_quantise(int64_t in, int64_t out, const float *weight, int8_t *memory, int threads) {
-    const Weights w(in, out, memory);
+    const QuantizedWeights w(in, out, memory);
     // First, so that a change by another process during the rest is noticed later.
     w.for_watched(weight, [&](const float *now, float *copy) { memcpy(copy, now, w.run * sizeof(float)); });
-    team(threads, [&](Member member) {
-        for (int64_t n = member.first(out); n < member.last(out); n++) quantise_row(weight + n * in, n, w);
+    team(threads, [&](TeamMember member) {
+        for (int64_t n = member.first(out); n < member.last(out); n++) quantize_row(weight + n * in, n, w);
     });
 }
 
-struct QuantisedLayer {
+struct QuantizedLayer {
     int64_t in, out;
     const float *weight, *bias;  // the bias may be null
     int8_t *memory;
 };
 
 // `workspace` has a Sample and `in` bytes, rounded up to whole steps, for each sample; null if that is at most STACK_B.
-// Returns whether a watched number of the weight has changed since it was quantised; y is of the old weight then.
-EXPORT int mh_int8_forward(const QuantisedLayer *layer, int64_t count, const float *x, float *y, void *workspace,
+// Returns whether a watched number of the weight has changed since it was quantized; y is of the old weight then.
+EXPORT int mh_int8_forward(const QuantizedLayer *layer, int64_t count, const float *x, float *y, void *workspace,
                            int threads) {
     Sample on_stack[STACK_B / sizeof(Sample)];
     const int64_t in = layer->in, out = layer->out;
     const float *bias = layer->bias;
-    const Weights w(in, out, layer->memory);
+    const QuantizedWeights w(in, out, layer->memory);
     Sample *samples = workspace ? (Sample *)workspace : on_stack;
     int8_t *levels = (int8_t *)(samples + count);
     const int64_t blocks = std::min((count * w.depth + BLOCK_B - 1) / BLOCK_B, (count + ROWS - 1) / ROWS);
     const int64_t block = round_up((count + blocks - 1) / blocks, ROWS), panels = w.columns / PANEL;
     const int64_t jobs = (count + block - 1) / block * panels;
-    team(threads, [&](Member member) {
+    team(threads, [&](TeamMember member) {
         for (int64_t m = member.first(count); m < member.last(count); m++)
-            samples[m] = quantise_sample(x + m * in, in, levels + m * w.depth);
+            samples[m] = quantize_sample(x + m * in, in, levels + m * w.depth);
         member.barrier();
         for (int64_t job = member.first(jobs); job < member.last(jobs); job++) {
             const int64_t n = job % panels * PANEL, first = job / panels * block, end = std::min(count, first + block);

@@ -1,60 +1,63 @@
-// A layer of feature maps: one sample at a time, so that what it reads and writes stays in the second cache.
+// The layers of a chain. Most process one sample at a time, so that its feature maps stay in the L2 cache.
 #pragma once
 #include "simd.h"
 
-// Where a sample's feature maps lie: rows of pixels, in each pixel all channels, around them a frame of zeros.
-struct Map {
-    int channels, depth;  // depth: with the zeros that fill up a pixel's last vector
+// The layout of a sample's feature maps: rows of pixels with channels last, surrounded by a frame of zeros.
+struct MapLayout {
+    int channels, depth;  // depth: channels padded with zeros to whole vectors
     int height, width, top, left;
     int row, size;  // floats from row to row, and of a whole sample
 
-    static Map of(int channels, int height, int width, int depth, int top = 0, int left = 0, int rows = 0, int columns = 0) {
-        Map m{channels, depth, height, width, top, left, 0, 0};
-        rows = rows > height + 2 * top ? rows : height + 2 * top, columns = columns > width + 2 * left ? columns : width + 2 * left;
-        m.row = columns * depth, m.size = up(rows * m.row + 2 * W);
+    static MapLayout of(int channels, int height, int width, int depth, int top = 0, int left = 0, int rows = 0,
+                        int columns = 0) {
+        MapLayout m{channels, depth, height, width, top, left, 0, 0};
+        rows = rows > height + 2 * top ? rows : height + 2 * top,
+            columns = columns > width + 2 * left ? columns : width + 2 * left;
+        m.row = columns * depth, m.size = pad_to_vector(rows * m.row + 2 * W);
         return m;
     }
     int at(int y, int x) const { return (y + top) * row + (x + left) * depth; }
     int pixels() const { return height * width; }
 };
 
-// A parameter and its gradient, where torch has them; no gradient: it is frozen.
+// A parameter and its gradient in torch's memory. The gradient is null if the parameter is frozen.
 struct Parameter {
     const float *value;
     float *gradient;
     int64_t stride[4];
-    int64_t again;  // a later layer has the same one: its gradient is there already
+    int64_t is_tied;  // a later layer shares it and has already written its gradient
 };
 
 struct Layer {
-    Map in, out;                  // `out` is laid out as the next layer wants its input
-    int channels, height, width;  // of what comes out
+    MapLayout in, out;            // `out` is laid out as the next layer wants its input
+    int channels, height, width;  // of the output
 
-    virtual void reserve(int) {}  // `out` is known, and so many samples are going to be in a group at most
-    virtual void begin() {}       // a step begins: read the weights
-    // s: the sample's number in its group. Frames stay zero, and what fills up a pixel stays finite.
+    virtual void reserve(int) {}  // allocates for groups of this many samples; `out` is set by now
+    virtual void begin() {}       // reads the weights at the start of a step
+    // s is the sample's index in its group. Frames must stay zero, and padding channels finite.
     virtual void forward(const float *x, float *y, int s) = 0;
-    // dx is laid out as `in` and dy as `out`; their frames do not count. No dx: nobody needs it.
+    // dx has the layout of `in` and dy that of `out`; their frames are ignored. dx is null if it is not needed.
     virtual void backward(const float *x, const float *y, float *dy, float *dx, int s) = 0;
-    virtual void end(bool) {}  // write the gradients, or add them to what is there
-    virtual size_t draws() const { return 0; }  // random numbers for each sample
-    const float *drawn = nullptr;               // of the group's first sample
-    virtual bool fits() const { return true; }  // its sizes
-    virtual bool learns() const { return false; }
-    virtual struct Together *together() { return nullptr; }
+    virtual void end(bool) {}                           // writes the gradients, or accumulates them
+    virtual size_t random_count() const { return 0; }   // random numbers for each sample
+    const float *random_numbers = nullptr;              // of the group's first sample
+    virtual bool is_supported() const { return true; }  // whether the kernels support its sizes
+    virtual bool is_trainable() const { return false; }
+    virtual struct BatchedLayer *as_batched() { return nullptr; }
     virtual ~Layer() {}
 };
 
 // A layer that takes all samples of a group at once.
-struct Together : Layer {
-    Together *together() override { return this; }
+struct BatchedLayer : Layer {
+    BatchedLayer *as_batched() override { return this; }
     void forward(const float *, float *, int) override {}
     void backward(const float *, const float *, float *, float *, int) override {}
 
-    virtual bool whole() const { return false; }   // the group has to be the whole batch
-    virtual bool direct() const { return false; }  // as the first layer it reads a batch of vectors where torch has it
-    virtual void look(const float *, int) {}       // at that batch, before it begins
-    // Samples are `ldx` numbers apart where they come in, and `out.size` where they go out.
+    virtual bool needs_whole_batch() const { return false; }  // the group has to be the whole batch
+    // as first layer, it reads torch's batch of vectors in place
+    virtual bool reads_input_directly() const { return false; }
+    virtual void inspect_batch(const float *, int) {}  // sees that batch before the step begins
+    // Samples are `ldx` floats apart in the input and `out.size` apart in the output.
     virtual void forward(int m, const float *x, size_t ldx, float *y) = 0;
     // add: other groups of the batch have written their gradients before.
     virtual void backward(int m, const float *x, size_t ldx, const float *y, float *dy, float *dx, bool add) = 0;

@@ -1,15 +1,15 @@
-// Losses of a group of samples: the sum, and in the place of the outputs its gradient times `scale`.
+// Losses of a group of samples. Each returns the sum and overwrites the outputs with its gradient times `scale`.
 #pragma once
 #include "simd.h"
 
 enum Loss { CROSS_ENTROPY, SQUARED_ERROR };
 
-INLINE v lanes_below(int n, v x, float other) {  // the first n numbers of x
+INLINE v lanes_below(int n, v x, float other) {  // x in the first n lanes, `other` in the rest
     vi lane;
     UNROLL for (int i = 0; i < W; i++) lane[i] = i;
     return lane < alli(n) ? x : all(other);
 }
-INLINE float largest(v x) {
+INLINE float max_lane(v x) {
     float t[W];
     store(t, x);
     for (int half = W / 2; half; half /= 2)
@@ -26,21 +26,22 @@ static double cross_entropy(int samples, int classes, float *z, size_t stride, c
             const v a = lanes_below(classes - i, load(z + i), -INFINITY);
             top = a > top ? a : top;
         }
-        const float most = largest(top), own = z[target[s]] - most;
+        const float max_logit = max_lane(top), target_logit = z[target[s]] - max_logit;
         for (int i = 0; i < classes; i += W) {
-            const v e = lanes_below(classes - i, exponential(load(z + i) - all(most)), 0);
+            const v e = lanes_below(classes - i, exponential(load(z + i) - all(max_logit)), 0);
             store(z + i, e), total += e;
         }
-        const float whole = sum(total);
-        loss += std::log(whole) - own;
-        for (int i = 0; i < classes; i += W) store(z + i, load(z + i) * all(scale / whole));
+        const float normalizer = sum(total);
+        loss += std::log(normalizer) - target_logit;
+        for (int i = 0; i < classes; i += W) store(z + i, load(z + i) * all(scale / normalizer));
         z[target[s]] -= scale;
     }
     return loss;
 }
 
-// (z − target)², summed; targets are numbers, or the classes at which a one stands among zeros
-static double squared_error(int samples, int outputs, float *z, size_t stride, const float *target, const int64_t *classes, float scale) {
+// Σ (z − target)²; targets are values, or class indices that stand for one-hot vectors.
+static double squared_error(int samples, int outputs, float *z, size_t stride, const float *target,
+                            const int64_t *classes, float scale) {
     double loss = 0;
     for (int s = 0; s < samples; s++, z += stride) {
         if (classes) z[classes[s]] -= 1;

@@ -1,18 +1,18 @@
-// Pooling in windows of any size, stride and padding. (The common one, 2×2 behind a convolution, is part of that.)
+// Pooling with any window, stride and padding. The common 2×2 case is fused into the preceding convolution instead.
 #pragma once
 #include "layer.h"
 
 struct Pooling final : Layer {
     struct Options {
         int ky, kx, sy, sx, py, px;
-        int mean;  // 0: the largest; 1: the mean of a window with its padding; 2: the mean of what lies in the map
+        int mean;  // 0: maximum; 1: mean including the padding; 2: mean excluding it
     };
     const Options o;
     Pooling(const Options &o, int c, int h, int w) : o(o) {
         channels = c, height = (h + 2 * o.py - o.ky) / o.sy + 1, width = (w + 2 * o.px - o.kx) / o.sx + 1;
-        in = Map::of(c, h, w, up(c));
+        in = MapLayout::of(c, h, w, pad_to_vector(c));
     }
-    // Call f(offset of a pixel that the window sees) for each; returns how many.
+    // Calls f(offset) for each input pixel in the window, and returns their number.
     template <class F> int window(int oy, int ox, F f) const {
         int n = 0;
         for (int y = oy * o.sy - o.py, ky = 0; ky < o.ky; ky++, y++)
@@ -20,18 +20,18 @@ struct Pooling final : Layer {
                 if (y >= 0 && y < in.height && x >= 0 && x < in.width) f(in.at(y, x)), n++;
         return n;
     }
-    float share(int seen) const { return 1.f / (o.mean == 1 ? o.ky * o.kx : seen); }
+    float mean_factor(int pixels) const { return 1.f / (o.mean == 1 ? o.ky * o.kx : pixels); }
 
     void forward(const float *x, float *y, int) override {
         for (int oy = 0; oy < height; oy++)
             for (int ox = 0; ox < width; ox++)
                 for (int c = 0; c < in.depth; c += W) {
-                    v found = o.mean ? all(0) : all(-INFINITY);
+                    v result = o.mean ? all(0) : all(-INFINITY);
                     const int n = window(oy, ox, [&](int at) {
                         const v a = load(x + at + c);
-                        found = o.mean ? found + a : (a > found) | (a != a) ? a : found;
+                        result = o.mean ? result + a : (a > result) | (a != a) ? a : result;
                     });
-                    store(y + out.at(oy, ox) + c, o.mean ? found * all(share(n)) : found);
+                    store(y + out.at(oy, ox) + c, o.mean ? result * all(mean_factor(n)) : result);
                 }
     }
     void backward(const float *x, const float *y, float *dy, float *dx, int) override {
@@ -43,13 +43,13 @@ struct Pooling final : Layer {
                     v g = load(dy + out.at(oy, ox) + c);
                     const v top = load(y + out.at(oy, ox) + c);
                     if (o.mean) {
-                        g *= all(share(window(oy, ox, [](int) {})));
+                        g *= all(mean_factor(window(oy, ox, [](int) {})));
                         window(oy, ox, [&](int at) { store(dx + at + c, load(dx + at + c) + g); });
                     } else
-                        window(oy, ox, [&](int at) {  // the first of the largest gets it, as in torch
-                            const vi won = load(x + at + c) == top;
-                            store(dx + at + c, load(dx + at + c) + (won ? g : all(0)));
-                            g = won ? all(0) : g;
+                        window(oy, ox, [&](int at) {  // the first maximum gets the gradient, as in torch
+                            const vi is_max = load(x + at + c) == top;
+                            store(dx + at + c, load(dx + at + c) + (is_max ? g : all(0)));
+                            g = is_max ? all(0) : g;
                         });
                 }
     }

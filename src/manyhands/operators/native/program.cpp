@@ -70,6 +70,6 @@ float *thread_scratch(Int floats) {
 EXPORT int mh_run_program(const Head *code, int threads, void *generator) {
     Run run;
     run.generator = generator;
-    team(threads, [&](Member member) { run_share(code, {member.thread, member.threads, &run}); });
+    team(threads, [&](TeamMember member) { run_share(code, {member.thread, member.threads, &run}); });
     return run.has_failed;
 }

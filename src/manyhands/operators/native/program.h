@@ -1,9 +1,9 @@
 // What the instructions of a recorded step share. Sizes are run-time values: nothing is compiled for a model.
 //
 // An instruction is a function `void name(Thread, arguments…)`, exported by INSTRUCTION(name). Its arguments are
-// integers, enums, floats and pointers, which `engines/tape/program.py` writes as one word each. If Python has marked it
-// as parallel, all threads call it and each computes its share; otherwise one does, with `count` 1. Every instruction
-// sees all results of the one before. For a given count, results must not depend on timing.
+// integers, enums, floats and pointers, which `engines/tape/program.py` writes as one word each. If Python has marked
+// it as parallel, all threads call it and each computes its share; otherwise one does, with `count` 1. Every
+// instruction sees all results of the one before. For a given count, results must not depend on timing.
 #pragma once
 #include <algorithm>
 #include <atomic>
@@ -74,7 +74,7 @@ template <class... A> INLINE const char *letters_of(void (*)(Thread, A...)) {
 // For an instruction that reads its words itself: a struct of 8-byte fields, or a varying number.
 #define RAW_INSTRUCTION(f) EXPORT void mh_op_##f(Thread thread, const Word *words)
 
-// ---- rows of any length: nothing beyond the end is touched --------------------------------------------------------------
+// ---- rows of any length: nothing beyond the end is touched ----------------------------------------------------------
 
 #define LAMBDA(...) [&](__VA_ARGS__) __attribute__((always_inline))
 

@@ -28,21 +28,25 @@ struct Block {
     Int b, h, first, queries;
     Int key_head = h / (a.heads / a.key_heads);
     Int keys = a.is_causal ? std::min(a.keys, first + queries) : a.keys;
-    Int width = up(queries);
+    Int width = pad_to_vector(queries);
 
     // The keys that the W queries from `j` on see.
     Int count_keys(Int j) const { return a.is_causal ? std::min(keys, first + j + W) : keys; }
     int count_lanes(Int j) const { return std::min<Int>(W, queries - j); }
 
     // out[key][query] = scale · rows[key] · columns[query], plus what is there if `adds`.
-    void multiply_pairs(const Heads &rows, const Heads &columns, float scale, bool adds, float *out, float *packed) const {
-        for (Int j = 0; j < queries; j += W) transpose_strip(count_lanes(j), a.features, columns.at(b, h, first + j), columns.row, packed + j, width);
-        multiply({keys, width, a.features, rows.matrix(b, key_head), {packed, width, 1}, out, width, adds ? out : nullptr, width, scale});
+    void multiply_pairs(const Heads &rows, const Heads &columns, float scale, bool adds, float *out,
+                        float *packed) const {
+        for (Int j = 0; j < queries; j += W)
+            transpose_strip(count_lanes(j), a.features, columns.at(b, h, first + j), columns.row, packed + j, width);
+        multiply({keys, width, a.features, rows.matrix(b, key_head), {packed, width, 1}, out, width,
+                  adds ? out : nullptr, width, scale});
     }
 
     void compute_scores(float *scores, float *packed) const {
         if (a.mask.data)
-            for (Int j = 0; j < queries; j += W) transpose_strip(count_lanes(j), keys, a.mask.at(b, h, first + j), a.mask.row, scores + j, width);
+            for (Int j = 0; j < queries; j += W)
+                transpose_strip(count_lanes(j), keys, a.mask.at(b, h, first + j), a.mask.row, scores + j, width);
         multiply_pairs(a.k, a.q, a.scale, a.mask.data, scores, packed);
         if (!a.is_causal) return;
         for (Int j = 0; j < queries; j += W)
@@ -62,8 +66,9 @@ template <class Combine, class F> INLINE v reduce_keys(Int keys, Combine combine
     v parts[4];
     UNROLL for (v &part : parts) part = all(Combine::NEUTRAL);
     Int key = 0;
-    ONCE for (; key + 4 <= keys; key += 4) UNROLL for (int i = 0; i < 4; i++) parts[i] = combine(parts[i], f(key + i));
-    ONCE for (; key < keys; key++) parts[0] = combine(parts[0], f(key));
+    NO_UNROLL for (; key + 4 <= keys; key += 4)
+        UNROLL for (int i = 0; i < 4; i++) parts[i] = combine(parts[i], f(key + i));
+    NO_UNROLL for (; key < keys; key++) parts[0] = combine(parts[0], f(key));
     return combine(combine(parts[0], parts[1]), combine(parts[2], parts[3]));
 }
 
@@ -74,7 +79,8 @@ KERNEL void attend(const Block &block, float *scores, float *packed) {
     for (Int j = 0; j < block.queries; j += W) {
         float *column = scores + j;
         const Int keys = block.count_keys(j);
-        const v shift = choose_shift(reduce_keys(keys, Maximum{}, LAMBDA(Int key) { return load(column + key * width); }), true);
+        const v shift = choose_shift(reduce_keys(keys, Maximum{},
+                                                 LAMBDA(Int key) { return load(column + key * width); }), true);
         const v sum = reduce_keys(keys, Sum{}, LAMBDA(Int key) {
             const v e = math::exp_bounded(load(column + key * width) - shift);
             store(column + key * width, e);
@@ -84,7 +90,8 @@ KERNEL void attend(const Block &block, float *scores, float *packed) {
         for (Int key = 0; key < keys; key++) store(column + key * width, load(column + key * width) * factor);
         block.clear_unseen(scores, j);
         const PerRow log_sum = shift + math::log(sum == v{} ? all(1) : sum);
-        for (int i = 0; i < block.count_lanes(j); i++) *a.log_sum.at(block.b, block.h, block.first + j + i) = log_sum[i];
+        for (int i = 0; i < block.count_lanes(j); i++)
+            *a.log_sum.at(block.b, block.h, block.first + j + i) = log_sum[i];
     }
     multiply({block.queries, a.features, block.keys, {scores, 1, width}, a.value.matrix(block.b, block.key_head),
               a.y.at(block.b, block.h, block.first), a.y.row});
@@ -115,9 +122,12 @@ KERNEL void attend_backward(const Block &block, bool adds, float *weights, float
     }
     const float scale = a.scale;
     float *dk = a.dk.at(b, block.key_head), *dvalue = a.dvalue.at(b, block.key_head);
-    multiply({block.queries, a.features, block.keys, {slopes, 1, width}, a.k.matrix(b, block.key_head), a.dq.at(b, h, first), a.dq.row, nullptr, 0, scale});
-    multiply({block.keys, a.features, block.queries, {slopes, width, 1}, a.q.matrix(b, h, first), dk, a.dk.row, adds ? dk : nullptr, a.dk.row, scale});
-    multiply({block.keys, a.features, block.queries, {weights, width, 1}, a.dy.matrix(b, h, first), dvalue, a.dvalue.row, adds ? dvalue : nullptr, a.dvalue.row});
+    multiply({block.queries, a.features, block.keys, {slopes, 1, width}, a.k.matrix(b, block.key_head),
+              a.dq.at(b, h, first), a.dq.row, nullptr, 0, scale});
+    multiply({block.keys, a.features, block.queries, {slopes, width, 1}, a.q.matrix(b, h, first), dk, a.dk.row,
+              adds ? dk : nullptr, a.dk.row, scale});
+    multiply({block.keys, a.features, block.queries, {weights, width, 1}, a.dy.matrix(b, h, first), dvalue,
+              a.dvalue.row, adds ? dvalue : nullptr, a.dvalue.row});
     for (Int key = block.keys; !adds && key < a.keys; key++) {
         std::fill_n(dk + key * a.dk.row, a.features, 0);
         std::fill_n(dvalue + key * a.dvalue.row, a.features, 0);
@@ -144,7 +154,8 @@ RAW_INSTRUCTION(attention_backward) {
     Attention a;
     memcpy(&a, words, sizeof a);
     const Int size = choose_block_size(a), group = a.heads / a.key_heads, items = a.batch * a.key_heads;
-    float *weights = thread_scratch((2 * a.keys + a.features) * size), *slopes = weights + a.keys * size, *packed = slopes + a.keys * size;
+    float *weights = thread_scratch((2 * a.keys + a.features) * size), *slopes = weights + a.keys * size,
+        *packed = slopes + a.keys * size;
     for (Int item = thread.first(items) * group; item < thread.last(items) * group; item++) {
         const Int last_block = (a.queries - 1) / size * size;  // it sees the most keys, so it comes first
         for (Int first = last_block; first >= 0; first -= size) {

@@ -46,7 +46,8 @@ INLINE void transpose_square(int rows, int columns, const float *from, Int from_
         UNROLL for (int j = 0; j < W / 2; j++) {
 #if W == 16
             y[2 * j] = __builtin_shufflevector(x[j], x[j + 8], 0, 16, 1, 17, 2, 18, 3, 19, 4, 20, 5, 21, 6, 22, 7, 23);
-            y[2 * j + 1] = __builtin_shufflevector(x[j], x[j + 8], 8, 24, 9, 25, 10, 26, 11, 27, 12, 28, 13, 29, 14, 30, 15, 31);
+            y[2 * j + 1] = __builtin_shufflevector(x[j], x[j + 8], 8, 24, 9, 25, 10, 26, 11, 27, 12, 28, 13, 29, 14, 30,
+                                                   15, 31);
 #else
             y[2 * j] = __builtin_shufflevector(x[j], x[j + 4], 0, 8, 1, 9, 2, 10, 3, 11);
             y[2 * j + 1] = __builtin_shufflevector(x[j], x[j + 4], 4, 12, 5, 13, 6, 14, 7, 15);
@@ -64,7 +65,8 @@ KERNEL void transpose_block(Int rows, Int columns, const float *from, Int from_s
             const float *source = from + j * from_step + i;
             float *target = to + i * to_step + j;
             if (i + W <= rows && j + W <= columns) transpose_square(W, W, source, from_step, target, to_step);
-            else transpose_square(std::min<Int>(rows - i, W), std::min<Int>(columns - j, W), source, from_step, target, to_step);
+            else transpose_square(std::min<Int>(rows - i, W), std::min<Int>(columns - j, W), source, from_step, target,
+                                  to_step);
         }
 }
 
@@ -77,8 +79,10 @@ KERNEL void transpose_block(Int rows, Int columns, const char *from, Int from_st
         UNROLL for (int j = 0; j < BLOCK_ROWS; j++) memcpy(&x[j], from + (done + j) * from_step, sizeof(Bytes));
         UNROLL for (int round = 1; round < BLOCK_ROWS; round *= 2) {
             UNROLL for (int j = 0; j < BLOCK_ROWS / 2; j++) {
-                y[2 * j] = __builtin_shufflevector(x[j], x[j + 8], 0, 16, 1, 17, 2, 18, 3, 19, 4, 20, 5, 21, 6, 22, 7, 23);
-                y[2 * j + 1] = __builtin_shufflevector(x[j], x[j + 8], 8, 24, 9, 25, 10, 26, 11, 27, 12, 28, 13, 29, 14, 30, 15, 31);
+                y[2 * j] = __builtin_shufflevector(x[j], x[j + 8], 0, 16, 1, 17, 2, 18, 3, 19, 4, 20, 5, 21, 6, 22, 7,
+                                                   23);
+                y[2 * j + 1] = __builtin_shufflevector(x[j], x[j + 8], 8, 24, 9, 25, 10, 26, 11, 27, 12, 28, 13, 29, 14,
+                                                       30, 15, 31);
             }
             UNROLL for (int j = 0; j < BLOCK_ROWS; j++) x[j] = y[j];
         }
@@ -96,7 +100,8 @@ template <int BYTES> void copy(Thread thread, const Walk &walk) {
         const char *from = (const char *)walk.operands[1].memory + offsets[1] * BYTES;
         using Element = std::conditional_t<BYTES == 1, char, float>;
         if (BYTES == sizeof(Element) && to_step == BYTES && from_step != BYTES && from_stride[ROWS] == 1)
-            return transpose_block(rows, columns, (const Element *)from, from_stride[COLUMNS], (Element *)to, to_stride[ROWS]);
+            return transpose_block(rows, columns, (const Element *)from, from_stride[COLUMNS], (Element *)to,
+                                   to_stride[ROWS]);
         for (Int i = 0; i < rows; i++) {
             char *target = to + i * to_stride[ROWS] * BYTES;
             const char *source = from + i * from_stride[ROWS] * BYTES;
@@ -111,9 +116,10 @@ template <class F> void combine(Thread thread, const Walk &walk, F f) {
     const Strided *x = walk.operands;
     for_blocks<3>(thread, walk, LAMBDA(const Int *offsets, Int rows, Int columns) {
         for (Int i = 0; i < rows; i++)
-            ONCE for (Int j = 0; j < columns; j++) {
+            NO_UNROLL for (Int j = 0; j < columns; j++) {
                 const auto at = LAMBDA(int k) { return offsets[k] + i * x[k].stride[ROWS] + j * x[k].stride[COLUMNS]; };
-                ((Result *)x[0].memory)[at(0)] = f(((const Int *)x[1].memory)[at(1)], ((const Int *)x[2].memory)[at(2)]);
+                ((Result *)x[0].memory)[at(0)] =
+                    f(((const Int *)x[1].memory)[at(1)], ((const Int *)x[2].memory)[at(2)]);
             }
     });
 }

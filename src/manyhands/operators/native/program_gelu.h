@@ -32,7 +32,9 @@ struct Piecewise {
     __attribute__((always_inline)) v operator()(v x) const {
         const v place = math::at_most(math::abs(x) * INTERVALS_PER_UNIT, W - 1), shifted = place + math::ROUNDER;
         const v rest = place - (shifted - math::ROUNDER);
-        const auto select = LAMBDA(int i) { return (v)_mm512_maskz_permutexvar_ps(0xFFFF, (__m512i)shifted, (__m512)coefficients[i]); };
+        const auto select = LAMBDA(int i) {
+            return (v)_mm512_maskz_permutexvar_ps(0xFFFF, (__m512i)shifted, (__m512)coefficients[i]);
+        };
         v y = select(TERMS - 1);
         UNROLL for (int i = TERMS - 2; i >= 0; i--) y = y * rest + select(i);
         return x < 0 ? y : 1 - y;
@@ -44,12 +46,16 @@ static Piecewise gelu_gate, gelu_derivative, gelu_tanh_gate, gelu_tanh_derivativ
 // Not at load time, when no instruction of this build may run yet.
 static void prepare_gelu() {
     static constexpr auto normal = [](double x) { return std::erfc(-x * M_SQRT1_2) / 2; };
-    static constexpr auto logistic = [](double x) { return 1 / (1 + std::exp(-(GELU_LINEAR + GELU_CUBIC * x * x) * x)); };
+    static constexpr auto logistic = [](double x) {
+        return 1 / (1 + std::exp(-(GELU_LINEAR + GELU_CUBIC * x * x) * x));
+    };
     [[maybe_unused]] static const bool is_prepared = [] {
         gelu_gate.fit(normal);
         gelu_derivative.fit([](double x) { return normal(x) + x * std::exp(-x * x / 2) / std::sqrt(2 * M_PI); });
         gelu_tanh_gate.fit(logistic);
-        gelu_tanh_derivative.fit([](double x) { return logistic(x) * (1 + logistic(-x) * x * (GELU_LINEAR + 3. * GELU_CUBIC * x * x)); });
+        gelu_tanh_derivative.fit([](double x) {
+            return logistic(x) * (1 + logistic(-x) * x * (GELU_LINEAR + 3. * GELU_CUBIC * x * x));
+        });
         return true;
     }();
 }

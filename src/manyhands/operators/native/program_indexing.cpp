@@ -43,7 +43,8 @@ INLINE void for_rows(Thread thread, const Lookup &lookup, const void *const *ind
             for (const Int *own = (const Int *)indices[0] + at[0]; i < run; i++) {
                 const Int index = own[i * inner.index_stride[0]];
                 if ((uint64_t)index >= (uint64_t)l.index[0].limit) break;
-                if (index != l.skipped) f(value + i * inner.value_stride, table + i * inner.table_stride + index * l.index[0].table_stride);
+                if (index != l.skipped)
+                    f(value + i * inner.value_stride, table + i * inner.table_stride + index * l.index[0].table_stride);
             }
         for (; i < run; i++) {
             Int place = table + i * inner.table_stride;
@@ -53,7 +54,8 @@ INLINE void for_rows(Thread thread, const Lookup &lookup, const void *const *ind
                 const Int j = at[k] + i * inner.index_stride[k];
                 Int index = l.index[k].is_int32 ? ((const int32_t *)indices[k])[j] : ((const Int *)indices[k])[j];
                 if (l.wraps && index < 0) index += l.index[k].limit;
-                if (thread.check_index(index, l.index[k].limit) && index != l.skipped) place += index * l.index[k].table_stride;
+                if (thread.check_index(index, l.index[k].limit) && index != l.skipped)
+                    place += index * l.index[k].table_stride;
                 else is_valid = false;
             }
             if (is_valid) f(value + i * inner.value_stride, place);
@@ -69,25 +71,29 @@ template <class T> INLINE void copy_row(Int n, const T *from, Int from_stride, T
     for (Int j = 0; j < n; j++) to[j * to_stride] = from[j * from_stride];
 }
 
-template <class T> void take_items(Thread thread, const Lookup &l, const void *const *indices, const void *table, void *values) {
+template <class T>
+void take_items(Thread thread, const Lookup &l, const void *const *indices, const void *table, void *values) {
     const Lookup::Dim row = l.row;
     const Int first = thread.first(l.rows()), last = thread.last(l.rows());
     if (row.size == 1)
-        return for_rows(thread, l, indices, first, last, LAMBDA(Int value, Int place) { ((T *)values)[value] = ((const T *)table)[place]; });
+        return for_rows(thread, l, indices, first, last, LAMBDA(Int value, Int place) {
+            ((T *)values)[value] = ((const T *)table)[place];
+        });
     for_rows(thread, l, indices, first, last, LAMBDA(Int value, Int place) {
         copy_row(row.size, (const T *)table + place, row.table_stride, (T *)values + value, row.value_stride);
     });
 }
 
-void take(Thread thread, const Lookup *l, const void *i0, const void *i1, const void *i2, const void *table, void *values,
-          Int item_B) {
+void take(Thread thread, const Lookup *l, const void *i0, const void *i1, const void *i2, const void *table,
+          void *values, Int item_B) {
     const void *indices[] = {i0, i1, i2};
-    (item_B == 8 ? take_items<Int> : item_B == 4 ? take_items<float> : take_items<uint8_t>)(thread, *l, indices, table, values);
+    (item_B == 8 ? take_items<Int> : item_B == 4 ? take_items<float> : take_items<uint8_t>)(thread, *l, indices, table,
+                                                                                            values);
 }
 
 // Each thread writes the rows that begin in its share of the table's `extent` numbers, in the order of the indices.
-void put(Thread thread, const Lookup *l, const void *i0, const void *i1, const void *i2, float *table, const float *values,
-         Int extent, bool accumulates) {
+void put(Thread thread, const Lookup *l, const void *i0, const void *i1, const void *i2, float *table,
+         const float *values, Int extent, bool accumulates) {
     const void *indices[] = {i0, i1, i2};
     const Lookup::Dim row = l->row;
     const Int first = thread.first(extent), last = thread.last(extent);
@@ -101,7 +107,9 @@ void put(Thread thread, const Lookup *l, const void *i0, const void *i1, const v
         float *to = table + place;
         if (!accumulates) copy_row(row.size, from, row.value_stride, to, row.table_stride);
         else if (row.value_stride == 1 && row.table_stride == 1)
-            for_vectors(row.size, LAMBDA(Int j, int lanes) { store(to + j, load(to + j, lanes) + load(from + j, lanes), lanes); });
+            for_vectors(row.size, LAMBDA(Int j, int lanes) {
+                store(to + j, load(to + j, lanes) + load(from + j, lanes), lanes);
+            });
         else
             for (Int j = 0; j < row.size; j++) to[j * row.table_stride] += from[j * row.value_stride];
     });
@@ -117,12 +125,14 @@ void find_extreme(Thread thread, const float *x, Int outer, Int n, Int inner, fl
             for_vectors(n, LAMBDA(Int j, int lanes) {
                 top = larger(keep_lanes(load(row + j, lanes) * sign, lanes, -INFINITY), top);
             });
-            // The lowest rank wins: a NaN's place minus n, or an extreme's place. Lanes beyond the row rank after these.
+            // The lowest rank wins: a NaN's place minus n, or an extreme's place. Lanes beyond the row rank after
+            // these.
             const v best = all(max_lanes(top) * sign);
             vi lowest = alli(n - 1);
             for_vectors(n, LAMBDA(Int j, int lanes) {
                 const v next = load(row + j, lanes);
-                const vi own = lane_numbers() + alli(j), rank = next != next ? own - alli(n) : next == best ? own : lowest;
+                const vi own = lane_numbers() + alli(j),
+                    rank = next != next ? own - alli(n) : next == best ? own : lowest;
                 lowest = rank < lowest ? rank : lowest;
             });
             Int place = lowest[0];

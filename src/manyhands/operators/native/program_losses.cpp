@@ -16,13 +16,15 @@ struct Samples {
 };
 
 // Calls f(place of the target's score, place of the loss, weight) for the thread's samples; the first is −1 if ignored.
-template <class F> INLINE void for_samples(Thread thread, const Samples &s, const Int *targets, const float *weights, F f) {
+template <class F>
+INLINE void for_samples(Thread thread, const Samples &s, const Int *targets, const float *weights, F f) {
     const Int first = thread.first(s.batch * s.height), last = thread.last(s.batch * s.height);
     for (Int row = first, n = first / s.height, h = first % s.height; row < last; row++) {
         for (Int w = 0; w < s.width; w++) {
             const Int target = targets[s.targets.at(n, h, w)];
             if (target == s.ignored || !thread.check_index(target, s.classes)) f(-1, s.losses.at(n, h, w), 0.f);
-            else f(s.scores.at(n, h, w) + target * s.class_stride, s.losses.at(n, h, w), weights ? weights[target] : 1.f);
+            else f(s.scores.at(n, h, w) + target * s.class_stride, s.losses.at(n, h, w),
+                   weights ? weights[target] : 1.f);
         }
         if (++h == s.height) h = 0, n++;
     }

@@ -1,5 +1,5 @@
 // Fused elementwise formulas and reductions. A list of steps is interpreted once for each tile of the iteration space,
-// so that intermediate values stay in the first cache. `engines/tape/map_encoding.py` writes the structs of this file.
+// so that intermediate values stay in the L1 cache. `engines/tape/map_encoding.py` writes the structs of this file.
 #include "program_gelu.h"
 
 namespace {
@@ -121,7 +121,7 @@ template <int COUNT, class F> INLINE void apply(Int n, const Step &step, const O
         UNROLL for (int i = 0; i < COUNT; i++) store(to + i * W, results[i]);
         UNROLL for (int k = 0; k < MAX_OPERANDS; k++) x[k].p += x[k].step * COUNT * W;
     }
-    ONCE for (Int j = 0; j < n; j += W) {
+    NO_UNROLL for (Int j = 0; j < n; j += W) {
         const int lanes = std::min<Int>(n - j, W);
         store(to + j, compute(j, lanes), lanes);
     }
@@ -155,13 +155,14 @@ PAIRS(PAIR_FUNCTION)
 #define PAIR_ADDRESS(first, second) apply_##first##_then_##second,
 constexpr void (*FUNCTIONS[])(Int, const Step &, const Operand *) = {FORMULAS(FORMULA_ADDRESS) PAIRS(PAIR_ADDRESS)};
 
-// ---- between strided memory and tiles -------------------------------------------------------------------------------------
+// ---- between strided memory and tiles -------------------------------------------------------------------------------
 
 INLINE void copy_row(const float *from, Int n, float *to) {
     for_vectors(n, LAMBDA(Int j, int lanes) { store(to + j, load(from + j, lanes), lanes); });
 }
 
-template <class T, class F> INLINE void load_rows(const Slot &slot, Int offset, Int rows, Int n, float *__restrict to, F convert) {
+template <class T, class F>
+INLINE void load_rows(const Slot &slot, Int offset, Int rows, Int n, float *__restrict to, F convert) {
     const Int step = slot.stride[COLUMNS], row_step = slot.stride[ROWS];
     const T *first = (const T *)slot.memory + offset;
     for (Int row = 0; row < rows; row++, to += n) {
@@ -189,7 +190,8 @@ void load_mask(const uint8_t *__restrict from, Int n, float factor, float *__res
     j = n;
 #elif defined(__AVX2__) && W == 8
     for (; j + W <= n; j += W)
-        store(to + j, (vi)_mm256_cvtepu8_epi32(_mm_loadl_epi64((const __m128i *)(from + j))) > 0 ? all(factor) : all(0));
+        store(to + j, (vi)_mm256_cvtepu8_epi32(_mm_loadl_epi64((const __m128i *)(from + j))) > 0 ? all(factor) :
+              all(0));
 #endif
     for (; j < n; j++) to[j] = from[j] ? factor : 0;
 }
@@ -204,7 +206,8 @@ void load_tile(const Slot &slot, Int offset, Int rows, Int n, float *to) {
     case INT64: return load_rows<int64_t>(slot, offset, rows, n, to, cast);
     case FLOAT64: return load_rows<double>(slot, offset, rows, n, to, cast);
     case BOOL:
-        if (slot.stride[COLUMNS] != 1) return load_rows<uint8_t>(slot, offset, rows, n, to, [=](uint8_t x) { return x ? factor : 0; });
+        if (slot.stride[COLUMNS] != 1)
+            return load_rows<uint8_t>(slot, offset, rows, n, to, [=](uint8_t x) { return x ? factor : 0; });
         for (Int row = 0; row < rows; row++)
             load_mask((const uint8_t *)slot.memory + offset + row * slot.stride[ROWS], n, factor, to + row * n);
     }
@@ -235,12 +238,12 @@ void store_tile(const Slot &slot, Int offset, Int rows, Int n, const float *__re
             store_mask(from, n, step, (uint8_t *)memory + offset);
         } else {
             Int *to = (Int *)memory + offset;
-            ONCE for (Int j = 0; j < n; j++) to[j * step] = std::abs(from[j]) < 0x1p63f ? Int(from[j]) : INT64_MIN;
+            NO_UNROLL for (Int j = 0; j < n; j++) to[j * step] = std::abs(from[j]) < 0x1p63f ? Int(from[j]) : INT64_MIN;
         }
     }
 }
 
-// ---- reductions ---------------------------------------------------------------------------------------------------------
+// ---- reductions -----------------------------------------------------------------------------------------------------
 
 struct Sum {
     static constexpr float NEUTRAL = 0;
@@ -265,7 +268,8 @@ template <class R> INLINE v join_vectors(const float *x, Int count, Int step, in
 
 template <class R> void move_to_float64(Partial &partial) {
     for (Int i = 0; i < partial.end - partial.begin; i++) {
-        partial.earlier[i] = partial.has_earlier ? R::join(partial.earlier[i], double(partial.recent[i])) : partial.recent[i];
+        partial.earlier[i] = partial.has_earlier ? R::join(partial.earlier[i], double(partial.recent[i])) :
+            partial.recent[i];
         partial.recent[i] = R::NEUTRAL;
     }
     partial.has_earlier = true;
@@ -282,7 +286,8 @@ template <class R> void reduce_tile(const Slot &slot, Int offset, Int rows, Int 
         for (Int row = 0; row < rows; row++, x += n) {
             v lanes = join_vectors<R>(x, n / W, W, W);
             if (rest) lanes = R::join(lanes, keep_lanes(load(x + n - rest, rest), rest, R::NEUTRAL));
-            to[row * row_step] = R::join(to[row * row_step], reduce_lanes(lanes, LAMBDA(v a, v b) { return R::join(a, b); }));
+            to[row * row_step] = R::join(to[row * row_step],
+                                         reduce_lanes(lanes, LAMBDA(v a, v b) { return R::join(a, b); }));
         }
         partial.pending_terms += rows;
     } else if (row_step == 0 && rows > 1) {
@@ -291,7 +296,9 @@ template <class R> void reduce_tile(const Slot &slot, Int offset, Int rows, Int 
         });
         partial.pending_terms += n;
     } else {  // the result is dense, so rows that are kept follow each other
-        for_vectors(rows * n, LAMBDA(Int j, int lanes) { store(to + j, R::join(load(to + j, lanes), load(x + j, lanes)), lanes); });
+        for_vectors(rows * n, LAMBDA(Int j, int lanes) {
+            store(to + j, R::join(load(to + j, lanes), load(x + j, lanes)), lanes);
+        });
         partial.pending_terms += rows * n;
     }
 }
@@ -299,7 +306,8 @@ template <class R> void reduce_tile(const Slot &slot, Int offset, Int rows, Int 
 // Leaves a thread's whole part in `recent`.
 template <class R> void close_partial(Partial &partial) {
     if (!partial.has_earlier) return;
-    for (Int i = 0; i < partial.end - partial.begin; i++) partial.recent[i] = R::join(partial.earlier[i], double(partial.recent[i]));
+    for (Int i = 0; i < partial.end - partial.begin; i++)
+        partial.recent[i] = R::join(partial.earlier[i], double(partial.recent[i]));
 }
 
 // Writes this thread's share of the result. The threads' parts lie `step` apart.
@@ -308,7 +316,9 @@ template <class R> void finish_reduction(Thread thread, const Slot &slot, const 
     float *result = (float *)slot.memory;
     const float factor = slot.factor;
     if (thread.count == 1)
-        return for_vectors(last, LAMBDA(Int j, int lanes) { store(result + j, load(partials->recent + j, lanes) * factor, lanes); });
+        return for_vectors(last, LAMBDA(Int j, int lanes) {
+            store(result + j, load(partials->recent + j, lanes) * factor, lanes);
+        });
     std::fill(result + first, result + last, R::NEUTRAL);
     for (int other = 0; other < thread.count; other++) {
         const Partial &partial = partials[other * step];
@@ -318,7 +328,7 @@ template <class R> void finish_reduction(Thread thread, const Slot &slot, const 
     for (Int i = first; i < last; i++) result[i] *= factor;
 }
 
-// ---- the walk over tiles --------------------------------------------------------------------------------------------------
+// ---- the walk over tiles --------------------------------------------------------------------------------------------
 
 // The index of a tile's first element.
 struct Position {
@@ -390,7 +400,8 @@ void run_tiles(const Map &map, Position position, Int tiles, float *registers, P
             float *x = at[step->operands[0]].p;
             if (step->code == LOAD) load_tile(slot, offset, rows, n, x);
             else if (step->code == STORE) store_tile(slot, offset, rows, n, x);
-            else (slot.kind == SUM ? reduce_tile<Sum> : reduce_tile<Maximum>)(slot, offset, rows, n, x, partials[step->to - operands]);
+            else (slot.kind == SUM ? reduce_tile<Sum> : reduce_tile<Maximum>)(slot, offset, rows, n, x,
+                                                                              partials[step->to - operands]);
         }
     }
 }
@@ -421,7 +432,8 @@ RAW_INSTRUCTION(map) {
     Partial partials[MAX_SLOTS];
     Int floats = map.register_floats;
     for (Int r = 0; r < map.reductions; r++) {
-        partials[r] = first < last ? bound_partial(map, results[r], start, Position(map, tile_counts, last - 1)) : Partial{};
+        partials[r] = first < last ? bound_partial(map, results[r], start, Position(map, tile_counts, last - 1)) :
+            Partial{};
         floats += 3 * round_to_lines(partials[r].end - partials[r].begin);
     }
     float *registers = thread_scratch(floats + 1), *spare = registers + map.register_floats;
@@ -429,18 +441,21 @@ RAW_INSTRUCTION(map) {
         const Int size = round_to_lines(partials[r].end - partials[r].begin);
         partials[r].recent = spare;
         partials[r].earlier = (double *)(spare + size);
-        for (Int j = 0; j < size; j += W) store(spare + j, all(results[r].kind == SUM ? Sum::NEUTRAL : Maximum::NEUTRAL));
+        for (Int j = 0; j < size; j += W)
+            store(spare + j, all(results[r].kind == SUM ? Sum::NEUTRAL : Maximum::NEUTRAL));
         spare += 3 * size;
     }
 
     run_tiles(map, start, last - first, registers, partials);
 
     if (!map.reductions) return;
-    for (Int r = 0; r < map.reductions; r++) (results[r].kind == SUM ? close_partial<Sum> : close_partial<Maximum>)(partials[r]);
+    for (Int r = 0; r < map.reductions; r++)
+        (results[r].kind == SUM ? close_partial<Sum> : close_partial<Maximum>)(partials[r]);
     if (thread.count > 1) std::copy_n(partials, map.reductions, map.partials + thread.index * map.reductions);
     thread.barrier();
     for (Int r = 0; r < map.reductions; r++) {
         const Partial *parts = (thread.count > 1 ? map.partials : partials) + r;
-        (results[r].kind == SUM ? finish_reduction<Sum> : finish_reduction<Maximum>)(thread, results[r], parts, map.reductions);
+        (results[r].kind == SUM ? finish_reduction<Sum> : finish_reduction<Maximum>)(thread, results[r], parts,
+                                                                                     map.reductions);
     }
 }

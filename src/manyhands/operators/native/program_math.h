@@ -71,7 +71,8 @@ INLINE Reduced reduce_by_ln2(v x) {
     return {n, x - n * 0x1.62e4p-1f - n * 0x1.7f7d1cp-20f, (v)((vu)shifted << 23)};
 }
 INLINE v exp_near_zero(v r) {
-    return ((((0x1.0e4020p-7f * r + 0x1.573e2ep-5f) * r + 0x1.555e66p-3f) * r + 0x1.fffdb6p-2f) * r + 0x1.ffffecp-1f) * r + 1;
+    return ((((0x1.0e4020p-7f * r + 0x1.573e2ep-5f) * r + 0x1.555e66p-3f) * r + 0x1.fffdb6p-2f) * r +
+            0x1.ffffecp-1f) * r + 1;
 }
 INLINE v expm1_near_zero(v r) {
     const v p = ((1.9875691500e-4f * r + 1.3981999507e-3f) * r + 8.3334519073e-3f) * r + 4.1665795894e-2f;
@@ -109,7 +110,8 @@ INLINE v log(v x) {
     const v n = __builtin_convertvector((vi)bits >> 23, v) - (is_tiny ? all(23) : all(0));
     const v r = (v)((bits & 0x7FFFFFu) + 0x3F2AAAABu) - 1;
     const v p = ((-0x1.3e737cp-3f * r + 0x1.5a9aa2p-3f) * r - 0x1.4f9934p-3f) * r + 0x1.961348p-3f;
-    const v y = (((p * r - 0x1.00187cp-2f) * r + 0x1.555d7cp-2f) * r - 0x1.ffffc8p-2f) * (r * r) + (n * 0x1.62e43p-1f + r);
+    const v y = (((p * r - 0x1.00187cp-2f) * r + 0x1.555d7cp-2f) * r - 0x1.ffffc8p-2f) * (r * r) +
+        (n * 0x1.62e43p-1f + r);
     return x > 0 ? (x < INFINITY ? y : x) : x == 0 ? all(-INFINITY) : all(NAN);
 }
 INLINE v log1p(v x) {
@@ -146,7 +148,8 @@ INLINE v pow(v x, v y) {
     // The logarithm's rounding grows with the exponent of e. A zero or negative base fails this test, too.
     const v exponent = y * log(x), result = exp(exponent);
     const vi is_hard = ~(abs(exponent) < 8);
-    return any(is_hard) ? recompute_lanes(result, is_hard, x, y, [](float a, float b) { return std::pow(a, b); }) : result;
+    return any(is_hard) ? recompute_lanes(result, is_hard, x, y, [](float a, float b) { return std::pow(a, b); }) :
+        result;
 }
 
 INLINE v tanh(v x) {
@@ -166,7 +169,8 @@ struct Gaussian {
 };
 INLINE Gaussian gaussian(v x) {
     const v t = 1 / (1 + 0.3275911f * 0.70710678f * abs(x)), bell = exp_bounded(-0.5f * x * x);
-    const v tail = ((((0.5307027145f * t - 0.7265760135f) * t + 0.7107068705f) * t - 0.142248368f) * t + 0.127414796f) * t * bell;
+    const v tail = ((((0.5307027145f * t - 0.7265760135f) * t + 0.7107068705f) * t - 0.142248368f) * t +
+                    0.127414796f) * t * bell;
     return {tail, x < 0 ? tail : 1 - tail, 0.39894228f * bell};
 }
 INLINE v erf(v x) {

@@ -5,8 +5,9 @@
 
 namespace {
 
-// A block is read in strips of a few rows, each column by column. The processor does not foresee that order, so the lines
-// 4 kB ahead are prefetched. On Zen 5 taller strips, or no prefetching, were 1.3 to 6 times slower with 96 channels.
+// A block is read in strips of a few rows, each column by column. The processor does not foresee that order, so the
+// lines 4 kB ahead are prefetched. On Zen 5 taller strips, or no prefetching, were 1.3 to 6 times slower with 96
+// channels.
 constexpr Int BLOCK_ROWS = 128, STRIP_ROWS = 8, PREFETCH_B = 4096;
 
 typedef VECTOR(double, W) vd;
@@ -38,13 +39,13 @@ INLINE void prefetch(const float *p, Int place) {
 // Calls f(first channel, lanes) for each vector of a row.
 template <class F> INLINE void for_columns(Int channels, F f) {
     Int j = 0;
-    ONCE for (; j + W <= channels; j += W) f(j, W);
+    NO_UNROLL for (; j + W <= channels; j += W) f(j, W);
     if (j < channels) f(j, int(channels - j) & (W - 1));
 }
 
-// For each column of each of the thread's blocks: sums terms(block, j, lanes, place, place to prefetch), which returns a
-// Pair, and calls finish(block, j, lanes, rows, sums). `block` is the place of the block's first number. `scratch` has
-// room for two padded rows.
+// For each column of each of the thread's blocks: sums terms(block, j, lanes, place, place to prefetch), which returns
+// a Pair, and calls finish(block, j, lanes, rows, sums). `block` is the place of the block's first number. `scratch`
+// has room for two padded rows.
 template <class Terms, class Finish>
 INLINE void sum_blocks(Thread thread, Int rows, Int channels, Sums sums, float *scratch, Terms terms, Finish finish) {
     std::fill_n(sums.of(thread.index, 0), 2 * sums.width, 0.);
@@ -66,7 +67,9 @@ INLINE void sum_blocks(Thread thread, Int rows, Int channels, Sums sums, float *
         Int row = first;
         for (; row + STRIP_ROWS <= end; row += STRIP_ROWS) add_strip(row, STRIP_ROWS);
         for (; row < end; row++) add_strip(row, 1);
-        for_columns(channels, LAMBDA(Int j, int lanes) { finish(block, j, lanes, end - first, Pair{load(a + j), load(b + j)}); });
+        for_columns(channels, LAMBDA(Int j, int lanes) {
+            finish(block, j, lanes, end - first, Pair{load(a + j), load(b + j)});
+        });
     }
 }
 
@@ -78,8 +81,9 @@ struct Affine {
 };
 
 // `scale` is 1 / √(variance + eps). Differences from a block's first row, and then from the batch's, do not cancel.
-void batch_norm_statistics(Thread thread, const float *x, Int rows, Int channels, const float *weight, const float *bias,
-                           float *running_mean, float *running_variance, double momentum, double eps, float *mean,
+void batch_norm_statistics(Thread thread, const float *x, Int rows, Int channels, const float *weight,
+                           const float *bias, float *running_mean, float *running_variance, double momentum, double eps,
+                           float *mean,
                            float *scale, float *slope, float *shift, double *partial) {
     const Sums sums(partial, channels);
     const auto terms = LAMBDA(Int block, Int j, int lanes, Int place, Int ahead) {
@@ -105,7 +109,8 @@ void batch_norm_statistics(Thread thread, const float *x, Int rows, Int channels
         slope[c] = affine.slope;
         shift[c] = affine.shift;
         if (running_mean) running_mean[c] = momentum * mean[c] + (1 - momentum) * running_mean[c];
-        if (running_variance) running_variance[c] = momentum * variance * unbiased + (1 - momentum) * running_variance[c];
+        if (running_variance)
+            running_variance[c] = momentum * variance * unbiased + (1 - momentum) * running_variance[c];
     }
 }
 
@@ -168,8 +173,9 @@ template <bool CLAMPS> KERNEL void differentiate(Thread thread, const Backward &
 
 // Unless `low` is NaN, `gradient` is that of the output after a clamp to [low, high]; `high` is NaN for a ReLU.
 // Computing the output again costs less than reading it.
-void batch_norm_backward(Thread thread, const float *gradient, const float *x, Int rows, Int channels, const float *weight,
-                         const float *bias, const float *mean, const float *scale, float low, float high, float *dx,
+void batch_norm_backward(Thread thread, const float *gradient, const float *x, Int rows, Int channels,
+                         const float *weight, const float *bias, const float *mean, const float *scale, float low,
+                         float high, float *dx,
                          float *dweight, float *dbias, double *partial) {
     const Backward b{gradient, x, rows, channels, weight, bias, mean, scale, low, high, dx, dweight, dbias, partial};
     std::isnan(low) ? differentiate<false>(thread, b) : differentiate<true>(thread, b);

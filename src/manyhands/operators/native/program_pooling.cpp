@@ -10,7 +10,8 @@ namespace {
 struct Axis {
     Int size, source_size;
     const int32_t *starts, *taps;
-    explicit Axis(const int32_t *table) : size(table[0]), source_size(table[1]), starts(table + 2), taps(starts + size + 1) {}
+    explicit Axis(const int32_t *table) : size(table[0]), source_size(table[1]), starts(table + 2),
+        taps(starts + size + 1) {}
 };
 
 // N vectors of one pixel's channels; only a single one may be partial.
@@ -22,11 +23,12 @@ template <int N> struct Piece {
 
 template <int N, class F>
 INLINE void for_row(Int place, Int source, int h, Int width, Int channels, int lanes, F f) {
-    ONCE for (int w = 0; w < width; w++) f(Piece<N>{place + w * channels, source, h, w, lanes});
+    NO_UNROLL for (int w = 0; w < width; w++) f(Piece<N>{place + w * channels, source, h, w, lanes});
 }
 
 // Calls f(Piece) for the thread's rows of the result.
-template <class F> INLINE void for_pieces(Thread thread, Int batch, const Axis &rows, const Axis &columns, Int channels, F f) {
+template <class F>
+INLINE void for_pieces(Thread thread, Int batch, const Axis &rows, const Axis &columns, Int channels, F f) {
     for (Int row = thread.first(batch * rows.size), last = thread.last(batch * rows.size); row < last; row++) {
         const Int place = row * columns.size * channels, h = row % rows.size;
         const Int source = row / rows.size * rows.source_size * columns.source_size * channels;
@@ -41,9 +43,9 @@ template <class F> INLINE void for_pieces(Thread thread, Int batch, const Axis &
 // Calls f(number of the source's pixel, entry in the list of rows, entry in that of columns), row by row.
 template <int N, class F> INLINE void for_taps(const Axis &rows, const Axis &columns, const Piece<N> &piece, F f) {
     const int first = columns.starts[piece.w], last = columns.starts[piece.w + 1];
-    ONCE for (int r = rows.starts[piece.h], end = rows.starts[piece.h + 1]; r < end; r++) {
+    NO_UNROLL for (int r = rows.starts[piece.h], end = rows.starts[piece.h + 1]; r < end; r++) {
         const int row = rows.taps[r] * columns.source_size;
-        ONCE for (int c = first; c < last; c++) f(row + columns.taps[c], r, c);
+        NO_UNROLL for (int c = first; c < last; c++) f(row + columns.taps[c], r, c);
     }
 }
 
@@ -56,7 +58,8 @@ void resample(Thread thread, const float *x, float *y, Int batch, Int channels, 
         v sums[N] = {};
         for_taps(rows, columns, piece, LAMBDA(int pixel, int r, int c) {
             const v weight = all(row_weights[r] * column_weights[c]);
-            UNROLL for (int k = 0; k < N; k++) sums[k] += weight * load(x + piece.source + pixel * channels + k * W, piece.lanes);
+            UNROLL for (int k = 0; k < N; k++)
+                sums[k] += weight * load(x + piece.source + pixel * channels + k * W, piece.lanes);
         });
         UNROLL for (int k = 0; k < N; k++) store(y + piece.place + k * W, sums[k], piece.lanes);
     });
@@ -64,8 +67,8 @@ void resample(Thread thread, const float *x, float *y, Int batch, Int channels, 
 
 // `winners` gets the int32 number of the source's pixel. As in torch the first maximum wins, or the last NaN. With a
 // `floor` of zero, not −∞, this is the pooling of relu(x). No window is empty.
-void max_pool(Thread thread, const float *x, float *y, float *winners, Int batch, Int channels, const int32_t *row_table,
-              const int32_t *column_table, float floor) {
+void max_pool(Thread thread, const float *x, float *y, float *winners, Int batch, Int channels,
+              const int32_t *row_table, const int32_t *column_table, float floor) {
     const Axis rows(row_table), columns(column_table);
     for_pieces(thread, batch, rows, columns, channels, LAMBDA(auto piece) {
         constexpr int N = piece.VECTORS;
@@ -113,7 +116,8 @@ void widen_winners(Thread thread, const int32_t *winners, Int *indices, Int batc
     for (Int n = thread.first(batch), last = thread.last(batch); n < last; n++)
         for (Int pixel = 0; pixel < pixels; pixel++)
             for (Int c = 0; c < channels; c++)
-                indices[n * pixels * channels + pixel * pixel_stride + c * channel_stride] = winners[(n * pixels + pixel) * channels + c];
+                indices[n * pixels * channels + pixel * pixel_stride + c * channel_stride] =
+                    winners[(n * pixels + pixel) * channels + c];
 }
 
 }  // namespace

@@ -17,9 +17,9 @@ constexpr int MAX_TILE_ROWS = 8;
 constexpr int LINE = 16;  // floats in a cache line
 
 // The following sizes were measured on Zen 5; half or twice as much changes the speed by a few per cent.
-// A panel of B and a block of A fit into the second cache, which is smaller in most processors without AVX-512.
+// A panel of B and a block of A fit into the L2 cache, which is smaller in most processors without AVX-512.
 constexpr Int SHORT_DEPTH = 256, BLOCK_DEPTH = W == 16 ? 768 : SHORT_DEPTH, BLOCK_ROWS = 264;
-// An operand that spans up to so many floats stays in the first cache, or in the second, whatever its strides.
+// An operand that spans up to so many floats stays in the L1 cache, or in the second, whatever its strides.
 constexpr Int FIRST_CACHE_FLOATS = 6144, SECOND_CACHE_FLOATS = 65536;
 // Packing pays if so many rows of A pass over a panel of B, or so many columns of B over A.
 constexpr Int MIN_ROWS_TO_PACK = 96, MIN_COLUMNS_TO_PACK = W == 16 ? 512 : 256;
@@ -28,7 +28,7 @@ constexpr int STRETCH = 16;
 
 constexpr int count_tile_rows(int vectors) { return std::min(MAX_TILE_ROWS, MAX_SUMS / vectors); }
 
-// ---- tiles --------------------------------------------------------------------------------------------------------------
+// ---- tiles ----------------------------------------------------------------------------------------------------------
 
 // Requests a block of a matrix from memory, a few lines at a time, so that it arrives during other work.
 struct Prefetcher {
@@ -99,13 +99,13 @@ template <int R, int V, bool PREFETCHES> KERNEL void multiply_tiles(Tiles &t, co
         if (left <= 0) __builtin_unreachable();
         if constexpr (PREFETCHES) {
             Prefetcher result(R, (V - 1) * W + t.lanes, {t.c + (first + done * R) * t.c_row, t.c_row, 1});
-            ONCE for (; left > STRETCH; left -= STRETCH) {
+            NO_UNROLL for (; left > STRETCH; left -= STRETCH) {
                 t.next.request(t.next_lines);
                 result.request(V + 1);
-                ONCE for (int k = 0; k < STRETCH; k++) step();
+                NO_UNROLL for (int k = 0; k < STRETCH; k++) step();
             }
         }
-        ONCE for (; left > 0; left--) step();
+        NO_UNROLL for (; left > 0; left--) step();
 
         const Int row = first + done * R, c_row = t.c_row, addend_row = t.addend_row;
         const v scale = all(t.scale);
@@ -141,11 +141,11 @@ INLINE TileKernel find_kernel(Int rows, Int vectors) {
     return find_kernel(rows, vectors, std::make_index_sequence<MAX_TILE_ROWS * MAX_VECTORS>{});
 }
 
-// ---- packing ------------------------------------------------------------------------------------------------------------
+// ---- packing --------------------------------------------------------------------------------------------------------
 
 // Copy B into rows of whole vectors.
 KERNEL void pack_panel(Int depth, Int columns, StridedMatrix b, float *to) {
-    const Int width = up(columns);
+    const Int width = pad_to_vector(columns);
     if (b.column == 1) {
         const Tail tail{int(columns - width + W)};
         for (Int k = 0; k < depth; k++) {
@@ -179,7 +179,8 @@ KERNEL void pack_tiles(Int rows, Int depth, int tile_rows, StridedMatrix a, floa
                 continue;
             }
             const Tail tail{int(std::min<Int>(tile_rows, rows - i))};
-            for (Int k = 0; k < count; k++) Tail{MAX_TILE_ROWS}.write(target + k * MAX_TILE_ROWS, tail.read(from + k * a.column));
+            for (Int k = 0; k < count; k++)
+                Tail{MAX_TILE_ROWS}.write(target + k * MAX_TILE_ROWS, tail.read(from + k * a.column));
         }
     }
 }
@@ -190,7 +191,7 @@ float *reserve_packing(Int floats) {
     return memory;
 }
 
-// ---- one thread ---------------------------------------------------------------------------------------------------------
+// ---- one thread -----------------------------------------------------------------------------------------------------
 
 // The size of the fewest equal parts of n that are at most `limit`, as a multiple of `unit`.
 INLINE Int choose_block(Int n, Int limit, Int unit) {
@@ -213,12 +214,13 @@ INLINE Int choose_vectors(Int left) {
     return MAX_VECTORS == 4 && left < 7 ? 3 : MAX_VECTORS;
 }
 
-// Compute a product whose A fits into the second cache. `following` is the depth of the block of B after this one.
+// Compute a product whose A fits into the L2 cache. `following` is the depth of the block of B after this one.
 INLINE void multiply_block(const MatrixProduct &p, bool is_large, Int following) {
     const int tile_rows = count_tile_rows(choose_vectors(divide_up(p.columns, W)));
     const Int whole_tiles = uint32_t(p.rows) / tile_rows, last_rows = p.rows - whole_tiles * tile_rows;
     const bool packs_a = p.a.row == 1 && p.depth * p.a.column > SECOND_CACHE_FLOATS && p.columns >= MIN_COLUMNS_TO_PACK;
-    const bool is_b_scattered = p.b.row > MAX_VECTORS * W && p.depth * p.b.row > (p.b.row % W ? FIRST_CACHE_FLOATS : SECOND_CACHE_FLOATS);
+    const bool is_b_scattered = p.b.row > MAX_VECTORS * W &&
+        p.depth * p.b.row > (p.b.row % W ? FIRST_CACHE_FLOATS : SECOND_CACHE_FLOATS);
     const bool packs_b = (p.b.column != 1 && p.columns > 1) || (is_b_scattered && p.rows >= MIN_ROWS_TO_PACK);
     const bool packs_edge = !HAS_MASKS && p.columns % W;
 
@@ -316,7 +318,9 @@ void add_part(const MatrixProduct &p, const float *part, Int first_row, Int last
     for (Int i = first_row; i < last_row; i++) {
         float *c = p.c + i * p.c_row;
         const float *from = part + i * p.columns;
-        for_vectors(p.columns, LAMBDA(Int j, int lanes) { store(c + j, load(c + j, lanes) + load(from + j, lanes), lanes); });
+        for_vectors(p.columns, LAMBDA(Int j, int lanes) {
+            store(c + j, load(c + j, lanes) + load(from + j, lanes), lanes);
+        });
     }
 }
 
@@ -345,7 +349,8 @@ void multiply(const MatrixProduct &p) {
 
     const bool is_large = p.depth >= 4 * STRETCH && (p.depth + p.rows) * p.columns >= SECOND_CACHE_FLOATS / 2;
     // Short blocks are more accurate, and cost nothing while C stays in the cache.
-    const Int depth = choose_block(p.depth, p.rows * p.columns <= SECOND_CACHE_FLOATS / 2 ? SHORT_DEPTH : BLOCK_DEPTH, W);
+    const Int depth = choose_block(p.depth, p.rows * p.columns <= SECOND_CACHE_FLOATS / 2 ? SHORT_DEPTH : BLOCK_DEPTH,
+                                   W);
     const Int rows = choose_block(p.rows, depth > BLOCK_DEPTH / 2 ? BLOCK_ROWS : 2 * BLOCK_ROWS, MAX_SUMS);
     for (Int i = 0; i < p.rows; i += rows) {
         MatrixProduct block = take_block(p, i, std::min(rows, p.rows - i), 0, p.columns);
@@ -362,7 +367,7 @@ void multiply(const MatrixProduct &p) {
     }
 }
 
-// ---- instructions -------------------------------------------------------------------------------------------------------
+// ---- instructions ---------------------------------------------------------------------------------------------------
 
 namespace {
 
@@ -377,7 +382,8 @@ void multiply_by_depth(Thread thread, const MatrixProduct &p, float *parts, Int 
         multiply(thread.index ? redirect(part, parts + (thread.index - 1) * size) : part);
     }
     thread.barrier();
-    for (Int part = 0; part < count - 1; part++) add_part(p, parts + part * size, thread.first(p.rows), thread.last(p.rows));
+    for (Int part = 0; part < count - 1; part++)
+        add_part(p, parts + part * size, thread.first(p.rows), thread.last(p.rows));
 }
 
 void matrix_product(Thread thread, Int batch, Int rows, Int columns, Int depth,  //
@@ -387,7 +393,8 @@ void matrix_product(Thread thread, Int batch, Int rows, Int columns, Int depth, 
                     const float *addend, Int addend_batch, Int addend_row,       //
                     float scale, Split split, float *parts, Int max_parts) {
     const auto select = [&](Int i) {
-        return MatrixProduct{rows, columns, depth, {a + i * a_batch, a_row, a_column}, {b + i * b_batch, b_row, b_column},
+        return MatrixProduct{rows, columns, depth, {a + i * a_batch, a_row, a_column},
+                             {b + i * b_batch, b_row, b_column},
                              c + i * c_batch, c_row, addend ? addend + i * addend_batch : nullptr, addend_row, scale};
     };
     if (split == Split::DEPTH) return multiply_by_depth(thread, select(0), parts, max_parts);
@@ -415,7 +422,8 @@ EXPORT int64_t mh_run_peak_flops(int64_t rounds) {
     const v x = all(opaque);
     v sums[SUMS];
     UNROLL for (int i = 0; i < SUMS; i++) sums[i] = all(opaque);
-    _Pragma("GCC unroll 4") for (Int round = 0; round < rounds; round++) UNROLL for (int i = 0; i < SUMS; i++) sums[i] = sums[i] * x + x;
+    _Pragma("GCC unroll 4") for (Int round = 0; round < rounds; round++) UNROLL for (int i = 0; i < SUMS; i++) sums[i] =
+        sums[i] * x + x;
     UNROLL for (int i = 0; i < SUMS; i++) opaque = sum_lanes(sums[i]);
     return rounds * SUMS * W * 2;
 }

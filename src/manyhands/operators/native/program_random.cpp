@@ -1,7 +1,8 @@
 // Dropout's masks from torch's own Mersenne Twister (MT19937), with the generator's state as torch would leave it.
 //
 // `bernoulli_(p)` takes two words for each element. The low 21 bits of the first and all of the second make a number of
-// 53 bits, which is compared with p · 2⁵³. So the second word matters only if the first ties, and is tempered only then.
+// 53 bits, which is compared with p · 2⁵³. So the second word matters only if the first ties, and is tempered only
+// then.
 #include "program_math.h"
 
 namespace {
@@ -48,8 +49,10 @@ KERNEL void extend_sequence(uint32_t *words, Int n) {
         vu next = load_words(words + k + W), above = load_words(words + k + BELOW_MIDDLE + W);
         HOLD(next);
         HOLD(above);
-        const vu x = twist(word, __builtin_shufflevector(word, next, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16),
-                           __builtin_shufflevector(middle, above, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28));
+        const vu x = twist(word, __builtin_shufflevector(word, next, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15,
+                                                         16),
+                           __builtin_shufflevector(middle, above, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25,
+                                                   26, 27, 28));
         memcpy(words + k + STATE_WORDS, &x, sizeof x);
         word = next, middle = above;
     }
@@ -69,7 +72,8 @@ template <class T> INLINE T temper(T y) {
 }
 
 KERNEL void compare_exactly(const uint32_t *words, Int n, uint64_t threshold, uint8_t *mask) {
-    ONCE for (Int i = 0; i < n; i++) mask[i] = (uint64_t(temper(words[2 * i]) & HIGH_BITS) << 32 | temper(words[2 * i + 1])) < threshold;
+    NO_UNROLL for (Int i = 0; i < n; i++)
+        mask[i] = (uint64_t(temper(words[2 * i]) & HIGH_BITS) << 32 | temper(words[2 * i + 1])) < threshold;
 }
 
 // Returns by how much the high bits of W elements exceed `bound`.
@@ -86,13 +90,16 @@ INLINE vi compare_high_bits(const uint32_t *words, vi bound) {
 // One byte for each lane of four vectors: whether it is negative.
 INLINE void store_signs(const vi (&x)[4], uint8_t *to) {
 #if defined(__AVX512F__) && W == 16
-    const __m512i bytes = _mm512_packs_epi16(_mm512_packs_epi32((__m512i)x[0], (__m512i)x[1]), _mm512_packs_epi32((__m512i)x[2], (__m512i)x[3]));
+    const __m512i bytes = _mm512_packs_epi16(_mm512_packs_epi32((__m512i)x[0], (__m512i)x[1]),
+                                             _mm512_packs_epi32((__m512i)x[2], (__m512i)x[3]));
     const vu signs = (vu)bytes >> 7 & 0x01010101u;
     const vu ordered = __builtin_shufflevector(signs, signs, 0, 4, 8, 12, 1, 5, 9, 13, 2, 6, 10, 14, 3, 7, 11, 15);
     memcpy(to, &ordered, sizeof ordered);
 #elif defined(__AVX2__) && W == 8
-    const __m256i bytes = _mm256_packs_epi16(_mm256_packs_epi32((__m256i)x[0], (__m256i)x[1]), _mm256_packs_epi32((__m256i)x[2], (__m256i)x[3]));
-    const vu signs = (vu)bytes >> 7 & 0x01010101u, ordered = __builtin_shufflevector(signs, signs, 0, 4, 1, 5, 2, 6, 3, 7);
+    const __m256i bytes = _mm256_packs_epi16(_mm256_packs_epi32((__m256i)x[0], (__m256i)x[1]),
+                                             _mm256_packs_epi32((__m256i)x[2], (__m256i)x[3]));
+    const vu signs = (vu)bytes >> 7 & 0x01010101u,
+        ordered = __builtin_shufflevector(signs, signs, 0, 4, 1, 5, 2, 6, 3, 7);
     memcpy(to, &ordered, sizeof ordered);
 #else
     for (int i = 0; i < 4 * W; i++) to[i] = x[i / W][i % W] < 0;
@@ -131,7 +138,8 @@ void draw_mask(Thread thread, Int n, double p, uint8_t *mask) {
         blocks = std::min(MAX_BLOCKS, last_block - block);
         extend_sequence(words, blocks * STATE_WORDS);
         const bool is_final = block + blocks == last_block;
-        const Int count = is_final ? last - done : (((block + blocks + 1) * STATE_WORDS - start) / 2 - done) / GROUP * GROUP;
+        const Int count = is_final ? last - done :
+            (((block + blocks + 1) * STATE_WORDS - start) / 2 - done) / GROUP * GROUP;
         if (count > 0) {
             compare(words + (start + 2 * done - block * STATE_WORDS), count, threshold, mask + done);
             done += count;

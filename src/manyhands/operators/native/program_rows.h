@@ -4,11 +4,14 @@
 #include "program_math.h"
 
 // What a softmax subtracts, given the maximum. If a row of −∞ `is_safe`, it gets zeros; otherwise NaN.
-INLINE v choose_shift(v maximum, bool is_safe) { return is_safe ? (maximum == all(-INFINITY) ? v{} : maximum) : maximum; }
+INLINE v choose_shift(v maximum, bool is_safe) {
+    return is_safe ? (maximum == all(-INFINITY) ? v{} : maximum) : maximum;
+}
 // The factor that normalizes a row with this sum of exponentials, which is 0 only for a safe row of −∞.
 INLINE v invert_sum(v sum) { return sum == v{} ? v{} : 1 / sum; }
 
-// The kernels below call f(place, access) for each vector of a row; `access` is a `Tail` for the last one, else `Whole`.
+// The kernels below call f(place, access) for each vector of a row; `access` is a `Tail` for the last one, else
+// `Whole`.
 struct Whole {
     v read(const float *p, float = 0) const { return load(p); }
     void write(float *p, v x) const { store(p, x); }
@@ -43,7 +46,7 @@ template <int V> struct Row {
         while (j + 4 * W <= end) {
             v parts[4];
             UNROLL for (v &part : parts) part = all(Combine::NEUTRAL);
-            ONCE for (const Int stop = std::min(end, j + BLOCK); j + 4 * W <= stop; j += 4 * W)
+            NO_UNROLL for (const Int stop = std::min(end, j + BLOCK); j + 4 * W <= stop; j += 4 * W)
                 UNROLL for (int i = 0; i < 4; i++) parts[i] = combine(parts[i], f(j + i * W, Whole{}));
             total = combine(total, combine(combine(parts[0], parts[1]), combine(parts[2], parts[3])));
         }
@@ -53,10 +56,12 @@ template <int V> struct Row {
     }
 
     // Lane r of the result combines the values of f(r, place, access) over row r, for up to W rows.
-    template <class Combine, class F> __attribute__((always_inline)) v reduce_rows(int rows, Combine combine, F f) const {
+    template <class Combine, class F> __attribute__((always_inline)) v reduce_rows(int rows, Combine combine,
+                                                                                   F f) const {
         v totals[W];
-        ONCE for (int r = 0; r < rows; r++) totals[r] = reduce(combine, LAMBDA(Int j, auto access) { return f(r, j, access); });
-        ONCE for (int r = rows; r < W; r++) totals[r] = totals[0];
+        NO_UNROLL for (int r = 0; r < rows; r++)
+            totals[r] = reduce(combine, LAMBDA(Int j, auto access) { return f(r, j, access); });
+        NO_UNROLL for (int r = rows; r < W; r++) totals[r] = totals[0];
         return reduce_each(totals, combine);
     }
 

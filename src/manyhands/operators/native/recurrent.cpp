@@ -1,9 +1,9 @@
 // Stacked LSTM, GRU and plain recurrent layers in one direction, forward and backward (Appleyard et al. 2016).
 //
 // The unit of work is a chunk: a few steps of one layer. All that does not depend on the step before is one product for
-// the chunk (x forward; the gradients of x and of the weights), while its rows are in the second cache. That leaves one
-// product a step, for all gates, with weights that were transposed beforehand. recurrence/fused.py says how threads
-// divide the chunks. The order of every sum is fixed by the `Call`, whichever threads turn up.
+// the chunk (x forward; the gradients of x and of the weights), while its rows are in the L2 cache. That leaves one
+// product a step, for all gates, with weights that were transposed beforehand. recurrence/fused.py explains how threads
+// divide the chunks. The order of every sum is fixed by the `Call`, however many threads the runtime provides.
 #include <new>
 
 #include "program.h"
@@ -24,28 +24,28 @@ KERNEL void multiply(Index n, const float *mask, float *to) {
     for (Index j = 0; j < n; j++) to[j] *= mask[j];
 }
 
-// A thread's share of n columns, in whole vectors. `real` leaves out the padding, which never enters a sum: it may hold
-// 0 · ∞.
-struct Share {
-    Index first, size, real;
-    Share(Member member, Index n) {
-        const Index vectors = whole(n, W) / W;
+// A thread's share of n columns, in whole vectors. `unpadded` leaves out the padding, which never enters a sum: it may
+// hold 0 · ∞.
+struct ColumnShare {
+    Index first, size, unpadded;
+    ColumnShare(TeamMember member, Index n) {
+        const Index vectors = round_up(n, W) / W;
         first = member.first(vectors) * W, size = member.last(vectors) * W - first;
-        real = std::min(size, n - first);
+        unpadded = std::min(size, n - first);
     }
 };
 
 // ---- weights in, gradients out --------------------------------------------------------------------------------------
 
-void pack(const Stack &s, Index layer, Member member) {
+void pack(const Stack &s, Index layer, TeamMember member) {
     const Weights w = s.weights(layer);
-    const Share units(member, s.hidden);
+    const ColumnShare units(member, s.hidden);
     for (Index block = 0; block < s.blocks; block++) clear(units.size, w.bias + block * s.P + units.first);
     for (int side : {INPUT, HIDDEN})
         for (Index g = 0; g < s.gates; g++) {
             const Index width = s.width(layer, side), first_row = s.gate(side, g) * s.hidden;
             if (const float *bias = s.parameters[layer].bias[side])
-                add(units.real, bias + first_row + units.first, 1,
+                add(units.unpadded, bias + first_row + units.first, 1,
                     w.bias + (s.first_block(side) + g) * s.P + units.first);
             for (Index j = units.first; j < units.first + units.size; j += W) {
                 const Index rows = std::min<Index>(W, s.hidden - j);
@@ -69,8 +69,8 @@ void pack(const Stack &s, Index layer, Member member) {
         for (Index part = 0; part < s.parts; part++) *s.totals(layer, part).has_begun = false;
 }
 
-void unpack(const Stack &s, Index layer, Member member) {
-    const Share units(member, s.hidden);
+void unpack(const Stack &s, Index layer, TeamMember member) {
+    const ColumnShare units(member, s.hidden);
     for (int side : {INPUT, HIDDEN})
         for (Index g = 0; g < s.gates; g++)
             for (Index part = 0; part < s.parts; part++) {
@@ -81,22 +81,22 @@ void unpack(const Stack &s, Index layer, Member member) {
                     part ? add(n, from, 1, to) : copy(n, from, to);
                 };
                 if (float *bias = s.gradients[layer].bias[side])
-                    collect(units.real, totals.bias + (s.first_block(side) + g) * s.P + units.first,
+                    collect(units.unpadded, totals.bias + (s.first_block(side) + g) * s.P + units.first,
                             bias + first_row + units.first);
                 if (float *weight = s.gradients[layer].weight[side]; weight && !s.sums_in_place(layer, side))
-                    for (Index j = units.first; j < units.first + units.real; j++)
-                        collect(width, totals.weight[side] + (first_row + j) * whole(width, W),
+                    for (Index j = units.first; j < units.first + units.unpadded; j++)
+                        collect(width, totals.weight[side] + (first_row + j) * round_up(width, W),
                                 weight + (first_row + j) * width);
             }
 }
 
 // Each thread takes what it is likely to compute with: whole layers in a wavefront, else its units of every layer.
-void for_layers(const Stack &s, void (*work)(const Stack &, Index, Member)) {
-    team(s.threads, [&](Member member) {
+void for_layers(const Stack &s, void (*work)(const Stack &, Index, TeamMember)) {
+    team(s.threads, [&](TeamMember member) {
         for (Index stage = 0; stage < s.layers; stage++) {
             const Index layer = s.runs_backward ? s.layers - 1 - stage : stage;
             if (!s.is_wavefront || s.layers % member.threads) work(s, layer, member);
-            else if (stage % member.threads == member.thread) work(s, layer, Member{0, 1});
+            else if (stage % member.threads == member.thread) work(s, layer, TeamMember{0, 1});
         }
     });
 }
@@ -105,15 +105,15 @@ void for_layers(const Stack &s, void (*work)(const Stack &, Index, Member)) {
 
 struct Chunk {
     const Stack &s;
-    Sharer &sharer;
+    UnitWorker &worker;
     const Buffers buffers;
     const Index layer, part, number;
 
     const Index begin = number * s.chunk, end = std::min(begin + s.chunk, s.last - s.first);  // positions
     const Weights w = s.weights(layer);
-    const Share units{sharer.member, s.hidden};
+    const ColumnShare units{worker.member, s.hidden};
 
-    // A part is a range of samples. Packed ones are sorted by length, so there the parts take them in turn.
+    // A part is a range of samples. Packed samples are sorted by length, so parts take those round-robin.
     const Index first_sample = s.offsets ? part : boundary(part), sample_stride = s.offsets ? s.parts : 1;
     Index boundary(Index of) const { return (s.batch * of + s.parts - 1) / s.parts; }
     Index sample(Index i) const { return first_sample + i * sample_stride; }
@@ -133,16 +133,16 @@ struct Chunk {
     }
 
     Index gather_inputs() const {
-        const Share own(sharer.member, s.width(layer, INPUT));
+        const ColumnShare own(worker.member, s.width(layer, INPUT));
         return for_rows([&](Index row, Index position, Index b) {
             const Index t = s.time(position), stride = layer ? 1 : s.x.feature;
             const float *from = !layer ? s.at(s.x, t, b) : s.tape ? s.output(layer - 1, t, b) : s.at(s.y, t, b);
             float *to = operand(INPUT, row) + own.first;
-            if (own.real < own.size) store(to + own.size - W, all(0));
-            if (stride == 1) copy(own.real, from + own.first, to);
+            if (own.unpadded < own.size) store(to + own.size - W, all(0));
+            if (stride == 1) copy(own.unpadded, from + own.first, to);
             else
-                for (Index j = 0; j < own.real; j++) to[j] = from[(own.first + j) * stride];
-            if (const float *mask = s.mask(layer, t, b)) multiply(own.real, mask + own.first, to);
+                for (Index j = 0; j < own.unpadded; j++) to[j] = from[(own.first + j) * stride];
+            if (const float *mask = s.mask(layer, t, b)) multiply(own.unpadded, mask + own.first, to);
         });
     }
 
@@ -159,7 +159,7 @@ struct Chunk {
     }
 
     // to (+)= gradients of the sums · weights, for the columns `own`.
-    void multiply_backward(int side, Index row, Index rows, Share own, Result to) const {
+    void multiply_backward(int side, Index row, Index rows, ColumnShare own, Result to) const {
         const Index together = s.hidden == s.P ? s.gates : 1;
         for (Index g = 0; g < s.gates; g += together, to = added_to(to.data, to.row))
             product(rows, own.size / W, together * s.hidden,
@@ -169,7 +169,7 @@ struct Chunk {
 
     void forward() const {
         const Index rows = gather_inputs(), j = units.first;
-        sharer.barrier();
+        worker.barrier();
         multiply_forward(INPUT, 0, rows);
         for (Index position = begin, row = 0; position < end; position++) {
             const Index t = s.time(position), n = samples(position);
@@ -177,7 +177,7 @@ struct Chunk {
                 copy(units.size, s.h(layer, sample(i)) + j, operand(HIDDEN, row + i) + j);
                 if (s.mode == GRU) copy(units.size, w.bias + 3 * s.P + j, sums(row + i) + 3 * s.P + j);
             }
-            sharer.barrier();
+            worker.barrier();
             multiply_forward(HIDDEN, row, n);
             for (Index i = 0; i < n; i++, row++) {
                 const Index b = sample(i);
@@ -185,10 +185,10 @@ struct Chunk {
                 cell_forward(s.mode, units.size, s.P, sums(row) + j, kept, h, s.c(layer, b) + j);
                 if (s.tape) copy(units.size, h, s.output(layer, t, b) + j);
                 // Without a tape every layer writes to y, over the inputs that it has gathered.
-                if (s.y.data && (!s.tape || layer == s.layers - 1)) copy(units.real, h, s.at(s.y, t, b) + j);
+                if (s.y.data && (!s.tape || layer == s.layers - 1)) copy(units.unpadded, h, s.at(s.y, t, b) + j);
             }
         }
-        sharer.barrier();
+        worker.barrier();
     }
 
     void backward() const {
@@ -203,19 +203,19 @@ struct Chunk {
             for (Index i = 0; i < n; i++) {
                 const Index b = sample(i);
                 float *dh = s.h(layer, b) + j;
-                if (layer < s.layers - 1) add(units.real, s.between + s.row(t, b) * s.P + j, 1, dh);
-                else if (s.y.data) add(units.real, s.at(s.y, t, b) + j * s.y.feature, s.y.feature, dh);
+                if (layer < s.layers - 1) add(units.unpadded, s.between + s.row(t, b) * s.P + j, 1, dh);
+                else if (s.y.data) add(units.unpadded, s.at(s.y, t, b) + j * s.y.feature, s.y.feature, dh);
                 cell_backward(s.mode, units.size, s.P, s.kept(layer, t, b) + j, operand(HIDDEN, row + i) + j,
                               s.output(layer, t, b) + j, sums(row + i) + j, dh, s.c(layer, b) + j);
             }
-            sharer.barrier();
+            worker.barrier();
             multiply_backward(HIDDEN, row, n, units, added_to(s.h(layer, first_sample), sample_stride * s.P));
         }
         add_to_totals(rows);
-        sharer.barrier();
-        if (rows && sharer.member.thread == 0) *s.totals(layer, part).has_begun = true;
+        worker.barrier();
+        if (rows && worker.member.thread == 0) *s.totals(layer, part).has_begun = true;
         if (layer || s.dx.data) pass_down(rows);
-        sharer.barrier();
+        worker.barrier();
     }
 
     void add_to_totals(Index rows) const {
@@ -226,10 +226,10 @@ struct Chunk {
             product(1, units.size / W, rows, {&one, 0, 0}, {sums(0) + j, s.sums_row, W}, total(totals.bias + j, 0));
         for (int side : {INPUT, HIDDEN}) {
             if (!s.gradients[layer].weight[side]) continue;
-            const Index width = whole(s.width(layer, side), W);
+            const Index width = round_up(s.width(layer, side), W);
             float *matrix = s.sums_in_place(layer, side) ? s.gradients[layer].weight[side] : totals.weight[side];
             for (Index g = 0; g < s.gates; g++)
-                product(units.real, width / W, rows,
+                product(units.unpadded, width / W, rows,
                         {sums(0) + (s.first_block(side) + g) * s.P + units.first, 1, s.sums_row},
                         {operand(side, 0), s.operand_row[side], W},
                         total(matrix + (s.gate(side, g) * s.hidden + units.first) * width, width));
@@ -238,14 +238,14 @@ struct Chunk {
 
     // The gradient of the layer's input. The reverse direction runs second, and adds to what the other has written.
     void pass_down(Index rows) const {
-        const Share own(sharer.member, s.width(layer, INPUT));
+        const ColumnShare own(worker.member, s.width(layer, INPUT));
         multiply_backward(INPUT, 0, rows, own, {operand(INPUT, 0), s.operand_row[INPUT], nullptr, 0});
         for_rows([&](Index row, Index position, Index b) {
             const Index t = s.time(position);
             float *from = operand(INPUT, row) + own.first;
             float *to = (layer ? s.between + s.row(t, b) * s.P : s.at(s.dx, t, b)) + own.first;
-            if (const float *mask = s.mask(layer, t, b)) multiply(own.real, mask + own.first, from);
-            !layer && s.reverse ? add(own.real, from, 1, to) : copy(own.real, from, to);
+            if (const float *mask = s.mask(layer, t, b)) multiply(own.unpadded, mask + own.first, from);
+            !layer && s.reverse ? add(own.unpadded, from, 1, to) : copy(own.unpadded, from, to);
         });
     }
 };
@@ -256,13 +256,13 @@ void reset_progress(const Stack &s) {
     for (Index i = 0; i < s.parts * s.layers; i++) new (s.progress() + i) Counter;
 }
 
-void run_share(const Stack &s, Pass pass, Member member) {
+void run_share(const Stack &s, Pass pass, TeamMember member) {
     const Index chunks = (s.last - s.first + s.chunk - 1) / s.chunk;
-    Sharer sharer = s.shares_units ? Sharer{member, s.progress()} : Sharer{};
+    UnitWorker worker = s.shares_units ? UnitWorker{member, s.progress()} : UnitWorker{};
     const Buffers buffers = s.buffers(s.shares_units ? 0 : member.thread);
     const auto work = [&](Index part, Index stage, Index chunk) {
-        if (pass == FORWARD) Chunk{s, sharer, buffers, stage, part, chunk}.forward();
-        else Chunk{s, sharer, buffers, s.layers - 1 - stage, part, chunks - 1 - chunk}.backward();
+        if (pass == FORWARD) Chunk{s, worker, buffers, stage, part, chunk}.forward();
+        else Chunk{s, worker, buffers, s.layers - 1 - stage, part, chunks - 1 - chunk}.backward();
     };
     if (s.is_wavefront) return wavefront(member, s.progress(), s.parts, s.layers, chunks, work);
     for (Index part = s.shares_units ? 0 : member.thread; part < s.parts; part += member.threads)
@@ -272,10 +272,10 @@ void run_share(const Stack &s, Pass pass, Member member) {
 
 void run(const Stack &s, Pass pass) {
     reset_progress(s);
-    team(s.threads, [&](Member member) { run_share(s, pass, member); });
+    team(s.threads, [&](TeamMember member) { run_share(s, pass, member); });
 }
 
-// ---- one layer of an LSTM as an instruction of a program --------------------------------------------------------------
+// ---- one layer of an LSTM as an instruction of a program ------------------------------------------------------------
 
 // As rules/recurrent.py writes it. `y` is the output in forward, and its gradient in backward.
 struct LayerCall {
@@ -296,7 +296,7 @@ void run_layer(Thread thread, const LayerCall &l) {
     call.scratch = l.scratch, call.tape = l.tape, call.state = l.state;
     call.x = l.x, call.y = l.y, call.dx = l.dx;
     const Stack s(call);
-    const Member member{thread.index, (int)std::min<Index>(thread.count, s.threads)};
+    const TeamMember member{thread.index, (int)std::min<Index>(thread.count, s.threads)};
     const bool has_work = member.thread < member.threads;
     if (has_work) pack(s, 0, member);
     if (thread.index == 0) reset_progress(s);

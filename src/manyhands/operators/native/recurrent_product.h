@@ -85,7 +85,7 @@ template <int R, int N> static void strips(Index count, Index vectors, Index K, 
 
 // M rows, `vectors` vectors of columns, K ≥ 1 terms in each sum.
 KERNEL void product(Index M, Index vectors, Index K, Left A, Right B, Result C) {
-    // Such a block of A fills half of the second cache. Shallower ones, for the first cache, were up to 5 % slower.
+    // Such a block of A fills half of the L2 cache. Shallower ones, for the L1 cache, were up to 5 % slower.
     constexpr Index DEPTH = 4096 / W, ROWS = 128;
     for (Index k = 0; k < K; k += DEPTH, C = added_to(C.data, C.row)) {
         const Index depth = std::min(DEPTH, K - k);

@@ -1,4 +1,4 @@
-// What Python tells the recurrent kernels, and where everything lies in the memory that it gives them.
+// The arguments that Python passes to the recurrent kernels, and the layout of the memory that it provides.
 #pragma once
 #include "recurrent_cells.h"
 #include "recurrent_threads.h"
@@ -6,9 +6,9 @@
 namespace recurrent {
 
 constexpr Index LINE = 16;  // floats in a cache line
-INLINE Index whole(Index n, Index unit) { return (n + unit - 1) / unit * unit; }
+INLINE Index round_up(Index n, Index unit) { return (n + unit - 1) / unit * unit; }
 // An odd number of cache lines: rows that are a power of two apart crowd a few sets of the cache.
-INLINE Index spread(Index n) { return whole(n, LINE) | LINE; }
+INLINE Index pad_to_odd_lines(Index n) { return round_up(n, LINE) | LINE; }
 
 struct Sequence {  // a tensor [steps, batch, features] or packed [rows, features], with any strides; data may be null
     float *data;
@@ -36,12 +36,12 @@ struct Call {
     Sequence x, y, dx;   // in backward, y is its gradient
 };
 
-// Hands out pieces of memory that begin on cache lines. Starting from zero, it adds up their sizes.
-struct Pieces {
+// A bump allocator for cache-line-aligned blocks. Started at zero, it measures their total size.
+struct ScratchAllocator {
     uintptr_t next;
     float *take(Index floats) {
         float *piece = (float *)next;
-        next += whole(floats, LINE) * sizeof(float);
+        next += round_up(floats, LINE) * sizeof(float);
         return piece;
     }
 };
@@ -64,19 +64,20 @@ struct Buffers {  // for the rows of one chunk: their sums, and x and the h befo
 };
 
 struct Stack : Call {
-    const Index P = whole(hidden, W);
+    const Index P = round_up(hidden, W);
     const Index gates = mode == LSTM ? 4 : mode == GRU ? 3 : 1, blocks = gates == 1 ? 1 : 4;
-    const Index kept_row = P * (mode == LSTM ? 5 : mode == GRU ? 4 : 0), sums_row = spread(blocks * P);
-    const Index operand_row[2] = {spread(std::max(inputs, hidden)), spread(hidden)};
+    const Index kept_row = P * (mode == LSTM ? 5 : mode == GRU ? 4 : 0), sums_row = pad_to_odd_lines(blocks * P);
+    const Index operand_row[2] = {pad_to_odd_lines(std::max(inputs, hidden)), pad_to_odd_lines(hidden)};
     const bool shares_units = !is_wavefront && parts == 1;
 
     explicit Stack(const Call &call) : Call(call) {
-        Pieces pieces{(uintptr_t)scratch};
-        pieces.take(parts * layers * LINE);  // `progress`
-        weights_.lay(pieces, 1, layers - 1, [&](Index layer) { take_weights(pieces, layer); });
-        if (runs_backward) totals_.lay(pieces, parts, (layers - 1) * parts, [&](Index l) { take_totals(pieces, l); });
-        buffers_.lay(pieces, shares_units ? 1 : threads, 0, [&](Index) { take_buffers(pieces); });
-        scratch_floats = (pieces.next - (uintptr_t)scratch) / sizeof(float);
+        ScratchAllocator allocator{(uintptr_t)scratch};
+        allocator.take(parts * layers * LINE);  // `progress`
+        weights_.lay(allocator, 1, layers - 1, [&](Index layer) { take_weights(allocator, layer); });
+        if (runs_backward)
+            totals_.lay(allocator, parts, (layers - 1) * parts, [&](Index l) { take_totals(allocator, l); });
+        buffers_.lay(allocator, shares_units ? 1 : threads, 0, [&](Index) { take_buffers(allocator); });
+        scratch_floats = (allocator.next - (uintptr_t)scratch) / sizeof(float);
     }
 
     Index width(Index layer, int side) const { return side == INPUT && layer == 0 ? inputs : hidden; }
@@ -114,53 +115,55 @@ struct Stack : Call {
     Index scratch_floats;
     Counter *progress() const { return (Counter *)scratch; }
     Weights weights(Index layer) const {
-        Pieces pieces = weights_.at(layer);
-        return take_weights(pieces, layer);
+        ScratchAllocator allocator = weights_.at(layer);
+        return take_weights(allocator, layer);
     }
     Totals totals(Index layer, Index part) const {
-        Pieces pieces = totals_.at(layer * parts + part);
-        return take_totals(pieces, layer);
+        ScratchAllocator allocator = totals_.at(layer * parts + part);
+        return take_totals(allocator, layer);
     }
     Buffers buffers(Index thread) const {
-        Pieces pieces = buffers_.at(thread);
-        return take_buffers(pieces);
+        ScratchAllocator allocator = buffers_.at(thread);
+        return take_buffers(allocator);
     }
 
 private:
     struct Region {  // items for the lowest layer, whose input has its own width, and then those for the others
         uintptr_t begin = 0;
         Index lowest = 0, size[2] = {};
-        template <class Take> void lay(Pieces &pieces, Index of_lowest, Index of_others, Take take) {
-            begin = pieces.next, lowest = of_lowest;
-            for (Index layer : {0, 1}) pieces.next = 0, take(layer), size[layer] = pieces.next;
-            pieces = at(of_lowest + of_others);
+        template <class Take> void lay(ScratchAllocator &allocator, Index of_lowest, Index of_others, Take take) {
+            begin = allocator.next, lowest = of_lowest;
+            for (Index layer : {0, 1}) allocator.next = 0, take(layer), size[layer] = allocator.next;
+            allocator = at(of_lowest + of_others);
         }
-        Pieces at(Index i) const {
+        ScratchAllocator at(Index i) const {
             return {begin + std::min(i, lowest) * size[0] + std::max<Index>(i - lowest, 0) * size[1]};
         }
     } weights_, totals_, buffers_;
 
-    Weights take_weights(Pieces &pieces, Index layer) const {
+    Weights take_weights(ScratchAllocator &allocator, Index layer) const {
         const auto panels = [&](Index rows, Index columns) {
-            return Panels{pieces.take(whole(columns, W) / W * spread(rows * W)), spread(rows * W)};
+            return Panels{allocator.take(round_up(columns, W) / W * pad_to_odd_lines(rows * W)),
+                          pad_to_odd_lines(rows * W)};
         };
         Weights w{};
         for (int side : {INPUT, HIDDEN}) {
             if (runs_forward) w.forward[side] = panels(width(layer, side), gates * P);
             if (runs_backward) w.backward[side] = panels(gates * hidden, width(layer, side));
         }
-        w.bias = pieces.take(blocks * P);
+        w.bias = allocator.take(blocks * P);
         return w;
     }
-    Totals take_totals(Pieces &pieces, Index layer) const {
+    Totals take_totals(ScratchAllocator &allocator, Index layer) const {
         const auto matrix = [&](int side) {
-            return pieces.take(sums_in_place(layer, side) ? 0 : gates * hidden * whole(width(layer, side), W));
+            return allocator.take(sums_in_place(layer, side) ? 0 : gates * hidden * round_up(width(layer, side), W));
         };
-        return {{matrix(INPUT), matrix(HIDDEN)}, pieces.take(blocks * P), (Index *)pieces.take(LINE)};
+        return {{matrix(INPUT), matrix(HIDDEN)}, allocator.take(blocks * P), (Index *)allocator.take(LINE)};
     }
-    Buffers take_buffers(Pieces &pieces) const {
+    Buffers take_buffers(ScratchAllocator &allocator) const {
         const Index rows = chunk * ((batch + parts - 1) / parts);
-        return {pieces.take(rows * sums_row), {pieces.take(rows * operand_row[0]), pieces.take(rows * operand_row[1])}};
+        return {allocator.take(rows * sums_row),
+                {allocator.take(rows * operand_row[0]), allocator.take(rows * operand_row[1])}};
     }
 };
 

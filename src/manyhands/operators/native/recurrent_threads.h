@@ -9,9 +9,9 @@
 
 namespace recurrent {
 
-// Spins for about as long as a step takes, then offers its core, which the awaited thread may need. OpenMP's barrier
+// Spins for about as long as a step takes, then yields its core, which the awaited thread may need. OpenMP's barrier
 // spins for milliseconds, and would do so in every step where threads share a core.
-struct Patience {
+struct SpinWait {
     int spins = 1000;
     void wait() {
         if (spins == 0) return (void)sched_yield();
@@ -27,15 +27,15 @@ struct alignas(64) Counter {
 };
 
 // One of the threads that share the hidden units of a layer.
-struct Sharer {
-    Member member{0, 1};
+struct UnitWorker {
+    TeamMember member{0, 1};
     Counter *arrivals = nullptr;
     Index expected = 0;
     void barrier() {
         if (member.threads == 1) return;
         expected += member.threads;
         arrivals->value.fetch_add(1, std::memory_order_acq_rel);
-        for (Patience patience; arrivals->value.load(std::memory_order_acquire) < expected;) patience.wait();
+        for (SpinWait spin; arrivals->value.load(std::memory_order_acquire) < expected;) spin.wait();
     }
 };
 
@@ -44,9 +44,9 @@ struct Sharer {
 // Any thread may take any task that is ready, so one alone finishes all, and none waits for work that nobody has begun.
 // `progress` has a counter for each part and stage: twice its finished chunks, plus one while a thread is at it.
 template <class Work>
-static void wavefront(Member member, Counter *progress, Index parts, Index stages, Index chunks, Work work) {
+static void wavefront(TeamMember member, Counter *progress, Index parts, Index stages, Index chunks, Work work) {
     const Index chains = parts * stages;
-    for (Patience patience;;) {
+    for (SpinWait spin;;) {
         Index best = -1, best_rank = 0, best_count = 0;
         bool all_taken = true;
         for (Index chain = 0; chain < chains; chain++) {
@@ -61,11 +61,11 @@ static void wavefront(Member member, Counter *progress, Index parts, Index stage
         }
         if (all_taken) return;
         if (best < 0) {
-            patience.wait();
+            spin.wait();
         } else if (progress[best].value.compare_exchange_strong(best_count, best_count + 1)) {
             work(best / stages, best % stages, best_count / 2);
             progress[best].value = best_count + 2;
-            patience = {};
+            spin = {};
         }
     }
 }

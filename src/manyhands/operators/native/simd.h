@@ -1,7 +1,7 @@
 // Vectors of W floats by the compiler's own extension: 8 wide for AVX2 and NEON, 16 wide for AVX-512, from one source.
 //
-// Three habits that the kernels keep, each worth up to 1.4 times where it was missing:
-//   * a kernel whose sums fill the registers is a function of its own (KERNEL): inlined into a long one, they are spilled
+// Three rules that the kernels follow, each worth a speed-up of up to 1.4:
+// * a kernel whose sums fill the registers is a function of its own (KERNEL): inlined into a long one, they are spilled
 //   * a vector that several sums need is held in a register (HOLD): compilers like to load it anew for each
 //   * loops over sums are unrolled whole (UNROLL), the loop around them is not
 #pragma once
@@ -29,7 +29,7 @@ typedef VECTOR(int32_t, 8) vi8;
 #define INLINE static inline __attribute__((always_inline))
 #define KERNEL static __attribute__((noinline))
 #define UNROLL _Pragma("GCC unroll 32")
-#define ONCE _Pragma("GCC unroll 1")
+#define NO_UNROLL _Pragma("GCC unroll 1")
 #define EXPORT extern "C" __attribute__((visibility("default")))
 #if defined(__AVX512F__) || (defined(__AVX2__) && W == 8)
 #define HOLD(x) asm("" : "+v"(x))
@@ -37,13 +37,14 @@ typedef VECTOR(int32_t, 8) vi8;
 #define HOLD(x)
 #endif
 
-// Only what a pointer leads to may lie anywhere: of a variable with that property, clang 14 takes the stack to be aligned.
-typedef v anywhere __attribute__((aligned(4), may_alias));
-typedef v8 anywhere8 __attribute__((aligned(4), may_alias));
-INLINE v load(const float *p) { return *(const anywhere *)p; }
-INLINE void store(float *p, v x) { *(anywhere *)p = x; }
-INLINE v8 load8(const float *p) { return *(const anywhere8 *)p; }
-INLINE void store8(float *p, v8 x) { *(anywhere8 *)p = x; }
+// Use these only behind pointers: given an unaligned variable, clang 14 assumes that the stack is aligned.
+typedef v unaligned_v __attribute__((aligned(4), may_alias));
+typedef v8 unaligned_v8 __attribute__((aligned(4), may_alias));
+INLINE v load(const float *p) { return *(const unaligned_v *)p; }
+INLINE void store(float *p, v x) { *(unaligned_v *)p = x; }
+INLINE v8 load8(const float *p) { return *(const unaligned_v8 *)p; }
+INLINE void store8(float *p, v8 x) { *(unaligned_v8 *)p = x; }
+// `all` and its variants broadcast a scalar to every lane.
 INLINE v8 all8(float x) { return v8{x, x, x, x, x, x, x, x}; }
 INLINE vi8 alli8(int x) { return vi8{x, x, x, x, x, x, x, x}; }
 #if W == 8
@@ -54,10 +55,10 @@ INLINE v all(float x) { return v{x, x, x, x, x, x, x, x, x, x, x, x, x, x, x, x}
 INLINE vi alli(int x) { return vi{x, x, x, x, x, x, x, x, x, x, x, x, x, x, x, x}; }
 #endif
 
-// What is below zero becomes zero; what is not a number stays so.
+// ReLU that propagates NaN.
 INLINE v relu(v x) { return x < all(0) ? all(0) : x; }
 
-INLINE int up(int n) { return (n + W - 1) / W * W; }
+INLINE int pad_to_vector(int n) { return (n + W - 1) / W * W; }
 
 INLINE float sum(v x) {
     float t[W];
@@ -67,8 +68,9 @@ INLINE float sum(v x) {
     return t[0];
 }
 
-// e^x = (1 + rest) · power to about 2 units in the last place, by a polynomial of degree 7 on ±ln 2 / 2 (that of Cephes).
-// Beyond ±87 it stays as it is there; what is not a number stays so.
+// e^x = (1 + rest) · power to about 2 units in the last place, by a polynomial of degree 7 on ±ln 2 / 2 (that of
+// Cephes).
+// x is clamped to ±87; NaN propagates.
 struct Exponential {
     v rest, power;
 };
@@ -90,7 +92,7 @@ INLINE v exponential(v x) {
     return e.rest * e.power + e.power;
 }
 
-// Rows and columns of an 8×8 block change places.
+// Transposes an 8×8 block in registers.
 INLINE void transpose(v8 (&r)[8]) {
 #if defined(__AVX2__)
     __m256 a[8], b[8];
@@ -114,7 +116,7 @@ INLINE void transpose(v8 (&r)[8]) {
 #endif
 }
 
-// to[j][i] = from[i][j], or added to what is there: rows × columns numbers, rows `stride` and `to_stride` apart.
+// to[j][i] = from[i][j], or += with ADD, for rows × columns floats; rows are `stride` and `to_stride` apart.
 template <bool ADD = false>
 static void transpose(int rows, int columns, const float *from, size_t stride, float *to, size_t to_stride) {
     int i = 0;
@@ -130,29 +132,31 @@ static void transpose(int rows, int columns, const float *from, size_t stride, f
             }
         }
         for (; j < columns; j++)
-            for (int k = 0; k < 8; k++) to[j * to_stride + i + k] = from[(i + k) * stride + j] + (ADD ? to[j * to_stride + i + k] : 0);
+            for (int k = 0; k < 8; k++)
+                to[j * to_stride + i + k] = from[(i + k) * stride + j] + (ADD ? to[j * to_stride + i + k] : 0);
     }
     for (; i < rows; i++)
-        for (int j = 0; j < columns; j++) to[j * to_stride + i] = from[i * stride + j] + (ADD ? to[j * to_stride + i] : 0);
+        for (int j = 0; j < columns; j++)
+            to[j * to_stride + i] = from[i * stride + j] + (ADD ? to[j * to_stride + i] : 0);
 }
 
 #if defined(__AVX2__)
-struct Lanes {  // for each mask of eight lanes, the numbers of those that are set, one after the other
+struct SetLaneTable {  // for each mask of eight lanes, the indices of the set lanes, one per byte
     uint64_t of[256];
-    constexpr Lanes() : of{} {
+    constexpr SetLaneTable() : of{} {
         for (int mask = 0; mask < 256; mask++)
             for (int lane = 0, at = 0; lane < 8; lane++)
                 if (mask >> lane & 1) of[mask] |= (uint64_t)lane << 8 * at++;
     }
 };
-static constexpr Lanes LANES;
+static constexpr SetLaneTable SET_LANES;
 #endif
 
-// Append the pairs whose first number is not zero: eight numbers are written at either place, how many count is returned.
+// Appends the (number, place) pairs whose number is nonzero and returns their count. Always writes eight of each.
 INLINE int compress(v8 number, vi8 place, float *numbers, int32_t *places) {
 #if defined(__AVX2__)
     const int mask = _mm256_movemask_ps(_mm256_cmp_ps((__m256)number, _mm256_setzero_ps(), _CMP_NEQ_UQ));
-    const __m256i lanes = _mm256_cvtepu8_epi32(_mm_cvtsi64_si128((long long)LANES.of[mask]));
+    const __m256i lanes = _mm256_cvtepu8_epi32(_mm_cvtsi64_si128((long long)SET_LANES.of[mask]));
     _mm256_storeu_ps(numbers, _mm256_permutevar8x32_ps((__m256)number, lanes));
     _mm256_storeu_si256((__m256i *)places, _mm256_permutevar8x32_epi32((__m256i)place, lanes));
     return __builtin_popcount(mask);
@@ -166,7 +170,7 @@ INLINE int compress(v8 number, vi8 place, float *numbers, int32_t *places) {
 #endif
 }
 
-// Memory of one owner, zero at first, on cache lines; the tail can be read and written as one more vector.
+// An owning, zero-initialized, cache-line-aligned array. One more vector may be read and written past its end.
 template <class T> struct Array {
     T *data = nullptr;
     size_t size = 0;
@@ -174,7 +178,7 @@ template <class T> struct Array {
     Array(const Array &) = delete;
     Array &operator=(const Array &) = delete;
     ~Array() { free(data); }
-    void resize(size_t n) {  // what was there is gone
+    void resize(size_t n) {  // discards the contents
         free(data);
         const size_t bytes = (n * sizeof(T) + 4 * W * 4 + 63) / 64 * 64;
         data = (T *)aligned_alloc(64, bytes);

@@ -1,4 +1,4 @@
-// Vectors of which most numbers are zero, such as images of handwriting, times a weight: only the others are visited.
+// Multiplies mostly zero vectors, such as images of handwriting, by a weight, visiting only the nonzero elements.
 #pragma once
 #include "gather.h"
 
@@ -6,7 +6,7 @@
 template <int N> KERNEL void scatter(int n, const int32_t *offset, const float *g, const float *d, float *to) {
     v held[N];
     UNROLL for (int k = 0; k < N; k++) held[k] = load(d + k * W);
-    ONCE for (int e = 0; e < n; e++) {
+    NO_UNROLL for (int e = 0; e < n; e++) {
         float *at = to + offset[e];
         const v a = all(g[e]);
         UNROLL for (int k = 0; k < N; k++) store(at + k * W, load(at + k * W) + a * held[k]);
@@ -15,40 +15,41 @@ template <int N> KERNEL void scatter(int n, const int32_t *offset, const float *
 typedef void Scatter(int, const int32_t *, const float *, const float *, float *);
 
 struct SparseProduct {
-    static constexpr float MOST = 0.35f;   // of the numbers, to pay
-    static constexpr int FEWEST = 24;      // outputs: with fewer, the lists cost more than they save
-    static constexpr int LOOKED_AT = 4;    // samples that stand for a batch
+    static constexpr float MAX_DENSITY = 0.35f;  // highest density at which the sparse kernel is faster
+    static constexpr int MIN_OUTPUTS = 24;       // with fewer outputs, the index lists cost more than they save
+    static constexpr int PROBED_SAMPLES = 4;     // samples from which a batch's density is estimated
 
-    static constexpr int CACHED = 20000;  // bytes of weights or gradients that stay in the first cache
+    static constexpr int L1_BUDGET_B = 20000;  // bytes of weights or gradients that stay in the L1 cache
 
     int inputs = 0, outputs = 0, slot = 0;
-    int block = 0, blocks = 0;  // inputs whose weights are used together, and how many such
-    Array<float> weight, gradient;  // of each input, one after the other
-    Array<float> numbers;           // of each sample those that are not zero
-    Array<int32_t> offsets, ends;   // ends: of each block, in the list of a sample
-    Pieces pieces;
+    int block = 0, blocks = 0;      // inputs whose weights are used together, and the number of such blocks
+    Array<float> weight, gradient;  // transposed: one row for each input
+    Array<float> numbers;           // each sample's nonzero inputs
+    Array<int32_t> offsets, ends;   // ends: the block boundaries in each sample's list
+    GatherTiles tiles;
 
-    static bool pays(const float *x, int samples, int inputs, int outputs) {
-        const int n = (samples < LOOKED_AT ? samples : LOOKED_AT) * inputs;
-        int some = 0;
-        for (int i = 0; i < n; i++) some += x[i] != 0;
-        return outputs >= FEWEST && some < MOST * n;
+    static bool is_faster(const float *x, int samples, int inputs, int outputs) {
+        const int n = (samples < PROBED_SAMPLES ? samples : PROBED_SAMPLES) * inputs;
+        int nonzeros = 0;
+        for (int i = 0; i < n; i++) nonzeros += x[i] != 0;
+        return outputs >= MIN_OUTPUTS && nonzeros < MAX_DENSITY * n;
     }
     void begin(int in, int out, const float *w, int group) {
         if (!inputs) {
-            inputs = in, outputs = out, slot = up(out), pieces = Pieces(1, slot / W);
-            block = CACHED / ((slot + pieces.count - 1) / pieces.count * 4) / 8 * 8;
+            inputs = in, outputs = out, slot = pad_to_vector(out), tiles = GatherTiles(1, slot / W);
+            block = L1_BUDGET_B / ((slot + tiles.count - 1) / tiles.count * 4) / 8 * 8;
             if (block < 8) block = 8;
             blocks = (in + block - 1) / block;
             weight.resize((size_t)in * slot), gradient.resize((size_t)in * slot);
         }
-        if (numbers.size < (size_t)group * (in + 8))  // groups grow where a batch has to be one
-            numbers.resize((size_t)group * (in + 8)), offsets.resize((size_t)group * (in + 8)), ends.resize((size_t)group * (blocks + 1));
+        if (numbers.size < (size_t)group * (in + 8))  // a group grows if it must hold the whole batch
+            numbers.resize((size_t)group * (in + 8)), offsets.resize((size_t)group * (in + 8)),
+                ends.resize((size_t)group * (blocks + 1));
         transpose(outputs, inputs, w, inputs, weight, slot);
         gradient.clear();
     }
     void read(int m, const float *x, size_t ldx) {
-        const int length = inputs, step = slot;  // what lies in this object, a store might change
+        const int length = inputs, step = slot;  // local copies, since a store might alias the members
         for (int s = 0; s < m; s++, x += ldx) {
             float *number = numbers + (size_t)s * (length + 8);
             int32_t *offset = offsets + (size_t)s * (length + 8), *end = ends + (size_t)s * (blocks + 1);
@@ -63,26 +64,27 @@ struct SparseProduct {
             *end = n;
         }
     }
-    template <class F> void each(int m, F f) {  // f(sample, piece, how many, where they begin)
-        for (int i = 0; i < pieces.count; i++)
+    template <class F> void each(int m, F f) {  // f(sample, tile, number of nonzeros, their offset)
+        for (int i = 0; i < tiles.count; i++)
             for (int b = 0; b < blocks; b++)
                 for (int s = 0; s < m; s++) {
                     const int32_t *end = ends + (size_t)s * (blocks + 1) + b;
                     if (end[0] < end[1]) f(s, i, end[1] - end[0], (size_t)s * (inputs + 8) + end[0]);
                 }
     }
-    void forward(int m, float *y, size_t ldy) {  // added to what is there
+    void forward(int m, float *y, size_t ldy) {  // accumulates into y
         each(m, [&](int s, int i, int n, size_t at) {
-            const int k = pieces.piece[i].vector * W;
-            pieces.piece[i].sum(n, &offsets[at], &numbers[at], weight + k, 0, y + s * ldy + k, 0);
+            const int k = tiles.items[i].vector * W;
+            tiles.items[i].sum(n, &offsets[at], &numbers[at], weight + k, 0, y + s * ldy + k, 0);
         });
     }
     void backward(int m, const float *dy, size_t ldy) {
-        static Scatter *const of[SUMS + 1] = {nullptr, scatter<1>, scatter<2>, scatter<3>, scatter<4>, scatter<5>, scatter<6>, scatter<7>,
+        static Scatter *const kernels[MAX_ACCUMULATORS + 1] =
+            {nullptr, scatter<1>, scatter<2>, scatter<3>, scatter<4>, scatter<5>, scatter<6>, scatter<7>,
                                               scatter<8>, scatter<9>, scatter<10>, scatter<11>, scatter<12>};
         each(m, [&](int s, int i, int n, size_t at) {
-            const int k = pieces.piece[i].vector, next = i + 1 < pieces.count ? pieces.piece[i + 1].vector : slot / W;
-            of[next - k](n, &offsets[at], &numbers[at], dy + s * ldy + k * W, gradient + k * W);
+            const int k = tiles.items[i].vector, next = i + 1 < tiles.count ? tiles.items[i + 1].vector : slot / W;
+            kernels[next - k](n, &offsets[at], &numbers[at], dy + s * ldy + k * W, gradient + k * W);
         });
     }
     void end(float *to, bool add) const {

@@ -11,8 +11,8 @@ struct OpenMP {
 };
 inline OpenMP openmp = {};
 
-// One thread of a team.
-struct Member {
+// One thread of an OpenMP team.
+struct TeamMember {
     int thread, threads;
     // Its share of n items is [first(n), last(n)).
     int64_t first(int64_t n) const { return n * thread / threads; }
@@ -24,6 +24,6 @@ struct Member {
 
 // Calls work(Member) on at most `threads` threads and returns when all have finished. The runtime may give fewer.
 template <class Work> static void team(int threads, Work work) {
-    if (threads < 2 || !openmp.parallel) return work(Member{0, 1});
-    openmp.parallel([](void *w) { (*(Work *)w)(Member{openmp.thread(), openmp.threads()}); }, &work, threads, 0);
+    if (threads < 2 || !openmp.parallel) return work(TeamMember{0, 1});
+    openmp.parallel([](void *w) { (*(Work *)w)(TeamMember{openmp.thread(), openmp.threads()}); }, &work, threads, 0);
 }

@@ -8,8 +8,9 @@
 //     a.addcdiv(b, c, value=k)    a + (k·b) / c
 //     a.lerp(b, w)                fma(w, b − a, a) for |w| < ½, else fma(w − 1, b − a, b)
 //
-// Square roots are not always the nearest number: torch takes them from MKL, whose last bit is another one in a fifth of
-// all cases. So the caller hands that function over, and it is called for a block at a time, which stays in the cache.
+// Square roots are not always the nearest number: torch takes them from MKL, whose last bit is another one in a fifth
+// of all cases. So the caller hands that function over, and it is called for a block at a time, which stays in the
+// cache.
 //
 // Numbers too small for a normal one are kept or not as the calling thread has it set, which is what torch sets, too.
 #include <algorithm>
@@ -195,7 +196,7 @@ EXPORT void mh_rmsprop(Roots roots, float* theta, const float* gradient, float* 
     });
 }
 
-// ---- many tensors in one call -------------------------------------------------------------------------------------------
+// ---- many tensors in one call ---------------------------------------------------------------------------------------
 
 namespace {
 
@@ -270,7 +271,7 @@ EXPORT void mh_update(Rule rule, Roots roots, const Entry* entries, int64_t coun
         total += entry->size;
         if (entry->step >= 0) *addresses[entry->step] += 1;
     }
-    team(threads, [&](Member member) {
+    team(threads, [&](TeamMember member) {
         int64_t before = 0;
         for (const Entry* entry = entries; entry < entries + count; before += entry++->size) {
             const int64_t first = std::max<int64_t>(member.first(total) - before, 0);
@@ -308,7 +309,7 @@ EXPORT int mh_are_disjoint(const uintptr_t* addresses, const int64_t* sizes, int
     return 1;
 }
 
-// ---- clipping -----------------------------------------------------------------------------------------------------------
+// ---- clipping -------------------------------------------------------------------------------------------------------
 
 namespace {
 
@@ -317,7 +318,8 @@ constexpr int LANES = 64;
 
 // Calls work(number of the chunk, its first element, its size) for this member's share of the chunks of all tensors.
 template <class Work>
-void for_chunks(Member member, float* const* addresses, const int64_t* sizes, int64_t count, int64_t chunks, Work work) {
+void for_chunks(TeamMember member, float* const* addresses, const int64_t* sizes, int64_t count, int64_t chunks,
+                Work work) {
     const int64_t first = member.first(chunks), last = member.last(chunks);
     int64_t chunk = 0;
     for (int64_t i = 0; i < count; ++i)
@@ -350,7 +352,7 @@ EXPORT float mh_total_norm(float* const* addresses, const int64_t* sizes, int64_
     const int64_t chunks = count_chunks(sizes, count);
     Array<double> sums;
     sums.resize(chunks);
-    team(threads, [&](Member member) {
+    team(threads, [&](TeamMember member) {
         for_chunks(member, addresses, sizes, count, chunks,
                    [&](int64_t chunk, const float* x, int64_t n) { sums.data[chunk] = sum_squares(x, n); });
     });
@@ -365,7 +367,7 @@ EXPORT void mh_clip(float* const* addresses, const int64_t* sizes, int64_t count
     const float factor = 1 / (norm + 1e-6f) * max_norm;
     if (factor >= 1) return;
     const int64_t chunks = count_chunks(sizes, count);
-    team(threads, [&](Member member) {
+    team(threads, [&](TeamMember member) {
         for_chunks(member, addresses, sizes, count, chunks, [factor](int64_t, float* x, int64_t n) {
             for (int64_t i = 0; i < n; ++i) x[i] *= factor;
         });

@@ -1,13 +1,14 @@
-// Winograd's minimal filtering in one dimension (Lavin & Gray 2016, arXiv:1509.09308): m outputs of a filter of K taps by
-// T = m + K − 1 products, y = Aᵀ[(G·g) ⊙ (Bᵀ·d)]. Polynomials are evaluated at 0, ±1, ±2, for T = 8 at ±½ too, and at ∞.
+// Winograd's minimal filtering in one dimension (Lavin & Gray 2016, arXiv:1509.09308): m outputs of a filter of K taps
+// by T = m + K − 1 products, y = Aᵀ[(G·g) ⊙ (Bᵀ·d)]. Polynomials are evaluated at 0, ±1, ±2, for T = 8 at ±½ too, and
+// at ∞.
 //
-// In two dimensions, with a tile of T×T, an output takes of the K² products of a direct convolution
+// In two dimensions, with T×T tiles, the products per output (K² in a direct convolution) are
 //
 //              T = 6   T = 8
 //   3×3, of 9   2.25    1.78
 //   5×5, of 25  9       4
 //
-// for a gradient that is off by 1e-6 instead of 3e-7 (T = 8).
+// at the cost of a gradient error of 1e-6 instead of 3e-7 (T = 8).
 #pragma once
 #include "simd.h"
 
@@ -56,6 +57,7 @@ template <int T, int K> INLINE void winograd_weights(const v (&g)[K], v (&u)[T])
         at_point(g, 1, -1 / 6.f, u[1], u[2]), at_point(g, 2, 1 / 24.f, u[3], u[4]);
     } else {
         u[0] = g[0];
-        at_point(g, 1, -2 / 9.f, u[1], u[2]), at_point(g, 2, 1 / 90.f, u[3], u[4]), at_point(g, 0.5f, 32 / 45.f, u[5], u[6]);
+        at_point(g, 1, -2 / 9.f, u[1], u[2]), at_point(g, 2, 1 / 90.f, u[3], u[4]),
+            at_point(g, 0.5f, 32 / 45.f, u[5], u[6]);
     }
 }

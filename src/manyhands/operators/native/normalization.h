@@ -1,34 +1,37 @@
-// Batch normalisation (Ioffe & Szegedy 2015, arXiv:1502.03167), of feature maps or of vectors, while training.
+// Batch normalization (Ioffe & Szegedy 2015, arXiv:1502.03167), of feature maps or of vectors, while training.
 //
 //   x̂ = (x − μ) / √(σ² + ε),  y = γ·x̂ + β;  dx = γ / √(σ² + ε) · (dy − mean(dy) − x̂ · mean(dy · x̂))
 //
-// μ and σ² are of the whole batch, so its samples go through together. Sums of a sample are floats, those of all doubles.
+// μ and σ² are over the whole batch, so it is one group. Sums are floats within a sample and doubles across samples.
 #pragma once
 #include "layer.h"
 
-struct BatchNormalisation final : Together {
+struct BatchNormalization final : BatchedLayer {
     const Parameter weight, bias;
-    float *const mean, *const variance;  // the running ones; null: none are kept
-    int64_t *const seen;                 // how many batches
+    float *const mean, *const variance;  // running statistics; null if they are not tracked
+    int64_t *const batch_count;          // num_batches_tracked
     const float momentum, epsilon;
-    Array<float> centre, scale, slope, part;  // μ, 1 / √(σ² + ε), and that times γ
+    Array<float> center, scale, slope, part;  // μ, 1 / √(σ² + ε), and that times γ
     Array<double> total;
 
-    BatchNormalisation(const Parameter &weight, const Parameter &bias, float *mean, float *variance, int64_t *seen, float momentum, float epsilon, int c, int h, int w)
-        : weight(weight), bias(bias), mean(mean), variance(variance), seen(seen), momentum(momentum), epsilon(epsilon) {
-        channels = c, height = h, width = w, in = Map::of(c, h, w, up(c));
-        centre.resize(in.depth), scale.resize(in.depth), slope.resize(in.depth), part.resize(2 * in.depth), total.resize(2 * in.depth);
+    BatchNormalization(const Parameter &weight, const Parameter &bias, float *mean, float *variance,
+                       int64_t *batch_count, float momentum, float epsilon, int c, int h, int w)
+        : weight(weight), bias(bias), mean(mean), variance(variance), batch_count(batch_count), momentum(momentum),
+            epsilon(epsilon) {
+        channels = c, height = h, width = w, in = MapLayout::of(c, h, w, pad_to_vector(c));
+        center.resize(in.depth), scale.resize(in.depth), slope.resize(in.depth), part.resize(2 * in.depth),
+            total.resize(2 * in.depth);
     }
-    bool whole() const override { return true; }
-    bool learns() const override { return weight.gradient || bias.gradient; }
+    bool needs_whole_batch() const override { return true; }
+    bool is_trainable() const override { return weight.gradient || bias.gradient; }
 
-    // f(where a pixel's numbers lie in x, where in y, channel) for each vector of a sample's pixels
+    // Calls f(offset in x, offset in y, channel) for each vector of a sample's pixels.
     template <class F> void each(F f) const {
         for (int i = 0; i < height; i++)
             for (int j = 0; j < width; j++)
                 for (int c = 0; c < in.depth; c += W) f(in.at(i, j) + c, out.at(i, j) + c, c);
     }
-    // The sum over all samples of what f adds to `part`.
+    // Sums into `total`, over all samples, what f adds to `part`.
     template <class F> void sum_up(int m, int n, F f) {
         total.clear();
         for (int s = 0; s < m; s++) {
@@ -42,22 +45,22 @@ struct BatchNormalisation final : Together {
         sum_up(m, in.depth, [&](int s) {
             each([&](int from, int, int c) { store(part + c, load(part + c) + load(x + s * ldx + from)); });
         });
-        for (int c = 0; c < channels; c++) centre[c] = (float)(total[c] / count);
+        for (int c = 0; c < channels; c++) center[c] = (float)(total[c] / count);
         sum_up(m, in.depth, [&](int s) {
             each([&](int from, int, int c) {
-                const v d = load(x + s * ldx + from) - load(centre + c);
+                const v d = load(x + s * ldx + from) - load(center + c);
                 store(part + c, load(part + c) + d * d);
             });
         });
         for (int c = 0; c < channels; c++) {
             scale[c] = (float)(1 / std::sqrt(total[c] / count + epsilon));
-            if (mean) mean[c] += momentum * (centre[c] - mean[c]);
+            if (mean) mean[c] += momentum * (center[c] - mean[c]);
             if (variance) variance[c] += momentum * ((float)(total[c] / (count - 1)) - variance[c]);
         }
-        if (seen) ++*seen;
+        if (batch_count) ++*batch_count;
         for (int c = 0; c < channels; c++) {
             slope[c] = scale[c] * (weight.value ? weight.value[c] : 1);
-            part[c] = (bias.value ? bias.value[c] : 0) - centre[c] * slope[c];
+            part[c] = (bias.value ? bias.value[c] : 0) - center[c] * slope[c];
         }
         for (int s = 0; s < m; s++)
             each([&](int from, int to, int c) {
@@ -68,22 +71,26 @@ struct BatchNormalisation final : Together {
         const double count = (double)m * height * width;
         sum_up(m, 2 * in.depth, [&](int s) {
             each([&](int from, int to, int c) {
-                const v d = load(dy + (size_t)s * out.size + to), unit = (load(x + s * ldx + from) - load(centre + c)) * load(scale + c);
+                const v d = load(dy + (size_t)s * out.size + to),
+                    unit = (load(x + s * ldx + from) - load(center + c)) * load(scale + c);
                 store(part + c, load(part + c) + d);
                 store(part + in.depth + c, load(part + in.depth + c) + d * unit);
             });
         });
         const double *d = total, *d_unit = total + in.depth;
         for (int c = 0; c < channels; c++) {
-            if (bias.gradient) bias.gradient[c] = (float)d[c] + (add || bias.again ? bias.gradient[c] : 0);
-            if (weight.gradient) weight.gradient[c] = (float)d_unit[c] + (add || weight.again ? weight.gradient[c] : 0);
+            if (bias.gradient) bias.gradient[c] = (float)d[c] + (add || bias.is_tied ? bias.gradient[c] : 0);
+            if (weight.gradient)
+                weight.gradient[c] = (float)d_unit[c] + (add || weight.is_tied ? weight.gradient[c] : 0);
         }
         if (!dx) return;
-        for (int c = 0; c < channels; c++) part[c] = (float)(d[c] / count), part[in.depth + c] = (float)(d_unit[c] / count);
+        for (int c = 0; c < channels; c++)
+            part[c] = (float)(d[c] / count), part[in.depth + c] = (float)(d_unit[c] / count);
         for (int s = 0; s < m; s++)
             each([&](int from, int to, int c) {
-                const v unit = (load(x + s * ldx + from) - load(centre + c)) * load(scale + c);
-                const v inner = load(dy + (size_t)s * out.size + to) - load(part + c) - unit * load(part + in.depth + c);
+                const v unit = (load(x + s * ldx + from) - load(center + c)) * load(scale + c);
+                const v inner = load(dy + (size_t)s * out.size + to) - load(part + c) -
+                    unit * load(part + in.depth + c);
                 store(dx + (size_t)s * in.size + from, inner * load(slope + c));
             });
     }
