@@ -136,7 +136,7 @@ class StashingReplica(PipelineReplica):
         self._whole.begin(batch)
         with self._whole, self._watch() if self.watching else contextlib.nullcontext():
             loss, self.count, _ = self._through(batch, others)
-        assert not self._stash.copies, "at the end of a step nothing is under way"
+        assert not self._stash.copies, "at the end of a step nothing is in flight"
         self._stash.use(self._stash.newest)
         self.compute_s += time.perf_counter() - t0
         if not self._all_finite():
