@@ -32,9 +32,6 @@ from torch.utils.data.dataloader import _BaseDataLoaderIter
 
 # -- tensors -----------------------------------------------------------------------------------------------------------
 
-#: Whether a tensor has memory of its own, which those inside `torch.vmap` lack.
-has_storage = torch._C._has_storage
-
 
 def tensor_version(tensor: Tensor) -> int:
     """Return the number of in-place changes of ``tensor``."""
@@ -43,8 +40,6 @@ def tensor_version(tensor: Tensor) -> int:
 
 #: Exchanges what two tensor objects refer to. Unlike `torch.utils.swap_tensors`, it allows weak references and views.
 swap_tensors = torch._C._swap_tensor_impl
-#: Returns the number of users of the storage with this `storage_id`.
-count_storage_users = torch._C._storage_Use_Count
 
 
 def is_zero_tensor(tensor: Tensor) -> bool:
@@ -67,6 +62,16 @@ def view_base(tensor: Tensor) -> Tensor | None:
     return tensor._base
 
 
+# -- storages ----------------------------------------------------------------------------------------------------------
+
+#: Whether a tensor has memory of its own, which those inside `torch.vmap` lack.
+has_storage = torch._C._has_storage
+
+
+#: Returns the number of users of the storage with this `storage_id`.
+count_storage_users = torch._C._storage_Use_Count
+
+
 def storage_id(tensor: Tensor) -> int:
     """Return a number that identifies the storage of ``tensor``; unlike ``data_ptr``, on the meta device too."""
     return int(tensor.untyped_storage()._cdata)
@@ -84,7 +89,7 @@ def share_storage(storage: torch.UntypedStorage) -> tuple[int, int]:
     return shared
 
 
-# -- operators ---------------------------------------------------------------------------------------------------------
+# -- kernels -----------------------------------------------------------------------------------------------------------
 
 foreach_add_ = torch._foreach_add_
 foreach_copy_ = torch._foreach_copy_
@@ -99,6 +104,12 @@ builtin_linear = torch._C._nn.linear
 builtin_avg_pool2d = torch._C._nn.avg_pool2d
 builtin_gelu = torch._C._nn.gelu
 
+#: The path of torch's extension module, whose dependencies include its OpenMP runtime.
+EXTENSION_PATH = torch._C.__file__
+
+
+# -- operators, as a dispatch mode sees them ---------------------------------------------------------------------------
+
 #: Names of operators, as `operator_name` returns them.
 TO_COPY = "_to_copy"
 UNSAFE_VIEW = "_unsafe_view"
@@ -107,9 +118,6 @@ MATH_ATTENTION = "_scaled_dot_product_attention_math"
 #: How the names of families of operators begin.
 FOREACH_PREFIX = "_foreach_"
 NATIVE_BATCH_NORM_PREFIX = "_native_batch_norm"
-
-#: The path of torch's extension module, whose dependencies include its OpenMP runtime.
-EXTENSION_PATH = torch._C.__file__
 
 
 def operator_packet(overload: Any) -> Any:
@@ -143,20 +151,12 @@ def returns_views(overload: Any) -> bool:
     return bool(returns) and all(r.alias_info is not None and not r.alias_info.is_write for r in returns)
 
 
-# -- modes of this thread ----------------------------------------------------------------------------------------------
+# -- function modes and dispatch modes ---------------------------------------------------------------------------------
 
 #: The number of active `TorchDispatchMode` objects.
 dispatch_mode_count = torch._C._len_torch_dispatch_stack
 #: The number of active `TorchFunctionMode` objects.
 function_mode_count = torch._C._len_torch_function_stack
-#: Whether `torch.autocast` is active for any type of device.
-is_any_autocast_enabled = torch._C._is_any_autocast_enabled
-#: Whether a `torch.func` transform encloses the caller.
-is_in_transform = torch._C._are_functorch_transforms_active
-#: `torch.jit.is_tracing`, without its two Python calls.
-is_jit_tracing = torch._C._is_tracing
-
-
 #: A context in which no function mode sees calls.
 without_function_modes = torch._C.DisableTorchFunction
 push_function_mode = torch._C._push_on_torch_function_stack
@@ -208,11 +208,6 @@ def without_modes() -> Iterator[None]:
             autograd._push_saved_tensors_default_hooks(*pair)
 
 
-def is_in_ddp_forward() -> bool:
-    """Whether a `DistributedDataParallel` is calling its module."""
-    return nn.parallel.DistributedDataParallel._active_ddp_module is not None
-
-
 class EagerDispatchMode(TorchDispatchMode):  # type: ignore[no-untyped-call]
     """A dispatch mode for code that is never compiled. Unlike its base, it does not load the compiler."""
 
@@ -227,6 +222,21 @@ class EagerDispatchMode(TorchDispatchMode):  # type: ignore[no-untyped-call]
         return False
 
 
+# -- what encloses the caller ------------------------------------------------------------------------------------------
+
+#: Whether `torch.autocast` is active for any type of device.
+is_any_autocast_enabled = torch._C._is_any_autocast_enabled
+#: Whether a `torch.func` transform encloses the caller.
+is_in_transform = torch._C._are_functorch_transforms_active
+#: `torch.jit.is_tracing`, without its two Python calls.
+is_jit_tracing = torch._C._is_tracing
+
+
+def is_in_ddp_forward() -> bool:
+    """Whether a `DistributedDataParallel` is calling its module."""
+    return nn.parallel.DistributedDataParallel._active_ddp_module is not None
+
+
 def transform_depth() -> int:
     """Return the number of `torch.func` transforms that enclose the caller."""
     return torch._C._functorch.maybe_current_level() or 0
@@ -237,12 +247,17 @@ def is_in_forward_ad() -> bool:
     return forward_ad._current_level >= 0
 
 
+def is_in_backward() -> bool:
+    """Whether this thread is executing a backward pass."""
+    return torch._C._current_graph_task_id() != -1
+
+
 def has_saved_tensors_hooks() -> bool:
     """Whether hooks pack what autograd saves, as they do inside activation checkpointing."""
     return torch._C._autograd._top_saved_tensors_default_hooks(True) is not None
 
 
-# -- autograd ----------------------------------------------------------------------------------------------------------
+# -- the autograd engine, and gradient clipping ------------------------------------------------------------------------
 
 #: The attribute of `torch.autograd` through which `torch.autograd.grad` starts the engine, however it was imported.
 RUN_ENGINE = "_engine_run_backward"
@@ -254,6 +269,8 @@ TOTAL_NORM = "_get_total_norm"
 CLIP_WITH_NORM = "_clip_grads_with_norm_"
 
 
+# -- autograd functions and nodes --------------------------------------------------------------------------------------
+
 #: The C++ part of `torch.autograd.Function.apply`, and the class in which a replacement of it is found.
 FUNCTION_APPLY = vars(torch._C._FunctionBase)["apply"]
 FUNCTION_APPLY_OWNER: type = (
@@ -263,8 +280,6 @@ FUNCTION_APPLY_OWNER: type = (
 )
 #: ``DelayedError(message, n)(*tensors)`` returns the n tensors with a history that raises in backward.
 DelayedError: Any = torch._C._functions.DelayedError
-#: Returns the tables of both kinds of hooks of a tensor; each may be None.
-get_hook_tables = operator.attrgetter("_backward_hooks", "_post_accumulate_grad_hooks")
 
 
 @functools.cache
@@ -284,11 +299,6 @@ def output_shape(node: Any, index: int = 0) -> list[int]:
     return [-1] if metadata.is_nested_tensor else metadata.shape
 
 
-def is_in_backward() -> bool:
-    """Whether this thread is executing a backward pass."""
-    return torch._C._current_graph_task_id() != -1
-
-
 def newest_node_number(default: int) -> int:
     """Return the sequence number of this thread's newest autograd node; ``default`` if torch does not report it."""
     upcoming = getattr(torch.autograd, "_get_sequence_nr", None)
@@ -302,6 +312,12 @@ def running_node_number(default: int) -> int:
     return default if node is None else int(node._sequence_nr())
 
 
+# -- hooks of tensors --------------------------------------------------------------------------------------------------
+
+#: Returns the tables of both kinds of hooks of a tensor; each may be None.
+get_hook_tables = operator.attrgetter("_backward_hooks", "_post_accumulate_grad_hooks")
+
+
 def gradient_hooks(tensor: Tensor) -> dict[int, Any]:
     """Return the live table of the hooks from `Tensor.register_hook`."""
     return tensor._backward_hooks or {}
@@ -312,30 +328,15 @@ def post_accumulate_hooks(tensor: Tensor) -> dict[int, Any]:
     return tensor._post_accumulate_grad_hooks or {}
 
 
-# -- modules -----------------------------------------------------------------------------------------------------------
-
-#: The base of all batch normalization layers, and the base that they share with instance normalization.
-BatchNormBase = _BatchNorm
-NormBase = _NormBase
+# -- the state of modules ----------------------------------------------------------------------------------------------
 
 #: The attributes of a module that hold `own_parameters` and `own_buffers`.
 PARAMETER_TABLE = "_parameters"
 BUFFER_TABLE = "_buffers"
-#: The attribute of a module that holds the hooks from `register_load_state_dict_pre_hook`.
-LOAD_PRE_HOOKS = "_load_state_dict_pre_hooks"
-#: The attribute of a module that, unless it is None, is called in the place of `plain_call`.
-CALL_OVERRIDE = "_compiled_call_impl"
-#: The private methods through which torch's layers compute a call.
-PRIVATE_CALL_METHODS = ("_call_impl", "_conv_forward", "_check_input_dim")
 #: The last part of the key under which `state_dict` stores the result of `get_extra_state`.
 EXTRA_STATE_KEY = "_extra_state"
 #: How the names begin under which `torch.fx` stores the constants of a trace in the traced module.
 FX_CONSTANT_PREFIX = "_tensor_constant"
-#: The Python module that defines the function behind `torch.nn.functional.max_pool2d`.
-BOOLEAN_DISPATCH_MODULE = "torch._jit_internal"
-
-#: Whether a hook is registered for all modules.
-has_global_module_hooks: Callable[[], Any] = nn.modules.module._has_any_global_hook
 
 
 def own_parameters(module: nn.Module) -> dict[str, nn.Parameter | None]:
@@ -351,6 +352,14 @@ def own_buffers(module: nn.Module) -> dict[str, Tensor | None]:
 def own_children(module: nn.Module) -> dict[str, nn.Module | None]:
     """Return the live table of a module's children, including repeated ones, which `named_children` leaves out."""
     return module._modules
+
+
+# -- hooks of modules --------------------------------------------------------------------------------------------------
+
+#: The attribute of a module that holds the hooks from `register_load_state_dict_pre_hook`.
+LOAD_PRE_HOOKS = "_load_state_dict_pre_hooks"
+#: Whether a hook is registered for all modules.
+has_global_module_hooks: Callable[[], Any] = nn.modules.module._has_any_global_hook
 
 
 def forward_pre_hooks(module: nn.Module) -> dict[int, Any]:
@@ -386,6 +395,14 @@ def remove_forward_pre_hook(module: nn.Module, hook: Callable[..., Any]) -> None
             module._forward_pre_hooks_with_kwargs.pop(number, None)
 
 
+# -- calls of modules --------------------------------------------------------------------------------------------------
+
+#: The attribute of a module that, unless it is None, is called in the place of `plain_call`.
+CALL_OVERRIDE = "_compiled_call_impl"
+#: The private methods through which torch's layers compute a call.
+PRIVATE_CALL_METHODS = ("_call_impl", "_conv_forward", "_check_input_dim")
+
+
 def plain_call(module: nn.Module) -> Callable[..., Any]:
     """Return the method that runs the hooks and ``forward`` of ``module``."""
     return module._call_impl
@@ -401,6 +418,16 @@ def hide_call_override_from_torchscript() -> None:
     ignored = torch.jit._recursive.ignored_attributes
     if CALL_OVERRIDE not in ignored:
         ignored.append(CALL_OVERRIDE)
+
+
+# -- torch's own layers ------------------------------------------------------------------------------------------------
+
+#: The base of all batch normalization layers, and the base that they share with instance normalization.
+BatchNormBase = _BatchNorm
+NormBase = _NormBase
+
+#: The Python module that defines the function behind `torch.nn.functional.max_pool2d`.
+BOOLEAN_DISPATCH_MODULE = "torch._jit_internal"
 
 
 def check_input_dim(norm: BatchNormBase, x: Tensor) -> None:
