@@ -5,7 +5,7 @@ from tests.waiting import perturb_order
 
 
 def stay_within(comm: Communicator, steps: int, bound: int) -> int:
-    """The largest lead over the slowest that this rank has seen when it was let go on."""
+    """Return this rank's largest lead over the slowest rank at the end of a wait."""
     board, lead = comm.board(), 0
     for clock in range(steps):
         lead = max(lead, clock - board.wait(clock - bound, "the bound"))

@@ -1,4 +1,4 @@
-"""What the tests of compression run on ranks."""
+"""The functions that the compression tests run on each rank."""
 
 import torch
 
@@ -14,7 +14,7 @@ def vector(numel: int, seed: int, dtype: torch.dtype = torch.float64, scale: flo
 
 
 def residuals(state: State, size: int) -> torch.Tensor:
-    """What a rank has not sent yet: of its own vector, and of the mean of its slice, which counts ``size`` times."""
+    """Sum a rank's residuals: that of its vector, and ``size`` times that of its slice's mean."""
     left = state.tensors["residual"].clone()
     if state.parts:
         own = state.parts[-1]
@@ -24,7 +24,7 @@ def residuals(state: State, size: int) -> torch.Tensor:
 
 
 def aggregates(comm: Communicator, text: str, shapes: list, steps: int, scale: float, dtype: str) -> dict:
-    """Some steps on gradients drawn by rank and step: what each came to, and what was sent for it."""
+    """Aggregate gradients seeded by rank and step; return each step's result and what was sent."""
     kind = getattr(torch, dtype)
     compressor, layout = compressor_from(text), Layout([tuple(s) for s in shapes], kind)
     state = compressor.start(layout, comm.rank, comm.size)

@@ -1,7 +1,7 @@
-"""A transport as somebody outside the package writes one: workers leave letters in each other's folders.
+"""An example of a custom transport: workers write messages as files into each other's folders.
 
-One file, reached as ``tests.communication.post:Post``. It has messages only: a collective is everybody's letter to
-everybody, and the pure functions of `exchange` on what has come.
+It is one file, reached as ``tests.communication.post:Post``. It has only messages: in a collective every rank sends to
+every rank, and applies the pure functions of `exchange` to what it has received.
 """
 
 import itertools
@@ -42,7 +42,7 @@ class PostCommunicator(Communicator):
     def __init__(self, folder: Path, group: str, names: Sequence[int], rank: int, *, timeout_s: float) -> None:
         super().__init__(rank, len(names), timeout_s=timeout_s)
         self._folder, self._group, self._names = folder, group, names
-        self._letters, self._rounds = itertools.count(), itertools.count()  # the second alike on all members
+        self._letters, self._rounds = itertools.count(), itertools.count()  # rounds agree on all members
 
     # -- messages ------------------------------------------------------------------------------------------------------
 
@@ -55,10 +55,10 @@ class PostCommunicator(Communicator):
         name = f"{about}-{self.rank}-{next(self._letters):09}"
         draft = self._box(to) / f".{name}"
         draft.write_bytes(x.view(torch.uint8).numpy().tobytes())
-        draft.rename(draft.with_name(name))  # whole or not there
+        draft.rename(draft.with_name(name))  # atomic
 
     def _fetch(self, like: Tensor, frm: int | None, about: object) -> int:
-        """The sender of the oldest letter, which fills ``like``."""
+        """Receive the oldest message into ``like``, and return its sender."""
         end = time.monotonic() + self.timeout_s
         while not (letters := sorted(self._box(self.rank).glob(f"{about}-{'*' if frm is None else frm}-*"))):
             if time.monotonic() > end:

@@ -1,4 +1,4 @@
-"""Compression: every scheme keeps the promises that its description makes, whatever it is given."""
+"""Every compressor keeps the guarantees that it declares, for any input."""
 
 import contextlib
 import functools
@@ -59,7 +59,7 @@ def test_every_scheme_has_a_row():
 
 
 @pytest.mark.parametrize("text", [*ROWS, *compressors])
-def test_a_description_reads_back(text):
+def test_compressor_text_round_trips(text):
     made = compressor_from(text)
     assert compressor_from(str(made)) == made
     assert made.paper.year
@@ -88,7 +88,7 @@ def test_sent_and_residuals_add_up_to_the_gradients(text, size):
         assert (total - sent - left).abs().max() <= allowed
 
 
-def test_what_strom_adaptive_clips_off_is_told():
+def test_strom_adaptive_records_the_clipped_residual():
     results = run("strom_adaptive(threshold=0.001, clip=1.0)", 2)
     total = sum(r["given"].sum(0) for r in results)
     missing = total - 2 * results[0]["means"].sum(0) - sum(r["left"] for r in results)
@@ -128,14 +128,14 @@ def test_the_other_transports_agree_to_rounding(text, on):
 
 @pytest.mark.parametrize("size", [2, 3])
 @pytest.mark.parametrize("text", [t for t in ROWS if compressor_from(t).lossless])
-def test_what_is_lossless_is_the_mean(text, size):
+def test_lossless_schemes_return_the_exact_mean(text, size):
     results = run(text, size)
     mean = sum(r["given"] for r in results) / size
     assert (results[0]["means"] - mean).abs().max() <= CLOSE
 
 
 @pytest.mark.parametrize("text", ROWS)
-def test_alone_nothing_is_sent_and_nothing_lost(text):
+def test_single_rank_sends_nothing_and_keeps_its_gradient(text):
     (result,) = run(text, 1)
     assert not any(sent_B for sent_B, _ in result["sent"])
     if not compressor_from(text).replaces_optimizer:
@@ -143,7 +143,7 @@ def test_alone_nothing_is_sent_and_nothing_lost(text):
 
 
 @pytest.mark.parametrize("text", ROWS)
-def test_float32_stays_float32_and_halves_are_worked_on_in_it(text):
+def test_float32_and_half_gradients_are_compressed_in_float32(text):
     for dtype in ("float32", "bfloat16"):
         results = run(text, 2, steps=2, dtype=dtype)
         assert all(torch.equal(r["means"], results[0]["means"]) for r in results)
@@ -188,7 +188,7 @@ def test_a_payload_is_as_long_as_declared_and_decoding_repeats(text, layout, see
 @pytest.mark.parametrize("text", [t for t in ONE_SHOT if compressor_from(t).contraction(100) > 0])
 @given(layout=layouts(), seed=st.integers(0, 999))
 @settings(max_examples=20, deadline=None)
-def test_a_contraction_leaves_no_more_than_it_says(text, layout, seed):
+def test_error_is_within_the_declared_contraction(text, layout, seed):
     compressor, x = compressor_from(text), value(layout, seed)
     state = compressor.start(layout, 0, 2)
     error = (compressor.decode(compressor.encode(x.clone(), state), state) - x).double().square().sum()
@@ -196,7 +196,7 @@ def test_a_contraction_leaves_no_more_than_it_says(text, layout, seed):
     assert error <= bound * (1 + 1e-5) + 1e-12 * x.double().square().sum()
 
 
-def test_random_k_leaves_one_minus_k_over_n_in_the_mean():
+def test_random_k_expected_error_is_one_minus_k_over_n():
     compressor = compressor_from("random_k(ratio=0.25)")
     state, x = compressor.start(Layout(((200,),)), 0, 2), vector(200, 1, torch.float32)
     left = []
@@ -217,7 +217,7 @@ UNBIASED = (
 
 
 @pytest.mark.parametrize("text", UNBIASED)
-def test_what_says_so_is_unbiased_and_varies_as_little_as_promised(text):
+def test_unbiased_schemes_have_no_bias_and_bounded_variance(text):
     compressor, draws, n = compressor_from(text), 400, 150
     assert compressor.unbiased
     layout = Layout(((n,),), torch.float64)
@@ -250,7 +250,7 @@ SPECIAL = {
 
 @pytest.mark.parametrize("values", SPECIAL.values(), ids=SPECIAL)
 @pytest.mark.parametrize("text", ONE_SHOT)
-def test_odd_gradients_are_compressed_to_finite_numbers(text, values):
+def test_extreme_gradients_decode_to_finite_values(text, values):
     compressor, x = compressor_from(text), torch.tensor(values)
     layout = Layout(((len(values),),))
     state = compressor.start(layout, 0, 2)
@@ -261,7 +261,7 @@ def test_odd_gradients_are_compressed_to_finite_numbers(text, values):
             assert not decoded.any()
 
 
-def test_an_empty_vector_is_nothing():
+def test_empty_vector_is_accepted():
     for text in ROWS:
         compressor = compressor_from(text)
         assert compressor.cost(Layout(((0, 3),)), 4).sent_B == 0
@@ -273,7 +273,7 @@ def test_an_empty_vector_is_nothing():
 @pytest.mark.parametrize("text", ONE_SHOT)
 @given(data=st.data())
 @settings(max_examples=30, deadline=None)
-def test_a_damaged_payload_is_refused_or_read_within_its_vector(text, data):
+def test_damaged_payload_is_rejected_or_decoded_within_bounds(text, data):
     compressor = compressor_from(text)
     layout = Layout(((9, 5), (7,)))
     state = compressor.start(layout, 0, 2)
@@ -295,7 +295,7 @@ def test_a_damaged_payload_is_refused_or_read_within_its_vector(text, data):
 
 
 @pytest.mark.parametrize("text", ONE_SHOT)
-def test_a_payload_of_another_vector_is_refused(text):
+def test_payload_of_another_layout_is_rejected(text):
     compressor = compressor_from(text)
     layout, other = Layout(((9, 5),)), Layout(((1, 1),))
     # As long as the first vector's, which has most of its values.
@@ -315,16 +315,16 @@ OUT_OF_RANGE = {
     "strom_adaptive(least=0.1, most=0.01)": "least must not be above most",
     "strom_adaptive(adapt=1.0)": "below 1",
     "strom_adaptive(clip=0.5)": "at least 1",
-    "strom_adaptive(shake=-1)": "whole number",
+    "strom_adaptive(shake=-1)": "an integer",
     "strom_adaptive(feedback=False)": "residual",
     "top_k(ratio=0)": "above 0 and at most 1",
     "top_k(ratio=1.5)": "above 0 and at most 1",
     "top_k(ratio=True)": "above 0 and at most 1",
     "top_k(feedback=1)": "True or False",
     "random_k(ratio=nan)": "above 0 and at most 1",
-    "random_k(seed=-1)": "whole number",
+    "random_k(seed=-1)": "an integer",
     "dgc(momentum=1.0)": "below 1",
-    "dgc(warmup=1.5)": "whole number",
+    "dgc(warmup=1.5)": "an integer",
     "dgc(clip=0)": "norm above 0",
     "dgc(feedback=False)": "always uses feedback",
     "terngrad(clip=-1)": "standard deviations",
@@ -345,18 +345,18 @@ OUT_OF_RANGE = {
 
 
 @pytest.mark.parametrize(("text", "said"), OUT_OF_RANGE.items())
-def test_options_out_of_range_are_refused_with_the_rule(text, said):
+def test_options_out_of_range_are_rejected_with_the_rule(text, said):
     with pytest.raises(BadInput, match=said):
         compressor_from(text)
 
 
 @pytest.mark.parametrize(("text", "near"), [("top_q", "top_k"), ("top_k(ration=0.1)", "ratio"), ("bfloat", "bfloat16")])
-def test_a_wrong_word_is_answered_with_the_nearest_right_one(text, near):
+def test_misspelled_name_suggests_the_closest_match(text, near):
     with pytest.raises(UnknownName, match=f"Did you mean '{near}'"):
         compressor_from(text)
 
 
-def test_what_is_no_compressor_is_refused():
+def test_non_compressor_is_rejected():
     with pytest.raises(BadInput, match="it must be text"):
         compressor_from(3)
     with pytest.raises(BadInput, match="a subclass"):
@@ -374,7 +374,7 @@ def test_indices_of_31_bits_are_guarded(text):
 
 @pytest.mark.parametrize("text", ONE_SHOT)
 @pytest.mark.parametrize("size", [2, 3, 8, 64])
-def test_nothing_one_shot_sends_more_than_a_dense_exchange(text, size):
+def test_one_shot_schemes_never_send_more_than_a_dense_exchange(text, size):
     layout = Layout(((100, 100), (100,)))
     assert compressor_from(text).cost(layout, size).sent_B <= compressor_from("none").cost(layout, size).sent_B
 
@@ -385,7 +385,7 @@ def test_entries_of_8_bytes_are_gathered_up_to_a_density_of_one_over_p():
     assert routes == ["gather", "gather", "dense"]
 
 
-def test_stroms_entries_of_4_bytes_up_to_two_over_p():
+def test_strom_entries_are_gathered_up_to_a_density_of_two_over_p():
     """Four workers, 320 values: 160 entries are the crossover."""
     n = 320
     for scale, beats in ((0.5, True), (5.0, False)):
@@ -421,16 +421,16 @@ def test_a_sum_of_ternary_numbers_fits_its_bits(workers):
 
 
 @given(st.lists(st.integers(-5, 5), min_size=1, max_size=60), st.data())
-def test_the_largest_are_as_large_as_sorting_says(values, data):
+def test_top_k_selection_matches_sorting(values, data):
     x, k = np.array(values, np.float32), data.draw(st.integers(1, len(values)))
-    found = largest(x, k)
-    assert sorted(set(found.tolist())) == found.tolist()
-    assert sorted(np.abs(x[found])) == sorted(np.abs(x))[len(values) - k :]
+    result = largest(x, k)
+    assert sorted(set(result.tolist())) == result.tolist()
+    assert sorted(np.abs(x[result])) == sorted(np.abs(x))[len(values) - k :]
 
 
 @pytest.mark.parametrize("k", [1, 7, 500, 5000])
 @pytest.mark.parametrize("kind", ["normal", "sorted", "mostly zero", "periodic"])
-def test_a_wrong_guess_of_the_sample_is_made_good(k, kind):
+def test_top_k_selection_is_exact_with_a_misleading_sample(k, kind):
     x = vector(50_000, 1, torch.float32).numpy()
     if kind == "sorted":
         x = np.sort(x)
@@ -487,7 +487,7 @@ def test_strom_adaptives_threshold_follows_the_density():
 
 @given(layouts(), st.integers(0, 99))
 @settings(deadline=None)
-def test_one_bits_levels_are_the_means_of_a_columns_positive_and_negative_values(layout, seed):
+def test_one_bit_levels_are_the_positive_and_negative_means_per_column(layout, seed):
     x = value(layout, seed).numpy()
     above, below = levels(x, x >= 0, layout.columns)
     for column, up, down in zip(np.split(x, layout.columns[1:]), above, below, strict=True):
@@ -505,7 +505,7 @@ def test_a_column_is_the_weights_into_one_unit():
     assert part.tensors.tolist() == [0, 6, 11]
 
 
-def test_the_majority_decides():
+def test_sign_sgd_returns_the_majority_vote():
     results = run("sign_sgd", 3, steps=3)  # slices have owners that count
     votes = sum(r["given"].sign() for r in results)
     assert torch.equal(results[0]["means"], votes.sign())
@@ -515,7 +515,7 @@ def test_the_majority_decides():
     assert (votes == 0).any()
 
 
-def test_zeros_vote_up_and_down_in_turn():
+def test_sign_sgd_alternates_the_vote_of_zeros():
     compressor, layout = compressor_from("sign_sgd"), Layout(((10,),))
     states = [compressor.start(layout, rank, 2) for rank in (0, 1)]
     votes = [[compressor.decode(compressor.encode(torch.zeros(10), s), s) for s in states] for _ in range(2)]
@@ -537,7 +537,7 @@ def test_ternary_numbers_are_zero_or_the_scale(layout, seed):
         assert all(v == 0 or v == pytest.approx(scale, rel=1e-4) for v in np.abs(decoded_tensor))
 
 
-def test_flexpoint_rounds_by_half_a_step_and_foresees_its_exponents():
+def test_flexpoint_rounds_to_half_a_step_and_predicts_its_exponents():
     compressor, layout = compressor_from("flexpoint"), Layout(((400,), (200,)), torch.float64)
     state = compressor.start(layout, 0, 2)
     for step in range(40):
@@ -554,7 +554,7 @@ def test_flexpoint_rounds_by_half_a_step_and_foresees_its_exponents():
     assert torch.equal(compressor.decode(compressor.encode(grid, state), state), grid)
 
 
-def test_flexpoint_cuts_what_overflows_and_has_room_at_the_next_write():
+def test_flexpoint_clips_overflows_and_adapts_for_the_next_write():
     compressor, layout = compressor_from("flexpoint"), Layout(((4,),), torch.float64)
     state, x = compressor.start(layout, 0, 2), torch.tensor([1.0, -0.5, 0.25, 0.0], dtype=torch.float64)
     for _ in range(5):
@@ -568,7 +568,7 @@ def test_flexpoint_cuts_what_overflows_and_has_room_at_the_next_write():
     assert writes <= 3
 
 
-def test_powersgd_is_its_naive_form_and_exact_where_it_has_the_ranks():
+def test_powersgd_matches_a_reference_and_is_exact_at_sufficient_rank():
     results = run("powersgd(rank=2)", 3)
     compressor, layout = compressor_from("powersgd(rank=2)"), Layout(SHAPES, torch.float64)
     low, whole = compressor.matrices(layout)
@@ -609,7 +609,7 @@ def test_dgc_sends_less_and_less_during_its_warm_up():
 @pytest.mark.parametrize(
     "of", ["strom(threshold=2.0)", "top_k(ratio=0.01)", "one_bit", "two_bit(threshold=2.0)", "none"]
 )
-def test_entropy_gives_back_bit_for_bit_and_pays_where_something_repeats(of):
+def test_entropy_coding_is_lossless_and_shrinks_redundant_payloads(of):
     inner, outer = compressor_from(of), compressor_from(f"entropy(of={of!r})")
     layout = Layout(((100, 200),))
     state, x = inner.start(layout, 0, 2), vector(20_000, 1, torch.float32)
@@ -626,7 +626,7 @@ WHOLE = st.lists(st.integers(0, 2**34), max_size=50).map(lambda v: np.array(v, n
 
 
 @given(WHOLE)
-def test_elias_gamma_reads_back_and_is_as_long_as_elias_says(values):
+def test_elias_gamma_round_trips_with_the_theoretical_length(values):
     coded = bits.gamma(values + 1)
     assert np.array_equal(bits.from_gamma(coded, values.size), values + 1)
     said = sum(2 * (int(v) + 1).bit_length() - 1 for v in values)
@@ -634,12 +634,12 @@ def test_elias_gamma_reads_back_and_is_as_long_as_elias_says(values):
 
 
 @given(st.lists(st.integers(0, 5000), max_size=50).map(lambda v: np.array(v, np.int64)), st.integers(0, 12))
-def test_rices_code_reads_back(values, r):
+def test_rice_code_round_trips(values, r):
     assert np.array_equal(bits.from_rice(bits.rice(values, r), values.size, r), values)
 
 
 @given(st.integers(1, 8), st.data())
-def test_bit_planes_read_back(width, data):
+def test_bit_planes_round_trip(width, data):
     values = np.array(data.draw(st.lists(st.integers(0, 2**width - 1), max_size=40)), np.uint8)
     coded = bits.planes(values, width)
     assert coded.size == bits.planes_B(values.size, width)
@@ -666,7 +666,7 @@ def test_random_numbers_differ_by_rank_step_and_vector_and_repeat_with_the_run()
     assert [bytes(compressor.encode(x, again).numpy()) for _ in range(2)] == [drawn[1, 1, 0], drawn[1, 1, 1]]
 
 
-def test_long_vectors_are_gone_through_in_chunks_without_a_seam():
+def test_chunked_encoding_is_correct_across_chunk_boundaries():
     n = 2 * bits.CHUNK + 1001
     layout, x = Layout(((n,),)), vector(n, 1, torch.float32)
 
@@ -682,9 +682,9 @@ def test_long_vectors_are_gone_through_in_chunks_without_a_seam():
         norms = np.sqrt(np.add.reduceat(values.astype(np.float64) ** 2, np.arange(0, n, bucket)))
         step = np.repeat(norms / 7, bucket)[:n]
         for coding in ("fixed", "elias"):
-            found = decoded(f"qsgd(bucket={bucket}, coding={coding!r})")
-            assert (np.abs(found - values) <= step * (1 + 1e-5)).all()
-            assert np.abs(found / step - np.rint(found / step)).max() < 1e-3
+            result = decoded(f"qsgd(bucket={bucket}, coding={coding!r})")
+            assert (np.abs(result - values) <= step * (1 + 1e-5)).all()
+            assert np.abs(result / step - np.rint(result / step)).max() < 1e-3
     ternary = decoded("terngrad(clip=0.0)")
     assert set(np.unique(ternary * np.sign(values))) == {0, np.abs(values).max()}
     assert [p.stop for p in bits.chunks(n, 512)][-1] == n

@@ -1,4 +1,4 @@
-"""What is gloo's own, beside the contract: where it listens, how weights travel, what a lost or stuck peer becomes.
+"""Behavior specific to gloo: where it listens, how weights are sent, and the errors for dead or late peers.
 
 Each test starts its ranks as plain processes that run a function of this file.
 """
@@ -44,17 +44,17 @@ def run(fn, size: int, path: Path, *, dies: int | None = None) -> None:
             p.kill()
             p.join()
     for r, p in enumerate(ranks):
-        said = (path / f"said-{r}").read_text()
-        assert p.exitcode == (-signal.SIGKILL if r == dies else 0), f"rank {r}: {said}"
-        assert r == dies or said == "", f"rank {r}: {said}"
+        output = (path / f"output-{r}").read_text()
+        assert p.exitcode == (-signal.SIGKILL if r == dies else 0), f"rank {r}: {output}"
+        assert r == dies or output == "", f"rank {r}: {output}"
 
 
 def as_rank(fn, path: Path, rank: int, size: int) -> None:
-    """What is written, by gloo itself too, goes to a file."""
+    """Run ``fn`` with its output, including gloo's own, redirected to a file."""
     torch.set_num_threads(1)
-    with open(path / f"said-{rank}", "w") as said:
-        os.dup2(said.fileno(), 1)
-        os.dup2(said.fileno(), 2)
+    with open(path / f"output-{rank}", "w") as output:
+        os.dup2(output.fileno(), 1)
+        os.dup2(output.fileno(), 2)
     fn(str(path / "meet"), rank, size)
     gc.collect()  # such a process ends without clearing up as an interpreter does
 
@@ -70,9 +70,9 @@ def listen(path: str, rank: int, size: int) -> None:
     comm = GlooCommunicator.join_file(path, rank, size, timeout_s=10)
     half = comm.split(rank // 2)
     comm.barrier()
-    found = listeners()
-    assert found
-    assert all(address.startswith("loopback") for address in found), found
+    addresses = listeners()
+    assert addresses
+    assert all(address.startswith("loopback") for address in addresses), addresses
     assert not dist.is_initialized()
     half.barrier()
     comm.barrier()
@@ -115,7 +115,7 @@ def join_user(path: str, rank: int, size: int) -> None:
 
 
 @pytest.mark.slow
-def test_a_default_group_of_the_users_is_joined_and_left_as_it_was(tmp_path):
+def test_users_default_group_is_joined_and_left_intact(tmp_path):
     run(join_user, 2, tmp_path)
 
 
@@ -138,7 +138,7 @@ def test_it_joins_torchrun(tmp_path):
     assert done.returncode == 0, done.stderr
 
 
-def test_without_a_launcher_it_says_which_variables_are_missing(monkeypatch):
+def test_error_without_a_launcher_names_the_missing_variables(monkeypatch):
     for name in ("RANK", "WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT"):
         monkeypatch.delenv(name, raising=False)
     with pytest.raises(BadInput, match=r"RANK, WORLD_SIZE, MASTER_ADDR, MASTER_PORT are not set.*torchrun"):
@@ -146,7 +146,7 @@ def test_without_a_launcher_it_says_which_variables_are_missing(monkeypatch):
 
 
 @pytest.mark.skipif(torch.cuda.is_available(), reason="has CUDA")
-def test_nccl_without_cuda_is_refused(tmp_path):
+def test_nccl_without_cuda_is_rejected(tmp_path):
     with pytest.raises(BadInput, match="Else use gloo"):
         NcclCommunicator.join_file(tmp_path / "meet", 0, 1)
 
@@ -155,7 +155,7 @@ def test_nccl_without_cuda_is_refused(tmp_path):
 
 
 class Recorder:
-    """A backend that notes what is called."""
+    """A backend wrapper that records the calls."""
 
     def __init__(self, backend) -> None:
         self.backend, self.calls = backend, []
@@ -165,7 +165,7 @@ class Recorder:
         return getattr(self.backend, name)
 
 
-def weigh(path: str, rank: int, size: int) -> None:
+def check_weighted_means(path: str, rank: int, size: int) -> None:
     comm = GlooCommunicator.join_file(path, rank, size, timeout_s=10)
     recorder = comm._backends[0] = Recorder(comm._backends[0])
 
@@ -198,14 +198,14 @@ def weigh(path: str, rank: int, size: int) -> None:
 
 
 @pytest.mark.slow
-def test_weights_ride_in_the_same_collective(tmp_path):
-    run(weigh, 3, tmp_path)
+def test_weights_are_sent_in_the_same_collective(tmp_path):
+    run(check_weighted_means, 3, tmp_path)
 
 
 # -- peers that are gone, late or failing ------------------------------------------------------------------------------
 
 
-def lose(path: str, rank: int, size: int) -> None:
+def kill_one_rank(path: str, rank: int, size: int) -> None:
     comm = GlooCommunicator.join_file(path, rank, size, timeout_s=UNREACHABLE_TIMEOUT_S)
     comm.step = 7
     half = comm.split(rank % 2)  # ranks 0 and 2; rank 1 alone
@@ -230,10 +230,10 @@ def lose(path: str, rank: int, size: int) -> None:
 
 
 def test_a_killed_peer_is_noticed_at_once(tmp_path):
-    run(lose, 3, tmp_path, dies=2)
+    run(kill_one_rank, 3, tmp_path, dies=2)
 
 
-def be_late(path: str, rank: int, size: int) -> None:
+def time_out_on_late_rank(path: str, rank: int, size: int) -> None:
     comm = GlooCommunicator.join_file(path, rank, size, timeout_s=UNREACHABLE_TIMEOUT_S)
     closed = Path(path).with_name("closed")
     comm.step = 3
@@ -257,10 +257,10 @@ def be_late(path: str, rank: int, size: int) -> None:
 
 
 def test_a_late_peer_is_named_at_the_deadline(tmp_path):
-    run(be_late, 2, tmp_path)
+    run(time_out_on_late_rank, 2, tmp_path)
 
 
-def hang_up(path: str, rank: int, size: int) -> None:
+def fail_and_stay_alive(path: str, rank: int, size: int) -> None:
     comm = GlooCommunicator.join_file(path, rank, size, timeout_s=UNREACHABLE_TIMEOUT_S)
     folder = Path(path).parent
     comm.barrier()
@@ -275,20 +275,20 @@ def hang_up(path: str, rank: int, size: int) -> None:
 
 @pytest.mark.slow
 def test_a_failing_peer_is_noticed_before_it_ends(tmp_path):
-    run(hang_up, 3, tmp_path)
+    run(fail_and_stay_alive, 3, tmp_path)
 
 
-def test_whoever_does_not_come_is_named(tmp_path):
+def test_join_timeout_names_the_missing_ranks(tmp_path):
     with pytest.raises(DeadlineExceeded, match=r"rank 0 waited [\d.]+ s in join for ranks 1, 2;"):
         GlooCommunicator.join_file(tmp_path / "meet", 0, 3, timeout_s=0.5)
 
 
-def test_a_meeting_in_a_folder_that_there_is_not_is_refused_at_once(tmp_path):
+def test_rendezvous_in_a_missing_folder_is_rejected(tmp_path):
     with pytest.raises(BadInput, match=r"rank 1 .*absent/meet, because its folder does not exist"):
         GlooCommunicator.join_file(tmp_path / "absent" / "meet", 1, 2, timeout_s=0.5)
 
 
-def test_what_a_launcher_says_is_heard_by_those_of_its_meeting_alone(tmp_path):
+def test_failure_notices_are_private_to_their_rendezvous(tmp_path):
     first, second = Notices(tmp_path / "first"), Notices(tmp_path / "second")
     first.post("gone", 3)
     assert Notices(tmp_path / "first").wait_for(3)
@@ -297,7 +297,7 @@ def test_what_a_launcher_says_is_heard_by_those_of_its_meeting_alone(tmp_path):
     assert not first.gone(1)
 
 
-def swallows_what_ended_the_group(comm):
+def catch_peer_failure(comm):
     if comm.rank == 0:
         comm.fail()
         return True
@@ -306,12 +306,12 @@ def swallows_what_ended_the_group(comm):
     return comm.usable
 
 
-def test_a_standing_team_whose_group_has_ended_stands_no_longer():
-    assert testing.run_ranks(swallows_what_ended_the_group, 2, on="gloo") == [True, False]
-    assert testing.run_ranks(summed, 2, on="gloo") == [2.0, 2.0]
+def test_cached_worker_group_is_replaced_after_a_failure():
+    assert testing.run_ranks(catch_peer_failure, 2, on="gloo") == [True, False]
+    assert testing.run_ranks(all_reduce_ones, 2, on="gloo") == [2.0, 2.0]
 
 
-def summed(comm):
+def all_reduce_ones(comm):
     x = torch.ones(1)
     comm.all_reduce(x, weight=None).wait()
     return float(x)

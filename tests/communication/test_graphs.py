@@ -1,4 +1,4 @@
-"""Graphs: what mathematics promises of their mixing matrices, against numpy and closed forms."""
+"""The mixing matrices of gossip graphs, checked against NumPy and closed forms."""
 
 import math
 
@@ -46,7 +46,7 @@ def test_columns_add_up_to_1_so_that_the_sum_is_conserved(name, size, seed):
 @pytest.mark.parametrize("name", DOUBLY)
 @FEW_EACH
 @given(size=sizes, seed=st.integers(0, 99))
-def test_rows_add_up_to_1_so_that_what_is_equal_stays_so(name, size, seed):
+def test_rows_add_up_to_1_so_that_consensus_is_preserved(name, size, seed):
     if not exists(name, size):
         return
     for mixing in build(name, size, None, seed):
@@ -54,7 +54,7 @@ def test_rows_add_up_to_1_so_that_what_is_equal_stays_so(name, size, seed):
 
 
 @pytest.mark.parametrize("name", ONE_WAY)
-def test_one_way_graphs_have_rows_that_do_not(name):
+def test_rows_of_directed_graphs_need_not_add_up_to_1(name):
     assert (build(name, 9)[0].matrix().sum(1) - ones(9)).abs().max() > 0.1
 
 
@@ -74,7 +74,7 @@ def test_metropolis_weights_of_a_path_are_those_of_the_paper():
     torch.testing.assert_close(w, torch.tensor([[2, 1, 0], [1, 1, 1], [0, 1, 2]], dtype=torch.float64))
 
 
-def test_metropolis_weights_of_edges_that_lead_one_way_are_refused():
+def test_metropolis_weights_reject_directed_edges():
     with pytest.raises(ValueError, match="rank 0"):
         metropolis([{1}, set()])
 
@@ -114,7 +114,7 @@ def test_a_random_regular_graph_is_simple_connected_and_of_its_degree(size, degr
 
 
 @pytest.mark.parametrize("name", ["random_regular", "random_directed", "matching"])
-def test_a_seed_draws_one_graph_and_another_seed_another(name):
+def test_seed_determines_the_random_graph(name):
     drawn = [build(name, 16, None, seed) for seed in range(4)]
     assert all(a != b for i, a in enumerate(drawn) for b in drawn[:i])
     graphs.build.cache_clear()
@@ -123,7 +123,7 @@ def test_a_seed_draws_one_graph_and_another_seed_another(name):
 
 @pytest.mark.parametrize("size", range(2, 18, 2))
 @pytest.mark.parametrize("seed", [0, 7])
-def test_in_a_period_of_matchings_every_two_ranks_meet_exactly_once(size, seed):
+def test_matching_pairs_every_two_ranks_once_per_period(size, seed):
     met = []
     for mixing in build("matching", size, None, seed):
         pairs = {(p, *mixing.receivers(p)) for p in range(size)}
@@ -132,7 +132,7 @@ def test_in_a_period_of_matchings_every_two_ranks_meet_exactly_once(size, seed):
     assert sorted(met) == [(p, q) for p in range(size) for q in range(p + 1, size)]
 
 
-def test_graphs_look_as_they_are_drawn():
+def test_small_graphs_have_the_expected_edges():
     assert [build("ring", 5)[0].receivers(p) for p in (0, 2)] == [(1, 4), (1, 3)]
     assert build("torus", 12)[0].receivers(5) == (1, 4, 6, 9)  # 3 × 4
     assert build("exponential", 6)[0].receivers(3) == (1, 4, 5)
@@ -199,11 +199,11 @@ def test_one_peer_reaches_the_exact_mean_in_log2_p_rounds(size):
 
 
 @pytest.mark.parametrize("size", [3, 5, 6, 7])
-def test_one_peer_over_other_numbers_of_ranks_tends_to_the_mean_but_does_not_reach_it(size):
+def test_one_peer_only_approaches_the_mean_unless_p_is_a_power_of_two(size):
     assert 0.2 < spectral_gap(build("one_peer", size)) < 1 - 1e-6
 
 
-def test_two_pairs_that_never_hear_of_each_other_have_no_gap_and_are_not_connected():
+def test_two_isolated_pairs_have_no_gap_and_are_not_connected():
     apart = (metropolis([{1}, {0}, {3}, {2}]),)
     assert spectral_gap(apart) == pytest.approx(0, abs=1e-12)
     assert reach(apart) is None
@@ -223,14 +223,14 @@ def test_two_pairs_that_never_hear_of_each_other_have_no_gap_and_are_not_connect
         ("ring", 1, 0),
     ],
 )
-def test_news_have_reached_all_after_as_many_exchanges_as_the_graph_is_wide(name, size, expected):
+def test_data_reaches_all_ranks_within_the_diameter(name, size, expected):
     assert reach(build(name, size)) == expected
 
 
 @pytest.mark.parametrize("name", GRAPHS)
 @FEW_EACH
 @given(size=st.integers(2, 12), seed=st.integers(0, 9))
-def test_the_product_of_that_many_rounds_is_positive_from_wherever_it_starts(name, size, seed):
+def test_product_of_diameter_many_rounds_is_positive_from_any_start(name, size, seed):
     if not exists(name, size):
         return
     graph = build(name, size, None, seed)
@@ -259,7 +259,7 @@ def test_the_product_of_that_many_rounds_is_positive_from_wherever_it_starts(nam
         ("matching", 5, None, "pairs"),
     ],
 )
-def test_a_graph_that_cannot_be_is_refused_with_the_rule_and_what_would_work(name, size, degree, rule):
+def test_impossible_graph_is_rejected_with_the_rule_and_a_fix(name, size, degree, rule):
     why, cure = objection(name, size, degree)
     assert rule in why
     assert cure.startswith("Use ")
@@ -270,7 +270,7 @@ def test_a_graph_that_cannot_be_is_refused_with_the_rule_and_what_would_work(nam
 @pytest.mark.parametrize("name", graphs.OF_A_DEGREE)
 @FEW_EACH
 @given(size=st.integers(2, 17))
-def test_the_default_degree_is_one_that_there_is(name, size):
+def test_default_degree_is_always_feasible(name, size):
     assert exists(name, size, graphs.default_degree(name, size))
 
 

@@ -1,4 +1,4 @@
-"""What is particular to the transports whose ranks are threads: virtual time, deadlocks, aborts, random numbers."""
+"""Behavior specific to the in-process transports: virtual time, deadlocks, aborts and random numbers."""
 
 import math
 import threading
@@ -22,7 +22,7 @@ def one_second_each(operation):
 # -- virtual time ------------------------------------------------------------------------------------------------------
 
 
-def test_the_price_is_charged_after_the_last_arrival():
+def test_cost_is_charged_after_the_last_arrival():
     def rank(comm):
         comm.elapse(float(comm.rank))
         comm.all_reduce(torch.ones(3))
@@ -31,7 +31,7 @@ def test_the_price_is_charged_after_the_last_arrival():
     assert SimulatedWorld(3, one_second_each).run(rank) == [(3.0, 2.0, 1.0), (3.0, 1.0, 1.0), (3.0, 0.0, 1.0)]
 
 
-def test_operations_are_priced_by_their_record():
+def test_cost_function_receives_a_record_of_each_operation():
     seen = []
 
     def rank(comm):
@@ -57,7 +57,7 @@ def test_operations_are_priced_by_their_record():
     }
 
 
-def test_a_message_occupies_its_sender_and_arrives_after_its_price():
+def test_message_occupies_its_sender_and_arrives_after_its_cost():
     def rank(comm):
         if comm.rank == 0:
             comm.send(torch.zeros(1), 1)
@@ -211,7 +211,7 @@ def test_the_callers_random_stream_survives_a_failure():
 # -- deadlocks and mismatches ------------------------------------------------------------------------------------------
 
 
-def test_a_deadlock_is_found_at_once_and_names_who_waits_in_what():
+def test_deadlock_error_names_each_rank_and_its_operation():
     def rank(comm):
         if comm.rank == 0:
             comm.all_reduce(torch.ones(3))
@@ -320,7 +320,7 @@ def test_a_failing_rank_is_named_and_the_others_are_unwound(world):
 
 
 @both_worlds
-def test_cleaning_up_while_being_unwound_may_communicate_in_vain(world):
+def test_communication_during_cleanup_does_not_hide_the_first_error(world):
     def rank(comm):
         if comm.rank == 0:
             raise ValueError("first")
@@ -334,7 +334,7 @@ def test_cleaning_up_while_being_unwound_may_communicate_in_vain(world):
 
 
 @both_worlds
-def test_what_the_last_to_come_runs_into_is_everybodys(world):
+def test_error_in_a_collective_is_raised_on_all_ranks(world):
     def rank(comm):
         try:
             comm.all_reduce(torch.ones(3), weight=math.inf if comm.rank == 1 else 1.0)
@@ -348,14 +348,14 @@ def test_what_the_last_to_come_runs_into_is_everybodys(world):
 
 
 @both_worlds
-def test_a_world_that_ended_well_runs_again(world):
+def test_world_can_run_again_after_success(world):
     again = world(3)
     for _ in range(2):
         assert again.run(lambda comm, y: comm.rank + y, 10) == [10, 11, 12]
 
 
 @both_worlds
-def test_fail_tells_the_peers(world):
+def test_fail_notifies_the_peers(world):
     def rank(comm):
         if comm.rank == 1:
             comm.fail()
@@ -366,7 +366,7 @@ def test_fail_tells_the_peers(world):
         world(2).run(rank)
 
 
-def test_abort_reaches_threads_of_ones_own():
+def test_abort_reaches_threads_started_by_the_caller():
     world = ThreadsWorld(2, timeout_s=UNREACHABLE_TIMEOUT_S)
     raised = []
 
@@ -383,7 +383,7 @@ def test_abort_reaches_threads_of_ones_own():
     assert raised[0].__notes__ == ["its disk is full"]
 
 
-def test_a_wait_has_a_deadline_that_names_everything():
+def test_timeout_names_the_operation_step_and_missing_ranks():
     world = ThreadsWorld(4, timeout_s=HANG_GUARD_S)
 
     def rank(comm):
@@ -466,7 +466,7 @@ def test_a_message_is_a_copy_made_when_it_is_sent():
 
 
 def test_collectives_may_run_inside_backward():
-    """CPU backward runs in the rank's own thread; each rank's hook meets the others'."""
+    """CPU backward runs in the rank's own thread; so the ranks' hooks can synchronize."""
 
     def rank(comm):
         w = torch.full((3,), 1.0, requires_grad=True)
@@ -478,7 +478,7 @@ def test_collectives_may_run_inside_backward():
         assert world.run(rank) == [[1.5] * 3] * 4
 
 
-def test_a_rank_alone_says_what_it_waits_for_in_vain():
+def test_single_rank_reports_a_receive_that_cannot_complete():
     comm = SingleCommunicator()
     comm.send(torch.ones(2), 0, tag=1)
     with pytest.raises(Deadlock, match=r"rank 0 waits in recv\(from anyone, tag 2\)"):

@@ -43,7 +43,7 @@ def test_no_count_is_lost_under_a_lock(on, size):
 
 
 def keep_order(comm: Communicator, rounds: int) -> list[int]:
-    """Ranks write their names in turn: r waits until the one before it has written."""
+    """Write the ranks round-robin: each waits until the previous one has written."""
     board = comm.board()
     written = comm.allocate(rounds * comm.size, torch.int64, common=True)
     comm.barrier()
@@ -60,17 +60,17 @@ def keep_order(comm: Communicator, rounds: int) -> list[int]:
 
 @pytest.mark.parametrize("on", ["threads", "shared", "simulated"])
 @pytest.mark.parametrize("size", [2, 3, 8])
-def test_who_waits_for_the_rank_before_him_comes_after_it(on, size):
+def test_waiting_for_the_previous_rank_orders_the_writes(on, size):
     assert run_ranks(keep_order, size, on=on, args=(20,))[0] == list(range(size)) * 20
 
 
 @pytest.mark.parametrize("on", ["threads", "shared", "simulated"])
 @pytest.mark.parametrize("bound", [0, 1, 3])
-def test_nobody_is_let_go_further_ahead_than_the_bound(on, bound):
+def test_no_rank_leads_by_more_than_the_bound(on, bound):
     assert max(run_ranks(stay_within, 3, on=on, args=(60, bound))) <= bound
 
 
-def hold_for_ever(comm: Communicator, what: str, folder: str) -> str:
+def time_out_on_lock_or_board(comm: Communicator, what: str, folder: str) -> str:
     comm.step = 7
     held = Path(folder, "held")
     expired = Path(folder, "expired")
@@ -103,27 +103,29 @@ def hold_for_ever(comm: Communicator, what: str, folder: str) -> str:
 
 @pytest.mark.parametrize("on", ["threads", "shared"])
 @pytest.mark.parametrize("what", ["lock", "board"])
-def test_a_wait_for_a_lock_or_a_counter_ends_at_its_deadline_and_names_who_is_waited_for(on, what, tmp_path):
-    said = run_ranks(hold_for_ever, 2, on=on, args=(what, str(tmp_path)))[1]
-    assert "rank 1 waited" in said
-    assert "rank 0" in said
-    assert "at step 7" in said
+def test_lock_or_board_timeout_names_the_awaited_rank(on, what, tmp_path):
+    message = run_ranks(time_out_on_lock_or_board, 2, on=on, args=(what, str(tmp_path)))[1]
+    assert "rank 1 waited" in message
+    assert "rank 0" in message
+    assert "at step 7" in message
 
 
-def no_locks(comm: Communicator) -> list[str]:
-    said = []
+def request_locks_and_board(comm: Communicator) -> list[str]:
+    messages = []
     for ask in (lambda: comm.locks(1), comm.board):
         with pytest.raises(BadInput) as e:
             ask()
-        said.append(str(e.value))
-    return said
+        messages.append(str(e.value))
+    return messages
 
 
-def test_without_common_memory_there_is_nothing_to_lock():
-    assert all("no memory that its workers share" in said for said in run_ranks(no_locks, 2, on="gloo")[0])
+def test_locks_and_boards_need_shared_memory():
+    assert all(
+        "no memory that its workers share" in message for message in run_ranks(request_locks_and_board, 2, on="gloo")[0]
+    )
 
 
-def test_a_lock_whose_holder_was_killed_goes_to_the_next_who_is_told_whose_it_was():
+def test_lock_of_a_killed_holder_is_recovered_and_names_it():
     segment = Segment.create()
     try:
         region = segment.map(segment.reserve(mutex.LINE_B), mutex.LINE_B)
@@ -146,7 +148,7 @@ def test_a_lock_whose_holder_was_killed_goes_to_the_next_who_is_told_whose_it_wa
         segment.close()
 
 
-def pulled(comm: Communicator) -> list[int]:
+def count_server_accesses(comm: Communicator) -> list[int]:
     x = torch.zeros(100)
     sent_B, messages = comm.counters.sent_B(), comm.counters.messages()
     comm.access("pull", x)
@@ -155,6 +157,6 @@ def pulled(comm: Communicator) -> list[int]:
 
 
 @pytest.mark.parametrize("on", ["threads", "shared", "simulated"])
-def test_what_stands_for_a_server_counts_as_messages_with_one(on):
-    assert run_ranks(pulled, 2, on=on) == [[440, 2]] * 2
-    assert run_ranks(pulled, 1, on="single") == [[0, 0]]
+def test_in_memory_server_accesses_count_as_messages(on):
+    assert run_ranks(count_server_accesses, 2, on=on) == [[440, 2]] * 2
+    assert run_ranks(count_server_accesses, 1, on="single") == [[0, 0]]

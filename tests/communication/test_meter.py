@@ -1,4 +1,4 @@
-"""What compressing costs and keeps is told as it is defined, and looked at now and then."""
+"""The compression meter reports ratio, error and kept mass as defined, sampling some exchanges."""
 
 import pytest
 import torch
@@ -13,8 +13,8 @@ from tests.communication.compressing import vector
 N = 400
 
 
-def exchanges(comm: Communicator, text: str, steps: int) -> dict:
-    """Some exchanges; what the meter says, and what it should say of the one exchange that is looked at."""
+def run_exchanges(comm: Communicator, text: str, steps: int) -> dict:
+    """Run some exchanges; return the meter's values and those expected for the one measured exchange."""
     compressor, layout = compressor_from(text), Layout(((20, 20),), torch.float64)
     state, told = compressor.start(layout, comm.rank, comm.size), {}
     for step in range(steps):
@@ -41,35 +41,35 @@ def exchanges(comm: Communicator, text: str, steps: int) -> dict:
 
 
 @pytest.mark.parametrize("text", ["top_k(ratio=0.1)", "one_bit", "powersgd(rank=2)"])
-def test_error_and_kept_mass_are_those_of_the_exchange_that_was_looked_at(text):
-    for found in run_ranks(exchanges, 2, on="simulated", args=(text, FIRST + 3)):
-        assert found["error"] == pytest.approx(found["told"]["error"], rel=1e-12)
-        assert found["kept"] == pytest.approx(found["told"]["kept"], rel=1e-9)
-        assert found["sent_B"] == 0
-        assert not found["in_state"]
+def test_error_and_kept_mass_are_those_of_the_measured_exchange(text):
+    for result in run_ranks(run_exchanges, 2, on="simulated", args=(text, FIRST + 3)):
+        assert result["error"] == pytest.approx(result["told"]["error"], rel=1e-12)
+        assert result["kept"] == pytest.approx(result["told"]["kept"], rel=1e-9)
+        assert result["sent_B"] == 0
+        assert not result["in_state"]
 
 
-def test_what_keeps_no_residual_is_looked_at_all_the_same():
+def test_schemes_without_feedback_are_measured_too():
     for text, bound in (("bfloat16", 2**-8), ("random_k(ratio=0.5, feedback=False)", 1.5), ("none", 0.0)):
-        for found in run_ranks(exchanges, 2, on="simulated", args=(text, FIRST + 1)):
-            assert found["error"] is not None
-            assert found["error"] <= bound
-            assert found["kept"] == pytest.approx(1, abs=1.5 * bound)
+        for result in run_ranks(run_exchanges, 2, on="simulated", args=(text, FIRST + 1)):
+            assert result["error"] is not None
+            assert result["error"] <= bound
+            assert result["kept"] == pytest.approx(1, abs=1.5 * bound)
 
 
 def test_a_vote_has_no_error_and_the_first_exchanges_have_none_yet():
     for text, steps in (("sign_sgd", FIRST + 1), ("top_k", FIRST)):
-        for found in run_ranks(exchanges, 2, on="simulated", args=(text, steps)):
-            assert found["error"] is None
-            assert found["kept"] is None
+        for result in run_ranks(run_exchanges, 2, on="simulated", args=(text, steps)):
+            assert result["error"] is None
+            assert result["kept"] is None
 
 
 def test_the_ratio_is_dense_bytes_over_sent_ones():
-    for found in run_ranks(exchanges, 2, on="simulated", args=("top_k(ratio=0.1)", 2)):
-        assert found["ratio"] == (8 * N) / (12 * N // 10)
+    for result in run_ranks(run_exchanges, 2, on="simulated", args=("top_k(ratio=0.1)", 2)):
+        assert result["ratio"] == (8 * N) / (12 * N // 10)
 
 
-def test_differences_are_those_of_the_time_between():
+def test_subtracting_meters_gives_the_interval():
     meter = Meter(dense_B=8, sent_B=2, whole_squared=4.0, unsent_squared=1.0, sent_squared=3.0)
     before = meter.copy()
     meter.record(torch.tensor([3.0, 4.0]), torch.tensor([3.0, 0.0]))
@@ -80,7 +80,7 @@ def test_differences_are_those_of_the_time_between():
     assert before.whole_squared == 4.0
 
 
-def test_one_exchange_in_so_many_is_looked_at():
+def test_error_is_measured_at_a_fixed_interval():
     state = compressor_from("top_k").start(Layout(((4,),)), 0, 2)
     looked = [i for i in range(3 * EVERY) if state.measures_error()]
     assert looked == [FIRST, FIRST + EVERY, FIRST + 2 * EVERY]

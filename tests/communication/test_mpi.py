@@ -1,8 +1,8 @@
-"""What is MPI's own, beside the contract: what it leaves on the machine, and what a lost or stuck peer becomes.
+"""Behavior specific to MPI: what it leaves on the machine, and the errors for dead or late peers.
 
 A test whose ranks do not survive it starts ``mpiexec`` for them; what they run is a function of this file. ``UCX_TLS``
-keeps MPICH's ranks to shared memory, so that they listen nowhere; mpiexec itself listens on all interfaces whatever it
-is told (MPICH 5.0.2).
+keeps MPICH's ranks to shared memory, so that they listen nowhere; mpiexec itself listens on all interfaces whatever its
+options (MPICH 5.0.2).
 """
 
 import contextlib
@@ -30,7 +30,7 @@ needs_mpiexec = pytest.mark.skipif(not MPIEXEC.exists(), reason="needs the mpich
 
 
 def run(fn, size: int) -> subprocess.CompletedProcess[str]:
-    """``fn(comm)`` on ``size`` ranks; its output is to be empty where all is well."""
+    """Run ``fn(comm)`` on ``size`` ranks under mpiexec; a successful run prints nothing."""
     code = "from tests.communication import test_mpi as t; t.{}(t.MpiCommunicator.join(timeout_s={}))"
     command = [MPIEXEC, "-n", str(size), sys.executable, "-c", code.format(fn.__name__, UNREACHABLE_TIMEOUT_S)]
     return subprocess.run(
@@ -46,12 +46,12 @@ def run(fn, size: int) -> subprocess.CompletedProcess[str]:
     )
 
 
-def assert_well(done: subprocess.CompletedProcess[str]) -> None:
+def assert_silent_success(done: subprocess.CompletedProcess[str]) -> None:
     assert (done.returncode, done.stdout) == (0, "")
 
 
 def use_beside_the_user(comm: MpiCommunicator) -> None:
-    """A communicator of the user's is wrapped; messages and collectives on it and on ours do not meet."""
+    """Wrap a user's communicator; its messages and collectives do not mix with ours."""
     from mpi4py import MPI
 
     theirs = MPI.COMM_WORLD.Split(0, -comm.rank)  # in reverse order
@@ -67,12 +67,12 @@ def use_beside_the_user(comm: MpiCommunicator) -> None:
     assert x.tolist() == [1.0, 1.0]
     request.Wait()
     work.wait()
-    with pytest.raises(BadInput, match="tags are whole numbers"):
+    with pytest.raises(BadInput, match="tags are integers"):
         ours.send(x, after, tag=-1)
-    found = guards._listening(guards.Snapshot.take().sockets)
-    inherited = [a for a in found if a.startswith("00000000")]  # of mpiexec, which leaks it to its children
+    addresses = guards._listening(guards.Snapshot.take().sockets)
+    inherited = [a for a in addresses if a.startswith("00000000")]  # of mpiexec, which leaks it to its children
     assert len(inherited) <= 1
-    assert found == inherited
+    assert addresses == inherited
     ours.close()
     comm.barrier()
     comm.close()
@@ -81,7 +81,7 @@ def use_beside_the_user(comm: MpiCommunicator) -> None:
 @needs_mpiexec
 @pytest.mark.slow
 def test_it_wraps_the_users_communicator_and_opens_no_listener():
-    assert_well(run(use_beside_the_user, 3))
+    assert_silent_success(run(use_beside_the_user, 3))
 
 
 def check_exactness(comm: MpiCommunicator) -> None:
@@ -96,10 +96,10 @@ def check_exactness(comm: MpiCommunicator) -> None:
 @needs_mpiexec
 @pytest.mark.slow
 def test_weighted_means_are_exact_to_rounding():
-    assert_well(run(check_exactness, 3))
+    assert_silent_success(run(check_exactness, 3))
 
 
-def lose(comm: MpiCommunicator) -> None:
+def kill_lock_holder(comm: MpiCommunicator) -> None:
     (lock,) = comm.locks(1)
     if comm.rank == 1:
         lock.__enter__()
@@ -113,13 +113,13 @@ def lose(comm: MpiCommunicator) -> None:
 
 @needs_mpiexec
 def test_a_killed_rank_ends_the_run_and_leaves_no_memory_behind():
-    done = run(lose, 2)
+    done = run(kill_lock_holder, 2)
     assert done.returncode == signal.SIGKILL
     assert "DeadlineExceeded" not in done.stdout  # it was at once
     assert "Killed" in done.stdout  # and that /dev/shm is as it was is seen to by conftest
 
 
-def say_so(comm: MpiCommunicator) -> None:
+def report_failure(comm: MpiCommunicator) -> None:
     group = comm.split(comm.rank % 2)  # ranks 0 and 2; rank 1 alone
     comm.step = 4
     (lock,), board = comm.locks(1), comm.board()
@@ -147,10 +147,10 @@ def say_so(comm: MpiCommunicator) -> None:
 @needs_mpiexec
 @pytest.mark.slow
 def test_a_failing_rank_is_named_at_once():
-    assert_well(run(say_so, 3))
+    assert_silent_success(run(report_failure, 3))
 
 
-def be_late(comm: MpiCommunicator, folder: str) -> None:
+def time_out_on_late_ranks(comm: MpiCommunicator, folder: str) -> None:
     expired = Path(folder, "expired")
     comm.barrier()
     usual_s = comm.timeout_s
@@ -179,7 +179,7 @@ def be_late(comm: MpiCommunicator, folder: str) -> None:
 
 @needs_mpiexec
 def test_a_late_rank_is_named_at_the_deadline(tmp_path):
-    run_ranks(be_late, 3, on="mpi", args=(str(tmp_path),))
+    run_ranks(time_out_on_late_ranks, 3, on="mpi", args=(str(tmp_path),))
 
 
 def split_often(comm: MpiCommunicator) -> None:
@@ -207,8 +207,8 @@ def split_often(comm: MpiCommunicator) -> None:
 
 @needs_mpiexec
 @pytest.mark.slow
-def test_closed_groups_are_given_back_and_too_many_are_an_error_of_ours():
-    assert_well(run(split_often, 2))
+def test_closed_groups_are_freed_and_too_many_raise_our_error():
+    assert_silent_success(run(split_often, 2))
 
 
 def open_often(comm: MpiCommunicator) -> None:
@@ -233,12 +233,12 @@ def open_often(comm: MpiCommunicator) -> None:
 
 @needs_mpiexec
 @pytest.mark.slow
-def test_windows_are_given_back_and_too_many_are_an_error_of_ours():
-    assert_well(run(open_often, 2))
+def test_windows_are_freed_and_too_many_raise_our_error():
+    assert_silent_success(run(open_often, 2))
 
 
 def fail_and_close(comm: MpiCommunicator) -> None:
-    """Rank 0 meets an error of its own and closes; rank 1 does not."""
+    """Rank 0 raises an unrelated error and closes; rank 1 does not."""
     comm.window(8)
     if comm.rank == 0:
         comm.timeout_s = 0.3
@@ -257,10 +257,10 @@ def fail_and_close(comm: MpiCommunicator) -> None:
 @needs_mpiexec
 @pytest.mark.slow
 def test_an_error_of_closing_does_not_hide_the_first():
-    assert_well(run(fail_and_close, 2))
+    assert_silent_success(run(fail_and_close, 2))
 
 
-def test_without_mpi_it_says_what_to_install(monkeypatch):
+def test_error_without_mpi_names_what_to_install(monkeypatch):
     monkeypatch.setitem(sys.modules, "mpi4py", None)
     with pytest.raises(BadInput, match="pip install mpi4py mpich"):
         MpiCommunicator.join()

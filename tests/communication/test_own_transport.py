@@ -1,4 +1,4 @@
-"""A transport of one's own is one file outside the package and no line inside; the contract test runs it, too."""
+"""A custom transport is one file outside the package and needs no registration."""
 
 import pytest
 import torch
@@ -11,7 +11,7 @@ from tests.communication.post import Post
 TASK = mh.Task(model="perceptron(hidden=20)", optimizer="sgd(lr=0.1)", steps=4, batch_size=64)
 
 
-def test_a_transport_of_ones_own_trains_as_any_other(tmp_path):
+def test_custom_transport_trains_like_a_built_in_one(tmp_path):
     results = {
         name: mh.train(TASK, mh.Plan(workers=2, transport=name, threads=1), out=tmp_path / name[:4], progress=False)
         for name in ("gloo", Post.name)
@@ -24,7 +24,7 @@ def test_a_transport_of_ones_own_trains_as_any_other(tmp_path):
     assert f'transport = "{Post.name}"' in plan
 
 
-def test_what_it_says_of_itself_is_what_a_plan_is_checked_by():
+def test_plan_is_checked_against_the_declared_capabilities():
     with pytest.raises(BadInput, match=r"hogwild on transport=tests\.communication\.post:Post"):
         mh.train(TASK, mh.Plan(strategy="hogwild", workers=2, transport=Post.name))
 
@@ -33,8 +33,8 @@ def test_what_it_says_of_itself_is_what_a_plan_is_checked_by():
     ("name", "said"),
     [("tests.communication.post:Past", "Post"), ("torch:nn", "subclass of"), ("no_such_module:X", "no module")],
 )
-def test_what_is_no_transport_is_refused_before_anything_starts(name, said):
-    with pytest.raises(BadInput, match=said):
+def test_non_transport_is_rejected_before_workers_start(name, message):
+    with pytest.raises(BadInput, match=message):
         mh.train(TASK, mh.Plan(workers=2, transport=name))
 
 
@@ -46,7 +46,7 @@ def test_what_is_no_transport_is_refused_before_anything_starts(name, said):
         ("start = Start.THREADS", r"define world\("),
     ],
 )
-def test_a_transport_that_cannot_start_workers_is_refused_by_the_plan(tmp_path, monkeypatch, body, rule):
+def test_plan_rejects_a_transport_that_cannot_start_workers(tmp_path, monkeypatch, body, rule):
     name = f"unfinished_{len(body)}"
     head = "from manyhands.communication.transport import Start, Transport"
     text = f"{head}\n\n\nclass Mine(Transport):\n    name = '{name}:Mine'\n    {body}\n"

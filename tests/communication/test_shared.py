@@ -1,4 +1,4 @@
-"""What is the shared transport's own, beside the contract: who is named, who is served, what is counted and given back.
+"""Behavior specific to the shared transport: error messages, fairness, byte counts and freeing memory.
 
 Ranks are threads of this process, each with its own view of the memory file; the protocol cannot tell.
 """
@@ -22,7 +22,7 @@ pytestmark = pytest.mark.skipif(not futex.AVAILABLE, reason="needs Linux on x86-
 
 
 def run(fn, size, *, timeout_s=HANG_GUARD_S):
-    """``fn(comm)`` on ``size`` ranks; the results in rank order. What a rank raises is raised here."""
+    """Run ``fn(comm)`` on ``size`` ranks; return the results in rank order, or re-raise the first error."""
     first = Segment.create()
     offset = first.reserve(SharedCommunicator.control_B(size))
     segments = [Segment(os.dup(first.fd)) for _ in range(size)]
@@ -51,7 +51,7 @@ def run(fn, size, *, timeout_s=HANG_GUARD_S):
 
 
 @pytest.mark.parametrize("doing", ["barrier", "recv"])
-def test_a_failed_rank_is_noticed_in_groups_under_its_name_in_the_world(doing):
+def test_failure_in_a_subgroup_names_the_world_rank(doing):
     def rank(comm):
         group = comm.split(int(comm.rank > 0))  # ranks 1 and 2 are 0 and 1 of theirs
         if comm.rank == 0:
@@ -64,7 +64,7 @@ def test_a_failed_rank_is_noticed_in_groups_under_its_name_in_the_world(doing):
     run(rank, 3)
 
 
-def test_a_group_reports_failures_and_deadlines_under_names_of_the_world():
+def test_subgroup_reports_failures_and_timeouts_with_world_ranks():
     def rank(comm):
         group = comm.split(int(comm.rank > 0)).split(0)
         if comm.rank == 1:
@@ -83,7 +83,7 @@ def test_a_group_reports_failures_and_deadlines_under_names_of_the_world():
 # -- messages ----------------------------------------------------------------------------------------------------------
 
 
-def test_a_receive_from_anyone_serves_ranks_in_turn():
+def test_receive_from_any_rank_is_round_robin():
     def rank(comm):
         for _ in range(5 if comm.rank else 0):
             comm.send(torch.zeros(8), 0).wait()
@@ -168,11 +168,11 @@ def test_moved_bytes_are_those_that_were_copied():
 
 
 def used_B(comm):
-    """What the memory file holds on to."""
+    """Return the bytes that the memory file occupies."""
     return os.fstat(comm._segment.fd).st_blocks * 512
 
 
-def test_memory_is_given_back_to_the_system():
+def test_released_memory_is_returned_to_the_system():
     def rank(comm):
         mark = comm.mark()
         before_B = used_B(comm)
@@ -215,7 +215,7 @@ def test_memory_that_one_rank_still_holds_stays_for_all():
     run(rank, 2)
 
 
-def test_only_the_world_gives_back():
+def test_mark_is_rejected_on_a_subgroup():
     def rank(comm):
         with pytest.raises(BadInput, match="all ranks"):
             comm.split(0).mark()
@@ -223,7 +223,7 @@ def test_only_the_world_gives_back():
     run(rank, 2)
 
 
-def test_tensors_from_elsewhere_are_not_remembered():
+def test_only_symmetric_tensors_are_cached():
     def rank(comm):
         ours = [comm.allocate(64) for _ in range(5)]
         for _ in range(50):
@@ -241,7 +241,7 @@ def test_tensors_from_elsewhere_are_not_remembered():
 # -- cores -------------------------------------------------------------------------------------------------------------
 
 
-def test_leaving_a_core_respects_who_pinned_us_since():
+def test_leaving_a_core_respects_the_current_affinity():
     allowed = os.sched_getaffinity(0)
     try:
         pinned = {min(allowed)}
@@ -254,11 +254,11 @@ def test_leaving_a_core_respects_who_pinned_us_since():
     assert os.sched_getaffinity(0) == allowed
 
 
-def test_leaving_a_core_is_a_hint(monkeypatch):
-    def refuse(pid, cores):
+def test_leaving_a_core_ignores_affinity_errors(monkeypatch):
+    def raise_os_error(pid, cores):
         raise OSError(22, "no such cores any more")
 
-    monkeypatch.setattr(os, "sched_setaffinity", refuse)
+    monkeypatch.setattr(os, "sched_setaffinity", raise_os_error)
     futex.leave_core(0)
 
 

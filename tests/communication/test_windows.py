@@ -1,4 +1,4 @@
-"""One-sided memory: what is put is there, a lock has one holder, and the rank whose memory it is takes no part."""
+"""One-sided MPI memory: reads see writes, a lock has one holder, and the target rank takes no part."""
 
 import re
 from pathlib import Path
@@ -20,7 +20,7 @@ def word() -> torch.Tensor:
 
 
 def round_trips(comm: Communicator) -> None:
-    """Each writes a part of its right neighbour's memory and reads all of its left neighbour's."""
+    """Each writes a part of its right neighbor's memory and reads all of its left neighbor's."""
     after, before = (comm.rank + 1) % comm.size, (comm.rank - 1) % comm.size
     window = comm.window(64 + 8 * comm.rank)  # sizes may differ
     everything = torch.empty(8, dtype=torch.float64)
@@ -60,7 +60,7 @@ def rows(comm: Communicator) -> None:
     comm.barrier()
 
 
-def counted(comm: Communicator) -> None:
+def check_counts(comm: Communicator) -> None:
     window, x = comm.window(80), torch.zeros(10)
     tallies = comm.counters.tallies["service"]
     before = [(tallies[what].calls, tallies[what].sent_B) for what in ("get", "put")]
@@ -92,7 +92,7 @@ def count_under_a_lock(comm: Communicator) -> None:
 
 
 def keep_order(comm: Communicator) -> None:
-    """Ranks write their names in turn; what was put before a counter was posted is there for who waited for it."""
+    """Write the ranks round-robin; a put before a post is visible to the rank that waits for the post."""
     board, window, rounds = comm.board(), comm.window(8 * 10 * comm.size), 10
     assert board.read() == [0] * comm.size
     comm.barrier()
@@ -130,7 +130,7 @@ def groups_have_their_own(comm: Communicator) -> None:
             reach()
 
 
-CHECKS = (round_trips, rows, counted, count_under_a_lock, keep_order, groups_have_their_own)
+CHECKS = (round_trips, rows, check_counts, count_under_a_lock, keep_order, groups_have_their_own)
 
 
 @pytest.mark.parametrize("size", SIZES)
@@ -139,7 +139,7 @@ def test_window(check, size):
     run_ranks(check, size, on="mpi")
 
 
-def computing(comm: Communicator, folder: str) -> list[int]:
+def access_passive_target(comm: Communicator, folder: str) -> list[int]:
     """Rank 0 is in no call of MPI until rank 1 has read, written and locked in its memory."""
     window, (lock,), board = comm.window(2**20), comm.locks(1), comm.board()
     done = Path(folder) / "done"
@@ -157,19 +157,19 @@ def computing(comm: Communicator, folder: str) -> list[int]:
     return board.read()
 
 
-def test_on_one_host_the_rank_whose_memory_it_is_need_not_take_part(tmp_path):
-    assert run_ranks(computing, 2, on="mpi", args=(str(tmp_path),)) == [[0, 1], [0, 1]]
+def test_target_rank_need_not_call_mpi_on_one_host(tmp_path):
+    assert run_ranks(access_passive_target, 2, on="mpi", args=(str(tmp_path),)) == [[0, 1], [0, 1]]
 
 
 @pytest.mark.parametrize("bound", [0, 1, 3])
-def test_nobody_is_let_go_further_ahead_than_the_bound(bound):
+def test_no_rank_leads_by_more_than_the_bound(bound):
     assert max(run_ranks(stay_within, 2, on="mpi", args=(60, bound))) <= bound
 
 
-def held_for_ever(comm: Communicator) -> list[str]:
+def time_out_on_lock_and_board(comm: Communicator) -> list[str]:
     (lock,), board = comm.locks(1), comm.board()
     before, comm.step = comm.timeout_s, 7
-    said: list[str] = []
+    messages: list[str] = []
     comm.barrier()
     if comm.rank == 1:
         with lock:
@@ -181,23 +181,23 @@ def held_for_ever(comm: Communicator) -> list[str]:
         for wait in (lock.__enter__, lambda: board.wait(1, "the test"), lambda: board.wait_for_one(1, "the test")):
             with pytest.raises(DeadlineExceeded) as e:
                 wait()
-            said.append(str(e.value))
+            messages.append(str(e.value))
         comm.timeout_s = before
         comm.barrier()
     with lock:  # it is an ordinary one again
         pass
     comm.barrier()
-    return said
+    return messages
 
 
-def test_waits_end_at_the_deadline_and_name_who_is_waited_for():
-    in_lock, on_board, for_one = run_ranks(held_for_ever, 2, on="mpi")[0]
+def test_timeouts_name_the_awaited_rank():
+    in_lock, on_board, for_one = run_ranks(time_out_on_lock_and_board, 2, on="mpi")[0]
     assert re.match(r"rank 0 waited [\d.]+ s in lock 0 at step 7 for rank 1;", in_lock)
-    for said in (on_board, for_one):
-        assert re.match(r"rank 0 waited [\d.]+ s in the test at step 7 for rank 1;", said)
+    for message in (on_board, for_one):
+        assert re.match(r"rank 0 waited [\d.]+ s in the test at step 7 for rank 1;", message)
 
 
-def given_back_by_another(comm: Communicator) -> None:
+def release_as_non_holder(comm: Communicator) -> None:
     (lock,) = comm.locks(1)
     if comm.rank == 0:
         lock.__enter__()
@@ -213,15 +213,15 @@ def given_back_by_another(comm: Communicator) -> None:
     comm.barrier()
 
 
-def test_a_lock_is_given_back_by_its_holder_alone():
-    run_ranks(given_back_by_another, 2, on="mpi")
+def test_only_the_holder_can_release_a_lock():
+    run_ranks(release_as_non_holder, 2, on="mpi")
 
 
-def no_windows(comm: Communicator) -> str:
+def request_window(comm: Communicator) -> str:
     with pytest.raises(BadInput) as e:
         comm.window(8)
     return str(e.value)
 
 
-def test_elsewhere_there_are_no_windows():
-    assert "has no windows" in run_ranks(no_windows, 1, on="single")[0]
+def test_other_transports_reject_windows():
+    assert "has no windows" in run_ranks(request_window, 1, on="single")[0]

@@ -1,4 +1,4 @@
-"""What every transport promises, as functions that run on every rank: each gets the rank's communicator and asserts.
+"""The contract of every transport, as functions that run on every rank with its communicator and assert.
 
 They stand apart from `test_contract`, which runs them, because worker processes import this file by name. A check
 may return a tensor; the test then asserts that all ranks returned the same bits.
@@ -28,7 +28,7 @@ FLOATS = tuple(d for d in DTYPES if d.is_floating_point)
 
 
 def sample(rank: int, numel: int, dtype: torch.dtype = torch.float32) -> Tensor:
-    """What rank ``rank`` contributes; every rank can compute every other's."""
+    """Return the contribution of ``rank``; every rank can compute every other's."""
     generator = torch.Generator().manual_seed(1000 * rank + numel)
     if not dtype.is_floating_point:
         return torch.randint(-(2**40), 2**40, (numel,), generator=generator, dtype=dtype)
@@ -36,12 +36,12 @@ def sample(rank: int, numel: int, dtype: torch.dtype = torch.float32) -> Tensor:
 
 
 def samples(comm: Communicator, numel: int, dtype: torch.dtype = torch.float32) -> list[Tensor]:
-    """Every rank's contribution, in rank order."""
+    """Return every rank's contribution, in rank order."""
     return [sample(r, numel, dtype) for r in range(comm.size)]
 
 
 def same_bits(a: Tensor, b: Tensor) -> bool:
-    """Equal also in the sign of zeros and in NaNs."""
+    """Compare bit for bit, including the sign of zeros and NaNs."""
     return a.dtype == b.dtype and torch.equal(a.view(torch.uint8), b.view(torch.uint8))
 
 
@@ -66,7 +66,7 @@ def assert_reduced(
 
 
 def weightings(size: int) -> Iterator[list[float]]:
-    """Equal, uneven, one left out, only one counted, nobody counted."""
+    """Yield weights that are equal, uneven, zero on one rank, zero on all but one, and all zero."""
     yield [1.0] * size
     yield [float(r + 1) for r in range(size)]
     yield [0.0] + [2.5] * (size - 1)
@@ -78,7 +78,7 @@ def weightings(size: int) -> Iterator[list[float]]:
 
 
 def check_all_reduce_is_the_sum(comm: Communicator) -> Tensor:
-    """Of every dtype and length."""
+    """Check the sum for every dtype and length."""
     results = []
     for dtype in DTYPES:
         for numel in NUMELS:
@@ -90,7 +90,7 @@ def check_all_reduce_is_the_sum(comm: Communicator) -> Tensor:
 
 
 def check_all_reduce_of_symmetric_memory(comm: Communicator) -> Tensor:
-    """Whole and part of what `allocate` gave; what lies beside stays."""
+    """Reduce a whole allocation and a slice of it; neighboring elements stay unchanged."""
     x = comm.allocate(1000)
     assert same_bits(x, torch.zeros(1000))
     x.copy_(sample(comm.rank, 1000))
@@ -106,7 +106,7 @@ def check_all_reduce_of_symmetric_memory(comm: Communicator) -> Tensor:
 
 
 def check_reductions_of_common_memory(comm: Communicator) -> None:
-    """Every rank counts, though all hand in the same copy; of any length, and again and again."""
+    """Every rank counts although all pass the same copy, for any length and repeatedly."""
     weights = [float(r + 1) for r in range(comm.size)]
     for numel in (1, 1000, 10_000):
         x = comm.allocate(numel, common=True)
@@ -128,7 +128,7 @@ def check_reductions_of_common_memory(comm: Communicator) -> None:
 
 
 def check_reductions_of_common_memory_in_a_group(comm: Communicator) -> None:
-    """What all ranks see as one copy, those of a group do, too."""
+    """Memory that is common to all ranks is also common to a subgroup."""
     x, ours = comm.allocate(1000, common=True), comm.allocate(1000)
     ours.fill_(float(comm.rank))
     group = comm.split(int(comm.rank == comm.size - 1 > 0))
@@ -151,7 +151,7 @@ def check_reductions_of_common_memory_in_a_group(comm: Communicator) -> None:
 
 
 def check_weighted_mean(comm: Communicator) -> Tensor:
-    """Whatever the weights; a rank of weight 0 may hold NaN."""
+    """Check the mean for any weights; a rank of weight 0 may hold NaN."""
     results = []
     for dtype in FLOATS:
         for weights in weightings(comm.size):
@@ -169,7 +169,7 @@ def check_weighted_mean(comm: Communicator) -> Tensor:
 
 
 def check_a_single_weight_leaves_its_rank_untouched(comm: Communicator) -> None:
-    """Bit for bit: the mean over one is that one."""
+    """If one rank has all the weight, the mean is its tensor bit for bit."""
     for dtype in FLOATS:
         for only in range(comm.size):
             x = sample(comm.rank, 65, dtype)
@@ -309,8 +309,8 @@ def check_many_small_collectives(comm: Communicator) -> Tensor:
     return x
 
 
-def check_bad_arguments_are_refused(comm: Communicator) -> None:
-    """Before anything is sent, with the rule."""
+def check_bad_arguments_are_rejected(comm: Communicator) -> None:
+    """Bad arguments raise, with the rule, before anything is sent."""
     calls = (
         lambda: comm.broadcast(torch.zeros(1), comm.size),
         lambda: comm.send(torch.zeros(1), -1),
@@ -388,7 +388,7 @@ def check_memory_is_given_back(comm: Communicator) -> None:
 
 
 def check_ring_of_messages(comm: Communicator) -> None:
-    """Each rank to the next, in every dtype and length; the sender is told."""
+    """Each rank sends to the next, in every dtype and length; the result names the sender."""
     before, after = (comm.rank - 1) % comm.size, (comm.rank + 1) % comm.size
     for dtype in DTYPES:
         for numel in NUMELS:
@@ -445,7 +445,7 @@ def check_receive_from_anyone(comm: Communicator) -> None:
 
 
 def check_message_to_oneself(comm: Communicator) -> None:
-    """Works like any other, and is a copy."""
+    """A message to the sender itself works like any other, and is a copy."""
     x = torch.arange(4.0)
     work = comm.send(x, comm.rank)
     received = comm.recv(torch.empty(4), comm.rank)
@@ -467,7 +467,7 @@ def check_collectives_between_messages(comm: Communicator) -> None:
 
 
 def check_a_message_of_another_length_is_an_error(comm: Communicator) -> None:
-    """Told by whoever receives it, longer or shorter; the next message is none the worse."""
+    """The receiver raises for a longer or shorter message, and the next message is unaffected."""
     before, after = (comm.rank - 1) % comm.size, (comm.rank + 1) % comm.size
     if comm.transport == "gloo" and comm.size > 1:
         return  # it cannot tell: see its docstring
@@ -576,7 +576,7 @@ def check_groups_of_a_mesh_in_any_order(comm: Communicator) -> None:
 
 
 def check_bytes_counted_are_those_of_the_reference(comm: Communicator) -> None:
-    """Every operation, on whole and split groups, under the purpose it was done for."""
+    """Every operation is counted under its purpose, on the world and on subgroups."""
     P, rank = comm.size, comm.rank
     comm.context.counters = Counters()
     x = torch.ones(96, dtype=torch.float64)  # 768 bytes: a multiple of every size up to 8 but 5 and 7

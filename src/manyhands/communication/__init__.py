@@ -1,6 +1,7 @@
-"""How bytes move between workers (survey §VI-B): communicators, collectives, topology.
+"""Communication between workers (survey §VI-B): collectives, transports, gradient compression and topologies.
 
-`transports` lists the transports by name, and `transport_named` returns the description of one (`Transport`).
+Start with `communicator.Communicator`, the interface that strategies use. `transports` implements it and `compression`
+reduces what is sent.
 """
 
 # The table is defined in the package of the same name: importing that submodule would overwrite a variable defined

@@ -3,12 +3,13 @@
                     forward          backward       use
     copy_to_ranks   x                Σ_p ∂x         each rank does a part of the work on the same x
     sum_over_ranks  Σ_p x            ∂x             each rank has a summand
-    join_parts      all parts of x   own part       the end of a cut section
-    take_part       own part of x    all parts      the start of a cut section
+    join_parts      all parts of x   own part       the end of a sharded section
+    take_part       own part of x    all parts      the start of a sharded section
     gather_parts    all parts of x   Σ_p, own part  each rank has a part of x, and needs all of x for its work
 
-Shoeybi et al. 2019, "Megatron-LM", arXiv:1909.08053, §3 (its f and g are the first two). Outside of cut sections all
-ranks of the group compute the same from the same values, so parameters there have equal gradients.
+Shoeybi et al. 2019, "Megatron-LM", arXiv:1909.08053, §3 (its f and g are the first two). Outside sharded sections all
+ranks of the group run the same computation on the same values,
+so parameters there have equal gradients.
 
 Payload per rank, in the direction that communicates: 2(P−1)/P · n for a sum, (P−1)/P · n for a join or for a sum of
 which only a part is kept; counted as ``cut``. Groups of one rank send nothing. Double backward is not supported.
@@ -27,7 +28,7 @@ from torch import Tensor
 from manyhands.communication.communicator import DONE, Communicator, Work
 from manyhands.communication.topology import shares
 
-#: Tag of messages within a cut, which keeps them apart from all others.
+#: The tag that separates model-parallel messages from all others.
 TAG = 7201
 
 Map = Callable[[Tensor], Tensor]
@@ -47,12 +48,12 @@ def _sum(x: Tensor, group: Communicator) -> Tensor:
 
 
 def part_lengths(count: int, size: int) -> list[int]:
-    """The lengths of `topology.shares`."""
+    """Return the lengths of ``size`` nearly equal shards of ``count`` items (see `topology.shares`)."""
     return [hi - lo for lo, hi in shares(count, size)]
 
 
 def join(part: Tensor, group: Communicator, dim: int, lengths: Sequence[int]) -> Tensor:
-    """All ranks' parts, joined along ``dim``; rank p's part has length ``lengths[p]``."""
+    """Gather the shards of all ranks and concatenate them along ``dim``; rank p's has length ``lengths[p]``."""
     row = math.prod(n for d, n in enumerate(part.shape) if d != dim % part.dim())  # elements per unit of length
     bounds = list(itertools.pairwise(itertools.accumulate((length * row for length in lengths), initial=0)))
     flat = part.new_empty(sum(lengths) * row)
@@ -89,7 +90,7 @@ def exchange_parts(parts: Sequence[Tensor], shapes: Sequence[Sequence[int]], gro
 
 
 def sum_part(whole: Tensor, group: Communicator, dim: int, lengths: Sequence[int]) -> Tensor:
-    """This rank's part along ``dim`` of ``Σ_p whole_p``, added in rank order.
+    """Return this rank's shard along ``dim`` of ``Σ_p whole_p``, added in rank order.
 
     This is a reduce-scatter by messages, whose parts may have any lengths, including 0.
     """
@@ -99,7 +100,7 @@ def sum_part(whole: Tensor, group: Communicator, dim: int, lengths: Sequence[int
 
 
 def from_every_rank(values: Sequence[float], group: Communicator) -> Tensor:
-    """Every rank's ``values``: ``(ranks, values)`` in float64. Collective, counted as ``control``."""
+    """Gather every rank's ``values`` into a float64 matrix with a row per rank. Collective; counted as ``control``."""
     all_values = torch.zeros(group.size, len(values), dtype=torch.float64)
     all_values[group.rank] = torch.tensor(values, dtype=torch.float64)
     with group.counting("control"):
@@ -119,22 +120,22 @@ class _Conjugate(torch.autograd.Function):
 
 
 def conjugate(x: Tensor, forward: Map, backward: Map) -> Tensor:
-    """``forward(x)``; the gradient of ``x`` is ``backward`` of the result's gradient."""
+    """Return ``forward(x)``, with ``backward`` as the function that maps its gradient to that of ``x``."""
     return _Conjugate.apply(x, forward, backward)  # type: ignore[no-untyped-call, no-any-return]
 
 
 def copy_to_ranks(x: Tensor, group: Communicator) -> Tensor:
-    """``x``; its gradient is the sum over the group."""
+    """Return ``x`` unchanged, and sum its gradient over the group in the backward pass."""
     return x if group.size == 1 else conjugate(x, lambda x: x.view_as(x), lambda grad: _sum(grad, group))
 
 
 def sum_over_ranks(x: Tensor, group: Communicator) -> Tensor:
-    """``Σ_p x``; the gradient passes unchanged."""
+    """Sum ``x`` over the group; the gradient passes unchanged."""
     return x if group.size == 1 else conjugate(x, lambda x: _sum(x, group), lambda grad: grad)
 
 
 def join_parts(x: Tensor, group: Communicator, dim: int, lengths: Sequence[int]) -> Tensor:
-    """All ranks' parts joined along ``dim``, in rank order, with these ``lengths``."""
+    """Concatenate all ranks' shards, of these ``lengths``, along ``dim``; each rank keeps its shard of the gradient."""
     if group.size == 1:
         return x
     start, length = sum(lengths[: group.rank]), lengths[group.rank]
@@ -142,7 +143,7 @@ def join_parts(x: Tensor, group: Communicator, dim: int, lengths: Sequence[int])
 
 
 def take_part(x: Tensor, group: Communicator, dim: int = -1) -> Tensor:
-    """This rank's part of ``x`` along ``dim``, by `topology.shares`."""
+    """Return this rank's shard of ``x`` along ``dim`` (see `topology.shares`); the gradient is gathered."""
     if group.size == 1:
         return x
     lengths = part_lengths(x.shape[dim], group.size)
@@ -151,7 +152,7 @@ def take_part(x: Tensor, group: Communicator, dim: int = -1) -> Tensor:
 
 
 def gather_parts(x: Tensor, group: Communicator, dim: int, lengths: Sequence[int]) -> Tensor:
-    """All ranks' parts joined along ``dim``, with these ``lengths``; a part's gradient is summed over the group."""
+    """Concatenate all ranks' shards, of these ``lengths``, along ``dim``; the gradient is summed over the group."""
     if group.size == 1:
         return x
     return conjugate(x, lambda x: join(x, group, dim, lengths), lambda grad: sum_part(grad, group, dim, lengths))

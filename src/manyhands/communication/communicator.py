@@ -3,8 +3,8 @@
 A transport subclasses `Communicator` and implements the underscored methods. Checking arguments, counting bytes and
 naming the operation in error messages are done here, once.
 
-`counting` defines what is counted, and for which purpose. The file is long because it holds everything that a strategy,
-a cut or a measurement may ask of a transport.
+The module counting.py defines what is counted, and for which purpose. This file is long because it holds all
+that a strategy, a partitioned model or a benchmark may ask of a transport.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from manyhands.errors import BadInput, CommunicationError
 #: Dtypes that can be summed. Gather, broadcast and messages take every dtype that the transport's library knows.
 DTYPES = (torch.float32, torch.float64, torch.float16, torch.bfloat16, torch.int64)
 
-#: The counter on a `Board` of a rank that is gone: higher than any real counter.
+#: The counter on a `Board` of a rank that has died: higher than any real counter.
 NEVER = 2**62
 
 
@@ -36,7 +36,7 @@ class Work(Protocol):
     """An operation in progress. `wait` returns when the result may be read, and raises the operation's error."""
 
     def wait(self) -> None:
-        """Return when the operation has finished."""
+        """Block until the operation has finished."""
 
 
 class Lock(Protocol):
@@ -50,18 +50,18 @@ class Lock(Protocol):
     def __exit__(self, *_: object) -> None: ...
 
 
-#: Takes this rank's row, and returns the equally long rows of all ranks end to end. Collective.
+#: Takes this rank's row, and returns the concatenated rows of all ranks, which have equal lengths. Collective.
 GatherRows = Callable[[bytes], bytes]
 
 
 class Bulletin(Protocol):
-    """One counter per rank, which only grows. Others see it soon, at the latest when its rank has called `read`."""
+    """One increasing counter per rank. An update is visible soon, at the latest when its rank has called `read`."""
 
     def post(self, value: int) -> None:
         """Set this rank's counter."""
 
     def read(self) -> list[int]:
-        """All counters, in rank order."""
+        """Return all counters, in rank order."""
 
 
 class Board(Bulletin, Protocol):
@@ -74,7 +74,7 @@ class Board(Bulletin, Protocol):
         """
 
     def wait_for_one(self, least: int, doing: str) -> None:
-        """Return when any counter is at least ``least``."""
+        """Wait until any counter is at least ``least``."""
 
 
 #: The position of a part in a window, in bytes from the window's beginning; for a matrix, the position of each row.
@@ -113,7 +113,7 @@ class Received:
 
 
 class Communicator(ABC):
-    """One rank's end of a group of ranks.
+    """One rank's handle on a group of ranks, like a process group in torch.distributed.
 
     All ranks of the group must call collectives in the same order, with equal shapes and dtypes. Tensors are
     contiguous. A tensor from `allocate` is *symmetric*: some transports work on it without a copy.
@@ -128,7 +128,7 @@ class Communicator(ABC):
     one_sided: ClassVar[bool] = False
     #: Whether the transport fills in ``counters.moved_B``.
     counts_moved: ClassVar[bool] = False
-    #: Whether operations that return `Work` continue while the caller computes, so that bucketed overlap can pay.
+    #: Whether operations that return `Work` continue while the caller computes, so that bucketed overlap can save time.
     overlaps: ClassVar[bool] = False
     #: Whether `gather_aside` works.
     gathers_aside: ClassVar[bool] = False
@@ -181,21 +181,21 @@ class Communicator(ABC):
     # -- memory ----------------------------------------------------------------------------------------------------
 
     def allocate(self, numel: int, dtype: torch.dtype = torch.float32, *, common: bool = False) -> Tensor:
-        """Zero-filled symmetric memory of ``numel`` elements. Collective.
+        """Allocate zero-filled symmetric memory of ``numel`` elements. Collective.
 
         ``common=True`` promises that the caller keeps the contents equal on all ranks, so one copy can serve them all.
         Where `shares_memory` is true there is one copy; elsewhere each rank gets its own.
         """
         if numel < 0:
-            raise BadInput(f"allocate({numel}): the size must be a whole number from 0.")
+            raise BadInput(f"allocate({numel}): the size must be an integer from 0.")
         return self._allocate(numel, dtype, common)
 
     def is_common(self, x: Tensor) -> bool:
-        """Whether ``x`` lies in memory that all ranks see as one copy."""
+        """Return whether ``x`` lies in memory that all ranks see as one copy."""
         return False
 
     def window(self, size_B: int) -> Window:
-        """Zero-filled memory, ``size_B`` bytes of it on this rank, that all ranks can read and write. Collective.
+        """Allocate ``size_B`` zeroed bytes on this rank that all ranks can read and write. Collective.
 
         Only where `one_sided`. It is freed at the next `release`, or when this group is closed.
         """
@@ -204,27 +204,27 @@ class Communicator(ABC):
         )
 
     def locks(self, count: int) -> list[Lock]:
-        """``count`` locks shared by all ranks, for what they write in common memory or in windows. Collective.
+        """Create ``count`` locks that all ranks share, to guard common memory or windows. Collective.
 
         Only where `shares_memory` or `one_sided`; a strategy that needs locks declares it when the plan is made.
         """
         raise BadInput(f"transport={self.transport} has no memory that its workers share, so it has no locks.")
 
     def board(self) -> Board:
-        """A new board of counters, all 0. Collective; only where `shares_memory` or `one_sided`."""
+        """Create a board of counters, all 0. Collective; only where `shares_memory` or `one_sided`."""
         raise BadInput(f"transport={self.transport} has no memory that its workers share, so it has no board.")
 
     @contextlib.contextmanager
     def bulletin(self) -> Iterator[Bulletin]:
-        """New counters, all 0, also where there is no `board`. Collective."""
+        """Provide one counter per rank, all 0, also on transports without a `board`. Collective."""
         yield self.board()
 
     def short_rows(self) -> contextlib.AbstractContextManager[GatherRows | None]:
-        """A way to gather a few bytes that is quicker than `all_gather`; None if there is none. Collective."""
+        """Provide a function that gathers a few bytes faster than `all_gather`, or None. Collective."""
         return contextlib.nullcontext()
 
     def access(self, operation: str, x: Tensor, *, at: int = 0) -> None:
-        """Count ``x`` as payload read from (``pull``) or written to (``push``) memory that stands for a server.
+        """Count ``x`` as payload read from (``pull``) or written to (``push``) an in-memory parameter server.
 
         Call it before touching the memory. In a simulation, virtual time advances by the cost of the access, ranks that
         are earlier go first, and accesses to the same place (number ``at``, modulo the ranks) are served one after the
@@ -235,7 +235,7 @@ class Communicator(ABC):
             self._access(operation, x, at)
 
     def mark(self) -> int:
-        """A marker of this moment, for `release`. Collective; only on the communicator of all ranks."""
+        """Return a marker of the current allocations, for `release`. Collective over all ranks, not a subgroup."""
         return 0
 
     def release(self, mark: int) -> None:
@@ -252,7 +252,7 @@ class Communicator(ABC):
     # -- collectives -----------------------------------------------------------------------------------------------
 
     def all_reduce(self, x: Tensor, *, weight: float | None = None) -> Work:
-        """``x ← Σ_p x_p`` on every rank, or the weighted mean ``Σ w_p x_p / Σ w_p`` where weights are given.
+        """Set ``x`` to ``Σ_p x_p`` on every rank, or with weights to the mean ``Σ w_p x_p / Σ w_p``.
 
         Do not touch ``x`` before ``wait()``. Either every rank gives a weight or none does; the weight travels with the
         data and is not counted as payload.
@@ -311,7 +311,7 @@ class Communicator(ABC):
         return DONE if self.size == 1 else self._broadcast(_flat(x), root)
 
     def barrier(self) -> None:
-        """Return when every rank has called it."""
+        """Block until every rank has called it."""
         self.counters.tallies[self.context.purpose]["barrier"].calls += 1
         if self.size > 1:
             self._barrier()
@@ -334,14 +334,14 @@ class Communicator(ABC):
         return Received(self._recv(_flat(like), frm, tag).source, like)
 
     def arrived(self, tag: int = 0) -> bool:
-        """Whether a message with ``tag`` has arrived from any rank, so that `recv` would not wait.
+        """Return whether a message with ``tag`` has arrived from any rank, so that `recv` would not wait.
 
         Use it to choose what to do first, never to end a wait: where a transport cannot tell (gloo, nccl) it is False.
         """
         return self.size > 1 and self._arrived(tag)
 
     def listen(self, like: Tensor, frm: Collection[int], tag: int = 0) -> Received:
-        """`recv` from any of the ranks ``frm`` without a deadline, for a rank that serves them as long as they live.
+        """Receive from any of the ranks ``frm`` without a deadline, as a server does.
 
         Raises `PeerLost` when one of them fails. All calls on one rank use the same ``like`` and tag.
         """
@@ -361,20 +361,20 @@ class Communicator(ABC):
         return group
 
     def split(self, color: int) -> Communicator:
-        """The group of the ranks that passed the same ``color``, in rank order. Collective over this group."""
+        """Return the group of the ranks that passed the same ``color``, in rank order. Collective over this group."""
         group = self._split(color)
         group.context = self.context
         return group
 
     def arranged(self, mesh: Mesh) -> Communicator:
-        """A separate group of the same ranks with another mesh. Collective. The group ends with this one."""
+        """Create a group of the same ranks with another mesh. Collective. The group ends with this one."""
         group = self.split(0)
         group.mesh = mesh
         self._open_groups.append(group)
         return group
 
     def over(self, axes: frozenset[str]) -> Communicator:
-        """The group of ranks that differ from this one only along ``axes`` of the mesh; kept until another mesh is set.
+        """Return the group of ranks that differ from this one only along ``axes``; cached until the mesh changes.
 
         If the mesh has several axes, the first call after it was set is collective and makes all groups, so that later
         calls may ask for any of them in any order.
@@ -384,7 +384,8 @@ class Communicator(ABC):
         key = frozenset(a for a in axes if self._mesh[a] > 1)
         if key not in self._groups:  # along no axis: this rank alone
             alone = self._groups[key] = self._alone()
-            alone.context, alone.mesh = self.context, Mesh()
+            alone.context = self.context
+            alone.mesh = Mesh()
             self._open_groups.append(alone)
         return self._groups[key]
 
@@ -409,18 +410,18 @@ class Communicator(ABC):
             self._open_groups.pop().close()
 
     def lost(self) -> list[int]:
-        """The ranks of this group that the launcher has reported dead so far, while the others continue.
+        """Return the ranks of this group that the launcher has reported dead so far, while the others continue.
 
         See `Strategy.survives`. A message from or to one of them raises `PeerLost`.
         """
         return []
 
     def goes_on_without(self, rank: int) -> bool:
-        """Whether the job continues without ``rank``, which a `PeerLost` named; waits for the launcher's decision."""
+        """Wait for the launcher's decision, and return whether the job continues without the failed ``rank``."""
         return rank in self.lost()
 
     def agree_on_lost(self) -> list[int]:
-        """The `lost` ranks on which all others agree; these then need a group `without` them. Collective for them.
+        """Return the same list of failed ranks on all survivors, to pass to `without`. Collective for them.
 
         Rank 0 is never in the list. Nor is a rank that dies after it has entered this call: the next operation with it
         raises `PeerLost`.
@@ -428,11 +429,11 @@ class Communicator(ABC):
         return []
 
     def without(self, lost: Sequence[int]) -> Communicator:
-        """The group of the other ranks, in the same order. Collective for them."""
+        """Create a group of the remaining ranks, in the same order. Collective for them."""
         raise BadInput(f"transport={self.transport} cannot continue when a rank is lost.")
 
     def gather_aside(self, value: int, within_s: float) -> list[int]:
-        """Every rank's ``value``, gathered while another operation may be in progress; for one thread at a time.
+        """Gather every rank's ``value`` while another operation may be in progress; one thread at a time.
 
         Only where `gathers_aside`. Raises RuntimeError if some rank has not answered within ``within_s``.
         """
@@ -441,11 +442,11 @@ class Communicator(ABC):
         )
 
     def fail(self) -> None:
-        """Tell the peers that this rank has failed, where the transport can, so that they stop waiting for it."""
+        """Notify the peers that this rank has failed, where the transport can, so that they stop waiting for it."""
         return
 
     def close(self) -> None:
-        """Free what this end and its groups hold; safe to call twice.
+        """Free the resources of this communicator and its groups; safe to call twice.
 
         On mpi this is collective over each group, because MPI frees windows and groups only on all their ranks at once.
         """
@@ -455,7 +456,7 @@ class Communicator(ABC):
 
     @contextlib.contextmanager
     def counting(self, purpose: str) -> Iterator[None]:
-        """Count the operations inside for ``purpose`` instead of ``step``; see the table in `counting`."""
+        """Count the operations inside for ``purpose`` instead of ``step``; counting.py lists the purposes."""
         before, self.context.purpose = self.context.purpose, purpose
         try:
             yield
@@ -464,7 +465,8 @@ class Communicator(ABC):
 
     def _count(self, operation: str, x: Tensor, messages: int, *, place: int = 0) -> None:
         """Count one operation; ``place`` is this rank's distance from the root of a broadcast."""
-        context, size = self.context, self.size
+        context = self.context
+        size = self.size
         tally = context.counters.tallies[context.purpose][operation]
         tally.calls += 1
         if size > 1:
@@ -485,7 +487,7 @@ class Communicator(ABC):
             self.counters.wait_s += time.perf_counter() - t0
 
     def _publish_step(self, step: int | None) -> None:
-        """Called when the step has changed; a transport whose peers can see the step makes it visible to them."""
+        """Make a changed training step visible to the peers, on transports that can."""
         return
 
     # -- what a transport implements: x is contiguous and flat, size > 1 ---------------------------------------------
@@ -531,11 +533,11 @@ class Communicator(ABC):
 
     @abstractmethod
     def _alone(self) -> Communicator:
-        """The group of this rank only, made without the others; also used where size is 1."""
+        """Return the group of this rank only, made without the others; also used where size is 1."""
 
 
 def wrong_length(rank: int, source: int, tag: int, sent_B: int, like: Tensor) -> CommunicationError:
-    """The error for a message that does not fit ``like``; ``rank`` and ``source`` are ranks of the whole world."""
+    """Build the error for a message that does not fit ``like``; ``rank`` and ``source`` are world ranks."""
     return CommunicationError(
         f"rank {rank} received {sent_B} bytes from rank {source} (tag {tag}) into a tensor of {like.numel()} × "
         f"{like.element_size()} bytes: that tensor must have the length and dtype of the message"
@@ -549,7 +551,7 @@ def _check_sum(x: Tensor, weight: float | None) -> None:
             f"a sum of {x.dtype}: only {known} can be summed. Convert the tensor, or view complex numbers as real ones."
         )
     if weight is not None and not x.dtype.is_floating_point:
-        raise BadInput(f"a weighted mean of {x.dtype}: whole numbers can only be summed. Leave the weight out.")
+        raise BadInput(f"a weighted mean of {x.dtype}: integers can only be summed. Leave the weight out.")
 
 
 def _flat(x: Tensor) -> Tensor:

@@ -8,7 +8,7 @@ really does. A transport that knows the real number reports it in ``Counters.mov
     all_gather       ring                     (P−1)/P · n   n = the gathered vector
     all_to_all       pairwise                 (P−1)/P · n
     broadcast        chain from the root              n     (0 for the last rank of the chain)
-    send, pull, push                                  n   pull, push: between a rank and memory that stands for a server
+    send, pull, push                                  n   pull, push: between a rank and an in-memory parameter server
     get, put                                          n   of a `Window`; 0 to and from a rank's own memory
 
 Each operation is counted for a purpose (`Communicator.counting`):
@@ -31,13 +31,13 @@ from manyhands.communication.compression.common.meter import Meter
 
 #: Purposes that are not part of a step and take none of its time.
 LOOKING = frozenset({"consensus"})
-#: The same and ``control``, for which ranks synchronise but send too few bytes for their cost to be worth measuring.
+#: Those purposes and ``control``, in which ranks synchronize but send too few bytes to be worth measuring.
 ASIDE = LOOKING | {"control"}
 
 
 @functools.lru_cache(maxsize=4096)
 def reference_B(operation: str, n_B: int, size: int, rank: int = 0, root: int = 0) -> int:
-    """Payload bytes that ``rank`` sends for one operation on ``n_B`` bytes (see the table above), rounded down."""
+    """Compute the payload bytes that ``rank`` sends in one operation on ``n_B`` bytes (table above), rounded down."""
     if size == 1:
         return 0
     if operation == "all_reduce":
@@ -62,7 +62,7 @@ class Tally:
 
 @dataclass
 class Counters:
-    """What a rank has communicated so far, by purpose (the table above) and operation."""
+    """One rank's communication statistics so far, by purpose (the table above) and operation."""
 
     tallies: dict[str, dict[str, Tally]] = field(default_factory=lambda: defaultdict(lambda: defaultdict(Tally)))
     #: Bytes really copied to where other ranks see them, or fetched from there, if the transport knows. Summands that
@@ -73,17 +73,17 @@ class Counters:
     compression: Meter = field(default_factory=Meter)
 
     def sent_B(self, purpose: str = "step") -> int:
-        """Payload bytes sent for ``purpose``."""
+        """Return the payload bytes sent for ``purpose``."""
         return sum(t.sent_B for t in self.tallies[purpose].values())
 
     def messages(self, purpose: str = "step") -> int:
-        """Messages sent for ``purpose`` under the reference algorithms."""
+        """Return the number of messages sent for ``purpose`` under the reference algorithms."""
         return sum(t.messages for t in self.tallies[purpose].values())
 
 
 @dataclass
 class Context:
-    """What a communicator shares with the groups split from it."""
+    """The state that a communicator shares with the groups split from it."""
 
     counters: Counters = field(default_factory=Counters)
     purpose: str = "step"  # see the table above

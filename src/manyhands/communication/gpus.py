@@ -1,4 +1,4 @@
-"""Which GPU a worker computes on. Model and transport both follow this rule, so they cannot disagree."""
+"""Select a worker's GPU. The model and the transport both use this rule, so they cannot disagree."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import torch
 def take_gpu(local_rank: int) -> int:
     """Return the index of the GPU for a rank of this host, and make it the current one: ``"cuda"`` then means it.
 
-    Ranks take the visible GPUs in turn. So a rank that sees only its own (``srun --gpus-per-task=1``) takes GPU 0.
+    GPUs are assigned round-robin. So a rank that sees only its own (``srun --gpus-per-task=1``) takes GPU 0.
     """
     index = local_rank % torch.cuda.device_count()
     torch.cuda.set_device(index)

@@ -1,4 +1,4 @@
-"""Which ranks exchange with which: graphs over P ranks, as the rounds of a mixing x_q ← Σ_p W_qp x_p.
+"""Communication graphs for gossip over P ranks, as the rounds of a mixing x_q ← Σ_p W_qp x_p.
 
 W_qp is the share of rank p's vector in what rank q holds afterwards. A graph is a tuple of rounds that are used in
 turn; in each, every rank sends to d others. All columns of W add up to 1, so that Σ_p x_p is conserved. If all rows do
@@ -11,12 +11,12 @@ too (W is *doubly stochastic*), every x_p tends to the mean; otherwise x_p / w_p
     random_regular    1          given       1/(d+1)         of a random graph: bounded from below as P grows
     exponential       1          ⌈log₂P⌉     1/(d+1)         2/(1 + ⌈log₂P⌉) for even P     to p + 2^k for all k
     one_peer          ⌈log₂P⌉    1           1/2             1 for P = 2^k: the exact mean  to p + 2^k in round k
-    matching          P−1        1           1/2             for even P; every pair meets once a period
+    matching          P−1        1           1/2             for even P; every pair occurs once a period
     directed_ring     1          1           1/2             to p + 1
     random_directed   1          given       1/(d+1)         columns add up to 1, rows do not
 
 The gap is 1 − |λ₂| of the product of all rounds: disagreement shrinks as (1 − gap)^periods. Exponential graphs are
-circulant, hence doubly stochastic for every P; if P is not a power of two, ``one_peer`` still tends to the mean but
+circulant, hence doubly stochastic forevery P; if P is not a power of two, ``one_peer`` still tends to the mean but
 does not reach it.
 
 Papers: X. Lian et al. (2017), arXiv:1705.09056 (ring); B. Ying et al. (2021), arXiv:2110.13363 (exponential and
@@ -50,15 +50,15 @@ class Mixing:
         return len(self.shares)
 
     def receivers(self, rank: int) -> tuple[int, ...]:
-        """The ranks to which ``rank`` sends, in rank order."""
+        """Return the ranks to which ``rank`` sends, in rank order."""
         return tuple(sorted(q for q in self.shares[rank] if q != rank))
 
     def taken(self, rank: int) -> dict[int, float]:
-        """The non-zero entries of row ``rank`` of W: the shares it takes, by rank, itself included."""
+        """Return the non-zero entries of row ``rank`` of W by source rank, including ``rank`` itself."""
         return {p: receivers[rank] for p, receivers in enumerate(self.shares) if rank in receivers}
 
     def matrix(self) -> Float64[Tensor, "p p"]:
-        """The matrix W."""
+        """Return the matrix W."""
         w = torch.zeros(self.size, self.size, dtype=torch.float64)
         for p, receivers in enumerate(self.shares):
             for q, share in receivers.items():
@@ -74,7 +74,7 @@ Graph = tuple[Mixing, ...]
 
 
 def uniform(receivers: Sequence[Collection[int]]) -> Mixing:
-    """Each rank's vector in equal shares for itself and its d receivers: columns add up to 1.
+    """Give each rank and its d receivers equal weights of its vector, so that columns add up to 1.
 
     So do the rows if all ranks send to and receive from equally many.
     """
@@ -83,19 +83,21 @@ def uniform(receivers: Sequence[Collection[int]]) -> Mixing:
     )
 
 
-def metropolis(neighbours: Sequence[Collection[int]]) -> Mixing:
-    """W_qp = 1 / (1 + max(d_p, d_q)) between neighbours, the rest for the rank itself: doubly stochastic on any graph.
+def metropolis(neighbors: Sequence[Collection[int]]) -> Mixing:
+    """Compute Metropolis weights, which are doubly stochastic on any undirected graph.
 
-    ``neighbours`` is symmetric: an undirected graph. If all ranks have d neighbours, every share is 1/(d+1).
+    W_qp = 1 / (1 + max(d_p, d_q)) between neighbors, and a rank keeps the rest.
+
+    ``neighbors`` is symmetric: an undirected graph. If all ranks have d neighbors, every share is 1/(d+1).
     """
-    degrees = [len(set(adjacent) - {p}) for p, adjacent in enumerate(neighbours)]
+    degrees = [len(set(adjacent) - {p}) for p, adjacent in enumerate(neighbors)]
     shares = []
-    for p, adjacent in enumerate(neighbours):
+    for p, adjacent in enumerate(neighbors):
         own = 1.0 / (1 + degrees[p])
         outgoing = {q: 1.0 / (1 + max(degrees[p], degrees[q])) for q in set(adjacent) - {p}}
-        if any(p not in neighbours[q] for q in outgoing):
+        if any(p not in neighbors[q] for q in outgoing):
             raise ValueError(
-                f"a neighbour of rank {p} does not name it: Metropolis weights need edges in both directions"
+                f"a neighbor of rank {p} does not name it: Metropolis weights need edges in both directions"
             )
         outgoing[p] = own + sum(own - share for share in outgoing.values())
         shares.append(dict(sorted(outgoing.items())))
@@ -110,60 +112,61 @@ def _circulant(size: int, hops: Collection[int]) -> Mixing:
 
 
 def ring(size: int) -> Graph:
-    """Each rank exchanges with the two ranks next to it."""
+    """Build the graph in which each rank exchanges with the two ranks next to it."""
     return (metropolis([{(p - 1) % size, (p + 1) % size} for p in range(size)]),)
 
 
 def torus(size: int) -> Graph:
-    """A grid of a × b ranks that wraps around; each rank exchanges with its neighbours along both sides."""
+    """Build a grid of a × b ranks that wraps around; each rank exchanges with its neighbors along both sides."""
     a, b = sides(size)
-    neighbours = []
+    neighbors = []
     for p in range(size):
         y, x = divmod(p, b)
-        neighbours.append({(y + 1) % a * b + x, (y - 1) % a * b + x, y * b + (x + 1) % b, y * b + (x - 1) % b})
-    return (metropolis(neighbours),)
+        neighbors.append({(y + 1) % a * b + x, (y - 1) % a * b + x, y * b + (x + 1) % b, y * b + (x - 1) % b})
+    return (metropolis(neighbors),)
 
 
 def sides(size: int) -> tuple[int, int]:
-    """The most square a × b = ``size``, with a ≤ b."""
+    """Factor ``size`` into a × b, with a ≤ b and as close to each other as possible."""
     a = max(a for a in range(1, size + 1) if size % a == 0 and a * a <= size)
     return a, size // a
 
 
 def complete(size: int) -> Graph:
-    """Every rank exchanges with all others: one exchange gives the exact mean."""
+    """Build the graph in which every rank exchanges with all others, so that one exchange gives the exact mean."""
     return (metropolis([range(size)] * size),)
 
 
 def random_regular(size: int, degree: int, seed: int = 0) -> Graph:
-    """A connected random graph where each rank has ``degree`` neighbours; mixes fast at a cost independent of P.
+    """Build a connected random graph with ``degree`` neighbors per rank; it mixes fast at a cost independent of P.
 
     Starts from a regular circulant graph and swaps the ends of random pairs of edges, which changes no degree.
     """
     rng = random.Random(seed)
-    neighbours = [{(p + hop) % size for hop in _balanced_hops(size, degree)} for p in range(size)]
-    edges = [(p, q) for p in range(size) for q in sorted(neighbours[p]) if p < q]
+    neighbors = [{(p + hop) % size for hop in _balanced_hops(size, degree)} for p in range(size)]
+    edges = [(p, q) for p in range(size) for q in sorted(neighbors[p]) if p < q]
     while True:
         for _ in range(SWAPS * len(edges)):
-            _swap_ends(edges, neighbours, rng)
-        graph = (metropolis(neighbours),)
+            _swap_ends(edges, neighbors, rng)
+        graph = (metropolis(neighbors),)
         if connected(graph):
             return graph
 
 
-#: Swap attempts per edge: many times more than needed to forget the start (each attempt uses two edges). Own choice.
+#: Swap attempts per edge: many times more than needed to forget the start (each attempt uses two edges). Not tuned.
 SWAPS = 10
 
 
 def _balanced_hops(size: int, degree: int) -> list[int]:
-    """Equal hops in both directions, and one to the opposite rank if ``degree`` is odd."""
+    """Return equal offsets in both directions, and one to the opposite rank if ``degree`` is odd."""
     hops = [h for hop in range(1, degree // 2 + 1) for h in (hop, -hop)]
     return [*hops, size // 2] if degree % 2 else hops
 
 
 def _swap_ends(edges: list[tuple[int, int]], near: list[set[int]], rng: random.Random) -> None:
     """Replace edges a–b and c–d by a–d and c–b, unless one of those exists already."""
-    i, j = rng.randrange(len(edges)), rng.randrange(len(edges))
+    i = rng.randrange(len(edges))
+    j = rng.randrange(len(edges))
     (a, b), (c, d) = edges[i], edges[j]
     if rng.random() < 0.5:
         c, d = d, c
@@ -172,16 +175,17 @@ def _swap_ends(edges: list[tuple[int, int]], near: list[set[int]], rng: random.R
     for p, old, new in ((a, b, d), (b, a, c), (c, d, b), (d, c, a)):
         near[p].remove(old)
         near[p].add(new)
-    edges[i], edges[j] = (a, d), (c, b)
+    edges[i] = (a, d)
+    edges[j] = (c, b)
 
 
 def exponential(size: int) -> Graph:
-    """Each rank sends to the ranks 1, 2, 4, 8 … after it."""
+    """Build the graph in which each rank sends to the ranks 1, 2, 4, 8 … after it."""
     return (_circulant(size, _powers(size)),)
 
 
 def one_peer(size: int) -> Graph:
-    """In round k, each rank sends to the rank 2^k after it; after ⌈log₂P⌉ rounds every rank has data from all."""
+    """Build ⌈log₂P⌉ rounds; in round k each rank sends to the rank 2^k after it, so data reaches all ranks."""
     return tuple(_circulant(size, [hop]) for hop in _powers(size)) or (_circulant(size, []),)
 
 
@@ -190,17 +194,18 @@ def _powers(size: int) -> list[int]:
 
 
 def matching(size: int, seed: int = 0) -> Graph:
-    """Disjoint pairs in each round; every two ranks meet once in P−1 rounds, in an order drawn from ``seed``."""
+    """Build P−1 rounds of disjoint pairs in which every pair occurs once, in an order drawn from ``seed``."""
     rng = random.Random(seed)
-    order, last = rng.sample(range(size), size), size - 1
+    order = rng.sample(range(size), size)
+    last = size - 1
     rounds = []
     for r in range(last):
         pairs = [(last, r), *(((r + i) % last, (r - i) % last) for i in range(1, size // 2))]
-        neighbours: list[set[int]] = [set() for _ in range(size)]
+        neighbors: list[set[int]] = [set() for _ in range(size)]
         for a, b in pairs:
-            neighbours[order[a]].add(order[b])
-            neighbours[order[b]].add(order[a])
-        rounds.append(metropolis(neighbours))
+            neighbors[order[a]].add(order[b])
+            neighbors[order[b]].add(order[a])
+        rounds.append(metropolis(neighbors))
     rng.shuffle(rounds)
     return tuple(rounds) or ring(size)
 
@@ -209,12 +214,12 @@ def matching(size: int, seed: int = 0) -> Graph:
 
 
 def directed_ring(size: int) -> Graph:
-    """Each rank sends to the next one only."""
+    """Build the graph in which each rank sends only to the next one."""
     return (_circulant(size, {1 % size}),)
 
 
 def random_directed(size: int, degree: int, seed: int = 0) -> Graph:
-    """Each rank sends to ``degree`` others drawn from ``seed``; the number of senders differs between ranks.
+    """Build a graph in which each rank sends to ``degree`` others drawn from ``seed``; in-degrees vary.
 
     One of them is the next on a random round trip, which connects all ranks.
     """
@@ -247,7 +252,7 @@ OF_A_DEGREE = ("random_regular", "random_directed")
 
 @functools.lru_cache(maxsize=256)
 def build(graph: str, size: int, degree: int | None = None, seed: int = 0) -> Graph:
-    """``GRAPHS[graph]`` for ``size`` ranks, with the other arguments it takes; refuses what `objection` names."""
+    """Build the named graph for ``size`` ranks; raise `BadInput` if `objection` finds a problem."""
     reason = objection(graph, size, degree)
     if reason is not None:
         raise BadInput(f"a graph {graph!r} over {size} ranks: {' '.join(reason)}")
@@ -259,14 +264,14 @@ def build(graph: str, size: int, degree: int | None = None, seed: int = 0) -> Gr
 
 
 def default_degree(graph: str, size: int) -> int:
-    """The degree if none is chosen: the lowest that connects many random ranks well and that P ranks allow."""
+    """Return the lowest degree that connects a large random graph well and that ``size`` ranks allow."""
     if graph == "random_directed":
         return min(2, size - 1)
     return min(3 if size % 2 == 0 else 4, size - 1)
 
 
 def objection(graph: str, size: int, degree: int | None = None) -> tuple[str, str] | None:
-    """Why there is no such graph, as the rule and what would work; None if there is one. One rank needs no graph."""
+    """Return the violated rule and a suggested fix if the graph does not exist, else None. One rank needs no graph."""
     if size == 1:
         return None
     if graph == "torus" and sides(size)[0] == 1:
@@ -281,12 +286,12 @@ def objection(graph: str, size: int, degree: int | None = None) -> tuple[str, st
         rule = f"{size} ranks of degree {degree} make {degree * size} ends of edges, which must be an even number."
         return rule, f"Use degree={degree - 1 if degree > 2 else degree + 1}, or an even number of workers."
     if graph == "random_regular" and degree == 1 and size > 2:
-        return "with one neighbour each, the ranks form pairs that never hear of each other.", "Use degree=2 or more."
+        return "with one neighbor each, the ranks form pairs that never hear of each other.", "Use degree=2 or more."
     return None
 
 
 def fits_any_size(graph: str, degree: int | None = None) -> bool:
-    """Whether the graph exists for every number of ranks, so that it can be drawn again when ranks are lost."""
+    """Return whether the graph exists forevery number of ranks, so that it can be drawn again when ranks are lost."""
     return graph not in ("torus", "matching") and (graph not in OF_A_DEGREE or degree is None)
 
 
@@ -294,7 +299,7 @@ def fits_any_size(graph: str, degree: int | None = None) -> bool:
 
 
 def spectral_gap(graph: Graph) -> float:
-    """1 − |λ₂| of the product of all rounds: disagreement shrinks as (1 − gap)^periods; 0 if it does not shrink."""
+    """Compute 1 − |λ₂| of the product of all rounds. Disagreement shrinks as (1 − gap)^periods; 0 if it does not."""
     if graph[0].size == 1:
         return 1.0
     product = functools.reduce(lambda done, mixing: mixing.matrix() @ done, graph[1:], graph[0].matrix())
@@ -303,7 +308,7 @@ def spectral_gap(graph: Graph) -> float:
 
 
 def reach(graph: Graph) -> int | None:
-    """After how many exchanges, at most, data from any rank has reached all others, whichever round comes first.
+    """Count the exchanges that data needs, at most, to get from any rank to all others, starting at any round.
 
     None if it never does, because the graph does not connect its ranks.
     """
@@ -318,7 +323,8 @@ def reach(graph: Graph) -> int | None:
 
 def _exchanges(graph: Graph, start: int) -> int | None:
     size = graph[0].size
-    known, all_ranks = [1 << p for p in range(size)], (1 << size) - 1
+    known = [1 << p for p in range(size)]
+    all_ranks = (1 << size) - 1
     count = 0
     # If a whole period spreads nothing new, no later one will.
     while any(mask != all_ranks for mask in known):
@@ -337,5 +343,5 @@ def _exchanges(graph: Graph, start: int) -> int | None:
 
 
 def connected(graph: Graph) -> bool:
-    """Whether data from any rank eventually reaches all others."""
+    """Return whether data from any rank eventually reaches all others."""
     return reach(graph) is not None

@@ -17,14 +17,14 @@ from torch import Tensor
 from manyhands.errors import Vetoed
 
 #: Slice bounds are multiples of this many elements: two AVX-512 registers of bfloat16. So an elementwise kernel treats
-#: every element alike (vector body or scalar tail) whichever slice it is in, and no two ranks' slices share a cache
-#: line.
+#: every element the same way (vector body or scalar tail) whichever slice it is in, and no two ranks' slices share
+#: a cache line.
 SLICE_QUANTUM = 64
 
 
 @functools.lru_cache(maxsize=1024)
 def slices(numel: int, size: int) -> tuple[tuple[int, int], ...]:
-    """Cut ``numel`` elements into ``size`` contiguous slices ``[lo, hi)``; the last ones may be shorter or empty."""
+    """Split ``numel`` elements into ``size`` contiguous slices ``[lo, hi)``; the last ones may be shorter or empty."""
     chunk = -(-numel // (size * SLICE_QUANTUM)) * SLICE_QUANTUM
     return tuple((min(r * chunk, numel), min((r + 1) * chunk, numel)) for r in range(size))
 
@@ -37,7 +37,7 @@ def check_veto(weights: Sequence[float | None]) -> None:
 
 
 def coefficients(weights: Sequence[float | None]) -> list[float] | None:
-    """``w_p / Σ w`` for each rank; None for a plain sum; all 0 if all weights are 0.
+    """Return ``w_p / Σ w`` for each rank; None for a plain sum; all 0 if all weights are 0.
 
     Raises `Vetoed` as `check_veto` does.
     """
@@ -53,7 +53,7 @@ def coefficients(weights: Sequence[float | None]) -> list[float] | None:
 
 
 def reduce_into(out: Tensor, parts: Sequence[Tensor], factors: Sequence[float] | None = None) -> None:
-    """``out ← Σ_p factors[p] · parts[p]`` in rank order; ``out`` may be one of the parts.
+    """Write ``Σ_p factors[p] · parts[p]``, added in rank order, into ``out``, which may be one of the parts.
 
     Half precision is accumulated in float32 and rounded once. A part with factor 0 is not read: a rank without samples
     may hold anything. A single part with factor 1 stays the same bit for bit.
@@ -75,7 +75,7 @@ _HALF = (torch.float16, torch.bfloat16)
 
 @functools.lru_cache(maxsize=256)
 def _constant(value: float, dtype: torch.dtype, device: torch.device) -> Tensor:
-    """A cached 0-dim tensor: making one from a number takes torch 1 µs, longer than scaling a short slice."""
+    """Return a cached 0-dim tensor: making one from a number takes torch 1 µs, longer than scaling a short slice."""
     return torch.tensor(value, dtype=dtype, device=device)
 
 
@@ -103,7 +103,7 @@ def _add_scaled_into(out: Tensor, chosen: list[tuple[Tensor, float]]) -> None:
         return
     aliased = next((i for i, (p, _) in enumerate(chosen) if p.data_ptr() == out.data_ptr()), 0)
     if aliased > 1:
-        # ``out`` is a later summand: keep a copy until its turn.
+        # ``out`` is a later summand: keep a copy until it is added.
         chosen[aliased] = (chosen[aliased][0].clone(), chosen[aliased][1])
     (first, f0), rest = chosen[0], chosen[1:]
     if not rest:

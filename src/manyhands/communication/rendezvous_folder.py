@@ -1,7 +1,7 @@
-"""The temporary folder in which the workers of a team meet. It is always deleted in the end, however the processes die.
+"""The temporary folder for a worker group's rendezvous. It is deleted eventually, however the processes die.
 
 The launcher holds a lock on a file in the folder, which the kernel releases when the launcher ends for any reason.
-Workers whose launcher is gone delete the folder (`member`). If they were killed too, the next team deletes all folders
+Workers whose launcher is gone delete the folder. If they were killed too, the next worker group deletes all folders
 whose lock is free. A process id would not do: another process may have it by then, and the processes of another
 container that shares the temporary directory are not visible from here.
 """
@@ -23,7 +23,7 @@ OWNER = "owner"
 
 
 class TeamFolder(Rendezvous):
-    """A new folder at ``path``, owned by this process until it is closed. Workers meet in it by a file or a socket.
+    """A new folder at ``path``, owned by this process until it is closed. It holds the workers' file or socket.
 
     It lies in ``place``, by default the temporary directory.
     """
@@ -50,7 +50,7 @@ class TeamFolder(Rendezvous):
 
 
 def _abandoned(place: Path) -> Iterator[Path]:
-    """Folders of this user whose owners are gone; this process holds each one's lock while the caller uses it."""
+    """Yield this user's folders whose owners have ended, holding each folder's lock while the caller uses it."""
     own_folders: list[Path] = []
     with contextlib.suppress(OSError), os.scandir(place) as entries:
         own_folders = [Path(entry.path) for entry in entries if entry.name.startswith(PREFIX) and _is_ours(entry)]

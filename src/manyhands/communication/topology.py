@@ -26,7 +26,7 @@ class Mesh:
         pairs = tuple(axes.items() if isinstance(axes, Mapping) else tuple(axes)) + tuple(named.items())
         for name, extent in pairs:
             if not isinstance(extent, int) or isinstance(extent, bool) or extent < 1:
-                raise BadInput(f"mesh axis {name}={extent!r}: the extent of an axis must be a whole number from 1.")
+                raise BadInput(f"mesh axis {name}={extent!r}: the extent of an axis must be an integer from 1.")
         names = [name for name, _ in pairs]
         if len(set(names)) != len(names):
             raise BadInput(f"mesh {names}: an axis can be named only once.")
@@ -43,18 +43,18 @@ class Mesh:
 
     @property
     def size(self) -> int:
-        """How many ranks the mesh needs."""
+        """The number of ranks in the mesh."""
         return math.prod(extent for _, extent in self.axes)
 
     def coordinates(self, rank: int) -> dict[str, int]:
-        """The position of ``rank`` on each axis."""
+        """Return the position of ``rank`` on each axis."""
         result = {}
         for name, extent in reversed(self.axes):
             rank, result[name] = divmod(rank, extent)
         return {name: result[name] for name, _ in self.axes}
 
     def color(self, rank: int, over: frozenset[str]) -> int:
-        """A number shared by exactly the ranks that differ from ``rank`` only along the axes ``over``."""
+        """Return an integer shared by exactly the ranks that differ from ``rank`` only along the axes ``over``."""
         color = 0
         for name, extent in self.axes:
             if name not in over:
@@ -62,13 +62,13 @@ class Mesh:
         return color
 
     def groups(self, over: frozenset[str]) -> list[list[int]]:
-        """All groups of ranks that differ only along ``over``, each in rank order."""
+        """Return all groups of ranks that differ only along ``over``, each in rank order."""
         by_color = sorted(range(self.size), key=lambda r: (self.color(r, over), r))
         return [list(g) for _, g in itertools.groupby(by_color, key=lambda r: self.color(r, over))]
 
 
 def shares(count: int, size: int) -> list[tuple[int, int]]:
-    """Bounds of ``size`` contiguous parts of ``count`` items; the first parts take the remainder.
+    """Return the bounds of ``size`` contiguous shards of ``count`` items; the first shards take the remainder.
 
     >>> shares(10, 4)
     [(0, 3), (3, 6), (6, 8), (8, 10)]
@@ -79,7 +79,7 @@ def shares(count: int, size: int) -> list[tuple[int, int]]:
 
 
 def name_ranks(ranks: Sequence[int]) -> str:
-    """``rank 3`` or ``ranks 0, 2``."""
+    """Format ranks for a message, as ``rank 3`` or ``ranks 0, 2``."""
     return f"rank{'s' if len(ranks) > 1 else ''} {', '.join(str(r) for r in ranks)}"
 
 

@@ -32,7 +32,7 @@ class Start(Enum):
 
 
 class Missing(NamedTuple):
-    """Why a transport cannot run on this machine, and what helps."""
+    """The reason why a transport cannot run on this machine, and a suggested fix."""
 
     reason: str
     cure: str = ""
@@ -43,7 +43,7 @@ class Missing(NamedTuple):
 
 
 class Seat(NamedTuple):
-    """A worker's place in a team that was started on this machine."""
+    """What a locally started worker needs to join its group: rank, size, timeout and rendezvous."""
 
     rank: int
     size: int
@@ -53,29 +53,29 @@ class Seat(NamedTuple):
 
 
 class Rendezvous:
-    """The launcher's side of the place where forked workers meet.
+    """The launcher's side of the rendezvous, through which forked workers find each other.
 
-    This base class is for transports that need no such place.
+    This base class does nothing, for transports that need no rendezvous.
     """
 
-    #: A folder made for this team alone. Workers delete it with its contents if their launcher was killed.
+    #: A folder for this worker group alone. Workers delete it with its contents if their launcher was killed.
     folder: str = ""
     #: A file descriptor that every worker gets a copy of.
     memory_fd: int = -1
 
     def lose(self, rank: int) -> bool:
-        """Tell the other workers that ``rank`` has died and they continue; False where that is impossible."""
+        """Notify the other workers that ``rank`` has died and they continue; return False if that is impossible."""
         return False
 
     def fail(self, rank: int) -> None:
-        """Tell the other workers that ``rank`` is gone and the job has failed, where that is possible."""
+        """Notify the other workers, where possible, that ``rank`` has died and the job has failed."""
 
     def step_of(self, rank: int) -> int | None:
-        """The training step that ``rank`` was in, if others can see it."""
+        """Return the training step that ``rank`` was in, if others can see it."""
         return None
 
     def close(self) -> None:
-        """Free the meeting place, once all workers have ended."""
+        """Free the rendezvous, once all workers have ended."""
 
 
 class Transport(ABC):
@@ -89,7 +89,7 @@ class Transport(ABC):
     shares_memory: ClassVar[bool] = False
     #: Workers read and write each other's memory without the other's help.
     one_sided: ClassVar[bool] = False
-    #: Operations continue while the caller computes, so that bucketed overlap can pay.
+    #: Operations continue while the caller computes, so that bucketed overlap can save time.
     overlaps: ClassVar[bool] = False
     #: A rank can serve others as long as they live (`Communicator.listen`), so it can be a parameter server.
     serves: ClassVar[bool] = False
@@ -103,108 +103,109 @@ class Transport(ABC):
     launchers: ClassVar[tuple[str, ...]] = ()
     #: `manyhands calibrate` measures how long its operations take on processor cores.
     measurable: ClassVar[bool] = False
-    #: Typical seconds until a team has started.
+    #: Typical seconds until a worker group has started.
     start_s: ClassVar[float] = 1.0
 
     # -- derived properties ----------------------------------------------------------------------------------------
 
     @classmethod
     def servers_in_memory(cls) -> bool:
-        """Whether a parameter server is just memory, common or accessed one-sidedly, and needs no rank."""
+        """Return whether a parameter server is just memory, common or accessed one-sidedly, and needs no rank."""
         return cls.shares_memory or cls.one_sided
 
     @classmethod
     def alone(cls) -> bool:
-        """Whether the only worker is the process that starts it."""
+        """Return whether the only worker is the process that starts it."""
         return cls.start is Start.CALLER
 
     @classmethod
     def in_caller(cls) -> bool:
-        """Whether workers run inside the process that starts them."""
+        """Return whether workers run inside the process that starts them."""
         return cls.start in (Start.CALLER, Start.THREADS)
 
     @classmethod
     def forked(cls) -> bool:
-        """Whether workers come from the fork server, which takes seconds to start."""
+        """Return whether workers come from the fork server, which takes seconds to start."""
         return cls.start is Start.FORKED
 
     @classmethod
     def own_process(cls) -> bool:
-        """Whether each worker has its own process, and so its own random generators of Python and NumPy."""
+        """Return whether each worker has its own process, and so its own random generators of Python and NumPy."""
         return cls.start is not Start.THREADS
 
     @classmethod
     def races(cls) -> bool:
-        """Whether workers are threads that run at the same time: they share torch's random generator and open files."""
+        """Return whether workers are concurrent threads, which share torch's random generator and open files."""
         return cls.start is Start.THREADS and not cls.virtual
 
     @classmethod
     def may_fork(cls) -> bool:
-        """Whether workers may start processes of their own, to load samples."""
+        """Return whether workers may start processes of their own, to load samples."""
         return cls.start in (Start.CALLER, Start.FORKED)
 
     @classmethod
     def takes_objects(cls) -> bool:
-        """Whether live models, data and callbacks can be passed to the workers."""
+        """Return whether live models, data and callbacks can be passed to the workers."""
         return cls.start is not Start.MPIEXEC
 
     # -- questions asked while planning ----------------------------------------------------------------------------
 
     @classmethod
     def problem(cls, workers: int, *, gpus: int, shared_memory: bool) -> Problem | None:
-        """Why a machine like this cannot start ``workers`` workers; None if it can."""
+        """Return why such a machine cannot start ``workers`` workers, or None if it can."""
         missing = cls.unstartable()
         return None if missing is None else Problem(f"transport={cls.name}", f"{missing.reason}.", f"{missing.cure}.")
 
     @classmethod
     def unstartable(cls) -> Missing | None:
-        """Why this operating system cannot start the transport's workers; None if it can."""
+        """Return why this operating system cannot start the transport's workers, or None if it can."""
         if cls.in_caller() or hasattr(os, "fork"):
             return None
         return Missing("starting worker processes needs Linux or macOS", "Use WSL 2, or train with transport=threads")
 
     @classmethod
     def notes(cls, workers: int, device: str, *, launched: bool) -> Iterator[str]:
-        """Notes about this transport for the user; ``launched`` says that a launcher has started the workers."""
+        """Yield notes for the user; ``launched`` is true if an external launcher has started the workers."""
         return iter(())
 
     @classmethod
     def missing(cls) -> Missing | None:
-        """Why the transport cannot run on this very machine; None if it seems to work."""
+        """Return why the transport cannot run on this machine, or None if it seems to work."""
         return None
 
-    # -- how workers meet: which of these is used depends on `start` ------------------------------------------------
+    # -- connecting workers: `start` decides which of these is used ------------------------------------------------
 
     @classmethod
     def world(cls, size: int, *, timeout_s: float) -> World[Any]:
-        """All workers, where they run inside the caller's process."""
+        """Create the `World` that runs all workers inside the caller's process."""
         raise NotImplementedError(f"{cls.name} starts no workers inside the caller's process")
 
     @classmethod
     def rendezvous(cls, size: int) -> Rendezvous:
-        """The place where workers of a fork server will meet; called by the process that starts them."""
+        """Create the rendezvous for workers of a fork server, in the process that starts them."""
         return Rendezvous()
 
     @classmethod
     def join(cls, seat: Seat) -> Communicator:
-        """This process's communicator, in a worker that a team has started."""
+        """Create this process's communicator, in a worker that manyhands has started."""
         raise NotImplementedError(f"{cls.name} starts no processes")
 
     @classmethod
     def join_launcher(cls, *, timeout_s: float) -> Communicator:
-        """This process's communicator, in a worker that one of `launchers` has started."""
+        """Create this process's communicator, in a worker that one of `launchers` has started."""
         raise BadInput(f"transport {cls.name}: a launcher cannot start its workers. Start without a launcher.")
 
 
-def checked(kind: Any, name: str) -> type[Transport]:
+def checked(transport: Any, name: str) -> type[Transport]:
     """Return ``kind`` if it is a transport that can start workers, else raise `BadInput`."""
-    if not (isinstance(kind, type) and issubclass(kind, Transport)):
+    if not (isinstance(transport, type) and issubclass(transport, Transport)):
         raise BadInput(
-            f"transport {name}: it must be a subclass of manyhands.communication.transport.Transport, not {kind!r}."
+            f"transport {name}: it must be a subclass of manyhands.communication.transport.Transport, "
+            f"not {transport!r}."
         )
-    if not isinstance(getattr(kind, "start", None), Start):
+    if not isinstance(getattr(transport, "start", None), Start):
         raise BadInput(f"transport {name}: it must say how workers are started, for instance start = Start.FORKED.")
-    needed = "world" if kind.in_caller() else "join"
-    if getattr(kind, needed).__func__ is getattr(Transport, needed).__func__:
-        raise BadInput(f"transport {name}: its workers are {kind.start.value}, so it must define {needed}().")
-    return kind
+    needed = "world" if transport.in_caller() else "join"
+    if getattr(transport, needed).__func__ is getattr(Transport, needed).__func__:
+        raise BadInput(f"transport {name}: its workers are {transport.start.value}, so it must define {needed}().")
+    return transport

@@ -1,7 +1,7 @@
-"""What is sent instead of a dense vector (survey §VI-B): sparsifiers, quantizers, low rank, lossless codes.
+"""Gradient compression (survey §VI-B): sparsifiers, quantizers, low-rank approximation and lossless codes.
 
-`compressors` lists the schemes: a new one is one file, one line here and one row in the tests. `compressor` has what
-all schemes share (error feedback, guarantees), and `one_shot` how most of them exchange payloads.
+Start with `compressor`, the base class with error feedback; `common.one_shot` exchanges the payloads of most schemes. A
+new scheme is one file, one line in `compressors` and one row in the tests.
 """
 
 from manyhands._internal.registry import Catalogue

@@ -35,7 +35,7 @@ from manyhands.communication.compression.common.state import State
 from manyhands.communication.counting import reference_B
 from manyhands.errors import BadInput
 
-#: The publication of a scheme; the survey treats them all in one section.
+#: The publication of a scheme; the survey covers them all in one section.
 Paper = partial(Reference, survey="VI-B")
 #: Subtracts what was sent from the vector that was compressed.
 Sent = Callable[[Tensor], None]
@@ -55,7 +55,7 @@ Round = tuple[Literal["all_reduce", "all_gather", "all_to_all"], int]
 
 
 def sum_cost(route: Literal["sum", "dense"], size: int, *nbytes: int) -> Cost:
-    """The cost of all-reduces of ``nbytes`` each, one after the other."""
+    """Compute the cost of consecutive all-reduces of ``nbytes`` each."""
     return Cost(sum(reference_B("all_reduce", n, size) for n in nbytes), 2 * (size - 1) * len(nbytes), route)
 
 
@@ -85,7 +85,7 @@ class Compressor(ABC):
         self._require("feedback", isinstance(self.feedback, bool), "True or False")
 
     def _require(self, option: str, valid: bool, rule: str) -> None:
-        """Refuse the value of ``option`` unless it is ``valid``; ``rule`` completes "it must be …"."""
+        """Raise ValueError for ``option`` unless it is ``valid``; ``rule`` completes "it must be …"."""
         if not valid:
             raise ValueError(f"{option}={getattr(self, option)!r}: it must be {rule}")
 
@@ -108,22 +108,22 @@ class Compressor(ABC):
         return False
 
     def contraction(self, numel: int) -> float:
-        """δ in ‖x − C(x)‖² ≤ (1 − δ) ‖x‖², for every x of ``numel`` values (in the mean, where C is random).
+        """Return δ in ‖x − C(x)‖² ≤ (1 − δ) ‖x‖² forevery x of ``numel`` values (in expectation if C is random).
 
         0 means that nothing is guaranteed.
         """
         return 0.0
 
     def variance(self, numel: int) -> float:
-        """ω in E ‖x − C(x)‖² ≤ ω ‖x‖², for unbiased schemes; inf means that nothing is guaranteed."""
+        """Return ω in E ‖x − C(x)‖² ≤ ω ‖x‖² for an unbiased scheme; inf means that nothing is guaranteed."""
         return math.inf
 
     @abstractmethod
     def payload_B(self, layout: Layout) -> int:
-        """Bytes of one vector's payload; an upper bound where it is `variable`."""
+        """Return the bytes of one vector's payload; an upper bound if its length is variable."""
 
     def cost(self, layout: Layout, size: int) -> Cost:
-        """What each of ``size`` ranks sends in a step; an upper bound where it is `variable`.
+        """Return what each of ``size`` ranks sends in a step; an upper bound if the length is variable.
 
         The default is for schemes whose `rounds` are all-reduces.
         """
@@ -131,7 +131,7 @@ class Compressor(ABC):
         return sum_cost("sum", size, *(n_B for _, n_B in rounds)) if rounds else NOTHING
 
     def rounds(self, layout: Layout, size: int, payload_B: int) -> list[Round]:
-        """The collectives that `exchange` runs for a payload of ``payload_B`` bytes, except ``control``."""
+        """Return the collectives that `exchange` runs for a payload of ``payload_B`` bytes, except ``control``."""
         return [("all_reduce", payload_B)] if size > 1 and layout.numel else []
 
     @abstractmethod
@@ -142,7 +142,7 @@ class Compressor(ABC):
         """
 
     def start(self, layout: Layout, rank: int = 0, size: int = 1, index: int = 0) -> State:
-        """The state before the first step. Raises `BadInput` for a vector that is too long."""
+        """Create the state for the first step. Raise `BadInput` for a vector that is too long."""
         if self.longest is not None and layout.numel > self.longest:
             raise BadInput(
                 f"compress={self} of {layout.numel} values in one tensor group: its indices can number at most "
@@ -158,7 +158,7 @@ class Compressor(ABC):
             state.tensors["residual"] = torch.zeros(state.layout.numel, dtype=state.layout.dtype)
 
     def aggregate(self, gradient: Tensor, comm: Communicator, state: State) -> Tensor:
-        """The mean over ranks of their compressed gradients, written into ``gradient``. Collective.
+        """Replace ``gradient`` by the mean of all ranks' compressed gradients, and return it. Collective.
 
         Every ``gradient`` is finite and already multiplied by its rank's share. A rank that is alone sends nothing and
         keeps its gradient unchanged.
@@ -166,8 +166,10 @@ class Compressor(ABC):
         state.touched = None
         if comm.size == 1:
             return gradient
-        counters, t0 = comm.counters, time.perf_counter()
-        before = counters.sent_B(comm.context.purpose), counters.communicate_s + counters.wait_s
+        counters = comm.counters
+        t0 = time.perf_counter()
+        sent_before_B = counters.sent_B(comm.context.purpose)
+        exchange_before_s = counters.communicate_s + counters.wait_s
         x = gradient.to(state.layout.dtype)
         if self.feedback:
             unsent = state.tensors["residual"].add_(x)
@@ -181,15 +183,15 @@ class Compressor(ABC):
                 subtract(unsent)
         meter = counters.compression
         meter.dense_B += reference_B("all_reduce", gradient.nbytes, comm.size)
-        meter.sent_B += counters.sent_B(comm.context.purpose) - before[0]
-        meter.coding_s += time.perf_counter() - t0 - (counters.communicate_s + counters.wait_s - before[1])
+        meter.sent_B += counters.sent_B(comm.context.purpose) - sent_before_B
+        meter.coding_s += time.perf_counter() - t0 - (counters.communicate_s + counters.wait_s - exchange_before_s)
         if original is not None:
             meter.record(original, unsent)
         return x if x is gradient else gradient.copy_(x)
 
 
 def compressor_from(value: str | Compressor) -> Compressor:
-    """A compressor from its text; `str` of the result parses back to an equal one."""
+    """Parse a compressor from its text; `str` of the result parses back to an equal one."""
     return _parse_cached(value) if isinstance(value, str) else _parse(value)
 
 

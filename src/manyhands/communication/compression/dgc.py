@@ -8,7 +8,7 @@ g is this worker's gradient (scaled down if its norm exceeds ``clip``/√P), m =
   had.
 - Momentum factor masking: where an entry was sent, its velocity starts again from 0.
 - Warm-up: in the first ``warmup`` steps more is sent: ¼, 1/16, 1/64 … of the values, for a quarter of the warm-up each,
-  down to ``ratio``. With neither ``ratio`` nor ``warmup`` the share follows the run's length down to the paper's
+  down to ``ratio``. With neither ``ratio`` nor ``warmup`` the fraction follows the run's length down to the paper's
   0.001 (`threshold.density`).
 
 The momentum is applied here, so the optimizer must have none: plain SGD. One worker is SGD with momentum m.
@@ -44,9 +44,9 @@ from manyhands.communication.compression.common.sparse_entries import (
 from manyhands.communication.compression.common.state import State
 from manyhands.communication.compression.compressor import Paper
 
-#: The share of values sent in the first quarter of a warm-up; each further quarter sends this share of the one before.
+#: The fraction of values sent in the first quarter of a warm-up; each further quarter multiplies it by this again.
 WARM = 0.25
-#: The share that the paper sends after its warm-up.
+#: The fraction that the paper sends after its warm-up.
 RATIO = 0.001
 
 
@@ -81,7 +81,7 @@ class DeepGradientCompression(Sparsifier):
             self.momentum == 0 or (is_positive(self.momentum) and self.momentum < 1),
             "at least 0 and below 1",
         )
-        self._require("warmup", is_whole(self.warmup, 0), "a whole number of steps, or 0 for none")
+        self._require("warmup", is_whole(self.warmup, 0), "an integer of steps, or 0 for none")
         self._require("clip", self.clip is None or is_positive(self.clip), "a norm above 0, or None")
 
     @property
@@ -90,14 +90,14 @@ class DeepGradientCompression(Sparsifier):
         return self.warmup > 0 or self.ratio is None
 
     def density(self, step: int) -> float:
-        """The share of the values that is sent in step ``step``."""
+        """Return the fraction of the values that is sent in step ``step``."""
         if self.ratio is None and not self.warmup:
             return threshold.density(step, RATIO)
         ratio = self.ratio or RATIO
         return max(ratio, WARM ** (1 + 4 * step // self.warmup)) if step < self.warmup else ratio
 
     def payload_B(self, layout: Layout) -> int:
-        """An index and a value per entry, in the first step."""
+        """Return the bytes of an index and a value per entry, in the first step."""
         return entries(self.density(0), layout.numel) * (4 + layout.itemsize)
 
     def prepare(self, state: State) -> None:
@@ -105,7 +105,7 @@ class DeepGradientCompression(Sparsifier):
         state.tensors["velocity"] = torch.zeros(state.layout.numel, dtype=state.layout.dtype)
 
     def aggregate(self, gradient: Tensor, comm: Communicator, state: State) -> Tensor:
-        """See `Compressor.aggregate`; it averages velocities instead of gradients."""
+        """Average compressed velocities instead of gradients; see `Compressor.aggregate`."""
         velocity = state.tensors["velocity"].mul_(self.momentum)
         scale = 1.0
         if self.clip is not None:

@@ -12,7 +12,7 @@ has room. Before the first write, e is computed from the tensor itself, as if it
 
 Payload: 2n bytes and one per tensor. With more than two workers each slice is encoded for its owner, and the mean is
 encoded again.
-Guarantee: |x_i − C(x)_i| ≤ 2^−(e+1) where nothing overflows; exact for whole multiples of 2^−e. With feedback, sent
+Guarantee: |x_i − C(x)_i| ≤ 2^−(e+1) where nothing overflows; exact for integer multiples of 2^−e. With feedback, sent
 values and residuals add up to the gradients.
 
 U. Köster et al. (2017), Flexpoint: an adaptive numerical format for efficient training of deep neural networks,
@@ -36,11 +36,12 @@ from manyhands.communication.compression.common.state import State
 from manyhands.communication.compression.compressor import Paper
 from manyhands.errors import DamagedPayload
 
-LARGEST, HIGHEST = 32767, 31
+LARGEST = 32767
+HIGHEST = 31
 
 
 def exponent_for(largest: NDArray[np.float64]) -> NDArray[np.int64]:
-    """The largest e from 0 to 31 with ``largest`` ≤ 32767 · 2^−e."""
+    """Return the largest e from 0 to 31 with ``largest`` ≤ 32767 · 2^−e."""
     with np.errstate(divide="ignore"):
         fitting = np.floor(np.log2(LARGEST / largest))
     return np.clip(fitting, 0, HIGHEST).astype(np.int64)
@@ -48,7 +49,7 @@ def exponent_for(largest: NDArray[np.float64]) -> NDArray[np.int64]:
 
 @dataclass(frozen=True)
 class Flexpoint(OneShot):
-    """Whole numbers of 16 bits with one exponent per tensor, predicted from the last ``history`` writes."""
+    """Integers of 16 bits with one exponent per tensor, predicted from the last ``history`` writes."""
 
     name = "flexpoint"
     paper = Paper(
@@ -67,12 +68,12 @@ class Flexpoint(OneShot):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        self._require("history", is_whole(self.history, 1), "a whole number of writes from 1")
+        self._require("history", is_whole(self.history, 1), "an integer of writes from 1")
         for name in ("alpha", "beta", "gamma"):
             self._require(name, is_positive(getattr(self, name)), "a number above 0")
 
     def payload_B(self, layout: Layout) -> int:
-        """Two bytes per value, and one per tensor."""
+        """Count two bytes per value, and one per tensor."""
         return 2 * layout.numel + len(layout.tensors)
 
     def prepare(self, state: State) -> None:
@@ -84,8 +85,9 @@ class Flexpoint(OneShot):
         state.numbers["overflows"] = 0
 
     def encode(self, x: Tensor, state: State) -> Tensor:
-        """See `OneShot.encode`; then predicts the next exponents."""
-        values, starts = x.numpy(), state.layout.tensors
+        """Encode ``x``, and predict the exponents of the next write."""
+        values = x.numpy()
+        starts = state.layout.tensors
         exponents = state.tensors["exponents"].numpy()
         fresh = exponents < 0
         if fresh.any():
@@ -93,15 +95,15 @@ class Flexpoint(OneShot):
             exponents[fresh] = exponent_for(first)[fresh]
         used = exponents.copy()
         # Multiplying by a power of two is exact, and ten times as fast as `numpy.ldexp` of every value.
-        whole = values * np.repeat(np.ldexp(values.dtype.type(1), used), state.layout.lengths(starts))
-        np.rint(whole, out=whole)
-        largest = np.maximum.reduceat(np.abs(whole), starts).astype(np.float64)
+        mantissas = values * np.repeat(np.ldexp(values.dtype.type(1), used), state.layout.lengths(starts))
+        np.rint(mantissas, out=mantissas)
+        largest = np.maximum.reduceat(np.abs(mantissas), starts).astype(np.float64)
         self._predict_exponents(largest, state)
-        np.clip(whole, -LARGEST, LARGEST, out=whole)
-        return as_payload(whole.astype(np.int16), used.astype(np.uint8))
+        np.clip(mantissas, -LARGEST, LARGEST, out=mantissas)
+        return as_payload(mantissas.astype(np.int16), used.astype(np.uint8))
 
     def _predict_exponents(self, largest: NDArray[np.float64], state: State) -> None:
-        """Autoflex: predict the exponents of the next write from the largest mantissas of this one."""
+        """Predict the exponents of the next write from the largest mantissas of this one (Autoflex)."""
         exponents, phi, writes = (state.tensors[n].numpy() for n in ("exponents", "phi", "writes"))
         kappa = np.ldexp(1.0, -exponents)
         over = largest > LARGEST
@@ -117,7 +119,9 @@ class Flexpoint(OneShot):
         exponents[:] = exponent_for(self.alpha * (mean + np.maximum(self.beta * deviation, self.gamma * kappa)))
 
     def add_(self, out: Tensor, payload: Tensor, state: State, sign: int = 1) -> None:
-        layout, values, coded = state.layout, out.numpy(), payload.numpy()
+        layout = state.layout
+        values = out.numpy()
+        coded = payload.numpy()
         check_length(coded, self.payload_B(layout), self.name)
         exponents = coded[2 * layout.numel :].astype(np.int64)
         if exponents.max(initial=0) > HIGHEST:

@@ -38,7 +38,7 @@ class Half(OneShot):
     feedback: bool = field(default=False, kw_only=True)
 
     def payload_B(self, layout: Layout) -> int:
-        """Two bytes per value."""
+        """Count two bytes per value."""
         return 2 * layout.numel
 
     # Always one all-reduce, not the cheapest route.
@@ -46,11 +46,11 @@ class Half(OneShot):
     rounds = Compressor.rounds
 
     def rounded(self, x: Tensor) -> Tensor:
-        """``x`` rounded to the format."""
+        """Round ``x`` to the 16-bit format."""
         return x.to(self.format)
 
     def encode(self, x: Tensor, state: State) -> Tensor:
-        """See `OneShot.encode`; used where payloads are not added up."""
+        """Encode ``x`` as bytes, for exchanges that do not all-reduce the payloads."""
         return self.rounded(x).view(torch.uint8)
 
     def add_(self, out: Tensor, payload: Tensor, state: State, sign: int = 1) -> None:
@@ -85,7 +85,7 @@ class Float16(Half):
     format = torch.float16
 
     def rounded(self, x: Tensor) -> Tensor:
-        """``x`` in float16, clamped to its range."""
+        """Clamp ``x`` to the range of float16, and round it."""
         largest = torch.finfo(torch.float16).max
         return x.clamp(-largest, largest).to(torch.float16)
 

@@ -1,4 +1,4 @@
-"""Eight bits per value: whole numbers from −127 to 127, with one scale per ``block`` of values (Dettmers 2016).
+"""Eight bits per value: integers from −127 to 127, with one scale per ``block`` of values (Dettmers 2016).
 
     C(x)_i = s · round(x_i / s),   s = max |x| / 127 over the block
 
@@ -29,7 +29,7 @@ LARGEST = 127
 
 @dataclass(frozen=True)
 class Int8(OneShot):
-    """Values rounded to 8-bit whole numbers, with one scale per ``block``."""
+    """Values rounded to 8-bit integers, with one scale per ``block``."""
 
     name = "int8"
     paper = Paper("Dettmers", "8-bit approximations for parallelism in deep learning", 2016, "ICLR, arXiv:1511.04561")
@@ -39,18 +39,19 @@ class Int8(OneShot):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        self._require("block", is_whole(self.block, 1), "a whole number of values from 1")
+        self._require("block", is_whole(self.block, 1), "an integer of values from 1")
 
     def contraction(self, numel: int) -> float:
-        """1 − b/(4·127²) if positive, else 0; the factor 1.001 allows for floating-point rounding."""
+        """Return 1 − b/(4·127²) if positive, else 0; the factor 1.001 allows for floating-point rounding."""
         return max(0.0, 1 - 1.001 * min(self.block, numel) / (4 * LARGEST**2))
 
     def payload_B(self, layout: Layout) -> int:
-        """One byte per value, and one value per block."""
+        """Count one byte per value, and one scale per block."""
         return layout.numel + layout.itemsize * len(layout.blocks(self.block))
 
     def encode(self, x: Tensor, state: State) -> Tensor:
-        values, starts = x.numpy(), state.layout.blocks(self.block)
+        values = x.numpy()
+        starts = state.layout.blocks(self.block)
         magnitude = np.abs(values)
         scales = np.maximum.reduceat(magnitude, starts) / LARGEST
         # The reciprocal of a denormal scale is infinite; such a block is not sent and stays in the residual.
@@ -62,7 +63,9 @@ class Int8(OneShot):
         return as_payload(scales, rounded)
 
     def add_(self, out: Tensor, payload: Tensor, state: State, sign: int = 1) -> None:
-        layout, values, starts = state.layout, out.numpy(), state.layout.blocks(self.block)
+        layout = state.layout
+        values = out.numpy()
+        starts = state.layout.blocks(self.block)
         scales, codes = self._scales_and_codes(payload, layout, len(starts), 128)
         decoded = np.repeat(scales * values.dtype.type(sign), layout.lengths(starts))
         decoded *= codes.view(np.int8).astype(values.dtype)

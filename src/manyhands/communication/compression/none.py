@@ -36,18 +36,18 @@ class Uncompressed(OneShot):
     feedback: bool = field(default=False, kw_only=True)
 
     def contraction(self, numel: int) -> float:
-        """1: nothing is left out."""
+        """Return 1, since nothing is left out."""
         return 1.0
 
     def variance(self, numel: int) -> float:
         return 0.0
 
     def payload_B(self, layout: Layout) -> int:
-        """All values."""
+        """Return the bytes of the dense vector."""
         return layout.numel * layout.itemsize
 
     def cost(self, layout: Layout, size: int) -> Cost:
-        """The cost of one all-reduce."""
+        """Return the cost of one all-reduce."""
         return sum_cost("dense", size, self.payload_B(layout)) if size > 1 and layout.numel else NOTHING
 
     rounds = Compressor.rounds

@@ -2,7 +2,7 @@
 
 All workers compute it together, with one step of power iteration:
 
-    P ← M̄ Q;   P̂ ← orthogonalised P;   Q ← M̄ᵀ P̂;   ḡ = P̂ Qᵀ
+    P ← M̄ Q;   P̂ ← orthogonalized P;   Q ← M̄ᵀ P̂;   ḡ = P̂ Qᵀ
 
 M̄ is the mean of the workers' gradients (including what they have not sent yet), one matrix per layer. A weight with
 several dims has the first as rows and the others together as columns. P and Q are linear in M, so the two products are
@@ -45,7 +45,7 @@ class Matrix(NamedTuple):
 
 
 def orthogonalised(p: Tensor) -> Tensor:
-    """Orthonormal columns that span those of ``p`` (and more, if these are linearly dependent)."""
+    """Return orthonormal columns that span those of ``p`` (and more, if these are linearly dependent)."""
     q: Tensor = torch.linalg.qr(p)[0]
     return q
 
@@ -68,46 +68,49 @@ class PowerSGD(Compressor):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        self._require("rank", is_whole(self.rank, 1), "a whole number from 1")
-        self._require("seed", is_whole(self.seed, 0), "a whole number from 0")
+        self._require("rank", is_whole(self.rank, 1), "an integer from 1")
+        self._require("seed", is_whole(self.seed, 0), "an integer from 0")
 
     def matrices(self, layout: Layout) -> tuple[list[Matrix], list[tuple[int, int]]]:
-        """The matrices that are sent at low rank, and the bounds of what is sent unchanged."""
-        low, whole, at = list[Matrix](), list[tuple[int, int]](), 0
+        """Return the matrices that are sent at low rank, and the bounds of what is sent unchanged."""
+        low_rank = list[Matrix]()
+        dense = list[tuple[int, int]]()
+        at = 0
         for shape in layout.shapes:
             numel = math.prod(shape)
             rows = shape[0] if len(shape) > 1 and numel else 1
             columns = numel // rows
             rank = min(self.rank, rows, columns)
             if rank * (rows + columns) < numel:
-                low.append(Matrix(at, rows, columns, rank))
-            elif whole and whole[-1][1] == at:
-                whole[-1] = whole[-1][0], at + numel
+                low_rank.append(Matrix(at, rows, columns, rank))
+            elif dense and dense[-1][1] == at:
+                dense[-1] = dense[-1][0], at + numel
             else:
-                whole.append((at, at + numel))
+                dense.append((at, at + numel))
             at += numel
-        return low, whole
+        return low_rank, dense
 
     def _lengths(self, layout: Layout) -> tuple[int, int, int]:
-        """How many elements all Ps have, the unchanged tensors, and all Qs."""
-        low, whole = self.matrices(layout)
-        ps, qs = sum(m.rows * m.rank for m in low), sum(m.columns * m.rank for m in low)
-        return ps, sum(hi - lo for lo, hi in whole), qs
+        """Count the elements of all Ps, of the unchanged tensors, and of all Qs."""
+        low_rank, dense = self.matrices(layout)
+        ps = sum(m.rows * m.rank for m in low_rank)
+        qs = sum(m.columns * m.rank for m in low_rank)
+        return ps, sum(hi - lo for lo, hi in dense), qs
 
     def payload_B(self, layout: Layout) -> int:
-        """Both factors, and the unchanged tensors."""
+        """Return the bytes of both factors and of the unchanged tensors."""
         return sum(self._lengths(layout)) * layout.itemsize
 
     def rounds(self, layout: Layout, size: int, payload_B: int) -> list[Round]:
-        """Two all-reduces; one if no matrix is sent at low rank."""
+        """Return two all-reduces, or one if no matrix is sent at low rank."""
         if size == 1 or not layout.numel:
             return []
-        ps, whole, qs = self._lengths(layout)
-        first: Round = "all_reduce", (ps + whole) * layout.itemsize
+        ps, dense, qs = self._lengths(layout)
+        first: Round = "all_reduce", (ps + dense) * layout.itemsize
         return [first, ("all_reduce", qs * layout.itemsize)] if qs else [first]
 
     def prepare(self, state: State) -> None:
-        """See `Compressor.prepare`; all workers start with the same Qs."""
+        """Add the residual and the initial Qs, which are the same on all workers."""
         super().prepare(state)
         if state.size > 1:
             draw = state.random(self.seed, alike=True).standard_normal(self._lengths(state.layout)[2])
@@ -116,42 +119,43 @@ class PowerSGD(Compressor):
     def exchange(self, x: Tensor, out: Tensor, comm: Communicator, state: State) -> Sent:
         if not x.numel():
             return lambda _: None
-        low, whole = self.matrices(state.layout)
-        matrices = [_view(x, matrix) for matrix in low]
-        qs = _cut(state.tensors["q"], [(m.columns, m.rank) for m in low])
+        low_rank, dense = self.matrices(state.layout)
+        matrices = [_view(x, matrix) for matrix in low_rank]
+        qs = _cut(state.tensors["q"], [(m.columns, m.rank) for m in low_rank])
         products = [(m @ q).view(-1) for m, q in zip(matrices, qs, strict=True)]
-        first = torch.cat(products + [x[lo:hi] for lo, hi in whole])
+        first = torch.cat(products + [x[lo:hi] for lo, hi in dense])
         comm.all_reduce(first, weight=1.0).wait()
-        ps = [orthogonalised(p) for p in _cut(first, [(m.rows, m.rank) for m in low])]
-        if low:
+        ps = [orthogonalised(p) for p in _cut(first, [(m.rows, m.rank) for m in low_rank])]
+        if low_rank:
             for m, p, q in zip(matrices, ps, qs, strict=True):
                 torch.mm(m.t(), p, out=q)
             comm.all_reduce(state.tensors["q"], weight=1.0).wait()
         at = sum(p.numel() for p in ps)
-        for lo, hi in whole:
+        for lo, hi in dense:
             out[lo:hi] = first[at : at + hi - lo]
             at += hi - lo
-        for matrix, p, q in zip(low, ps, qs, strict=True):
+        for matrix, p, q in zip(low_rank, ps, qs, strict=True):
             torch.mm(p, q.t(), out=_view(out, matrix))
 
         def subtract(residual: Tensor) -> None:
-            for matrix in low:
+            for matrix in low_rank:
                 _view(residual, matrix).sub_(_view(out, matrix))
-            for lo, hi in whole:
+            for lo, hi in dense:
                 residual[lo:hi].zero_()
 
         return subtract
 
 
 def _view(vector: Tensor, matrix: Matrix) -> Tensor:
-    """``matrix`` as a view of its part of ``vector``."""
+    """View the elements of ``vector`` that belong to ``matrix``."""
     at, rows, columns, _ = matrix
     return vector[at : at + rows * columns].view(rows, columns)
 
 
 def _cut(vector: Tensor, shapes: Sequence[tuple[int, int]]) -> list[Tensor]:
-    """The matrices that lie in ``vector`` one after the other, as views."""
-    result, at = [], 0
+    """Split ``vector`` into consecutive views of these ``shapes``."""
+    result = []
+    at = 0
     for rows, columns in shapes:
         result.append(vector[at : at + rows * columns].view(rows, columns))
         at += rows * columns

@@ -65,10 +65,10 @@ class QSGD(OneShot):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        self._require("levels", is_whole(self.levels, 1) and self.levels <= 255, "a whole number from 1 to 255")
-        self._require("bucket", is_whole(self.bucket, 1), "a whole number of values from 1")
+        self._require("levels", is_whole(self.levels, 1) and self.levels <= 255, "an integer from 1 to 255")
+        self._require("bucket", is_whole(self.bucket, 1), "an integer of values from 1")
         self._require("coding", self.coding in ("fixed", "elias"), "fixed or elias")
-        self._require("seed", is_whole(self.seed, 0), "a whole number from 0")
+        self._require("seed", is_whole(self.seed, 0), "an integer from 0")
 
     @property
     def variable(self) -> bool:
@@ -81,24 +81,25 @@ class QSGD(OneShot):
         return math.ceil(math.log2(self.levels + 1))
 
     def variance(self, numel: int) -> float:
-        """min(d/s², √d/s)."""
+        """Return min(d/s², √d/s) for buckets of d values and s levels."""
         d = min(self.bucket, numel)
         return min(d / self.levels**2, math.sqrt(d) / self.levels)
 
     def payload_B(self, layout: Layout) -> int:
-        """A sign and a level per value, and one value per bucket."""
+        """Count a sign and a level per value, and one norm per bucket."""
         return int(self.variable) + self._head_B(layout) + bits.planes_B(layout.numel, 1 + self.level_bits)
 
     def _head_B(self, layout: Layout) -> int:
         return layout.itemsize * len(layout.blocks(self.bucket))
 
     def quantized(self, x: NDArray[Any], random: np.random.BitGenerator) -> tuple[NDArray[Any], NDArray[np.uint8]]:
-        """The norms of the buckets, and ξ of every value.
+        """Return the norms of the buckets, and ξ of every value.
 
-        Computed in whole numbers of 2^−23 of a level: a random number below one level is added to s·|x|/norm, and the
-        fraction is then cut off.
+        Computed in integers of 2^−23 of a level: a random number below one level is added to s·|x|/norm, and the
+        fraction is then truncated.
         """
-        level, norms = np.empty(x.size, np.uint8), []
+        level = np.empty(x.size, np.uint8)
+        norms = []
         for part in bits.chunks(x.size, self.bucket):
             values = x[part]
             starts = np.arange(0, values.size, self.bucket)
@@ -130,14 +131,17 @@ class QSGD(OneShot):
         norms, level = self.quantized(values, state.random(self.seed).bit_generator)
         parts = [norms]
         if self.coding == "elias":
-            coded, fixed_B = elias(level, values < 0), bits.planes_B(values.size, 1 + self.level_bits)
+            coded = elias(level, values < 0)
+            fixed_B = bits.planes_B(values.size, 1 + self.level_bits)
             if coded.size < fixed_B:
                 return bits.as_payload(np.array([ELIAS], np.uint8), *parts, coded)
             parts.insert(0, np.array([FIXED], np.uint8))
         return bits.as_payload(*parts, np.packbits(values < 0), bits.planes(level, self.level_bits))
 
     def add_(self, out: Tensor, payload: Tensor, state: State, sign: int = 1) -> None:
-        layout, values, coded = state.layout, out.numpy(), payload.numpy()
+        layout = state.layout
+        values = out.numpy()
+        coded = payload.numpy()
         head = int(self.variable) + self._head_B(layout)
         if coded.size < head:
             raise DamagedPayload(f"qsgd: the payload has {coded.size} bytes; its norms alone need {head}")
@@ -164,7 +168,7 @@ class QSGD(OneShot):
 
 
 def elias(level: NDArray[np.uint8], negative: NDArray[np.bool_]) -> bits.Bytes:
-    """Elias coding: number of non-zero levels, length of the gaps' code (4 bytes each), gaps, signs, levels."""
+    """Encode the number of non-zero levels and the gaps' code length (4 bytes each), then gaps, signs and levels."""
     indices = np.flatnonzero(level)
     gaps = bits.gamma(np.diff(indices, prepend=-1))
     head = np.array([indices.size, gaps.size], np.uint32)
@@ -172,7 +176,7 @@ def elias(level: NDArray[np.uint8], negative: NDArray[np.bool_]) -> bits.Bytes:
 
 
 def from_elias(coded: bits.Bytes, numel: int, levels: int) -> tuple[NDArray[np.int64], NDArray[np.int64]]:
-    """The indices of the non-zero levels, and these levels with their signs."""
+    """Return the indices of the non-zero levels, and these levels with their signs."""
     if coded.size < 8:
         raise DamagedPayload(f"qsgd: the Elias code has {coded.size} bytes; its lengths alone need 8")
     count, gaps_B = coded[:8].view(np.uint32).tolist()

@@ -56,33 +56,33 @@ class RandomK(Compressor):
     def __post_init__(self) -> None:
         super().__post_init__()
         check_ratio(self.ratio)
-        self._require("seed", is_whole(self.seed, 0), "a whole number from 0")
+        self._require("seed", is_whole(self.seed, 0), "an integer from 0")
 
     def contraction(self, numel: int) -> float:
-        """k/n in the mean, with feedback."""
+        """Return k/n, in expectation, with feedback; else 0."""
         return entries(self.ratio, numel) / numel if self.feedback else 0.0
 
     def variance(self, numel: int) -> float:
-        """n/k − 1, without feedback."""
+        """Return n/k − 1 without feedback; else inf."""
         return math.inf if self.feedback else numel / entries(self.ratio, numel) - 1
 
     def payload_B(self, layout: Layout) -> int:
-        """One value per entry."""
+        """Count one value per entry."""
         return entries(self.ratio, layout.numel) * layout.itemsize
 
     def indices(self, state: State) -> NDArray[np.int64]:
-        """The entries that this step sends; each call draws those of the next step."""
+        """Draw the indices that this step sends; each call advances to the next step."""
         n = state.layout.numel
         draw = state.random(self.seed, alike=True)
         return draw.choice(n, entries(self.ratio, n), replace=False, shuffle=False)
 
     def encode(self, x: Tensor, indices: NDArray[Any]) -> Tensor:
-        """The values that are sent, in their own dtype."""
+        """Return the values that are sent, in their own dtype."""
         chosen = torch.from_numpy(x.numpy()[indices])
         return chosen if self.feedback else chosen.mul_(x.numel() / len(indices))
 
     def decode(self, values: Tensor, indices: NDArray[Any], numel: int) -> Tensor:
-        """The vector with ``values`` at ``indices`` and zero elsewhere."""
+        """Return the vector with ``values`` at ``indices`` and zero elsewhere."""
         out = torch.zeros(numel, dtype=values.dtype)
         out.numpy()[indices] = values.numpy()
         return out

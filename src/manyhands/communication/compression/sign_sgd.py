@@ -7,7 +7,7 @@ With feedback, scaled signs are averaged instead (Karimireddy et al. 2019).
 
 A vote has no magnitude, so learning rates must be those for signs (1e-3 rather than 0.1). The sign of a small value is
 random in a single batch, so an optimizer with momentum, which averages votes, learns faster than one without. One bit
-cannot express zero or a tie: zeros vote up and down in turn (by index, step and worker), so that unused parameters do
+cannot express zero or a tie: zeros alternate their vote (by index, step and worker), so that unused parameters do
 not drift. If two workers see each other's votes and disagree, the value is 0.
 
 Payload: n/8 bytes, each way where slices have owners that count the votes; with feedback, 4 more bytes per tensor.
@@ -54,7 +54,7 @@ class SignSGD(OneShot):
         return not self.feedback
 
     def contraction(self, numel: int) -> float:
-        """1/n with feedback."""
+        """Return 1/n with feedback; else 0."""
         return 1 / numel if self.feedback else 0.0
 
     @property
@@ -63,12 +63,14 @@ class SignSGD(OneShot):
         return self.feedback
 
     def payload_B(self, layout: Layout) -> int:
-        """One bit per value, and with feedback one value per tensor."""
+        """Count one bit per value, and with feedback one scale per tensor."""
         return (layout.itemsize * len(layout.tensors) if self.feedback else 0) + -(-layout.numel // 8)
 
     def encode(self, x: Tensor, state: State) -> Tensor:
-        values, layout = x.numpy(), state.layout
-        step, up = state.count(), values > 0
+        values = x.numpy()
+        layout = state.layout
+        step = state.count()
+        up = values > 0
         zero = np.flatnonzero(values == 0)
         up[zero] = (zero + step + state.rank) % 2 == 0
         if not self.feedback:
@@ -77,7 +79,8 @@ class SignSGD(OneShot):
         return as_payload((sums / layout.lengths(layout.tensors)).astype(values.dtype), np.packbits(up))
 
     def add_(self, out: Tensor, payload: Tensor, state: State, sign: int = 1) -> None:
-        layout, values = state.layout, out.numpy()
+        layout = state.layout
+        values = out.numpy()
         scales, codes = self._scales_and_codes(payload, layout, len(layout.tensors) if self.feedback else 0)
         signs = np.unpackbits(codes, count=layout.numel).view(np.int8) * np.int8(2 * sign) - np.int8(sign)
         if self.feedback:
@@ -86,7 +89,7 @@ class SignSGD(OneShot):
             values += signs
 
     def exchange(self, x: Tensor, out: Tensor, comm: Communicator, state: State) -> Sent:
-        """See `OneShot.exchange`; without feedback the result is reduced to its signs."""
+        """Exchange by the cheapest route; without feedback, reduce the result to its signs."""
         sent = super().exchange(x, out, comm, state)
         if not self.feedback:
             out.sign_()

@@ -1,6 +1,6 @@
 """Strom's threshold: a value is sent once it has accumulated to τ, as one index and one sign (Strom 2015).
 
-    r ← r + g;   for every i with |r_i| ≥ τ:  send (i, sign r_i);   r_i ← r_i − τ · sign r_i
+    r ← r + g;   forevery i with |r_i| ≥ τ:  send (i, sign r_i);   r_i ← r_i − τ · sign r_i
 
 g is the gradient, r the residual, τ = ``threshold``. Each entry sends one τ per step; what exceeds it stays for the
 next steps. τ is *subtracted*. Public descriptions clear r_i instead, which loses the excess.
@@ -39,12 +39,12 @@ from manyhands.communication.compression.threshold import HEAD_B, best, density,
 from manyhands.errors import DamagedPayload
 
 SIGN = np.uint32(1 << 31)
-#: The share of the values that a chosen threshold lets through late in a run.
+#: The fraction of the values that a chosen threshold lets through late in a run.
 LEAST = 1e-3
 
 
 def encode(x: NDArray[Any], threshold: float) -> NDArray[np.uint32]:
-    """One word for every |x| ≥ threshold: its index, and in the highest bit whether it is negative."""
+    """Encode each |x| ≥ threshold as one word: its index, and in the highest bit whether it is negative."""
     indices = beyond(x, threshold)
     words: NDArray[np.uint32] = indices.astype(np.uint32)
     words |= np.signbit(x[indices]).astype(np.uint32) << np.uint32(31)
@@ -52,14 +52,14 @@ def encode(x: NDArray[Any], threshold: float) -> NDArray[np.uint32]:
 
 
 def decode(words: NDArray[np.uint32], numel: int) -> tuple[NDArray[np.int64], NDArray[np.int8]]:
-    """The indices and signs that `encode` was given."""
+    """Decode words into their indices and signs."""
     indices = (words & ~SIGN).astype(np.int64)
     check_indices(indices, numel, "strom")
     return indices, 1 - 2 * (words >> np.uint32(31)).astype(np.int8)
 
 
 def entries_of(coded: NDArray[np.uint8], threshold: float, layout: Layout, name: str, *, head_B: int = 0) -> Entries:
-    """The entries of a payload whose words begin after ``head_B`` bytes."""
+    """Return the entries of a payload whose words begin after ``head_B`` bytes."""
     if coded.size % 4:
         raise DamagedPayload(f"{name}: the payload has {coded.size} bytes, which is not a multiple of 4")
     indices, signs = decode(coded[head_B:].view(np.uint32), layout.numel)
@@ -87,7 +87,7 @@ class Strom(Sparsifier):
         return HEAD_B if self.threshold is None else 0
 
     def payload_B(self, layout: Layout) -> int:
-        """At most 4 bytes per value, and a chosen threshold."""
+        """Return the upper bound: 4 bytes per value, and the threshold if it is chosen automatically."""
         return self.head_B + 4 * layout.numel
 
     def encode(self, x: Tensor, state: State) -> Tensor:

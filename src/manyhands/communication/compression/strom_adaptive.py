@@ -2,13 +2,13 @@
 
     τ ← τ / a  if more than ``most`` of the values were sent;   τ ← τ · a  if fewer than ``least``      a = ``adapt``
 
-Each worker has its own τ and sends it along. It begins at ``threshold``. Without that, τ does not creep but is chosen
-anew in every step, as by `strom`; the share that may be sent then falls to ``most``, and nothing is clipped.
+Each worker has its own τ and sends it along. It begins at ``threshold``. Without that, τ is not adapted but is chosen
+anew in every step, as by `strom`; the fraction that may be sent then falls to ``most``, and nothing is clipped.
 
-- Coding: a word of 4 bytes per entry, or two bits for every value of the vector, whichever is shorter. So a payload
+- Coding: a word of 4 bytes per entry, or two bits forevery value of the vector, whichever is shorter. So a payload
   never exceeds n/4 + 8 bytes.
-- ``clip_every``: after so many steps the residual is cut to ±``clip``·τ, so that old gradients do not disturb later
-  steps. That *breaks* conservation; the state keeps the sum of what was cut as ``clipped``.
+- ``clip_every``: after so many steps the residual is clipped to ±``clip``·τ, so that old gradients do not disturb later
+  steps. That *breaks* conservation; the state keeps the removed magnitude as ``clipped``.
 - ``shake``: every so many steps (0: never) the threshold is τ/3, to send values that never reach τ.
 
 Payload: min(4k, n/4) + 8 bytes for k entries.
@@ -82,10 +82,10 @@ class StromAdaptive(Sparsifier):
             )
         self._require("clip", is_positive(self.clip) and self.clip >= 1, "at least 1, in units of the threshold")
         for name in ("clip_every", "shake"):
-            self._require(name, is_whole(getattr(self, name), 0), "a whole number of steps, or 0 for never")
+            self._require(name, is_whole(getattr(self, name), 0), "an integer of steps, or 0 for never")
 
     def payload_B(self, layout: Layout) -> int:
-        """At most two bits per value, and the threshold."""
+        """Return the upper bound: two bits per value, and the threshold."""
         return HEAD_B + min(4 * layout.numel, planes_B(layout.numel, 2))
 
     def prepare(self, state: State) -> None:
@@ -93,23 +93,25 @@ class StromAdaptive(Sparsifier):
         state.numbers.update(threshold=self.threshold or 1.0, clipped=0.0)
 
     def aggregate(self, gradient: Tensor, comm: Communicator, state: State) -> Tensor:
-        """See `Compressor.aggregate`; every ``clip_every`` steps it also clips the residual."""
+        """Average the compressed gradients, and clip the residual every ``clip_every`` steps."""
         result = super().aggregate(gradient, comm, state)
         if comm.size > 1:
             self.trim(state)
         return result
 
     def trim(self, state: State) -> None:
-        """See `OneShot.trim`; clips the residual every ``clip_every`` steps."""
+        """Clip the residual every ``clip_every`` steps."""
         if self.threshold is not None and self.clip_every and state.numbers["step"] % self.clip_every == 0:
-            residual, bound = state.tensors["residual"], self.clip * state.numbers["threshold"]
+            residual = state.tensors["residual"]
+            bound = self.clip * state.numbers["threshold"]
             before = float(residual.abs().sum(dtype=torch.float64))
             residual.clamp_(-bound, bound)
             state.numbers["clipped"] += before - float(residual.abs().sum(dtype=torch.float64))
 
     def encode(self, x: Tensor, state: State) -> Tensor:
-        """See `OneShot.encode`; then adapts the threshold."""
-        step, values = state.count(), x.numpy()
+        """Encode ``x``, and adapt the threshold."""
+        step = state.count()
+        values = x.numpy()
         if self.threshold is None:
             state.numbers["threshold"] = best(values, density(step, self.most)) or 1.0
         shaken = self.shake and step % self.shake == self.shake - 1
@@ -117,9 +119,11 @@ class StromAdaptive(Sparsifier):
         tau = float(values.dtype.type(state.numbers["threshold"] / (3 if shaken else 1)))
         words = strom.encode(values, tau)
         if words.nbytes <= planes_B(x.numel(), 2):
-            header, body = tau, words.view(np.uint8)
+            header = tau
+            body = words.view(np.uint8)
         else:  # a threshold is positive, so its sign can say which coding follows
-            header, body = -tau, signed_planes(values >= tau, values <= -tau)
+            header = -tau
+            body = signed_planes(values >= tau, values <= -tau)
         if not shaken:
             if words.size > self.most * x.numel():
                 state.numbers["threshold"] /= self.adapt
@@ -129,14 +133,17 @@ class StromAdaptive(Sparsifier):
         return as_payload(np.array([header]), body)
 
     def entries(self, payload: Tensor, state: State) -> Entries | None:
-        """See `OneShot.entries`; None if the payload has two bits per value."""
-        coded, layout, header = payload.numpy(), state.layout, head_of(payload, state.layout, self.name)
+        """Decode a sparse payload; return None if it has two bits per value."""
+        coded = payload.numpy()
+        layout = state.layout
+        header = head_of(payload, state.layout, self.name)
         if header < 0:
             return None
         return strom.entries_of(coded, header, layout, self.name, head_B=HEAD_B)
 
     def add_(self, out: Tensor, payload: Tensor, state: State, sign: int = 1) -> None:
-        header, values = head_of(payload, state.layout, self.name), out.numpy()
+        header = head_of(payload, state.layout, self.name)
+        values = out.numpy()
         if header > 0:
             super().add_(out, payload, state, sign)
             return

@@ -3,12 +3,12 @@
     C(x)_i = s · sign(x_i) · b_i,   P(b_i = 1) = |x_i| / s,   s = max |x| over the tensor
 
 If ``clip`` standard deviations of the tensor are less than max |x|, that is s instead (``clip=0``: never). Values
-beyond s are then cut to it, which makes C less noisy but biased.
+beyond s are then clipped to it, which makes C less noisy but biased.
 
 The route with fewer bytes is taken. Either two bits per value and all scales are gathered, or all workers use the
-largest scale and one all-reduce adds the ternary numbers up as whole numbers of ⌈log₂(2P+1)⌉ bits.
+largest scale and one all-reduce adds the ternary numbers up as integers of ⌈log₂(2P+1)⌉ bits.
 
-Payload: n/4 bytes and one value per tensor; added up, 8 bytes for every ⌊63/⌈log₂(2P+1)⌉⌋ values.
+Payload: n/4 bytes and one value per tensor; added up, 8 bytes forevery ⌊63/⌈log₂(2P+1)⌉⌋ values.
 Guarantee: unbiased for clip=0, E C(x) = x; E ‖x − C(x)‖² ≤ (√n − 1) ‖x‖² for a tensor of n values. No feedback by
 default, because feedback is for schemes whose errors keep the same direction.
 
@@ -44,7 +44,7 @@ from manyhands.communication.topology import shares
 
 
 def bits_of_sum(workers: int) -> int:
-    """Bits that hold the sum of one number from −1 to 1 per worker."""
+    """Count the bits that hold the sum of one number from −1 to 1 per worker."""
     return math.ceil(math.log2(2 * workers + 1))
 
 
@@ -71,7 +71,7 @@ class TernGrad(OneShot):
         self._require(
             "clip", self.clip == 0 or is_positive(self.clip), "a number of standard deviations, or 0 for no clipping"
         )
-        self._require("seed", is_whole(self.seed, 0), "a whole number from 0")
+        self._require("seed", is_whole(self.seed, 0), "an integer from 0")
 
     @property
     def unbiased(self) -> bool:  # type: ignore[override]
@@ -79,15 +79,15 @@ class TernGrad(OneShot):
         return not self.clip
 
     def variance(self, numel: int) -> float:
-        """√n − 1 if nothing is clipped."""
+        """Return √n − 1 if nothing is clipped; else inf."""
         return math.inf if self.clip else math.sqrt(numel) - 1
 
     def payload_B(self, layout: Layout) -> int:
-        """Two bits per value, and one value per tensor."""
+        """Count two bits per value, and one scale per tensor."""
         return layout.itemsize * len(layout.tensors) + planes_B(layout.numel, 2)
 
     def cost(self, layout: Layout, size: int) -> Cost:
-        """The cost of the cheaper route: that of `OneShot`, or adding up whole numbers."""
+        """Return the cost of the cheaper route: that of `OneShot`, or adding up integers."""
         gathered = super().cost(layout, size)
         sent_B = sum(reference_B(operation, n_B, size) for operation, n_B in _rounds_of_sum(layout, size))
         added = Cost(sent_B, 3 * (size - 1), "sum")
@@ -99,12 +99,13 @@ class TernGrad(OneShot):
         return _rounds_of_sum(layout, size)
 
     def scales(self, x: Tensor, layout: Layout) -> Tensor:
-        """The scale of every tensor: its largest value, or ``clip`` standard deviations if that is less."""
+        """Return the scale of every tensor: its largest value, or ``clip`` standard deviations if that is less."""
         result = torch.empty(len(layout.tensors), dtype=layout.dtype)
         for i, part in enumerate(torch.split(x, layout.lengths(layout.tensors).tolist())):
             least, most = part.aminmax()
             largest = max(-least, most)
-            mean, square = part.mean(), part.dot(part) / part.numel()
+            mean = part.mean()
+            square = part.dot(part) / part.numel()
             variance = square - mean * mean
             # A tensor of one value, or of equal values, has no usable deviation.
             known = self.clip and torch.isfinite(variance) and variance > 1e-5 * square
@@ -112,8 +113,10 @@ class TernGrad(OneShot):
         return result
 
     def draw(self, x: Tensor, scales: Tensor, state: State) -> tuple[NDArray[np.bool_], NDArray[np.bool_]]:
-        """Where C(x) is positive, and where it is negative. Values beyond their scale are never drawn as 0."""
-        layout, values, uniform = state.layout, x.numpy(), state.uniform(self.seed)
+        """Draw the masks where C(x) is positive and negative. Values beyond their scale are never drawn as 0."""
+        layout = state.layout
+        values = x.numpy()
+        uniform = state.uniform(self.seed)
         bounds = np.repeat(scales.numpy(), layout.lengths(layout.tensors))
         plus, minus = np.empty(values.size, bool), np.empty(values.size, bool)
         for part in chunks(values.size):
@@ -129,7 +132,8 @@ class TernGrad(OneShot):
         return as_payload(scales.numpy(), planes)
 
     def add_(self, out: Tensor, payload: Tensor, state: State, sign: int = 1) -> None:
-        layout, values = state.layout, out.numpy()
+        layout = state.layout
+        values = out.numpy()
         scales, codes = self._scales_and_codes(payload, layout, len(layout.tensors))
         decoded = np.repeat(values.dtype.type(sign) * scales, layout.lengths(layout.tensors))
         decoded *= from_signed_planes(codes, layout.numel).astype(values.dtype)
@@ -137,7 +141,8 @@ class TernGrad(OneShot):
 
     def exchange(self, x: Tensor, out: Tensor, comm: Communicator, state: State) -> Sent:
         """Exchange by the cheaper route."""
-        layout, size = state.layout, comm.size
+        layout = state.layout
+        size = comm.size
         if self.cost(layout, size).route != "sum":
             return super().exchange(x, out, comm, state)
         all_scales = torch.empty(size, len(layout.tensors), dtype=layout.dtype)
@@ -163,7 +168,7 @@ def _rounds_of_sum(layout: Layout, size: int) -> list[Round]:
 
 
 def _sum_signs(signs: NDArray[np.int8], comm: Communicator) -> NDArray[np.int64]:
-    """Numbers from −1 to 1, summed over the ranks in bit fields of an int64 that are wide enough not to overflow."""
+    """Sum numbers from −1 to 1 over the ranks, in bit fields of an int64 that are wide enough not to overflow."""
     bits = bits_of_sum(comm.size)
     fields = 63 // bits
     padded = np.zeros((-(-signs.size // fields), fields), np.int64)

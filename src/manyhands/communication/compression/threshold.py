@@ -5,7 +5,7 @@
 The τ with the largest gain leaves the least error. It scales with x, so it needs no unit. It is chosen among four
 values per power of two, for which one histogram gives exact counts and sums.
 
-A share of the values that follows the run's length is `density`: what waits to be sent is then a small part of all
+`density` lowers the fraction of values sent as the run gets longer. The residual then stays small beside all
 that has been learned so far, in a short run as in a long one.
 """
 
@@ -23,19 +23,20 @@ from manyhands.errors import DamagedPayload
 
 #: The bytes of a threshold at the head of a payload.
 HEAD_B = 8
-#: Bits of the mantissa that tell candidates apart.
+#: Bits of the mantissa that distinguish candidate thresholds.
 BITS = 2
 #: The density begins at `DENSEST`, and falls as `SENDINGS` / step. Both are fitted to five small tasks of the tests.
-DENSEST, SENDINGS = 1 / 8, 8
+DENSEST = 1 / 8
+SENDINGS = 8
 
 
 def density(step: int, least: float) -> float:
-    """The share of the values to send in ``step``; it falls to ``least``."""
+    """Return the fraction of the values to send in ``step``; it falls to ``least``."""
     return max(least, min(DENSEST, SENDINGS / (step + 1)))
 
 
 def best(x: NDArray[Any], share: float = 1.0) -> float:
-    """The threshold that leaves the least error if at most ``share`` of the values may reach it; 0 if x is all zero.
+    """Choose the threshold with the least error that at most the fraction ``share`` of x reaches; 0 if x is zero.
 
     More values reach it only if so many are nearly equal to the largest. Values that are not finite do not count, so
     that a run which diverges ends at its next loss, and not at a payload that seems damaged.
@@ -43,10 +44,12 @@ def best(x: NDArray[Any], share: float = 1.0) -> float:
     >>> best(np.array([4.0, -4.0, 0.1, 0.1])), best(np.array([4.0, -3.0, 3.0, 3.0]), share=0.25)
     (4.0, 4.0)
     """
-    magnitudes, whole = np.abs(x), np.dtype(f"i{x.itemsize}")
+    magnitudes = np.abs(x)
+    whole = np.dtype(f"i{x.itemsize}")
     shift = np.finfo(x.dtype).nmant - BITS
     bins = magnitudes.view(whole) >> shift  # the bits of positive floats ascend as their values do
-    counts, sums = np.bincount(bins), np.bincount(bins, magnitudes)
+    counts = np.bincount(bins)
+    sums = np.bincount(bins, magnitudes)
     infinite_bin = np.array(np.inf, x.dtype).view(whole) >> shift  # those of NaN follow it
     used = np.flatnonzero(counts[1:infinite_bin])[::-1] + 1
     if not used.size:
@@ -59,7 +62,7 @@ def best(x: NDArray[Any], share: float = 1.0) -> float:
 
 
 def head_of(payload: Tensor, layout: Layout, name: str) -> float:
-    """The number at the head of a payload: a threshold, or its negative."""
+    """Read the threshold, or its negative, from a payload's header."""
     if payload.numel() < HEAD_B:
         raise DamagedPayload(f"{name}: the payload has {payload.numel()} bytes; the threshold alone needs {HEAD_B}")
     head = float(payload.numpy()[:HEAD_B].view(np.float64)[0])

@@ -46,11 +46,11 @@ class TopK(Sparsifier):
         check_ratio(self.ratio)
 
     def contraction(self, numel: int) -> float:
-        """k/n."""
+        """Return k/n."""
         return entries(self.ratio, numel) / numel
 
     def payload_B(self, layout: Layout) -> int:
-        """An index and a value per entry."""
+        """Count an index and a value per entry."""
         return entries(self.ratio, layout.numel) * (4 + layout.itemsize)
 
     def encode(self, x: Tensor, state: State) -> Tensor:

@@ -51,7 +51,7 @@ class TwoBit(OneShot):
         return HEAD_B if self.threshold is None else 0
 
     def payload_B(self, layout: Layout) -> int:
-        """Two bits per value, and a chosen threshold."""
+        """Count two bits per value, and the threshold if it is chosen automatically."""
         return self.head_B + planes_B(layout.numel, 2)
 
     def encode(self, x: Tensor, state: State) -> Tensor:

@@ -1,7 +1,7 @@
-"""The transports, from a single worker to a cluster; `simulated` runs in virtual time.
+"""The transports, which implement `Communicator`: from a single worker to a cluster, and `simulated` in virtual time.
 
-- `exchange`, `events`, `world` and `inprocess` are shared by the transports inside one process.
-- `external` is shared by those that use another library, and `torch_distributed` by gloo and nccl.
+The in-process transports share `common`. Those that wrap another library share `external`, and gloo and nccl also
+`torch_distributed`.
 """
 
 from manyhands._internal.registry import Catalogue
@@ -29,29 +29,29 @@ SIMULATED = "simulated"
 
 
 def transport_named(name: str) -> type[Transport]:
-    """The transport called ``name``, or the one at ``my_pkg.module:Name``."""
+    """Return the transport called ``name``, or the one at ``my_pkg.module:Name``."""
     return checked(transports.load(name), name)
 
 
 def processes() -> list[str]:
-    """The transports in `AUTOMATIC` between processes that compute on CPU cores, the fastest first."""
+    """List the transports in `AUTOMATIC` that connect CPU processes, the fastest first."""
     kinds = {name: transport_named(name) for name in AUTOMATIC}
     return [name for name, kind in kinds.items() if not kind.in_caller() and "cpu" in kind.devices]
 
 
 def between_processes() -> str:
-    """The first of `processes` that works on this machine."""
+    """Return the first of `processes` that works on this machine."""
     known = processes()
     return next((name for name in known if transport_named(name).missing() is None), known[-1])
 
 
 def default() -> str:
-    """What ``auto`` takes for several workers on this machine's cores."""
+    """Return the transport that ``auto`` selects for several CPU workers on this machine."""
     name = between_processes()
     return AUTOMATIC[-1] if transport_named(name).unstartable() else name
 
 
 def measurable() -> list[str]:
-    """The transports that `manyhands calibrate` measures, those between processes first."""
+    """Return the transports that `manyhands calibrate` measures, those between processes first."""
     names = [name for name in transports if transport_named(name).measurable]
     return sorted(names, key=lambda name: transport_named(name).in_caller())

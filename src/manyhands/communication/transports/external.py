@@ -1,7 +1,7 @@
 """What gloo, NCCL and MPI have in common: errors of these libraries become errors that name the worker and the step.
 
 A library numbers the ranks of each group from 0 and knows no training steps. The errors made here name ranks of the
-whole team, also inside groups of groups.
+whole world, also inside groups of groups.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from manyhands.errors import DeadlineExceeded, PeerLost
 
 
 class ExternalCommunicator(Communicator):
-    """A communicator whose bytes are moved by somebody else's library."""
+    """A communicator that wraps an external library."""
 
     def __init__(
         self,
@@ -36,13 +36,13 @@ class ExternalCommunicator(Communicator):
 
     @abstractmethod
     def _await(self, request: Any, doing: str, peer: int | None) -> None:
-        """Return when the library's ``request`` is done, or raise an error that says why it is not."""
+        """Wait for the library's ``request``, and raise a `CommunicationError` if it fails."""
 
     def _step(self) -> int | None:
         return self._world.step if self.step is None else self.step
 
     def _late(self, doing: str, seconds: float, whom: Sequence[int] | None = None) -> DeadlineExceeded:
-        """The error of a wait that took too long, for these ranks of the group; None: it is unknown for which."""
+        """Build the error for a timeout while waiting for the group ranks ``whom`` (None: unknown)."""
         ranks = [r for r in range(self.size) if r != self.rank] if whom is None else whom
         names = name_ranks([self._names[r] for r in ranks])
         if whom is None and len(ranks) > 1:
@@ -50,7 +50,7 @@ class ExternalCommunicator(Communicator):
         return DeadlineExceeded(self._names[self.rank], names, self._step(), seconds, doing)
 
     def _lost(self, doing: str, peer: int | None = None) -> PeerLost:
-        """The error of a wait for rank ``peer`` of this group, which has died; None: it is unknown which rank has."""
+        """Build the error for the death of the group rank ``peer`` (None: unknown)."""
         name = None if peer is None else self._names[peer]
         return PeerLost(self._names[self.rank], name, self._step(), doing)
 
@@ -79,7 +79,8 @@ class Pending:
     peer: int | None = None
 
     def wait(self) -> None:
-        request, then = self.request, self.then
+        request = self.request
+        then = self.then
         self.request = self.then = None
         if request is not None:
             self.comm._await(request, self.doing, self.peer)

@@ -1,21 +1,21 @@
-"""Ranks in virtual time: real numbers, communication with a computed cost, one rank running at a time.
+"""Ranks in virtual time: real tensors, communication with a modeled cost, one rank running at a time.
 
     world = SimulatedWorld(64, price=lambda op: 1e-5 + op.payload_B / 1e9)
     results = world.run(worker)             # worker(comm), ordinary blocking code
     world.clocks                            # the virtual clock of each rank
 
-Ranks are threads that take turns. The turn belongs to the rank whose virtual clock is earliest (ties: the lowest rank)
-and changes only inside an operation or `elapse`. This gives
+Ranks are cooperatively scheduled threads. The rank whose virtual clock is earliest runs (ties: the lowest rank), and
+ranks switch only inside an operation or `elapse`. This gives
 
 - *determinism*: the order of everything, including reads of common memory and receives from any rank, depends on
   virtual times only. A receive from any rank waits until no rank could still send a message that arrives earlier;
-- *deadlocks found at once*: when no rank can take the turn, the error names every rank's operation;
+- *deadlocks found at once*: when no rank can run, the error names every rank's operation;
 - *cause before effect*: what a rank sees at virtual time t was written by ranks whose clocks were at most t.
 
 What takes virtual time:
 
 - A collective ends ``price(operation)`` after its last rank has arrived.
-- A send occupies its sender for the price and arrives then. So a rank's messages follow each other on its link, and
+- A send occupies its sender for its cost and arrives then. So a rank's messages follow each other on its link, and
   nothing overlaps with computing (`overlaps` is False).
 - Operations for which ``queue`` returns the same name (a server, a link) are served one after the other, in the order
   of asking.
@@ -24,7 +24,7 @@ What takes virtual time:
 `wait_s` and `communicate_s` count virtual seconds. ``observe`` is called after every wait.
 
 Random numbers: every rank starts with a copy of the caller's generator state and continues with its own stream, swapped
-with the turn. A run leaves the caller's state unchanged.
+at each switch. A run leaves the caller's state unchanged.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ FREE = frozenset({"allocate", "split"})
 
 
 class Simulated(Transport):
-    """Threads that take turns by a virtual clock."""
+    """Threads that are scheduled by their virtual clocks."""
 
     name = "simulated"
     start = Start.THREADS
@@ -85,7 +85,8 @@ class SimulatedCommunicator(InProcessCommunicator):
         self.world.wait(self, Elapsed(self.now + seconds, doing, seconds))
 
     def _access(self, operation: str, x: Tensor, at: int) -> None:
-        world, me = self.world, self.world_rank
+        world = self.world
+        me = self.world_rank
         if world.failure is not None:
             raise world.lost(self, operation)
         world.settle(self)
@@ -98,7 +99,7 @@ class SimulatedCommunicator(InProcessCommunicator):
         counters.moved_B += x.nbytes
 
     def _arrived(self, tag: int) -> bool:
-        """By this rank's clock: no rank that runs later can send a message that has arrived by now."""
+        """Check by this rank's virtual clock; no rank that runs later can send a message that has arrived by now."""
         self.world.settle(self)
         at = Receive(self.group, self.rank, None, tag).due()
         return at is not None and at <= self.now
@@ -121,7 +122,9 @@ class SimulatedWorld(World[InProcessCommunicator]):
         observe: Observer | None = None,
     ) -> None:
         super().__init__(size)
-        self.price, self.queue, self.observe = price, queue, observe
+        self.price = price
+        self.queue = queue
+        self.observe = observe
         self.clocks = [0.0] * size
         self._free_at: dict[Hashable, float] = {}
         self._turn = [threading.Lock() for _ in range(size)]
@@ -143,21 +146,21 @@ class SimulatedWorld(World[InProcessCommunicator]):
         return SimulatedCommunicator(self, group, index)
 
     def exclusive(self) -> AbstractContextManager[object]:
-        """Nothing to do: one rank runs at a time."""
+        """Return an uncontended lock, since one rank runs at a time."""
         return self._no_lock
 
     def now(self, rank: int) -> float:
-        """Virtual time."""
+        """Return the virtual time of ``rank``."""
         return self.clocks[rank]
 
     def charge(self, operation: Operation, ranks: Sequence[int]) -> tuple[float, float]:
-        """The price, counted from the arrival of the last of ``ranks``."""
+        """Return the end time and the cost of an operation that begins when the last of ``ranks`` has arrived."""
         return self._begin(operation, max([self.clocks[rank] for rank in ranks]))
 
     def _begin(self, operation: Operation, begins: float) -> tuple[float, float]:
         cost_s = 0.0 if self.price is None or operation.name in FREE else self.price(operation)
         if not cost_s >= 0:
-            raise BadInput(f"the price of {operation} is {cost_s}; it must be a number of seconds from 0.")
+            raise BadInput(f"the cost of {operation} is {cost_s}; it must be a number of seconds from 0.")
         occupied = None if self.queue is None or not cost_s else self.queue(operation)
         if occupied is not None:
             free_at = self._free_at.get(occupied, 0.0)
@@ -174,13 +177,13 @@ class SimulatedWorld(World[InProcessCommunicator]):
                 self._line_up(rank, waits[1])
 
     def wait(self, comm: InProcessCommunicator, event: Event) -> None:
-        """Pass the turn on, and return when ``event`` is due and this rank is the earliest."""
+        """Let other ranks run until ``event`` is due and this rank's clock is the earliest."""
         me = comm.world_rank
         before = self.clocks[me]
         due = event.due()
         now = before if due is None or due < before else due
         if due is not None and self.failure is None and self._is_earliest(now, me):
-            self.clocks[me] = now  # the turn stays here
+            self.clocks[me] = now  # this rank keeps running
         else:
             self._waits[me] = comm, event
             self._line_up(me, event)
@@ -198,14 +201,15 @@ class SimulatedWorld(World[InProcessCommunicator]):
             self.observe(comm, event, before, now)
 
     def lost(self, comm: InProcessCommunicator, doing: str) -> CommunicationError:
-        """A deadlock concerns every rank; otherwise the error names the peer that failed."""
+        """Return `Deadlock` after a deadlock, and otherwise an error that names the failed peer."""
         return Deadlock(self._deadlock) if self._deadlock else super().lost(comm, doing)
 
     def _is_earliest(self, clock: float, rank: int) -> bool:
         return not self._ready or (clock, rank) < self._ready[0]
 
     def _line_up(self, rank: int, event: Event) -> None:
-        due, at = event.due(), self.clocks[rank]
+        due = event.due()
+        at = self.clocks[rank]
         if due is None:
             return
         if due > at:
@@ -215,7 +219,7 @@ class SimulatedWorld(World[InProcessCommunicator]):
             heapq.heappush(self._ready, (at, rank, self._turns[rank]))
 
     def _next(self) -> int | None:
-        """The rank whose turn it is now; None when all have returned."""
+        """Pick the rank that runs next; return None when all have returned."""
         if self.failure is None:
             while self._ready:
                 clock, rank, turn = heapq.heappop(self._ready)

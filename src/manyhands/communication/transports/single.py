@@ -1,4 +1,4 @@
-"""One rank alone: collectives have nothing to do, and messages go to the rank itself.
+"""The transport for a single rank: collectives do nothing, and messages go to the rank itself.
 
 So the serial program is the parallel one with one worker, and needs no branches.
 """
@@ -38,7 +38,7 @@ class Single(Transport):
 
 
 class SingleCommunicator(InProcessCommunicator):
-    """Rank 0 of 1."""
+    """The communicator of a group that has only one rank."""
 
     transport = Single.name
 
@@ -50,7 +50,7 @@ class SingleCommunicator(InProcessCommunicator):
 
 
 class _SingleWorld(World[InProcessCommunicator]):
-    """There is no other rank: an event that is not due now never will be."""
+    """A world of one rank, in which waiting for an event that has not happened is a deadlock."""
 
     def join(self, group: Group, index: int) -> InProcessCommunicator:
         return SingleCommunicator(within=(self, group))

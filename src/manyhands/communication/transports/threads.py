@@ -5,8 +5,8 @@
 
 Nothing is copied to start a worker, any object can be passed to one (also a model that cannot be imported), and common
 memory is simply one tensor. The drawbacks: Python's interpreter lock lets only one worker at a time run Python, so
-threads pay only when operations are large; and all workers share torch's global random generator, so a model that draws
-random numbers is not reproducible here.
+threads help only when operations are large; and all workers share torch's global random generator, so a model that
+draws random numbers is not reproducible here.
 
 Ranks run freely. Each sleeps on its own condition; all conditions share one lock, which is never held while data moves.
 Every wait has a deadline and ends at once when the world is aborted.

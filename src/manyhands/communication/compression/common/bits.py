@@ -1,6 +1,6 @@
 """Converts whole vectors of small numbers to bytes and back: bit planes, and codes of varying length.
 
-A codeword of varying length first says, in unary, how long it is. Here the unary parts of all codewords come first and
+A codeword of varying length begins with its length in unary. Here the unary parts of all codewords come first and
 the other bits after them. The total length is the same to the bit, but one scan finds where every codeword begins.
 
     Elias gamma   v ≥ 1 by ⌊log₂ v⌋ zeros, a one and the ⌊log₂ v⌋ lower bits of v       (Elias 1975)
@@ -28,34 +28,34 @@ MOST_BITS = 40
 
 
 def as_bytes(*parts: NDArray[Any]) -> Bytes:
-    """The bytes of flat arrays, one after the other."""
+    """Concatenate the bytes of flat arrays."""
     return np.concatenate([part.view(np.uint8) for part in parts])
 
 
 def as_payload(*parts: NDArray[Any]) -> Tensor:
-    """`as_bytes` as a tensor."""
+    """Concatenate the bytes of flat arrays into a tensor."""
     return torch.from_numpy(as_bytes(*parts))
 
 
 def chunks(numel: int, width: int = 8) -> list[slice]:
-    """Slices of about `CHUNK` values that cover a vector; all but the last are multiples of ``width`` and of 8."""
+    """Cover a vector with slices of about `CHUNK` values; all but the last are multiples of ``width`` and of 8."""
     step = math.lcm(width, 8)
     step *= max(1, CHUNK // step)
     return [slice(lo, min(lo + step, numel)) for lo in range(0, numel, step)]
 
 
 def planes(values: NDArray[Any], bits: int) -> Bytes:
-    """Unsigned numbers of ``bits`` bits, as one bitmap per bit, the lowest first."""
+    """Encode unsigned integers of ``bits`` bits as one bitmap per bit, the lowest first."""
     return np.concatenate([np.packbits(values & (1 << j)) for j in range(bits)])
 
 
 def planes_B(numel: int, bits: int) -> int:
-    """Length of `planes`, in bytes."""
+    """Return the bytes of ``bits`` bitmaps of ``numel`` values each."""
     return bits * -(-numel // 8)
 
 
 def from_planes(coded: Bytes, numel: int, bits: int) -> NDArray[np.uint8]:
-    """The numbers that `planes` was given, of at most 8 bits."""
+    """Decode integers of at most 8 bits from their bitmaps."""
     result = np.zeros(numel, np.uint8)
     for plane in coded.reshape(bits, -1)[::-1]:
         result += result
@@ -64,12 +64,12 @@ def from_planes(coded: Bytes, numel: int, bits: int) -> NDArray[np.uint8]:
 
 
 def signed_planes(plus: NDArray[np.bool_], minus: NDArray[np.bool_]) -> Bytes:
-    """Two bitmaps: where the value is +1, and where it is −1."""
+    """Encode values from −1 to 1 as two bitmaps: where they are +1, and where they are −1."""
     return np.concatenate([np.packbits(plus), np.packbits(minus)])
 
 
 def from_signed_planes(coded: Bytes, numel: int) -> NDArray[np.int8]:
-    """The values −1, 0 and +1 that `signed_planes` encoded."""
+    """Decode the values −1, 0 and +1 from two bitmaps."""
     plus, minus = (np.unpackbits(plane, count=numel).view(np.int8) for plane in coded.reshape(2, -1))
     return plus - minus
 
@@ -93,13 +93,13 @@ def add_chosen_(
 
 
 def gamma(values: Whole) -> Bytes:
-    """Numbers from 1 in Elias gamma code."""
+    """Encode positive integers in Elias gamma code."""
     lengths = np.frexp(values.astype(np.float64))[1].astype(np.int64) - 1
     return np.packbits(np.concatenate([_unary(lengths), _remainders(values, lengths)]))
 
 
 def from_gamma(coded: Bytes, count: int) -> Whole:
-    """The ``count`` numbers that `gamma` encoded."""
+    """Decode ``count`` integers from Elias gamma code."""
     flags = np.unpackbits(coded)
     lengths, at = _from_unary(flags, count)
     if lengths.size and lengths.max() > MOST_BITS:
@@ -108,19 +108,20 @@ def from_gamma(coded: Bytes, count: int) -> Whole:
 
 
 def rice(values: Whole, r: int) -> Bytes:
-    """Numbers from 0 in Rice code with parameter ``r``."""
+    """Encode non-negative integers in Rice code with parameter ``r``."""
     upper = np.packbits(_unary(values >> r))
     return as_bytes(upper, planes(values & ((1 << r) - 1), r)) if r else upper
 
 
 def from_rice(coded: Bytes, count: int, r: int) -> Whole:
-    """The ``count`` numbers that `rice` encoded."""
+    """Decode ``count`` integers from Rice code with parameter ``r``."""
     lower_B = planes_B(count, r)
     if not 0 <= r <= MOST_BITS or lower_B > coded.size:
         raise DamagedPayload(f"{coded.size} bytes cannot be the code of {count} numbers with {r} lower bits each")
     upper, _ = _from_unary(np.unpackbits(coded[: coded.size - lower_B]), count)
     result = upper << r
-    at, plane_B = coded.size - lower_B, planes_B(count, 1)
+    at = coded.size - lower_B
+    plane_B = planes_B(count, 1)
     for j in range(r):
         plane = np.unpackbits(coded[at + j * plane_B : at + (j + 1) * plane_B], count=count)
         result |= plane.astype(np.int64) << j
@@ -128,7 +129,7 @@ def from_rice(coded: Bytes, count: int, r: int) -> Whole:
 
 
 def best_rice(values: Whole) -> int:
-    """The r that makes the code of geometrically distributed numbers shortest: log₂ of ln 2 times their mean."""
+    """Return the r that makes the code of geometrically distributed numbers shortest: log₂ of ln 2 times their mean."""
     mean = float(values.mean()) if values.size else 0.0
     return max(0, round(float(np.log2(max(mean * np.log(2), 1.0)))))
 
@@ -140,7 +141,7 @@ def _unary(lengths: Whole) -> NDArray[np.uint8]:
 
 
 def _from_unary(flags: NDArray[np.uint8], count: int) -> tuple[Whole, int]:
-    """The first ``count`` lengths, and the position after them."""
+    """Return the first ``count`` lengths, and the position after them."""
     ends = np.flatnonzero(flags)[:count]
     if ends.size < count:
         raise DamagedPayload(f"the payload has {ends.size} coded numbers, but announces {count}")
@@ -148,7 +149,7 @@ def _from_unary(flags: NDArray[np.uint8], count: int) -> tuple[Whole, int]:
 
 
 def _remainders(values: Whole, lengths: Whole) -> NDArray[np.uint8]:
-    """The ``lengths`` lower bits of each value, the highest first."""
+    """Return the ``lengths`` lower bits of each value, the highest first."""
     begins = np.cumsum(lengths) - lengths
     flags = np.zeros(int(lengths.sum()), np.uint8)
     for j in range(int(lengths.max(initial=0))):

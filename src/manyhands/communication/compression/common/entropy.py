@@ -1,7 +1,7 @@
 """Lossless coding on top of another scheme: the same payload in fewer bytes (Rice 1979; Huffman 1952).
 
     indices    ascending, so their gaps are small: gaps in Rice code, with the parameter fitted to their mean
-    the rest   Huffman code for each byte of a word separately (exponents are alike, mantissas are not), where it pays
+    the rest   Huffman code for each byte of a word separately (exponents repeat, mantissas do not), if shorter
 
 ``of`` is the scheme. Strom's indices shrink from 32 bits to about log₂(n/k) + 2.5, which is 2 to 3 times smaller at a
 density of 1/1000; floats shrink by a tenth or two, through their exponents. Huffman code is first tried on a sample of
@@ -37,8 +37,10 @@ from manyhands.errors import DamagedPayload
 RAW, GAPS, PLANES = 0, 1, 2
 #: This bit of a plane's length says that the plane is coded; vectors are limited to fewer bytes.
 CODED = 1 << 31
-#: Huffman code is tried on ``SAMPLE`` bytes of a plane, and used if it saves at least the share ``WORTH`` there.
-SAMPLE, WORTH = 65_536, 0.03
+#: Huffman code is tried on this many bytes of a plane.
+SAMPLE = 65_536
+#: It is used if it saves at least this fraction of the sample.
+WORTH = 0.03
 
 
 @dataclass(frozen=True)
@@ -71,17 +73,17 @@ class Entropy(OneShot):
 
     @property
     def unbiased(self) -> bool:  # type: ignore[override]
-        """That of the scheme."""
+        """Whether the inner scheme is unbiased."""
         return self.inner.unbiased
 
     @property
     def lossless(self) -> bool:  # type: ignore[override]
-        """That of the scheme."""
+        """Whether the inner scheme is lossless."""
         return self.inner.lossless
 
     @property
     def longest(self) -> int | None:  # type: ignore[override]
-        """That of the scheme."""
+        """The inner scheme's limit on the length of a vector."""
         return self.inner.longest
 
     def contraction(self, numel: int) -> float:
@@ -91,7 +93,7 @@ class Entropy(OneShot):
         return self.inner.variance(numel)
 
     def payload_B(self, layout: Layout) -> int:
-        """At most the scheme's, plus one byte."""
+        """Return the upper bound: the inner scheme's bytes plus one."""
         return self.inner.payload_B(layout) + 1
 
     def prepare(self, state: State) -> None:
@@ -101,17 +103,21 @@ class Entropy(OneShot):
         payload = self.inner.encode(x, state).numpy()
         if isinstance(self.inner, Strom):
             head_B = self.inner.head_B
-            kind, coded = GAPS, as_bytes(payload[:head_B], _code_words(payload[head_B:]))
+            kind = GAPS
+            coded = as_bytes(payload[:head_B], _code_words(payload[head_B:]))
         elif isinstance(self.inner, TopK):
             k = payload.size // (4 + state.layout.itemsize)
             indices = payload[: 4 * k].view(np.uint32).astype(np.int64)
             gaps = _code_gaps(indices)
             values = code_planes(payload[4 * k :], state.layout.itemsize)
-            kind, coded = GAPS, as_bytes(np.array([gaps.size], np.uint32), gaps, values)
+            kind = GAPS
+            coded = as_bytes(np.array([gaps.size], np.uint32), gaps, values)
         else:
-            kind, coded = PLANES, code_planes(payload, self._word_B(state))
+            kind = PLANES
+            coded = code_planes(payload, self._word_B(state))
         if coded.size >= payload.size:
-            kind, coded = RAW, payload
+            kind = RAW
+            coded = payload
         return as_payload(np.array([kind], np.uint8), coded)
 
     def _word_B(self, state: State) -> int:
@@ -132,7 +138,8 @@ class Entropy(OneShot):
         if not coded.size or coded[0] > PLANES:
             raise DamagedPayload(f"entropy: a payload of {coded.size} bytes does not say how it is coded")
         kind, coded = int(coded[0]), coded[1:]
-        numel, most = state.layout.numel, self.inner.payload_B(state.layout)
+        numel = state.layout.numel
+        most = self.inner.payload_B(state.layout)
         if kind == GAPS and isinstance(self.inner, Strom):
             head_B = self.inner.head_B
             coded = as_bytes(coded[:head_B], _decode_words(coded[head_B:], numel))
@@ -150,7 +157,7 @@ class Entropy(OneShot):
 
 
 def _code_gaps(indices: np.ndarray) -> Bytes:
-    """Ascending indices as bytes: their number (4 bytes), the code's parameter (1 byte), then the gaps."""
+    """Encode ascending indices: their number (4 bytes), the Rice parameter (1 byte), then the gaps."""
     gaps = np.diff(indices, prepend=-1) - 1
     r = best_rice(gaps)
     return as_bytes(np.array([indices.size], np.uint32), np.array([r], np.uint8), rice(gaps, r))
@@ -171,7 +178,7 @@ def _count(coded: Bytes, numel: int) -> int:
 
 
 def _code_words(payload: Bytes) -> Bytes:
-    """Strom's words as bytes: the gaps, then the signs."""
+    """Encode Strom's words: the gaps between indices, then the signs."""
     words = payload.view(np.uint32)
     return np.concatenate([_code_gaps((words & ~SIGN).astype(np.int64)), np.packbits(words >= SIGN)])
 
@@ -186,7 +193,7 @@ def _decode_words(coded: Bytes, numel: int) -> Bytes:
 
 
 def code_planes(payload: Bytes, word: int) -> Bytes:
-    """The first bytes of all words, then the second ones …; 4 bytes before each hold its length and if it is coded."""
+    """Encode each byte position of the words as a plane, after 4 bytes with its length and whether it is coded."""
     parts = []
     for plane in payload.reshape(-1, word).T:
         data = plane.tobytes()
@@ -199,8 +206,9 @@ def code_planes(payload: Bytes, word: int) -> Bytes:
 
 
 def decode_planes(coded: Bytes, word: int, most_B: int) -> Bytes:
-    """The payload that `code_planes` was given, of at most ``most_B`` bytes."""
-    planes, at = list[Bytes](), 0
+    """Decode the result of `code_planes` into a payload of at most ``most_B`` bytes."""
+    planes = list[Bytes]()
+    at = 0
     for _ in range(word):
         # A missing head counts as too long for anything.
         head = int(coded[at : at + 4].view(np.uint32)[0]) if at + 4 <= coded.size else 2 * CODED
@@ -227,5 +235,5 @@ def _from_huffman(coded: bytes, most_B: int) -> Bytes:
     except zlib.error as e:
         raise DamagedPayload(f"entropy: {e}") from None
     if len(data) > most_B or not decoder.eof:
-        raise DamagedPayload(f"entropy: a plane is cut short, or longer than {most_B} bytes")
+        raise DamagedPayload(f"entropy: a plane is truncated, or longer than {most_B} bytes")
     return np.frombuffer(data, np.uint8)

@@ -31,12 +31,12 @@ class Layout:
 
     @cached_property
     def tensors(self) -> NDArray[np.int64]:
-        """Where each tensor that is not empty begins."""
+        """The start offset of each tensor that is not empty."""
         return _starts(self._ends)
 
     @cached_property
     def columns(self) -> NDArray[np.int64]:
-        """Where each column begins: the weights into one unit (a row in torch), or else a whole tensor."""
+        """The start offset of each column: the weights into one unit (a row in torch), or else a whole tensor."""
         ends = [np.zeros(0, np.int64)]
         for shape, end in zip(self.shapes, self._ends.tolist(), strict=True):
             numel = math.prod(shape)
@@ -45,15 +45,15 @@ class Layout:
         return _starts(np.concatenate(ends))
 
     def blocks(self, width: int) -> NDArray[np.int64]:
-        """Where each run of ``width`` values begins, regardless of tensor bounds."""
+        """Return the start offset of each run of ``width`` values, regardless of tensor bounds."""
         return np.arange(0, self.numel, width)
 
     def lengths(self, starts: NDArray[np.int64]) -> NDArray[np.int64]:
-        """The lengths of the runs that begin at ``starts``."""
+        """Return the lengths of the runs that begin at ``starts``."""
         return np.diff(starts, append=self.numel)
 
     def part(self, lo: int, hi: int) -> Layout:
-        """Elements ``[lo, hi)`` as a vector of their own; tensors and columns are cut at its bounds."""
+        """Return the layout of elements ``[lo, hi)``; tensors and columns are clipped to these bounds."""
         part = Layout(((hi - lo,),), self.dtype)
         part.tensors, part.columns = (_clipped(starts, lo, hi) for starts in (self.tensors, self.columns))
         return part

@@ -18,13 +18,15 @@ from dataclasses import dataclass, replace
 
 from torch import Tensor, linalg
 
-#: One exchange out of ``EVERY`` is measured, beginning with number ``FIRST`` (the residual has filled by then).
-EVERY, FIRST = 64, 5
+#: The error is measured in one exchange out of this many.
+EVERY = 64
+#: The index of the first measured exchange; the residual has filled by then.
+FIRST = 5
 
 
 @dataclass
 class Meter:
-    """Sums over all vectors of a rank so far; subtract two to get those of the time between."""
+    """Compression statistics, summed over a rank's vectors so far; subtract two meters to get an interval."""
 
     dense_B: int = 0
     sent_B: int = 0
@@ -37,7 +39,7 @@ class Meter:
         return Meter(*(getattr(self, f) - getattr(before, f) for f in self.__dataclass_fields__))
 
     def copy(self) -> Meter:
-        """The current values, as a new meter."""
+        """Return the current values, as a new meter."""
         return replace(self)
 
     def record(self, whole: Tensor, unsent: Tensor) -> None:

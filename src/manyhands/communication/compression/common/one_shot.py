@@ -7,7 +7,7 @@ The route with the fewest bytes is taken (c: bytes of a payload, n: of the dense
               (with its own residual) and sends the result to all
     dense     the decoded vector is all-reduced: the payload is longer  2(P−1)/P · n
 
-If a payload's length depends on the values, the workers first tell each other their lengths (8 bytes per worker,
+If a payload's length depends on the values, the workers first gather their lengths (8 bytes per worker,
 counted as ``control``) and then all make the same choice. So no one-shot compressor ever sends more than a dense
 exchange. With 4 bytes per entry, the dense route starts to win at k/n = 2/P entries.
 """
@@ -44,14 +44,14 @@ class Entries(NamedTuple):
 
 
 class OneShot(Compressor):
-    """One payload per worker, encoded independently; the module's docstring has the routes."""
+    """A compressor that encodes one payload per worker independently; the module docstring lists the routes."""
 
     #: Slices can be encoded separately, and their mean again, in payloads of known length.
     scatters: ClassVar[bool] = False
 
     @abstractmethod
     def encode(self, x: Tensor, state: State) -> Tensor:
-        """The payload, as bytes, that represents ``x``."""
+        """Encode ``x`` as a payload of bytes."""
 
     @abstractmethod
     def add_(self, out: Tensor, payload: Tensor, state: State, sign: int = 1) -> None:
@@ -61,14 +61,14 @@ class OneShot(Compressor):
         """
 
     def entries(self, payload: Tensor, state: State) -> Entries | None:
-        """The decoded ``payload`` if it holds some entries; None if it is a whole vector. Raises as `add_` does."""
+        """Decode a sparse ``payload`` into its entries; return None for a dense one. Raises as `add_` does."""
         return None
 
     def trim(self, state: State) -> None:
-        """Called after a payload has been sent, to change the residual; does nothing by default."""
+        """Adjust the residual after a payload has been sent; does nothing by default."""
 
     def decode(self, payload: Tensor, state: State) -> Tensor:
-        """The vector that ``payload`` represents."""
+        """Decode ``payload`` into a dense vector."""
         out = torch.zeros(state.layout.numel, dtype=state.layout.dtype)
         self.add_(out, payload, state)
         return out
@@ -78,17 +78,18 @@ class OneShot(Compressor):
     ) -> tuple[NDArray[Any], NDArray[np.uint8]]:
         """Check a payload of fixed length, and split it into ``count`` scales and codes of numbers up to ``most``."""
         check_length(payload, self.payload_B(layout), self.name)
-        coded, head_B = payload.numpy(), count * layout.itemsize
+        coded = payload.numpy()
+        head_B = count * layout.itemsize
         scales = coded[:head_B].view(layout.scalar)
         check_numbers(scales, self.name, most)
         return scales, coded[head_B:]
 
     def start(self, layout: Layout, rank: int = 0, size: int = 1, index: int = 0) -> State:
-        """The state before the first step, including the state of each slice where slices are encoded separately."""
+        """Create the state for the first step, with a state for each slice if slices are encoded separately."""
         state = super().start(layout, rank, size, index)
         if self.cost(layout, size).route == "scatter":
-            cuts = slices(layout.numel, size)
-            for p, (lo, hi) in enumerate([*cuts, cuts[rank]]):
+            bounds = slices(layout.numel, size)
+            for p, (lo, hi) in enumerate([*bounds, bounds[rank]]):
                 part = State(layout.part(lo, hi), rank, size, index * (size + 1) + p)
                 self.prepare(part)
                 if p < size:  # these residuals are parts of the whole vector's
@@ -97,7 +98,7 @@ class OneShot(Compressor):
         return state
 
     def cost(self, layout: Layout, size: int) -> Cost:
-        """The cost of the cheapest route; of equal ones, that with the fewest messages."""
+        """Return the cost of the cheapest route; of equal ones, that with the fewest messages."""
         if size == 1 or not layout.numel:
             return NOTHING
         payload_B = self.payload_B(layout)
@@ -111,24 +112,26 @@ class OneShot(Compressor):
         return best._replace(messages=2 * (size - 1)) if self.variable else best
 
     def rounds(self, layout: Layout, size: int, payload_B: int) -> list[Round]:
-        """See `Compressor.rounds`; those of the route that is taken."""
+        """Return the collectives of the cheapest route."""
         if size == 1 or not layout.numel:
             return []
         if self.cost(layout, size).route == "scatter":
             both_B = size * self._slice_B(layout, size)
             return [("all_to_all", both_B), ("all_gather", both_B)]
-        gathered_B, dense_B = size * payload_B, layout.numel * layout.itemsize
+        gathered_B = size * payload_B
+        dense_B = layout.numel * layout.itemsize
         if reference_B("all_gather", gathered_B, size) <= reference_B("all_reduce", dense_B, size):
             return [("all_gather", gathered_B)]
         return [("all_reduce", dense_B)]
 
     def _slice_B(self, layout: Layout, size: int) -> int:
-        """Bytes of the longest slice's payload: messages to all owners have this length."""
+        """Return the bytes of the longest slice's payload, which is the length of the messages to all owners."""
         return max(self.payload_B(layout.part(lo, hi)) for lo, hi in slices(layout.numel, size))
 
     def exchange(self, x: Tensor, out: Tensor, comm: Communicator, state: State) -> Sent:
         """Exchange by the cheapest route."""
-        layout, size = state.layout, comm.size
+        layout = state.layout
+        size = comm.size
         if not layout.numel:
             return lambda _: None
         route = self.cost(layout, size).route
@@ -170,10 +173,12 @@ class OneShot(Compressor):
         state.touched = torch.from_numpy(where)
 
     def _scatter(self, x: Tensor, out: Tensor, comm: Communicator, state: State) -> Sent:
-        layout, size = state.layout, comm.size
-        cuts, slice_B = slices(layout.numel, size), self._slice_B(layout, size)
+        layout = state.layout
+        size = comm.size
+        bounds = slices(layout.numel, size)
+        slice_B = self._slice_B(layout, size)
         *parts, own = state.parts
-        payloads = [self.encode(x[lo:hi], part) for (lo, hi), part in zip(cuts, parts, strict=True)]
+        payloads = [self.encode(x[lo:hi], part) for (lo, hi), part in zip(bounds, parts, strict=True)]
         outgoing = torch.zeros(size, slice_B, dtype=torch.uint8)
         for row, payload in zip(outgoing, payloads, strict=True):
             row[: payload.numel()] = payload
@@ -191,11 +196,11 @@ class OneShot(Compressor):
         summaries[comm.rank, : summary.numel()] = summary
         comm.all_gather(summaries.view(-1), shares(summaries.numel(), size)).wait()
         out.zero_()
-        for (lo, hi), part, row in zip(cuts, parts, summaries, strict=True):
+        for (lo, hi), part, row in zip(bounds, parts, summaries, strict=True):
             self.add_(out[lo:hi], row[: self.payload_B(part.layout)], part)
 
         def subtract(residual: Tensor) -> None:
-            for (lo, hi), part, payload in zip(cuts, parts, payloads, strict=True):
+            for (lo, hi), part, payload in zip(bounds, parts, payloads, strict=True):
                 self.add_(residual[lo:hi], payload, part, -1)
 
         return subtract
@@ -204,7 +209,7 @@ class OneShot(Compressor):
 def gather(
     payload: Tensor, lengths: Sequence[int], comm: Communicator, *, meanwhile: Callable[[], object] | None = None
 ) -> list[Tensor]:
-    """Every rank's payload, in rank order. Collective; ``meanwhile`` is called during the transfer."""
+    """Gather every rank's payload in rank order, calling ``meanwhile`` during the transfer. Collective."""
     ends = np.cumsum(lengths).tolist()
     bounds = [(end - length, end) for end, length in zip(ends, lengths, strict=True)]
     all_payloads = torch.empty(ends[-1], dtype=torch.uint8)
@@ -228,13 +233,13 @@ def _gather_lengths(length: int, comm: Communicator) -> list[int]:
 
 
 def check_length(payload: Tensor | NDArray[np.uint8], wanted: int, name: str) -> None:
-    """Refuse a payload whose length is not the scheme's."""
+    """Raise `DamagedPayload` unless the payload has ``wanted`` bytes."""
     if payload.nbytes != wanted:
         raise DamagedPayload(f"{name}: the payload has {payload.nbytes} bytes; this vector needs {wanted}")
 
 
 def check_numbers(numbers: NDArray[Any], name: str, most: float = 1.0) -> None:
-    """Refuse values of a payload that are not finite, or would not be when multiplied by ``most``."""
+    """Raise `DamagedPayload` if a value is not finite, or would overflow when multiplied by ``most``."""
     largest = np.abs(numbers).max(initial=0)
     if not largest <= np.finfo(numbers.dtype).max / most:
         raise DamagedPayload(f"{name}: the payload has a value of {largest}, which is too large or not a number")

@@ -26,12 +26,12 @@ from manyhands.communication.compression.compressor import Compressor
 
 
 def travels(compressor: Compressor) -> bool:
-    """Whether a payload can be decoded without the other workers' payloads."""
+    """Return whether a payload can be decoded without the other workers' payloads."""
     return isinstance(compressor, OneShot) and not compressor.replaces_optimizer
 
 
 def begun(compressor: OneShot, layout: Layout, rank: int, index: int, *, feedback: bool) -> State:
-    """A worker's state before it has packed anything of its vector number ``index``."""
+    """Create a sender's initial state for its vector number ``index``."""
     state = Compressor.start(compressor, layout, rank, 2, index)
     if not feedback:
         state.tensors.pop("residual", None)
@@ -39,11 +39,12 @@ def begun(compressor: OneShot, layout: Layout, rank: int, index: int, *, feedbac
 
 
 def pack_(x: Tensor, compressor: OneShot, comm: Communicator, state: State, *, copies: int = 1) -> Tensor:
-    """The payload for ``x``, which is sent ``copies`` times; ``x`` becomes the decoded payload.
+    """Encode ``x`` as a payload that is sent ``copies`` times, and overwrite ``x`` with the decoded payload.
 
     If ``x`` has a size but no values (meta device), so has the payload, with the length `typical_B`.
     """
-    meter, layout = comm.counters.compression, state.layout
+    meter = comm.counters.compression
+    layout = state.layout
     t0 = time.perf_counter()
     meter.dense_B += copies * x.nbytes
     if x.is_meta:
@@ -51,7 +52,8 @@ def pack_(x: Tensor, compressor: OneShot, comm: Communicator, state: State, *, c
     elif not layout.numel:
         payload = torch.empty(0, dtype=torch.uint8)
     else:
-        unsent, residual = x.to(layout.dtype), state.tensors.get("residual")
+        unsent = x.to(layout.dtype)
+        residual = state.tensors.get("residual")
         if residual is not None:
             unsent = residual.add_(unsent)
         original = unsent.clone() if state.measures_error() else None
@@ -70,5 +72,5 @@ def pack_(x: Tensor, compressor: OneShot, comm: Communicator, state: State, *, c
 
 
 def unpacked(payload: Tensor, compressor: OneShot, layout: Layout) -> Tensor:
-    """The vector that another worker's payload represents."""
+    """Decode another worker's payload into a dense vector."""
     return compressor.decode(payload, State(layout))

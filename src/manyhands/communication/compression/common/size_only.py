@@ -1,8 +1,8 @@
-"""Imitates an exchange of compressed vectors that have no values: the same operations with the same lengths.
+"""Dry runs of a compressed exchange on meta tensors: the same operations with the same lengths.
 
 If a payload's length depends on the values, that of a normally distributed vector is assumed, of which one value in a
-hundred exceeds the threshold. A share that falls during the run is taken `STEP` steps after the scheme's ``warmup``,
-where `threshold.density` is a hundredth. So every step has the same price, and the first steps of a real run send more.
+hundred exceeds the threshold. A density that falls during the run is taken `STEP` steps after the scheme's ``warmup``,
+where `threshold.density` is a hundredth. So every step has the same cost, and the first steps of a real run send more.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from manyhands.communication.topology import shares
 SAMPLE = 1 << 14
 #: A normal variable exceeds this many standard deviations once in a hundred times.
 ONE_IN_A_HUNDRED = 2.576
-#: Stands for a threshold that the scheme chooses. `threshold.best` can choose this one; its next is a quarter higher.
+#: Assumed where the scheme chooses its threshold. It is one of the candidates; the next is a quarter higher.
 CHOSEN_THRESHOLD = 2.0**-9
 STEP = 800
 #: Cached, since every step asks for the same bounds, of possibly 100,000 ranks.
@@ -31,14 +31,14 @@ _shares = functools.lru_cache(maxsize=4)(shares)
 
 
 def sample(compressor: Compressor, numel: int) -> Tensor:
-    """A normally distributed vector of which one value in a hundred exceeds the scheme's threshold, if it has one."""
+    """Draw a normally distributed vector of which one value in a hundred exceeds the scheme's threshold, if any."""
     inner = compressor_from(getattr(compressor, "of", compressor))
     deviation = (getattr(inner, "threshold", None) or CHOSEN_THRESHOLD) / ONE_IN_A_HUNDRED
     return torch.from_numpy(np.random.Generator(np.random.SFC64(0)).normal(0, deviation, numel).astype(np.float32))
 
 
 def typical_B(compressor: Compressor, layout: Layout) -> int:
-    """Bytes of a payload; for `variable` schemes, estimated from a `sample`."""
+    """Return the bytes of a payload; for schemes of variable length, estimate them from a random vector."""
     if not compressor.variable or not layout.numel:
         return compressor.payload_B(layout)
     assert isinstance(compressor, OneShot)
@@ -68,12 +68,12 @@ def rehearse(x: Tensor, compressor: Compressor, comm: Communicator, layout: Layo
 
 
 def takes_sums(compressor: Compressor, layout: Layout) -> bool:
-    """Whether each worker encodes independently and payloads are only ever added up, as float16 and bfloat16 do."""
+    """Return whether each worker encodes independently and payloads are only summed, as with float16 and bfloat16."""
     return isinstance(compressor, OneShot) and compressor.cost(layout, 2).route == "sum"
 
 
 def codings(compressor: Compressor, layout: Layout, size: int) -> tuple[float, float]:
-    """How many whole vectors each of ``size`` ranks encodes and decodes per exchange, with feedback's subtraction."""
+    """Count the whole vectors that each rank encodes and decodes per exchange, including feedback's subtraction."""
     operations = [name for name, _ in compressor.rounds(layout, size, typical_B(compressor, layout))]
     subtractions = float(compressor.feedback)
     if not operations:

@@ -32,7 +32,7 @@ class Sparsifier(OneShot):
 
     @abstractmethod
     def entries(self, payload: Tensor, state: State) -> Entries | None:
-        """The decoded ``payload``; None only where the scheme has an `add_` of its own."""
+        """Decode ``payload`` into its entries; return None only if the scheme overrides `add_`."""
 
     def add_(self, out: Tensor, payload: Tensor, state: State, sign: int = 1) -> None:
         received = self.entries(payload, state)
@@ -41,19 +41,20 @@ class Sparsifier(OneShot):
 
 
 def entries(ratio: float, numel: int) -> int:
-    """How many entries a share of ``ratio`` of ``numel`` values is; at least one."""
+    """Return the number of entries in the fraction ``ratio`` of ``numel`` values; at least one."""
     return min(numel, max(1, math.ceil(ratio * numel))) if numel else 0
 
 
 def check_ratio(ratio: object, name: str = "ratio") -> None:
-    """Refuse anything but a share above 0 and up to 1."""
+    """Raise ValueError unless ``ratio`` is a number above 0 and at most 1."""
     if isinstance(ratio, bool) or not isinstance(ratio, int | float) or not 0 < ratio <= 1:
         raise ValueError(f"{name}={ratio!r}: the share of the values to send must be above 0 and at most 1")
 
 
 def beyond(x: NDArray[Any], threshold: float) -> NDArray[np.int64]:
-    """The positions where |x| ≥ threshold, ascending."""
-    positions, parts = [], chunks(x.size)
+    """Return the positions where |x| ≥ threshold, ascending."""
+    positions = []
+    parts = chunks(x.size)
     flags = np.empty((2, parts[0].stop if parts else 0), bool)
     for part in parts:
         above, below = flags[:, : part.stop - part.start]
@@ -66,7 +67,7 @@ def beyond(x: NDArray[Any], threshold: float) -> NDArray[np.int64]:
 
 
 def largest(x: NDArray[Any], k: int) -> NDArray[np.int64]:
-    """The positions of the k largest |x|, ascending.
+    """Return the positions of the k largest |x|, ascending.
 
     A sample gives a lower bound for the k-th largest, and only values above the bound are sorted. If too few are, all
     values are sorted, so the result is always exact.
@@ -90,12 +91,12 @@ def largest(x: NDArray[Any], k: int) -> NDArray[np.int64]:
 
 
 def pack(indices: NDArray[np.int64], values: NDArray[Any]) -> Tensor:
-    """Entries as bytes."""
+    """Encode indices and values as a payload."""
     return as_payload(indices.astype(np.int32), values)
 
 
 def unpack(payload: Tensor, layout: Layout, name: str) -> Entries:
-    """The indices and values of `pack`, checked so that the caller does not write outside the vector."""
+    """Decode the result of `pack`, checking it so that the caller cannot write outside the vector."""
     coded = payload.numpy()
     k = coded.size // (4 + layout.itemsize)
     check_length(coded, k * (4 + layout.itemsize), name)
@@ -107,7 +108,7 @@ def unpack(payload: Tensor, layout: Layout, name: str) -> Entries:
 
 
 def check_indices(indices: NDArray[Any], numel: int, name: str) -> None:
-    """Refuse indices outside the vector, or not in ascending order."""
+    """Raise `DamagedPayload` for indices that are outside the vector or not ascending."""
     if not indices.size:
         return
     if indices[0] < 0 or indices[-1] >= numel or not bool((indices[1:] > indices[:-1]).all()):

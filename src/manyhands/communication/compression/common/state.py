@@ -16,7 +16,7 @@ from manyhands.communication.compression.common.layout import Layout
 
 @dataclass
 class State:
-    """What a worker keeps from step to step for one vector; an exact resume needs all of it."""
+    """A worker's compression state for one vector, kept between steps; an exact resume needs all of it."""
 
     layout: Layout
     rank: int = 0
@@ -31,23 +31,23 @@ class State:
     touched: Tensor | None = None
 
     def measures_error(self) -> bool:
-        """Whether the error of the exchange that begins now is measured (see `meter`)."""
+        """Count an exchange that begins now, and return whether its error is measured (see `meter`)."""
         self.exchanges += 1
         return (self.exchanges - 1) % meter.EVERY == meter.FIRST
 
     def count(self, name: str = "step") -> int:
-        """How often this has been called before with ``name``."""
+        """Increment the counter ``name`` and return its previous value."""
         value = int(self.numbers.get(name, 0))
         self.numbers[name] = value + 1
         return value
 
     def random(self, seed: int, *, alike: bool = False) -> np.random.Generator:
-        """Random numbers of this step, the same on all ranks if ``alike``, else each rank's own; reproducible."""
+        """Return a reproducible generator for this step: the same on all ranks if ``alike``, else one per rank."""
         stream = 0 if alike else self.rank + 1
         return np.random.Generator(np.random.SFC64([seed, self.index, self.count("draws"), stream]))
 
     def uniform(self, seed: int) -> Callable[[int], NDArray[Any]]:
-        """A function that draws ``count`` numbers from [0, 1) in the vector's dtype, new for each step and rank."""
+        """Return a function that draws ``count`` numbers from [0, 1) in the vector's dtype; new per step and rank."""
         random = self.random(seed)
         if self.layout.itemsize == 8:
             return random.random
@@ -65,7 +65,7 @@ class State:
         return draw
 
     def state_dict(self) -> dict[str, Any]:
-        """Tensors and numbers."""
+        """Return the tensors and numbers that a checkpoint stores."""
         parts = [part.state_dict() for part in self.parts]
         return {"tensors": dict(self.tensors), "numbers": dict(self.numbers), "parts": parts}
 

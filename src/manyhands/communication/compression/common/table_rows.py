@@ -1,9 +1,9 @@
 """Sparse-row gradients: only those rows of a table (an embedding) are sent that a batch has looked up.
 
-    ḡ[r] = (1/P) Σ_p g_p[r]   for every row r that some worker has looked up; all others have no gradient
+    ḡ[r] = (1/P) Σ_p g_p[r]   forevery row r that some worker has looked up; all others have no gradient
 
-Payload: 4 + w · itemsize bytes per row of w values, gathered: (P−1)/P of all workers' rows. The workers first tell each
-other how many rows they have, 8 bytes per worker. So the cost of a step depends on the batch and not on the table.
+Payload: 4 + w · itemsize bytes per row of w values, gathered: (P−1)/P of all workers' rows. The workers first gather
+their numbers of rows, 8 bytes per worker. So the cost of a step depends on the batch and not on the table.
 Guarantee: exact; every worker ends with the same bits.
 
 S. Kim, G.-I. Yu, H. Park, S. Cho, E. Jeong, H. Ha, S. Lee, J. S. Jeong & B.-G. Chun (2019), Parallax: sparsity-aware
@@ -25,14 +25,15 @@ from manyhands.errors import DamagedPayload
 def mean_of_rows(
     rows: Tensor, values: Tensor, width: int, comm: Communicator, counts: Sequence[int]
 ) -> tuple[Tensor, Tensor]:
-    """The rows that any rank has, in order, and the means of their values, one row after the other. Collective.
+    """Return the sorted rows that any rank has, and their mean values as one flat tensor. Collective.
 
     ``rows`` are this rank's row numbers, ``values`` their values, and ``counts`` is the number of rows of each rank.
     """
     row_B = 4 + width * values.element_size()
     payload = torch.cat([rows.to(torch.int32).view(torch.uint8), values.contiguous().view(torch.uint8)])
     gathered = gather(payload, [row_B * count for count in counts], comm)
-    numbers, parts = list[Tensor](), list[Tensor]()
+    numbers = list[Tensor]()
+    parts = list[Tensor]()
     for part, count in zip(gathered, counts, strict=True):
         # Copies, because a part may begin at an address that is not aligned for its dtype.
         numbers.append(part[: 4 * count].clone().view(torch.int32).long())

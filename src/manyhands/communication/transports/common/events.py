@@ -1,4 +1,4 @@
-"""The events that ranks of one process wait for: a meeting, a message, or the passing of time.
+"""The events that ranks of one process wait for: a collective, a message, a lock, a counter, or elapsed time.
 
 Pure bookkeeping: nothing here blocks. An event knows when it is due, which ranks it still needs, and its text in "rank
 0 waits in …". How a rank waits until then is defined by its `world.World`.
@@ -18,7 +18,7 @@ from manyhands.communication.topology import name_ranks
 
 
 class Operation(NamedTuple):
-    """One collective or message, as a price function sees it. Ranks are those of the world, also inside a group."""
+    """One collective or message, as a cost function sees it. Ranks are those of the world, also inside a group."""
 
     #: all_reduce, reduce_scatter, all_gather, all_to_all, broadcast, barrier, send; allocate and split are free
     name: str
@@ -28,7 +28,7 @@ class Operation(NamedTuple):
     source: int | None = None  # sender or root
     destination: int | None = None  # receiver of a send; the rank that holds the place of a pull or push
     common: bool = False  # the tensor is memory that all these ranks see as one copy
-    purpose: str = "step"  # see the table in `counting`
+    purpose: str = "step"  # counting.py lists the purposes
 
 
 class Event(ABC):
@@ -38,20 +38,20 @@ class Event(ABC):
 
     @abstractmethod
     def due(self) -> float | None:
-        """When it happened on the world's clock, or None if it has not yet."""
+        """Return the time on the world's clock at which the event happened, or None if it has not yet."""
 
     def missing(self) -> str:
-        """The ranks that must act before it can happen."""
+        """Describe the ranks that must act before the event can happen."""
         return "nobody"
 
     def give_up(self, rank: int) -> None:
-        """``rank`` no longer waits for it. Only a meeting and a lock depend on who waits."""
+        """Record that ``rank`` has stopped waiting; only collectives and locks need to know."""
         return
 
 
 @dataclass(eq=False)
 class Meeting(Event):
-    """One collective in progress: which ranks have arrived, and what each has brought."""
+    """A collective in progress: the ranks that have arrived, and their inputs."""
 
     group: Group
     operation: Operation
@@ -68,16 +68,16 @@ class Meeting(Event):
         return f"{self.operation.name} #{self.number}{self.group.label}"
 
     def due(self) -> float | None:
-        """When the last rank had arrived and the data had moved."""
+        """Return the time at which the collective completed, or None."""
         return self.at
 
     def missing(self) -> str:
-        """The ranks that have not arrived."""
+        """Describe the ranks that have not arrived."""
         members = self.group.members
         return name_ranks([r for i, r in enumerate(members) if i not in self.offers] or members)
 
     def give_up(self, rank: int) -> None:
-        """Invalidate the meeting: completing it would write into the memory of a rank that has left."""
+        """Invalidate the collective: completing it would write into the memory of a rank that has left."""
         self.error = self.error or f"{self}: rank {rank} has given up waiting for {self.missing()}"
 
 
@@ -93,7 +93,10 @@ class Receive(Event):
     """A rank waiting for a message with ``tag`` from ``frm`` (None: from any rank)."""
 
     def __init__(self, group: Group, rank: int, frm: int | None, tag: int) -> None:
-        self.group, self.rank, self.frm, self.tag = group, rank, frm, tag
+        self.group = group
+        self.rank = rank
+        self.frm = frm
+        self.tag = tag
 
     def __str__(self) -> str:
         frm = "anyone" if self.frm is None else f"rank {self.group.members[self.frm]}"
@@ -105,11 +108,11 @@ class Receive(Event):
         return [box[s, self.tag][0] for s in sources if box.get((s, self.tag))]
 
     def due(self) -> float | None:
-        """The earliest arrival of a matching message."""
+        """Return the earliest arrival of a matching message."""
         return min((m.at for m in self._candidates()), default=None)
 
     def missing(self) -> str:
-        """The sender."""
+        """Describe the awaited message and its sender."""
         members = self.group.members
         return "a message from anyone" if self.frm is None else f"a message from rank {members[self.frm]}"
 
@@ -132,7 +135,7 @@ class Elapsed(Event):
         return self.doing
 
     def due(self) -> float | None:
-        """Known from the start."""
+        """Return the end time, which is known from the start."""
         return self.at
 
 
@@ -146,20 +149,21 @@ class Turns:
 
 
 class Turn(Event):
-    """A rank waiting for its turn with a lock."""
+    """A rank waiting to acquire a lock."""
 
     def __init__(self, turns: Turns, index: int, rank: int) -> None:
-        self.turns, self.me = turns, (index, rank)
+        self.turns = turns
+        self.me = (index, rank)
 
     def __str__(self) -> str:
         return self.turns.label
 
     def due(self) -> float | None:
-        """When the previous holder released the lock."""
+        """Return the time at which the lock became free for this rank, or None."""
         return self.turns.free_at if self.turns.queue[0] == self.me else None
 
     def missing(self) -> str:
-        """The holder."""
+        """Describe the rank that holds the lock."""
         return f"{name_ranks([self.turns.queue[0][1]])}, which holds it"
 
     def give_up(self, rank: int) -> None:
@@ -210,8 +214,12 @@ class FarEnough(Event):
     def __init__(
         self, counters: Counters, members: Sequence[int], least: int, doing: str, *, me: int, only: int | None = None
     ) -> None:
-        self.counters, self.members, self.least, self.doing = counters, members, least, doing
-        self._me, self._only = me, only
+        self.counters = counters
+        self.members = members
+        self.least = least
+        self.doing = doing
+        self._me = me
+        self._only = only
         self.careful = only is not None or counters.values[me] < least
 
     def __str__(self) -> str:
@@ -223,14 +231,15 @@ class FarEnough(Event):
         return [p for p in range(len(self.members)) if p != self._me] if self._only is None else [self._only]
 
     def due(self) -> float | None:
-        """When the last of them reached ``least``."""
-        counters, least = self.counters, self.least
+        """Return the time at which the last awaited counter reached ``least``, or None."""
+        counters = self.counters
+        least = self.least
         if self.careful:
             return counters.changed_at if all([counters.values[i] >= least for i in self.among]) else None
         return counters.changed_at if counters.least >= least else None
 
     def missing(self) -> str:
-        """The ranks that are behind."""
+        """Describe the ranks that are behind."""
         return name_ranks([self.members[i] for i in self.among if self.counters.values[i] < self.least])
 
 
@@ -247,22 +256,22 @@ class OneFarEnough(FarEnough):
         return range(len(self.members))
 
     def due(self) -> float | None:
-        """When the first of them reached ``least``."""
+        """Return the time at which the first counter reached ``least``, or None."""
         return self.counters.changed_at if self.counters.most >= self.least else None
 
 
 class Group:
-    """The ranks of one communicator, with their current meeting and their mailboxes."""
+    """The ranks of one communicator, with their current collective and their mailboxes."""
 
     def __init__(self, members: tuple[int, ...], label: str = "") -> None:
         self.members = members
         self.label = label
         self.meeting: Meeting | None = None
-        self.meeting_counts: dict[str, int] = defaultdict(int)  # meetings so far, by operation
+        self.meeting_counts: dict[str, int] = defaultdict(int)  # collectives so far, by operation
         self.mailboxes: list[dict[tuple[int, int], deque[Message]]] = [defaultdict(deque) for _ in members]
 
     def join(self, index: int, operation: Operation, terms: tuple[object, ...], offer: object) -> Meeting:
-        """Join the current meeting, or open one."""
+        """Join the current collective, or start one."""
         meeting = self.meeting
         me = self.members[index]
         if meeting is None:
@@ -280,12 +289,12 @@ class Group:
 
 
 def amount(numel: object, dtype: object) -> str:
-    """``3 float32``."""
+    """Format a length and a dtype, as ``3 float32``."""
     return f"{numel} {str(dtype).removeprefix('torch.')}"
 
 
 def describe(terms: tuple[object, ...]) -> str:
-    """What a rank called, for error messages: ``all_reduce(3 float32, weighted)``."""
+    """Format a collective call for an error message, as ``all_reduce(3 float32, weighted)``."""
     name, numel, dtype, detail = terms
     how = f"slices {detail}" if isinstance(detail, tuple) else str(detail)
     return f"{name}({', '.join(x for x in ('' if numel is None else amount(numel, dtype), how) if x)})"

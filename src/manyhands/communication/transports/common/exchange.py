@@ -1,7 +1,7 @@
 """What a collective does to the tensors of its ranks, when all of them are in one process.
 
 These pure functions take the ranks' tensors, in rank order, and fill them. Nothing here waits or knows about ranks: in
-`inprocess`, the last rank to arrive calls one of these functions for all. Sums use `reduction`, so they are bit-equal
+`in_process`, the last rank to arrive calls one of these functions for all. Sums use `reduction`, so they are bit-equal
 with every other transport that reduces by itself. Tensors on the meta device have no values and stay unchanged.
 """
 
@@ -20,7 +20,7 @@ MANY = 4
 
 
 def all_reduce(parts: Sequence[Tensor], weights: Sequence[float | None]) -> None:
-    """Every part becomes the sum (or weighted mean) of all, computed in the first part and then copied."""
+    """Set every part to the sum (or weighted mean) of all, computed in the first part and then copied."""
     factors = coefficients(weights)
     if parts[0].is_meta:
         return
@@ -30,7 +30,7 @@ def all_reduce(parts: Sequence[Tensor], weights: Sequence[float | None]) -> None
 
 
 def reduce_scatter(parts: Sequence[Tensor], weights: Sequence[float | None]) -> None:
-    """Slice p of part p becomes the sum (or weighted mean) of that slice; other ranks' slices stay unchanged."""
+    """Set slice p of part p to the sum (or weighted mean) of that slice; other slices stay unchanged."""
     factors = coefficients(weights)
     if parts[0].is_meta:
         return
@@ -61,7 +61,7 @@ def all_gather(parts: Sequence[Tensor], bounds: Sequence[tuple[int, int]]) -> No
 
 
 def all_to_all(parts: Sequence[Tensor]) -> list[Tensor]:
-    """Chunk p of result q is chunk q of part p: a transpose of the matrix of chunks."""
+    """Transpose the matrix of chunks: chunk p of result q is chunk q of part p."""
     if parts[0].is_meta:
         return list(parts)
     shape = len(parts), parts[0].numel() // len(parts)

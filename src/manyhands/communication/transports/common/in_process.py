@@ -80,7 +80,7 @@ class InProcessCommunicator(Communicator):
         self.counters.moved_B += x.nbytes // self.size
 
     def _reduce(self, name: str, move: Callable[..., None], x: Tensor, weight: float | None) -> None:
-        """Meet and call ``move`` with all ranks' tensors and all their weights."""
+        """Run a reduction that calls ``move`` with the tensors and the weights of all ranks."""
         detail = "" if weight is None else "weighted"
         self._meet(name, x, (x, weight), lambda offers: move([t for t, _ in offers], [w for _, w in offers]), detail)
 
@@ -125,16 +125,16 @@ class InProcessCommunicator(Communicator):
     # -- common memory ---------------------------------------------------------------------------------------------
 
     def locks(self, count: int) -> list[Lock]:
-        """Locks that pass from rank to rank in the order of asking."""
+        """Create locks that ranks acquire in the order of their requests."""
         shared = self._make_once(lambda: [Turns(f"lock {i}") for i in range(count)], "locks", count)
         return [self._lock(turns) for turns in shared]
 
     def board(self) -> Board:
-        """Counters in the process's memory that record when they changed."""
+        """Create counters in the process's memory that record when they changed."""
         return self._board(self._make_once(lambda: Counters(self.size), "board"))
 
     def _make_once(self, make: Callable[[], object], what: str, count: int | None = None) -> Any:
-        """One object for all ranks of the group. Collective."""
+        """Create one object that all ranks of the group share. Collective."""
         return self._meet("allocate", None, None, lambda _: [make()] * self.size, what, count)
 
     def _lock(self, turns: Turns) -> Lock:
@@ -144,7 +144,8 @@ class InProcessCommunicator(Communicator):
         return InProcessBoard(self, counters)
 
     def _access(self, operation: str, x: Tensor, at: int) -> None:
-        world, me = self.world, self.world_rank
+        world = self.world
+        me = self.world_rank
         priced = Operation(
             operation, x.nbytes, 2, (me,), me, self.group.members[at % self.size], True, self.context.purpose
         )
@@ -157,7 +158,8 @@ class InProcessCommunicator(Communicator):
     # -- messages --------------------------------------------------------------------------------------------------
 
     def _send(self, x: Tensor, to: int, tag: int) -> Work:
-        world, group = self.world, self.group
+        world = self.world
+        group = self.group
         destination = group.members[to]
         ranks = self.world_rank, destination
         operation = Operation("send", x.nbytes, 2, ranks, *ranks, self.is_common(x), self.context.purpose)
@@ -191,7 +193,7 @@ class InProcessCommunicator(Communicator):
         with self.world.exclusive():
             return Receive(self.group, self.rank, None, tag).due() is not None
 
-    # -- meeting ---------------------------------------------------------------------------------------------------
+    # -- synchronizing ---------------------------------------------------------------------------------------------
 
     def _meet(
         self,
@@ -205,12 +207,17 @@ class InProcessCommunicator(Communicator):
         *,
         root: int | None = None,
     ) -> Any:
-        """Meet all ranks of the group; the last to arrive calls ``move`` on all offers. Returns this rank's result."""
-        world, group = self.world, self.group
+        """Run a collective and return this rank's result; the last rank to arrive calls ``move`` on all offers."""
+        world = self.world
+        group = self.group
         if x is None:
-            payload_B, common = 0, False
+            payload_B = 0
+            common = False
         else:
-            numel, dtype, payload_B, common = x.numel(), x.dtype, x.nbytes, self.is_common(x)
+            numel = x.numel()
+            dtype = x.dtype
+            payload_B = x.nbytes
+            common = self.is_common(x)
         source = None if root is None else group.members[root]
         operation = Operation(name, payload_B, self.size, group.members, source, None, common, self.context.purpose)
         with _Timed(self, name):
@@ -231,7 +238,8 @@ class InProcessCommunicator(Communicator):
         return None if meeting.results is None else meeting.results[self.rank]
 
     def _conclude(self, meeting: Meeting, move: Callable[[list[Any]], Any]) -> None:
-        world, group = self.world, self.group
+        world = self.world
+        group = self.group
         try:
             # Outside `exclusive`, so that ranks of other groups can continue. All ranks of this group are here.
             with torch.no_grad():
@@ -245,7 +253,7 @@ class InProcessCommunicator(Communicator):
 
 
 class _Timed:
-    """Counts the time inside as communicating, without waits; refuses to begin in an aborted world.
+    """Counts the time inside as communicating, without waits; raises in an aborted world.
 
     A class, because a generator takes twice as long.
     """
@@ -253,14 +261,16 @@ class _Timed:
     __slots__ = ("_begun", "_comm", "_doing", "_waited")
 
     def __init__(self, comm: InProcessCommunicator, doing: str) -> None:
-        self._comm, self._doing = comm, doing
+        self._comm = comm
+        self._doing = doing
 
     def __enter__(self) -> None:
         comm = self._comm
         if comm.world.failure is not None:
             raise comm.world.lost(comm, self._doing)
         comm.world.settle(comm)
-        self._begun, self._waited = comm.world.now(comm.world_rank), comm.context.counters.wait_s
+        self._begun = comm.world.now(comm.world_rank)
+        self._waited = comm.context.counters.wait_s
 
     def __exit__(self, *_: object) -> None:
         comm = self._comm
@@ -272,7 +282,8 @@ class InProcessBoard:
     """One rank's view of a board."""
 
     def __init__(self, comm: InProcessCommunicator, counters: Counters) -> None:
-        self._comm, self._counters = comm, counters
+        self._comm = comm
+        self._counters = counters
 
     def post(self, value: int) -> None:
         comm = self._comm
@@ -295,7 +306,8 @@ class InProcessBoard:
         self._until(OneFarEnough(self._counters, comm.group.members, least, doing, me=comm.rank))
 
     def _until(self, event: FarEnough) -> None:
-        comm, counters = self._comm, self._counters
+        comm = self._comm
+        counters = self._counters
         with _Timed(comm, event.doing):
             with comm.world.exclusive():
                 counters.careful += event.careful
@@ -312,12 +324,14 @@ class InProcessLock:
     """One rank's view of a lock."""
 
     def __init__(self, comm: InProcessCommunicator, turns: Turns) -> None:
-        self._comm, self._turns = comm, turns
+        self._comm = comm
+        self._turns = turns
         self._turn = Turn(turns, comm.rank, comm.world_rank)
         self.lost: list[int] = []  # a thread's death ends the world
 
     def __enter__(self) -> None:
-        comm, turns = self._comm, self._turns
+        comm = self._comm
+        turns = self._turns
         comm.world.settle(comm)
         with comm.world.exclusive():
             turns.queue.append(self._turn.me)
@@ -327,7 +341,8 @@ class InProcessLock:
                 comm.world.wait(comm, self._turn)
 
     def __exit__(self, *_: object) -> None:
-        world, turns = self._comm.world, self._turns
+        world = self._comm.world
+        turns = self._turns
         with world.exclusive():
             turns.queue.popleft()
             turns.free_at = world.now(self._comm.world_rank)
@@ -337,7 +352,7 @@ class InProcessLock:
 
 
 def _copy_of_error(e: Exception) -> Exception:
-    """A copy of ``e``: the error of the last rank to arrive concerns all ranks, and each thread must raise its own."""
+    """Copy ``e``: an error in a collective concerns all ranks, and each thread must raise its own instance."""
     copy = type(e).__new__(type(e))
     copy.__dict__.update(e.__dict__)
     copy.args = e.args

@@ -26,7 +26,7 @@ from manyhands.errors import CommunicationError, PeerLost, WorkerFailed
 
 
 class _Rank(Protocol):
-    """What a world reads of a communicator, for error messages."""
+    """The attributes of a communicator that a world needs for error messages."""
 
     world_rank: int
     step: int | None
@@ -53,50 +53,50 @@ class World(ABC, Generic[Comm]):
 
     @abstractmethod
     def join(self, group: Group, index: int) -> Comm:
-        """The communicator of rank ``index`` of ``group``."""
+        """Return the communicator of rank ``index`` of ``group``."""
 
     def zeros(self, numel: int, dtype: torch.dtype) -> Tensor:
-        """Symmetric memory for one rank, or for all ranks that share it."""
+        """Allocate symmetric memory for one rank, or for all ranks that share it."""
         return torch.zeros(numel, dtype=dtype)
 
     @abstractmethod
     def exclusive(self) -> AbstractContextManager[object]:
-        """A context in which no other rank changes meetings and mailboxes."""
+        """Return a context manager inside which no other rank changes collectives or mailboxes."""
 
     def now(self, rank: int) -> float:
-        """Seconds on the clock that measures the time of ``rank``; wall time by default."""
+        """Return the time of ``rank`` in seconds; wall time by default."""
         return time.perf_counter()
 
     def settle(self, comm: Comm) -> None:
-        """Called before ``comm``'s rank does something that others may see."""
+        """Prepare for an action of ``comm``'s rank that other ranks may observe; does nothing by default."""
         return
 
     def charge(self, operation: Operation, ranks: Sequence[int]) -> tuple[float, float]:
-        """``ranks`` begin ``operation`` now: return when it ends and what it costs. Called inside `exclusive`."""
+        """Return the end time and the cost of ``operation``, which ``ranks`` begin now. Call it inside `exclusive`."""
         # Real time passes by itself; operations are only numbered, so that messages arrive in order.
         return float(next(self._stamps)), 0.0
 
     @abstractmethod
     def wake(self, ranks: Sequence[int]) -> None:
-        """Something that ``ranks`` may be waiting for has happened. Called inside `exclusive`."""
+        """Make ``ranks`` check again what they wait for. Call it inside `exclusive`."""
 
     @abstractmethod
     def wait(self, comm: Comm, event: Event) -> None:
         """Return when ``event`` is due. Called outside `exclusive`."""
 
     def communicator(self, rank: int) -> Comm:
-        """The communicator of ``rank``."""
+        """Return the communicator of ``rank``."""
         return self.join(self.everyone, rank)
 
     def abort(self, rank: int | None, reason: str) -> None:
-        """``rank`` has failed (None: the caller of `run` stops the run); peers that wait raise `PeerLost`."""
+        """Record that ``rank`` (None: the caller of `run`) has failed; waiting peers raise `PeerLost`."""
         with self.exclusive():
             if self.failure is None:
                 self.failure = rank, reason
             self.wake(range(self.size))
 
     def lost(self, comm: Comm, doing: str) -> CommunicationError:
-        """The error that a rank raises when it finds the world aborted."""
+        """Return the error that a rank raises when it finds the world aborted."""
         peer, reason = self.failure or (None, "")
         error = PeerLost(comm.world_rank, peer, comm.step, doing)
         error.add_note(reason)
@@ -139,7 +139,8 @@ class World(ABC, Generic[Comm]):
                 remaining_s = None if failed is None else max(0.0, give_up_at - time.monotonic())
                 rank, results[rank], error, step = outcomes.get(timeout=remaining_s)
                 if error is not None and failed is None:
-                    failed, give_up_at = (rank, error, step), time.monotonic() + self.timeout_s
+                    failed = (rank, error, step)
+                    give_up_at = time.monotonic() + self.timeout_s
         except queue.Empty:
             pass  # a rank still computes and has not noticed: it is a daemon thread, and the cause is known
         except BaseException:
@@ -162,13 +163,13 @@ class World(ABC, Generic[Comm]):
         ) from error
 
     def _enter(self, rank: int) -> None:
-        """``rank``'s thread has started."""
+        """Handle the start of ``rank``'s thread; does nothing by default."""
         return
 
     def _leave(self, rank: int) -> None:
-        """``rank``'s thread ends."""
+        """Handle the end of ``rank``'s thread; does nothing by default."""
         return
 
     def _open(self) -> None:
-        """All threads have started."""
+        """Begin the run once all threads have started; does nothing by default."""
         return

@@ -48,7 +48,7 @@ class Gloo(TorchTransport):
 
 
 class _Folder(TeamFolder):
-    """The team's folder, in which the launcher also reports which workers have died."""
+    """The rendezvous folder, in which the launcher also reports which workers have died."""
 
     def __init__(self) -> None:
         super().__init__()

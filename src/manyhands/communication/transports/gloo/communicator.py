@@ -29,12 +29,12 @@ from manyhands.communication.transports.torch_distributed.communicator import (
 from manyhands.errors import BadInput, CommunicationError, PeerLost
 
 #: Time allowed per member to connect a group. Connecting takes 10 ms for 2 ranks on one host that have a core each.
-#: Every member connects to every other, and where there are more members than cores they take turns, beside other work
+#: Every member connects to every other, and where there are more members than cores they share them, beside other work
 #: of the host; so this is a hundred times what two ranks need. The others wait that long only if a member dies between
 #: arriving and connecting.
 CONNECTED_S_PER_MEMBER = 1.5
 #: Added for the first connections between hosts: TCP repeats a lost request after 1, 3 and 7 s. The run's own deadline
-#: may be half an hour, and a rank that nobody can reach waits five times as long as gloo is told (torch 2.13).
+#: may be half an hour, and a rank that nobody can reach waits five times as long as gloo's timeout (torch 2.13).
 NETWORK_S = 10.0
 
 
@@ -56,7 +56,7 @@ class GlooCommunicator(TorchCommunicator):
 
     @classmethod
     def join_file(cls, path: str | os.PathLike[str], rank: int, size: int, *, timeout_s: float = 60.0) -> Self:
-        """See `TorchCommunicator.join_file`; a launcher may report dead workers in the file's folder."""
+        """Join as `TorchCommunicator.join_file` does; a launcher may report dead workers in the file's folder."""
         comm = super().join_file(path, rank, size, timeout_s=timeout_s)
         comm._notices = Notices(path)
         return comm
@@ -103,7 +103,7 @@ class GlooCommunicator(TorchCommunicator):
         return self._world._notices if isinstance(self._world, GlooCommunicator) else None
 
     def lost(self) -> list[int]:
-        """The ranks that the launcher has reported dead."""
+        """Return the ranks that the launcher has reported dead."""
         notices = self._launchers_notices
         return [] if notices is None else [p for p in range(self.size) if notices.gone(self._names[p])]
 
@@ -114,7 +114,7 @@ class GlooCommunicator(TorchCommunicator):
         return True
 
     def agree_on_lost(self) -> list[int]:
-        """All ranks report to rank 0, which tells them who is missing."""
+        """Check in with rank 0, which replies with the ranks that are missing."""
         if self.size == 1 or self._launchers_notices is None:
             return []
         missing = torch.zeros(self.size, dtype=torch.int64)
@@ -141,7 +141,7 @@ class GlooCommunicator(TorchCommunicator):
         Pending(self, "agree_on_lost", [work], peer=whom).wait()
 
     def without(self, lost: Sequence[int]) -> Communicator:
-        """A group with its own connections.
+        """Create a group of the remaining ranks, with its own connections.
 
         If a member dies before it is connected, this raises `PeerLost`, or ends after `CONNECTED_S_PER_MEMBER` times
         the number of members.
@@ -152,7 +152,9 @@ class GlooCommunicator(TorchCommunicator):
         group = self._group(store, members, timeout_s=min(self.timeout_s, CONNECTED_S_PER_MEMBER * len(members)))
         for backend in group._backends:
             set_backend_timeout(backend, timedelta(seconds=self.timeout_s))
-        group.timeout_s, group.context, group.servers = self.timeout_s, self.context, self.servers
+        group.timeout_s = self.timeout_s
+        group.context = self.context
+        group.servers = self.servers
         self._open_groups.append(group)
         return group
 
@@ -172,7 +174,7 @@ class GlooCommunicator(TorchCommunicator):
         gloo = dist.ProcessGroupGloo
         options = gloo_options(self._network_devices())
         connect_s = self.timeout_s
-        if self._address and not self._one_host and self._world is self:  # all ranks have just met
+        if self._address and not self._one_host and self._world is self:  # all ranks have just finished the rendezvous
             connect_s = min(connect_s, NETWORK_S + CONNECTED_S_PER_MEMBER * self.size)
         set_options_timeout(options, timedelta(seconds=connect_s))
         backend = gloo(self._store, self.rank, self.size, options)
@@ -180,7 +182,7 @@ class GlooCommunicator(TorchCommunicator):
         return backend
 
     def _network_devices(self) -> list[Any]:
-        """Where this rank listens. Gloo does not read GLOO_SOCKET_IFNAME itself when devices are given."""
+        """Return the devices to listen on. Gloo does not read GLOO_SOCKET_IFNAME itself when devices are given."""
         gloo = dist.ProcessGroupGloo
         if self._one_host:
             return [gloo.create_device(hostname=LOOPBACK)]

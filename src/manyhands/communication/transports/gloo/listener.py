@@ -26,17 +26,17 @@ class Listener:
         self._received: SimpleQueue[tuple[int, Tensor, RuntimeError | None]] = SimpleQueue()
         self._threads: list[threading.Thread] = []
 
-    def wait_for(self, peer: int, work: Any, there: Tensor) -> None:
-        """Wait in the background for ``work``, which ends when the peer's next message is in ``there``."""
+    def wait_for(self, peer: int, work: Any, buffer: Tensor) -> None:
+        """Wait in the background for ``work``, which ends when the peer's next message is in ``buffer``."""
         self.busy.add(peer)
         if peer not in self._tasks:
             self._tasks[peer] = SimpleQueue()
             self._threads.append(threading.Thread(target=self._listen, args=(peer,), daemon=True))
             self._threads[-1].start()
-        self._tasks[peer].put((work, there))
+        self._tasks[peer].put((work, buffer))
 
     def next(self) -> tuple[int, Tensor, RuntimeError | None]:
-        """The next message from any peer, or the error that ends that peer's messages."""
+        """Wait for the next message from any peer, or for the error that ends that peer's messages."""
         peer, buffer, error = self._received.get()
         self.busy.discard(peer)
         return peer, buffer, error

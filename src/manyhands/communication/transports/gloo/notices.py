@@ -1,6 +1,6 @@
-"""How a launcher tells workers without shared memory that one of them has died: by creating an empty file.
+"""Empty files by which a launcher notifies workers without shared memory that one of them has died.
 
-The file's name begins with that of the file through which the workers met. ``…-gone-3`` means that rank 3 was killed
+The file's name begins with that of the workers' rendezvous file. ``…-gone-3`` means that rank 3 was killed
 and the others continue, ``…-failed-3`` that they do not. So all workers see the same, whereas a broken connection is
 noticed only by its two ends, and at different times.
 """
@@ -13,13 +13,13 @@ from pathlib import Path
 from typing import Literal
 
 #: How long to wait for a notice. The launcher notices a death when the worker's pipe closes, as soon as the worker's
-#: peers do. Own choice.
+#: peers do. Not tuned.
 PATIENCE_S = 2.0
 NAP_S = 0.005
 
 
 class Notices:
-    """Notices for the team that meets at ``rendezvous``, and no other in that folder; ranks are the world's."""
+    """The failure notices of the worker group whose rendezvous file is ``rendezvous``; ranks are world ranks."""
 
     def __init__(self, rendezvous: str | os.PathLike[str]) -> None:
         self._rendezvous = os.fspath(rendezvous)
@@ -29,7 +29,7 @@ class Notices:
         self._file(what, rank).touch()
 
     def gone(self, rank: int) -> bool:
-        """Whether a notice says that the others continue without ``rank``."""
+        """Return whether a notice says that the others continue without ``rank``."""
         return self._file("gone", rank).exists()
 
     def wait_for(self, rank: int) -> bool:

@@ -56,7 +56,7 @@ class Mpi(Transport):
 
 
 def _check_alone() -> None:
-    """Refuse to be the only rank if the launcher has started several: each would train by itself."""
+    """Raise if MPI sees one rank although the launcher has started several: each would train by itself."""
     env = os.environ
     ranks = env.get("OMPI_COMM_WORLD_SIZE") or (env.get("PMI_SIZE") if "MPI_LOCALRANKID" in env else None)
     if ranks is None and (tasks := env.get("SLURM_STEP_NUM_TASKS", "1")) != "1":

@@ -43,7 +43,9 @@ class MpiCommunicator(PollingCommunicator):
         within: tuple[MpiCommunicator, Sequence[int]] | None = None,
     ) -> None:
         super().__init__(mpi_comm.rank, mpi_comm.size, timeout_s=timeout_s, within=within)
-        self._mpi, self._engine, self._control = _mpi(), mpi_comm, control
+        self._mpi = _mpi()
+        self._engine = mpi_comm
+        self._control = control
         self._parent = None if within is None else within[0]
         self._split_off: list[MpiCommunicator] = []
         self._windows: list[Any] = []  # MPI windows, in the order in which all ranks of the group made them
@@ -65,7 +67,7 @@ class MpiCommunicator(PollingCommunicator):
 
     @classmethod
     def wrap(cls, mpi_comm: Any, *, timeout_s: float = 60.0) -> MpiCommunicator:
-        """A communicator for the ranks of an mpi4py communicator, using duplicates of it. Collective."""
+        """Wrap duplicates of an mpi4py communicator. Collective."""
         return cls(mpi_comm.Dup(), mpi_comm.Dup(), timeout_s=timeout_s)
 
     # -- memory ----------------------------------------------------------------------------------------------------
@@ -74,16 +76,16 @@ class MpiCommunicator(PollingCommunicator):
         return MpiWindow(self, self._open_window(size_B))
 
     def locks(self, count: int) -> list[Lock]:
-        """Words of windows; lock i is on rank i mod P."""
+        """Create locks as words of a window; lock i is on rank i mod P."""
         words = self._open_window(WORD_B * len(range(self.rank, count, self.size)))
         return [MpiLock(self, words, i) for i in range(count)]
 
     def board(self) -> Board:
-        """Words of a window on rank 0."""
+        """Create a board as words of a window on rank 0."""
         return MpiBoard(self, self._open_window(WORD_B * self.size if self.rank == 0 else 0))
 
     def _open_window(self, size_B: int) -> Any:
-        """An MPI window with ``size_B`` zero bytes on this rank, open to all ranks until it is freed. Collective."""
+        """Allocate an MPI window of ``size_B`` zeroed bytes on this rank, open to all ranks until freed. Collective."""
         self._barrier()  # all ranks are here, so the collective MPI calls that follow do not wait long
         self._check_room(size_B)
         with self._translating("window"):
@@ -116,7 +118,7 @@ class MpiCommunicator(PollingCommunicator):
                     window.Free()
 
     def mark(self) -> int:
-        """The number of windows."""
+        """Return the number of windows."""
         return len(self._windows)
 
     def release(self, mark: int) -> None:
@@ -133,16 +135,16 @@ class MpiCommunicator(PollingCommunicator):
 
     def _reduce_scatter(self, x: Tensor, weight: float | None) -> None:
         summand = self._summand(x, weight, "reduce_scatter")
-        cuts = slices(x.numel(), self.size)
-        lo, hi = cuts[self.rank]
+        bounds = slices(x.numel(), self.size)
+        lo, hi = bounds[self.rank]
         result = torch.empty(hi - lo, dtype=summand.dtype)
-        lengths = [b - a for a, b in cuts]
+        lengths = [b - a for a, b in bounds]
         request = self._comm.Ireduce_scatter(self._numbers(summand), self._numbers(result), lengths)
         self._await(request, "reduce_scatter")
         x[lo:hi].copy_(result)
 
     def _summand(self, x: Tensor, weight: float | None, doing: str) -> Tensor:
-        """What this rank adds: ``x`` itself, scaled in place, or a wider copy."""
+        """Return this rank's summand: ``x`` itself, scaled in place, or a copy in a wider dtype."""
         wide = x if x.dtype in self._sums else x.to(torch.float32)
         if weight is None:
             return wide
@@ -161,7 +163,8 @@ class MpiCommunicator(PollingCommunicator):
 
     def _all_gather(self, x: Tensor, bounds: Sequence[tuple[int, int]]) -> Work:
         width = x.element_size()
-        lengths, starts = [(hi - lo) * width for lo, hi in bounds], [lo * width for lo, _ in bounds]
+        lengths = [(hi - lo) * width for lo, hi in bounds]
+        starts = [lo * width for lo, _ in bounds]
         whole = [_bytes(x), lengths, starts, self._mpi.BYTE]
         return Pending(self, "all_gather", self._comm.Iallgatherv(self._mpi.IN_PLACE, whole))
 
@@ -186,8 +189,9 @@ class MpiCommunicator(PollingCommunicator):
         self._check_tag(tag)
         status = self._mpi.Status()
         request = self._comm.Irecv(self._raw(like), self._mpi.ANY_SOURCE if frm is None else frm, tag)
-        self._await(request, "recv", frm, status)  # MPI itself refuses a longer message
-        source, sent_B = status.Get_source(), status.Get_count(self._mpi.BYTE)
+        self._await(request, "recv", frm, status)  # MPI itself rejects a longer message
+        source = status.Get_source()
+        sent_B = status.Get_count(self._mpi.BYTE)
         if sent_B != like.nbytes:
             raise wrong_length(self._names[self.rank], self._names[source], tag, sent_B, like)
         return Received(source, like)
@@ -198,7 +202,7 @@ class MpiCommunicator(PollingCommunicator):
 
     def _check_tag(self, tag: int) -> None:
         if not 0 <= tag <= self._highest_tag:
-            raise BadInput(f"tag {tag}: this MPI's tags are whole numbers from 0 to {self._highest_tag}.")
+            raise BadInput(f"tag {tag}: this MPI's tags are integers from 0 to {self._highest_tag}.")
 
     # -- groups and ends -------------------------------------------------------------------------------------------
 
@@ -248,7 +252,7 @@ class MpiCommunicator(PollingCommunicator):
         return self._engine
 
     def fail(self) -> None:
-        """Tell all ranks of the world, whose waits then end with `PeerLost`."""
+        """Notify all ranks of the world, whose waits then end with `PeerLost`."""
         self._world._failed = True
         for rank in range(self._control.size):
             if rank != self._control.rank:

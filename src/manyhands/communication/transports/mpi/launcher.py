@@ -35,13 +35,13 @@ _SHARED_MEMORY = {"UCX_TLS": "self,posix,sysv,cma", "OMPI_MCA_pml": "ob1", "OMPI
 
 
 def mpiexec_path() -> str | None:
-    """The wheel's own ``mpiexec``, else the one on the path."""
+    """Return the path of the MPI wheel's ``mpiexec``, else of the one on PATH, else None."""
     beside = Path(sys.executable).with_name("mpiexec")
     return str(beside) if beside.exists() else shutil.which("mpiexec")
 
 
 def mpiexec(size: int) -> list[str]:
-    """The command that starts ``size`` ranks on this host."""
+    """Return the command that starts ``size`` ranks on this host."""
     program = mpiexec_path()
     if program is None:
         raise BadInput("transport mpi: there is no mpiexec. Install one with: pip install mpich")
@@ -49,7 +49,7 @@ def mpiexec(size: int) -> list[str]:
 
 
 def variables() -> dict[str, str]:
-    """The environment for `mpiexec`, without the variables by which ranks would join the srun that started us."""
+    """Build the environment for `mpiexec`, without the variables by which ranks would join an enclosing srun."""
     inherited = {
         name: value
         for name, value in os.environ.items()
@@ -62,14 +62,14 @@ def _options(version: str) -> list[str]:
     if "HYDRA" in version:
         return ["-launcher", "fork", "-hosts", "localhost"]
     if "Open MPI" in version or "OpenRTE" in version:
-        # By default it refuses more ranks than cores, and binds all threads of a rank to one core. It also refuses
+        # By default it rejects more ranks than cores, and binds all threads of a rank to one core. It also rejects
         # root, who is the user of most containers; workers have their caller's rights, as on every other transport.
         return ["--oversubscribe", "--bind-to", "none", *(["--allow-run-as-root"] if os.geteuid() == 0 else [])]
     return []
 
 
 def _version(program: str) -> str:
-    """What the program says of itself; empty if it does not run, which starting it will report."""
+    """Return the output of ``--version``; empty if the program does not run, which starting it will report."""
     try:
         answer = subprocess.run(
             [program, "--version"], stdin=subprocess.DEVNULL, capture_output=True, timeout=VERSION_S, check=False

@@ -42,7 +42,9 @@ class _OneSided:
     """The common part of windows, locks and boards; ``memory`` is an open MPI window."""
 
     def __init__(self, comm: PollingCommunicator, memory: Any) -> None:
-        self._comm, self._memory, self._mpi = comm, memory, comm._mpi
+        self._comm = comm
+        self._memory = memory
+        self._mpi = comm._mpi
 
     @property
     def _window(self) -> Any:
@@ -52,13 +54,13 @@ class _OneSided:
         return self._memory
 
     def _words(self, *values: int) -> tuple[np.ndarray[Any, np.dtype[np.int64]], list[Any]]:
-        """Whole numbers as an array, and the same array as MPI's functions take it."""
+        """Return ``values`` as an int64 array, and as the buffer specification that MPI's functions take."""
         words = np.array(values, np.int64)
         return words, [words, self._mpi.INT64_T]
 
 
 class MpiWindow(_OneSided):
-    """See `communicator.Window`."""
+    """A `communicator.Window` on an MPI window."""
 
     def get(self, frm: int, *parts: tuple[At, Tensor]) -> None:
         self._access("get", self._window.Get, frm, parts)
@@ -69,7 +71,8 @@ class MpiWindow(_OneSided):
     def _access(
         self, operation: str, transfer: Callable[..., None], target: int, parts: tuple[tuple[At, Tensor], ...]
     ) -> None:
-        comm, byte = self._comm, self._mpi.BYTE
+        comm = self._comm
+        byte = self._mpi.BYTE
         types = []
         with comm._translating(operation, target), comm._spending(operation):
             for at, x in parts:
@@ -89,7 +92,7 @@ class MpiWindow(_OneSided):
 
 
 class MpiLock(_OneSided):
-    """See `communicator.Lock`; a word of ``memory``. The same rank must not take it twice."""
+    """A `communicator.Lock` in one word of ``memory``. The same rank must not take it twice."""
 
     def __init__(self, comm: PollingCommunicator, memory: Any, index: int) -> None:
         super().__init__(comm, memory)
@@ -114,7 +117,8 @@ class MpiLock(_OneSided):
         return not self._holder[0]
 
     def __exit__(self, *_: object) -> None:
-        window, me = self._window, self._comm.rank
+        window = self._window
+        me = self._comm.rank
         with self._comm._translating(self._doing):
             window.Compare_and_swap(self._no_holder, self._own_number, self._result, self._target, self._offset_B)
             window.Flush(self._target)
@@ -124,7 +128,7 @@ class MpiLock(_OneSided):
 
 
 class MpiBoard(_OneSided):
-    """See `communicator.Board`; the counters are on rank 0."""
+    """A `communicator.Board` whose counters are in a window on rank 0."""
 
     def __init__(self, comm: PollingCommunicator, memory: Any) -> None:
         super().__init__(comm, memory)

@@ -1,7 +1,7 @@
 """Check that a window fits into ``/dev/shm``, where MPI keeps the windows of ranks that share a host.
 
 MPI creates the file without reserving its pages. If they do not fit, the first write kills the rank with a bus error.
-Docker gives a container 64 MB unless it is told otherwise.
+Docker gives a container 64 MB by default.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ class Request(NamedTuple):
 
 
 def request(host: str, size_B: int) -> Request:
-    """This rank's request, as numbers that the ranks can gather."""
+    """Build this rank's request from integers that the ranks can gather."""
     return Request(zlib.crc32(host.encode()), size_B, *(quota.shm_room() or (0, 0)))
 
 
@@ -39,7 +39,8 @@ def check(requests: Sequence[Request]) -> None:
     for part in requests:
         by_host[part.host].append(part)
     for parts in by_host.values():
-        total_B, free_B = parts[0].total_B, min(part.free_B for part in parts)
+        total_B = parts[0].total_B
+        free_B = min(part.free_B for part in parts)
         needed_B = sum(part.size_B for part in parts)
         needed_B += min(needed_B, BUFFERS_B * len(parts))
         if len(parts) > 1 and total_B and needed_B > free_B:

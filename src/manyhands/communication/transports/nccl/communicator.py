@@ -1,9 +1,9 @@
 """One worker's communicator on NCCL: collectives go from GPU to GPU, single messages over gloo through the host.
 
 NCCL's own single messages cannot keep the promises of a `Communicator`. They have no tags. Those of two ranks run one
-after the other, so ranks that both send first wait for ever once a message exceeds NCCL's buffer. And the first one
+after the other, so ranks that both send first wait forever once a message exceeds NCCL's buffer. And the first one
 blocks the host, without a deadline, until the peer connects, so a backend for each direction would hang as well. The
-price of gloo is a copy to the host and back for what pipelines, gossip and some tensor schemes send.
+cost of gloo is a copy to the host and back for what pipelines, gossip and some tensor schemes send.
 """
 
 from __future__ import annotations
@@ -28,14 +28,14 @@ from manyhands.errors import BadInput
 WATCHDOG = timedelta(days=365)
 #: A wait polls without a pause for this long. torch's own sleeps 1 ms at a time, longer than most exchanges take.
 SPIN_S = 0.01
-#: Later it pauses for this share of the time waited so far, which is also how much too long it may take.
+#: Later it pauses for this fraction of the time waited so far, which also bounds the added delay.
 PAUSE = 0.01
 
 
 class NcclCommunicator(TorchCommunicator):
     """One GPU per rank; NCCL opens its own listeners on the interface it picks (NCCL_SOCKET_IFNAME).
 
-    Waiting blocks the CPU thread, which is the price of a deadline. It has run only against a stand-in for NCCL.
+    Waiting blocks the CPU thread, which is the cost of a deadline. It has run only against a mock of NCCL.
     """
 
     transport: ClassVar[str] = Nccl.name
@@ -66,7 +66,7 @@ class NcclCommunicator(TorchCommunicator):
         return dist.ProcessGroupNCCL(self._store, self.rank, self.size, options)
 
     def _check_own_gpus(self) -> None:
-        """Refuse, on all ranks, two that have the same GPU. Indices cannot tell, as ranks may see different GPUs."""
+        """Raise on all ranks if two have the same GPU. Compare UUIDs, as ranks may number their GPUs differently."""
         self._store.set(f"gpu/{self.rank}", str(torch.cuda.get_device_properties(self._device).uuid))
         keys = [f"gpu/{rank}" for rank in range(self.size)]
         self._store.wait(keys, timedelta(seconds=self.timeout_s))
@@ -82,7 +82,8 @@ class NcclCommunicator(TorchCommunicator):
     def _host(self) -> GlooCommunicator:
         """The same ranks over gloo, with this group's present counters and deadline."""
         assert self._gloo is not None
-        self._gloo.context, self._gloo.timeout_s = self.context, self.timeout_s
+        self._gloo.context = self.context
+        self._gloo.timeout_s = self.timeout_s
         return self._gloo
 
     @property
@@ -122,18 +123,18 @@ class NcclCommunicator(TorchCommunicator):
             self._host._check_peers()
 
     def _await(self, works: Sequence[Any], doing: str, peer: int | None) -> None:
-        began = time.perf_counter()
+        start_s = time.perf_counter()
         with self._calling(doing, peer):
             for work in works:
                 while not work.is_completed():
-                    waited_s = time.perf_counter() - began
+                    waited_s = time.perf_counter() - start_s
                     if waited_s > self.timeout_s:
                         raise RuntimeError("timed out")
                     time.sleep(0 if waited_s < SPIN_S else waited_s * PAUSE)
                 work.wait()  # raises its error, and orders the current stream after it
 
     def close(self) -> None:
-        """See `TorchCommunicator.close`. After a failure NCCL is aborted, because shutting down waits for peers."""
+        """Close the connections. After a failure NCCL is aborted, because shutting down waits for peers."""
         backends = list(self._backends)
         if self._gloo is not None:
             self._errors.extend(self._gloo._errors)

@@ -52,13 +52,14 @@ class Shared(Transport):
 
 
 class _MemoryFile(Rendezvous):
-    """The launcher's side of the memory file, whose first region is where the workers meet."""
+    """The launcher's side of the memory file, whose first region is the control region of all workers."""
 
     def __init__(self, size: int) -> None:
         from manyhands.communication.transports.shared.communicator import SharedCommunicator
         from manyhands.communication.transports.shared.segment import FIRST_B, Segment
 
-        self._segment, self._size = Segment.create(), size
+        self._segment = Segment.create()
+        self._size = size
         self.memory_fd = self._segment.fd
         offset = self._segment.reserve(SharedCommunicator.control_B(size))
         assert offset == FIRST_B

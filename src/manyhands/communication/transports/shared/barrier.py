@@ -3,7 +3,7 @@
 Every rank counts its arrivals in its own word, so no atomic read-modify-write is needed (Python has none):
 
     arrive:  what[me] ← this rank's call;  words[me] ← n;  fence
-    pass:    when words[p] ≥ n for every p;  raise unless what[p] is the same for every p
+    pass:    when words[p] ≥ n forevery p;  raise unless what[p] is the same forevery p
 
 A rank that finds all others arrived passes, and wakes any sleepers. Otherwise, if there are as many cores as ranks, it
 first spins, because a peer on its own core will arrive in a moment. Then it announces that it sleeps, fences, checks
@@ -16,7 +16,7 @@ the next barrier while another still compares.
 
 Cost for 2 ranks on 2 cores: about 2 µs; for 8 ranks on 2 cores: three to five context switches per core.
 
-A word for each rank also tells who is missing.
+A word for each rank also shows which ranks are missing.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ NAP_S = 0.05
 
 
 def words_needed(size: int) -> int:
-    """Words of the control block: three lines per rank (arrivals, sleep flag, core), and a release line."""
+    """Count the words of the control block: three lines per rank (arrivals, sleep flag, core), and a release line."""
     return (3 * size + 1) * LINE_WORDS
 
 
@@ -71,23 +71,26 @@ class SharedBarrier:
 
     @contextmanager
     def passing_without_the_gone(self) -> Iterator[None]:
-        """Inside, do not wait for ranks that the launcher has reported dead; later waits for one raise `PeerLost`.
+        """Skip ranks that the launcher has reported dead inside this context; later waits for one raise `PeerLost`.
 
         So if a rank dies inside, too late for the others to agree on its loss, no later exchange uses the data that it
         left from an earlier one.
         """
-        peers, self._passes_without_the_gone = self._peers, True
+        peers = self._peers
+        self._passes_without_the_gone = True
         try:
             yield
         finally:
-            self._peers, self._passes_without_the_gone = peers, False
+            self._peers = peers
+            self._passes_without_the_gone = False
 
     def __call__(self, what: int, step: int | None, meanwhile: Callable[[], bool] | None = None) -> None:
         """Return when all ranks have called it as often as this one, with the same word ``what`` (see `calls`).
 
         ``meanwhile`` is called while waiting; it returns whether it still has something to do.
         """
-        words, n = self._words, self._count + 1
+        words = self._words
+        n = self._count + 1
         self._count = n
         compare = 1 + (n & 1)
         words[self._own_word + compare] = what
@@ -106,14 +109,15 @@ class SharedBarrier:
                 raise self._mismatch(p, what, words[p + compare])
 
     def _mismatch(self, p: int, own_call: int, peers_call: int) -> CommunicationError:
-        me, peer = self._names[self.rank], self._names[p // LINE_WORDS]
+        me = self._names[self.rank]
+        peer = self._names[p // LINE_WORDS]
         return CommunicationError(
             f"rank {me} is in {calls.describe(own_call)}, but rank {peer} in {calls.describe(peers_call)}: all ranks "
             "of a group must call the same collectives in the same order, with equal shapes and dtypes"
         )
 
     def _keep_apart(self, missing: list[int]) -> None:
-        """If a missing peer was last seen on this rank's core, move this rank to another core."""
+        """Move this rank to another core if a missing peer was last seen on its core."""
         core = futex.fence()
         if any(self._words[self._cores + p] == core for p in missing):
             futex.leave_core(core)
@@ -127,10 +131,12 @@ class SharedBarrier:
                 return
 
     def _wait(self, n: int, t0: float, step: int | None, what: int, meanwhile: Callable[[], bool] | None) -> None:
-        words, missing = self._words, list(self._peers)
+        words = self._words
+        missing = list(self._peers)
         clock = time.perf_counter
         if self.spins:
-            end, suspicious = t0 + SPIN_S, t0 + SUSPICIOUS_S
+            end = t0 + SPIN_S
+            suspicious = t0 + SUSPICIOUS_S
             while True:
                 for _ in range(20):
                     while words[missing[-1]] >= n:
@@ -159,9 +165,11 @@ class SharedBarrier:
                     if meanwhile():
                         nap = 0.001
                     else:
-                        meanwhile, nap = None, NAP_S
+                        meanwhile = None
+                        nap = NAP_S
                 futex.wait(self._release_address, seen, nap)
-                failed, me = self._segment.failed, self._names[self.rank]
+                failed = self._segment.failed
+                me = self._names[self.rank]
                 gone = [p for p in missing if self._segment.gone(self._names[p // LINE_WORDS])]
                 if gone and self._passes_without_the_gone:
                     self._peers = [p for p in self._peers if p not in gone]

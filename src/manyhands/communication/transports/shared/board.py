@@ -25,19 +25,23 @@ from manyhands.errors import DeadlineExceeded, PeerLost
 
 
 def board_B(size: int) -> int:
-    """Bytes of a board: a cache line per rank for its counter, one for its sleep flag, and one for the release word."""
+    """Return a board's size in bytes: two cache lines per rank (counter, sleep flag), and one for the release word."""
     return (2 * size + 1) * LINE_WORDS * 8
 
 
 class SharedBoard:
-    """See `communicator.Board`; ``names`` are the members' ranks in the world."""
+    """A `communicator.Board` in shared memory; ``names`` are the members' ranks in the world."""
 
     def __init__(
         self, region: Region, segment: Segment, rank: int, names: Sequence[int], context: Context, *, timeout_s: float
     ) -> None:
-        self._words, self._segment = region.words(), segment
-        self._rank, self._size, self._names = rank, len(names), names
-        self._context, self._timeout_s = context, timeout_s
+        self._words = region.words()
+        self._segment = segment
+        self._rank = rank
+        self._size = len(names)
+        self._names = names
+        self._context = context
+        self._timeout_s = timeout_s
         self._others = [p for p in range(self._size) if p != rank]
         self._asleep = [(self._size + p) * LINE_WORDS for p in range(self._size)]
         self._release = 2 * self._size * LINE_WORDS
@@ -53,7 +57,7 @@ class SharedBoard:
             futex.wake(self._release_address)
 
     def read(self) -> list[int]:
-        """All counters, in rank order; `NEVER` for a rank whose process is gone, so that no rank waits for it."""
+        """Return all counters in rank order; a dead rank's is `NEVER`, so that no rank waits for it."""
         gone = self._segment.gone
         return [NEVER if gone(self._names[p]) else self._words[p * LINE_WORDS] for p in range(self._size)]
 
@@ -65,12 +69,12 @@ class SharedBoard:
         self._until(functools.partial(self._none_reached, least), doing)
 
     def _behind(self, least: int, among: Sequence[int]) -> int | None:
-        """A living rank in ``among`` whose counter is below ``least``, or None."""
+        """Return a living rank in ``among`` whose counter is below ``least``, or None."""
         behind = (p for p in among if self._words[p * LINE_WORDS] < least)
         return next((p for p in behind if not self._segment.gone(self._names[p])), None)
 
     def _none_reached(self, least: int) -> int | None:
-        """None if some counter has reached ``least``; else a rank to name in the error."""
+        """Return None if some counter has reached ``least``, else a rank to name in the error."""
         counters = (self._words[p * LINE_WORDS] for p in range(self._size))
         return None if max(counters) >= least else (self._others or [self._rank])[0]
 
@@ -79,7 +83,8 @@ class SharedBoard:
         if missing() is None:
             return
         t0 = time.perf_counter()
-        words, own_flag = self._words, self._asleep[self._rank]
+        words = self._words
+        own_flag = self._asleep[self._rank]
         try:
             while self._spins and time.perf_counter() - t0 < SPIN_S:
                 if missing() is None:
@@ -92,7 +97,9 @@ class SharedBoard:
                 if behind is None:
                     return
                 futex.wait(self._release_address, seen, NAP_S)
-                me, failed, waited_s = self._names[self._rank], self._segment.failed, time.perf_counter() - t0
+                me = self._names[self._rank]
+                failed = self._segment.failed
+                waited_s = time.perf_counter() - t0
                 if failed is not None and failed != me and missing() is not None:
                     raise PeerLost(me, failed, self._context.step, doing)
                 if waited_s > self._timeout_s and missing() is not None:

@@ -1,4 +1,4 @@
-"""A rank's call at a barrier as one word, so that ranks with different calls get an error. Costs 0.1 to 0.3 µs.
+"""Encode a collective call as one word, so that a barrier detects mismatched calls. Costs 0.1 to 0.3 µs.
 
 The bits: operation (0–3), dtype (4–10), a flag, weighted or common (11), the root (12–23), number of elements (from
 24).
@@ -19,25 +19,26 @@ NUMEL = 1 << 24
 
 
 def payload(x: Tensor) -> int:
-    """The part of the word that describes the tensor."""
+    """Encode the dtype and length of ``x`` as bits of a call word."""
     return DTYPE[x.dtype] + x.numel() * NUMEL
 
 
 def allocation(numel: int, dtype: torch.dtype = torch.uint8, *, common: bool = False) -> int:
-    """The word of a call that allocates memory."""
+    """Encode an allocation as a call word."""
     return ALLOCATE + DTYPE[dtype] + (COMMON if common else 0) + numel * NUMEL
 
 
-def operation(what: int) -> str:
-    """The name of a word's operation."""
-    return (_PLAIN + _WITH_TENSOR)[what % 16]
+def operation(word: int) -> str:
+    """Decode the name of the operation from a call word."""
+    return (_PLAIN + _WITH_TENSOR)[word % 16]
 
 
-def describe(what: int) -> str:
-    """The call that a word stands for, as text: ``all_reduce(3 float32, weighted)``."""
-    name, dtype = operation(what), DTYPES[what // 16 % 128]
+def describe(word: int) -> str:
+    """Format a call word for an error message, as ``all_reduce(3 float32, weighted)``."""
+    name = operation(word)
+    dtype = DTYPES[word // 16 % 128]
     if name in _PLAIN:
         return name
     how = ", weighted" if name != "allocate" else ", common"
-    root = f", from rank {what // ROOT % 2**12}" if name == "broadcast" else ""
-    return f"{name}({what // NUMEL} {str(dtype).removeprefix('torch.')}{how if what & WEIGHTED else ''}{root})"
+    root = f", from rank {word // ROOT % 2**12}" if name == "broadcast" else ""
+    return f"{name}({word // NUMEL} {str(dtype).removeprefix('torch.')}{how if word & WEIGHTED else ''}{root})"

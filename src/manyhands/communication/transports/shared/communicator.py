@@ -46,8 +46,9 @@ BLOCK_B = 256 * 1024
 #: The distance of slots is this much more than whole pages. With equal offsets modulo the page size, a store to one
 #: slot looks like a conflict with a load from another ("4K aliasing", Intel Optimization Manual).
 SLOT_SHIFT_B = 21 * 64
-_NAN, _INFINITY = math.nan, math.inf
-#: Bits of a whole number that a float64 holds exactly.
+_NAN = math.nan
+_INFINITY = math.inf
+#: Bits of an integer that a float64 holds exactly.
 _BITS = 52
 
 
@@ -71,7 +72,8 @@ class _Sending:
     """The `Work` of a message that did not fit into the ring at once."""
 
     def __init__(self, comm: SharedCommunicator, message: Outgoing) -> None:
-        self._comm, self._message = comm, message
+        self._comm = comm
+        self._message = message
 
     def wait(self) -> None:
         comm = self._comm
@@ -118,12 +120,12 @@ class SharedCommunicator(Communicator):
 
     @staticmethod
     def control_B(size: int) -> int:
-        """Bytes to reserve for the control region of a group of ``size``."""
+        """Return the bytes to reserve for the control region of a group of ``size``."""
         return _Control.for_size(size).end
 
     @staticmethod
     def step_of(segment: Segment, rank: int, size: int) -> int | None:
-        """The training step that ``rank`` of the world published last; for a launcher whose worker has died."""
+        """Return the training step that ``rank`` of the world published last; for a launcher whose worker has died."""
         layout = _Control.for_size(size)
         word = segment.map(FIRST_B, layout.mailbox).words()[layout.steps // 8 + rank]
         return word - 1 if word else None
@@ -142,7 +144,7 @@ class SharedCommunicator(Communicator):
         self._enter(call, self.context.step, mailbox.progress if mailbox is not None else None)
 
     def _exchange(self, value: float | None, call: int) -> list[float | None]:
-        """The numbers of all ranks, by one barrier. None is sent as NaN, and NaN as infinity, which also is a veto."""
+        """Gather a number from each rank with one barrier. None is sent as NaN, and NaN as infinity (also a veto)."""
         self._turn ^= 1
         base = self._layout.exchange // 8 + self._turn * self.size * LINE_WORDS
         doubles = self._doubles
@@ -166,14 +168,14 @@ class SharedCommunicator(Communicator):
         return self._segment.map(self._agree_on_offset(size_B, call), size_B)
 
     def _agree_on_offset(self, size_B: int, call: int, *, leader: int = 0) -> int:
-        """Rank ``leader`` reserves ``size_B`` bytes of the memory file and tells the others where."""
+        """Reserve ``size_B`` bytes of the memory file on rank ``leader``, and return their offset on all ranks."""
         own = float(self._segment.reserve(size_B)) if self.rank == leader else None
         offset = self._exchange(own, call)[leader]
         assert offset is not None
         return int(offset)
 
     def locks(self, count: int) -> list[Lock]:
-        """Robust mutexes in a region of their own."""
+        """Create robust mutexes in a separate region."""
         size_B = max(count, 1) * mutex.LINE_B
         region = self._reserve(size_B, calls.allocation(size_B))
         if self.rank == 0:
@@ -186,13 +188,13 @@ class SharedCommunicator(Communicator):
         ]
 
     def board(self) -> Board:
-        """A board in a region of its own."""
+        """Create a board in a separate region."""
         size_B = board_B(self.size)
         region = self._reserve(size_B, calls.allocation(size_B))
         return SharedBoard(region, self._segment, self.rank, self._names, self.context, timeout_s=self.timeout_s)
 
     def mark(self) -> int:
-        """The current end of the memory file."""
+        """Return the current end of the memory file."""
         if self._within is not None:
             raise BadInput("mark and release work only on the communicator of all ranks, not on a group.")
         return int(self._exchange(float(self._segment.end), calls.MARK)[0] or 0)
@@ -222,7 +224,7 @@ class SharedCommunicator(Communicator):
         return symmetric is not None and symmetric.common
 
     def _stage(self, dtype: torch.dtype, numel: int, call: int) -> list[Tensor]:
-        """Every rank's staging buffer of this turn, as ``numel`` elements."""
+        """Switch to the other staging buffer, and return every rank's as ``numel`` elements."""
         if self._staging is None:
             self._staging = self._reserve(2 * self.size * (STAGING_B + SLOT_SHIFT_B), call)
         step_B = STAGING_B + SLOT_SHIFT_B
@@ -238,13 +240,14 @@ class SharedCommunicator(Communicator):
     # -- collectives -------------------------------------------------------------------------------------------
 
     def _locate(self, x: Tensor, operation: int, weight: float | None) -> tuple[Symmetric | None, int]:
-        """The counterparts of ``x`` if it is symmetric, and the word of this sum."""
+        """Return the counterparts of ``x`` (None if it is not symmetric) and the call word of the reduction."""
         symmetric = self._find(x)
         payload = calls.payload(x) if symmetric is None else symmetric.payload
         return symmetric, operation + payload + (0 if weight is None else calls.WEIGHTED)
 
     def _all_reduce(self, x: Tensor, weight: float | None) -> Work:
-        t0, waited = time.perf_counter(), self._enter.wait_s
+        t0 = time.perf_counter()
+        waited = self._enter.wait_s
         symmetric, call = self._locate(x, calls.ALL_REDUCE, weight)
         if symmetric is not None and symmetric.common:
             self._reduce_common(symmetric.slices[self.rank], weight, call)
@@ -295,7 +298,8 @@ class SharedCommunicator(Communicator):
                 part.copy_(stage[self.rank])
 
     def _reduce_scatter(self, x: Tensor, weight: float | None) -> None:
-        t0, waited = time.perf_counter(), self._enter.wait_s
+        t0 = time.perf_counter()
+        waited = self._enter.wait_s
         symmetric, call = self._locate(x, calls.REDUCE_SCATTER, weight)
         if symmetric is None:
             self._staged_all_reduce(x, weight, call)
@@ -308,7 +312,8 @@ class SharedCommunicator(Communicator):
         self._account(t0, waited)
 
     def _all_gather(self, x: Tensor, bounds: Sequence[tuple[int, int]]) -> Work:
-        t0, waited = time.perf_counter(), self._enter.wait_s
+        t0 = time.perf_counter()
+        waited = self._enter.wait_s
         symmetric = self._find(x)
         call = calls.ALL_GATHER + (calls.payload(x) if symmetric is None else symmetric.payload)
         if symmetric is not None and symmetric.common:
@@ -340,10 +345,12 @@ class SharedCommunicator(Communicator):
                     x[lo:hi].copy_(stage[p][: hi - lo])
 
     def _all_to_all(self, x: Tensor) -> Tensor:
-        t0, waited = time.perf_counter(), self._enter.wait_s
+        t0 = time.perf_counter()
+        waited = self._enter.wait_s
         call = calls.ALL_TO_ALL + calls.payload(x)
         result = torch.empty_like(x)
-        outgoing, incoming = x.view(self.size, -1), result.view(self.size, -1)
+        outgoing = x.view(self.size, -1)
+        incoming = result.view(self.size, -1)
         chunk = max(STAGING_B // x.element_size() // self.size, 1)
         for at in range(0, max(outgoing.shape[1], 1), chunk):
             part = outgoing[:, at : at + chunk]
@@ -357,7 +364,8 @@ class SharedCommunicator(Communicator):
         return result
 
     def _broadcast(self, x: Tensor, root: int) -> Work:
-        t0, waited = time.perf_counter(), self._enter.wait_s
+        t0 = time.perf_counter()
+        waited = self._enter.wait_s
         call = calls.BROADCAST + calls.payload(x) + calls.ROOT * root
         if self.is_common(x):
             self._meet(call)
@@ -377,12 +385,14 @@ class SharedCommunicator(Communicator):
         return DONE
 
     def _barrier(self) -> None:
-        t0, waited = time.perf_counter(), self._enter.wait_s
+        t0 = time.perf_counter()
+        waited = self._enter.wait_s
         self._meet(calls.BARRIER)
         self._account(t0, waited)
 
     def _account(self, t0: float, waited_before: float) -> None:
-        counters, waited = self.context.counters, self._enter.wait_s - waited_before
+        counters = self.context.counters
+        waited = self._enter.wait_s - waited_before
         counters.wait_s += waited
         counters.communicate_s += time.perf_counter() - t0 - waited
 
@@ -414,7 +424,8 @@ class SharedCommunicator(Communicator):
     @contextlib.contextmanager
     def _exchanging(self, mail: Mailbox) -> Iterator[None]:
         """Count the time inside as waiting or communicating, as ``mail`` reports it; also after an error."""
-        t0, waited = time.perf_counter(), mail.wait_s
+        t0 = time.perf_counter()
+        waited = mail.wait_s
         try:
             yield
         finally:
@@ -425,11 +436,11 @@ class SharedCommunicator(Communicator):
     # -- groups ------------------------------------------------------------------------------------------------
 
     def lost(self) -> list[int]:
-        """The ranks that the launcher has marked as dead in the memory file."""
+        """Return the ranks that the launcher has marked as dead in the memory file."""
         return [p for p in range(self.size) if self._segment.gone(self._names[p])]
 
     def agree_on_lost(self) -> list[int]:
-        """Two barriers that do not wait for the dead; at the second, every rank names the dead it knows."""
+        """Run two barriers that skip dead ranks; at the second, every rank contributes the dead ranks it knows."""
         if self.size == 1:
             return []
         with self._enter.passing_without_the_gone():
@@ -438,7 +449,7 @@ class SharedCommunicator(Communicator):
             return [p for first in range(0, self.size, _BITS) for p in self._said_to_be(gone, first)]
 
     def _said_to_be(self, gone: Sequence[int], first: int) -> list[int]:
-        """Those ranks, of the `_BITS` ranks from ``first`` on, that any rank names as dead.
+        """Return the ranks that any rank knows to be dead, among the `_BITS` ranks from ``first`` on.
 
         The numbers exchanged here are negative. A rank that has died meanwhile may have left a number of another
         exchange, which is not negative, or an older one of this kind, which names no living rank.
@@ -449,7 +460,7 @@ class SharedCommunicator(Communicator):
         return [first + bit for bit in range(_BITS) if any(mask >> bit & 1 for mask in masks)]
 
     def without(self, lost: Sequence[int]) -> Communicator:
-        """A group as `split` makes it, of the remaining ranks."""
+        """Create a group of the remaining ranks, as `split` does."""
         members = [p for p in range(self.size) if p not in lost]
         with self._enter.passing_without_the_gone():
             offset = self._agree_on_offset(self.control_B(len(members)), calls.WITHOUT, leader=members[0])
@@ -467,5 +478,7 @@ class SharedCommunicator(Communicator):
         return self._group(self._segment.reserve(self.control_B(1)), [self.rank])
 
     def _group(self, control_offset: int, members: list[int]) -> Communicator:
-        rank, size, within = members.index(self.rank), len(members), (self, members)
+        rank = members.index(self.rank)
+        size = len(members)
+        within = (self, members)
         return SharedCommunicator(self._segment, control_offset, rank, size, timeout_s=self.timeout_s, within=within)

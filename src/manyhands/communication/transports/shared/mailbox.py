@@ -1,4 +1,4 @@
-"""Messages through shared memory: one ring buffer per (sender, receiver), and one bell per rank.
+"""Messages through shared memory: one ring buffer per (sender, receiver), and one futex ("bell") per rank.
 
 Each ring has one writer and one reader, so two counters are enough and nothing is locked:
 
@@ -34,12 +34,12 @@ RING_HEADER_B = 2 * LINE_WORDS * 8
 
 
 def ring_B(size: int) -> int:
-    """Capacity of one ring: 256 KiB for up to 16 ranks, else 64 KiB, because there are many pairs."""
+    """Return the capacity of one ring: 256 KiB for up to 16 ranks, else 64 KiB, because there are many pairs."""
     return 256 * 1024 if size <= 16 else 64 * 1024
 
 
 def bytes_needed(size: int) -> int:
-    """Bytes of a group's mailbox: a bell per rank and a ring per ordered pair."""
+    """Return the size of a group's mailbox: a futex word ("bell") per rank and a ring per ordered pair."""
     return size * LINE_WORDS * 8 + size * size * (RING_HEADER_B + ring_B(size))
 
 
@@ -127,7 +127,9 @@ class Mailbox:
 
     def _push(self, to: int, queue: deque[Outgoing]) -> None:
         base = self._ring(self.rank, to)
-        words, head, tail = self._words, base // 8, base // 8 + LINE_WORDS
+        words = self._words
+        head = base // 8
+        tail = base // 8 + LINE_WORDS
         moved = False
         while queue:
             message = queue[0]
@@ -155,7 +157,8 @@ class Mailbox:
     def recv(self, like: Tensor, frm: int | None, tag: int, step: int | None) -> int:
         """Fill ``like`` with the oldest message with ``tag`` from ``frm``; return the sender.
 
-        If ``frm`` is None, ranks take turns, beginning after the one served last, so that none starves.
+        If ``frm`` is None, senders are served round-robin,
+        beginning after the one served last, so that none starves.
         """
         first = self._served + 1
         sources = (*range(first, self.size), *range(first)) if frm is None else (frm,)
@@ -187,7 +190,7 @@ class Mailbox:
         return source
 
     def arrived(self, tag: int) -> bool:
-        """Whether a complete message with ``tag`` has arrived from any rank."""
+        """Return whether a complete message with ``tag`` has arrived from any rank."""
         self.progress()
         for source in range(self.size):
             self._pull(source)
@@ -195,8 +198,11 @@ class Mailbox:
 
     def _pull(self, source: int) -> None:
         base = self._ring(source, self.rank)
-        words, head, tail = self._words, base // 8, base // 8 + LINE_WORDS
-        box, moved = self._boxes[source], False
+        words = self._words
+        head = base // 8
+        tail = base // 8 + LINE_WORDS
+        box = self._boxes[source]
+        moved = False
         while (available := words[tail] - words[head]) > 0:
             position = words[head] % self._capacity
             start = base + RING_HEADER_B + position
@@ -238,7 +244,8 @@ class Mailbox:
         """Wait until ``ready``, which any living rank in ``ranks`` can bring about."""
         clock = time.perf_counter
         t0 = clock()
-        nap, bell = 0.001, self.rank * LINE_WORDS
+        nap = 0.001
+        bell = self.rank * LINE_WORDS
         while True:
             seen = self._words[bell]
             gone = bool(ranks) and all(self._segment.gone(self._names[p]) for p in ranks)  # read before the last check
@@ -248,7 +255,8 @@ class Mailbox:
             if gone:
                 self.wait_s += clock() - t0
                 raise PeerLost(self._names[self.rank], self._names[ranks[0]], step, doing)
-            failed, me = self._segment.failed, self._names[self.rank]
+            failed = self._segment.failed
+            me = self._names[self.rank]
             elapsed = clock() - t0
             if failed is not None and failed != me:
                 self.wait_s += elapsed

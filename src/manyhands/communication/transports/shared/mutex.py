@@ -31,8 +31,10 @@ _NAP_S = 0.25
 
 if sys.platform == "linux":
     _libc = ctypes.CDLL(None)
-    _timedlock, _unlock = _libc.pthread_mutex_timedlock, _libc.pthread_mutex_unlock
-    _trylock, _consistent = _libc.pthread_mutex_trylock, _libc.pthread_mutex_consistent
+    _timedlock = _libc.pthread_mutex_timedlock
+    _unlock = _libc.pthread_mutex_unlock
+    _trylock = _libc.pthread_mutex_trylock
+    _consistent = _libc.pthread_mutex_consistent
     for _function in (_unlock, _trylock, _consistent):
         _function.argtypes = (ctypes.c_void_p,)
     _timedlock.argtypes = (ctypes.c_void_p, ctypes.c_void_p)
@@ -61,7 +63,10 @@ class RobustMutex:
         self._address = region.address + index * LINE_B
         self._words = region.words()
         self._holder = index * (LINE_B // 8) + _HOLDER
-        self._index, self._rank, self._timeout_s, self._context = index, rank, timeout_s, context
+        self._index = index
+        self._rank = rank
+        self._timeout_s = timeout_s
+        self._context = context
         #: Ranks that this rank found to have died while they held the lock.
         self.lost: list[int] = []
 

@@ -53,7 +53,7 @@ class Segment:
 
     @classmethod
     def create(cls) -> Segment:
-        """A new, empty segment; child processes inherit the descriptor only where it is passed on."""
+        """Create an empty segment; child processes inherit the descriptor only where it is passed on."""
         fd = os.memfd_create("manyhands", os.MFD_CLOEXEC)
         os.ftruncate(fd, PAGE_B)
         segment = cls(fd)
@@ -86,14 +86,14 @@ class Segment:
         return self._words[_FREE]
 
     def mapped_until(self, offset: int) -> int:
-        """The end of the last region that this process still uses, also through tensors; at least ``offset``."""
+        """Return the end of the last region that this process still uses, also through tensors; at least ``offset``."""
         self._mapped = [(end, memory) for end, memory in self._mapped if memory() is not None]
         return max([offset, *(end for end, _ in self._mapped)])
 
     def truncate(self, offset: int) -> None:
         """Return everything from ``offset`` on to the system. No process may still map any of it."""
         end, self._words[_FREE] = self._words[_FREE], offset
-        # Not ftruncate: access to a forgotten mapping would then kill the process. If the kernel refuses, the memory
+        # Not ftruncate: access to a forgotten mapping would then kill the process. If the call fails, the memory
         # stays in use.
         if end > offset and _fallocate(self.fd, _KEEP_SIZE | _PUNCH_HOLE, offset, end - offset) != 0:
             self._words[_FREE] = end
@@ -104,18 +104,18 @@ class Segment:
         return self._words[_FAILED] - 1 if self._words[_FAILED] else None
 
     def report_failure(self, rank: int) -> None:
-        """Tell all ranks that ``rank`` has failed; the first report stays."""
+        """Publish that ``rank`` has failed; only the first report is kept."""
         if not self._words[_FAILED]:
             self._words[_FAILED] = rank + 1
 
     def report_gone(self, rank: int) -> None:
-        """Tell all ranks that ``rank``'s process has died and the others continue; called by the launcher."""
+        """Publish, from the launcher, that ``rank``'s process has died and the others continue."""
         if _FIRST_RANK + rank < len(self._words) and not self._words[_FIRST_RANK + rank]:
             self._words[_FIRST_RANK + rank] = 1
             self._words[_GONE_COUNT] += 1
 
     def gone(self, rank: int) -> bool:
-        """Whether `report_gone` was called for ``rank``."""
+        """Return whether `report_gone` was called for ``rank``."""
         return bool(self._words[_GONE_COUNT]) and bool(self._words[_FIRST_RANK + rank])
 
     def close(self) -> None:
@@ -138,13 +138,13 @@ class Region:
         self.address = self.bytes.data_ptr()
 
     def words(self) -> memoryview:
-        """The region as unsigned 64-bit words; loads and stores of a word are atomic."""
+        """View the region as unsigned 64-bit words; loads and stores of a word are atomic."""
         return memoryview(self.memory).cast("Q")
 
     def doubles(self) -> memoryview[float]:
-        """The region as float64."""
+        """View the region as float64 values."""
         return memoryview(self.memory).cast("d")
 
     def tensor(self, offset_B: int, numel: int, dtype: torch.dtype) -> Tensor:
-        """``numel`` elements at ``offset_B``."""
+        """View ``numel`` elements at ``offset_B`` as a tensor."""
         return self.bytes[offset_B : offset_B + numel * dtype.itemsize].view(dtype)

@@ -24,7 +24,7 @@ class Symmetric(NamedTuple):
     """A tensor in symmetric memory, with its counterparts on all ranks."""
 
     common: bool
-    payload: int  # `calls.payload` of it
+    payload: int  # its dtype and length, encoded for a call word
     slots: list[Tensor]
     slices: list[list[Tensor]]  # [slice][rank]
 
@@ -37,16 +37,24 @@ class _Allocation(NamedTuple):
     stride_B: int
 
 
-#: A region that a tensor or a group elsewhere may still use: its memory, offset and size, then the rest of the
-#: `_Allocation`.
-_Held = tuple[weakref.ref[mmap.mmap], int, int, tuple[int, int, bool], int]
+class _Held(NamedTuple):
+    """An allocation that a tensor or a group elsewhere may still use, with a weak reference to its memory."""
+
+    memory: weakref.ref[mmap.mmap]
+    offset: int
+    size_B: int
+    first: int
+    last: int
+    common: bool
+    stride_B: int
 
 
 class SymmetricMemory:
-    """What one rank of a group of ``size`` has allocated. ``within``: the group it was split from, and its members."""
+    """One rank's symmetric allocations in a group of ``size``; ``within`` is the parent group and the members."""
 
     def __init__(self, size: int, within: tuple[SymmetricMemory, Sequence[int]] | None) -> None:
-        self._size, self._within = size, within
+        self._size = size
+        self._within = within
         self._allocations: list[_Allocation] = []  # by address
         self._cache: dict[tuple[int, int, torch.dtype], Symmetric] = {}
 
@@ -56,7 +64,7 @@ class SymmetricMemory:
         bisect.insort(self._allocations, _Allocation(first, first + used_B, common, region, stride_B))
 
     def find(self, x: Tensor) -> Symmetric | None:
-        """``x`` with its counterparts; None if it is not in symmetric memory."""
+        """Return ``x`` with its counterparts on all ranks, or None if it is not in symmetric memory."""
         key = (x.data_ptr(), x.numel(), x.dtype)
         try:
             return self._cache[key]
@@ -66,10 +74,12 @@ class SymmetricMemory:
         i = bisect.bisect_right(self._allocations, (key[0], math.inf)) - 1
         if i >= 0 and key[1] and key[0] + x.nbytes <= self._allocations[i].last:
             a = self._allocations[i]
-            at, common = key[0] - a.first, a.common
+            at = key[0] - a.first
+            common = a.common
             slots = [a.region.tensor(a.stride_B * p + at, key[1], x.dtype) for p in range(self._size)]
         elif self._within is not None and (wider := self._within[0].find(x)) is not None:
-            common, slots = wider.common, [wider.slots[r] for r in self._within[1]]
+            common = wider.common
+            slots = [wider.slots[r] for r in self._within[1]]
         else:
             return None
         if len(self._cache) >= CACHED:
@@ -82,7 +92,15 @@ class SymmetricMemory:
         """Keep only weak references to what is beyond ``mark`` in the memory file, and return them for `take_back`."""
         self._cache.clear()
         held = [
-            (weakref.ref(a.region.memory), a.region.offset, a.region.size_B, a[:3], a.stride_B)
+            _Held(
+                memory=weakref.ref(a.region.memory),
+                offset=a.region.offset,
+                size_B=a.region.size_B,
+                first=a.first,
+                last=a.last,
+                common=a.common,
+                stride_B=a.stride_B,
+            )
             for a in self._allocations
             if a.region.offset >= mark
         ]
@@ -91,7 +109,8 @@ class SymmetricMemory:
 
     def take_back(self, held: Sequence[_Held]) -> None:
         """Register again those allocations that are still used elsewhere."""
-        for weak, offset, size_B, place, stride_B in held:
-            memory = weak()
+        for a in held:
+            memory = a.memory()
             if memory is not None:
-                bisect.insort(self._allocations, _Allocation(*place, Region(memory, offset, size_B), stride_B))
+                region = Region(memory, a.offset, a.size_B)
+                bisect.insort(self._allocations, _Allocation(a.first, a.last, a.common, region, a.stride_B))

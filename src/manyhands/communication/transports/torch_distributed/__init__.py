@@ -13,12 +13,12 @@ if TYPE_CHECKING:
     from manyhands.communication.communicator import Communicator
     from manyhands.communication.transports.torch_distributed.communicator import TorchCommunicator
 
-#: The file in a team's folder through which workers find each other.
+#: The file in the rendezvous folder through which workers find each other.
 MEETING = "rendezvous"
 
 
 class TorchTransport(Transport):
-    """Workers of one host meet through a file; those of a launcher as the launcher specifies."""
+    """Locally started workers find each other through a file, and those of a launcher as it specifies."""
 
     start = Start.FORKED
     overlaps = True
@@ -27,7 +27,7 @@ class TorchTransport(Transport):
     @classmethod
     @abstractmethod
     def communicator(cls) -> type[TorchCommunicator]:
-        """The class of one worker's communicator."""
+        """Return the class of one worker's communicator."""
 
     @classmethod
     def rendezvous(cls, size: int) -> Rendezvous:

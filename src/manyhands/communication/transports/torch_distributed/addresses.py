@@ -18,7 +18,7 @@ _ANY_PORT = 9
 
 
 def own(store_host: str) -> str:
-    """The address of this host's name, else the one towards ``store_host``; empty if others can reach neither."""
+    """Return the address of this host's name, else that on the route to ``store_host``; "" if neither is reachable."""
     for family, (address, *_) in _resolved(socket.gethostname()):
         with contextlib.suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as probe:
             probe.bind((address, 0))  # the name may stand for an address that this host does not have
@@ -27,7 +27,7 @@ def own(store_host: str) -> str:
 
 
 def towards(hosts: Iterable[str]) -> str:
-    """This host's address on the route to the first of ``hosts`` that has a route off loopback; else empty."""
+    """Return this host's address on the route to the first of ``hosts`` not reached by loopback, else ""."""
     for host in hosts:
         for family, target in _resolved(host):
             with contextlib.suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as probe:
@@ -38,7 +38,7 @@ def towards(hosts: Iterable[str]) -> str:
 
 
 def _resolved(host: str) -> Iterator[tuple[int, Any]]:
-    """Family and socket address for each address of ``host`` that other hosts can use."""
+    """Yield the family and socket address for each address of ``host`` that other hosts can use."""
     with contextlib.suppress(OSError, UnicodeError):
         for family, *_, target in socket.getaddrinfo(host, _ANY_PORT, type=socket.SOCK_DGRAM):
             if _is_reachable(str(target[0])):
@@ -46,7 +46,7 @@ def _resolved(host: str) -> Iterator[tuple[int, Any]]:
 
 
 def _is_reachable(address: str) -> bool:
-    """Whether the address means the same on another host.
+    """Return whether the address means the same on another host.
 
     >>> [_is_reachable(address) for address in ("127.0.1.1", "::1", "fe80::1", "0.0.0.0", "10.0.0.1", "fd00::1")]
     [False, False, False, False, True, True]

@@ -80,7 +80,9 @@ class TorchCommunicator(ExternalCommunicator):
         within: tuple[TorchCommunicator, Sequence[int]] | None = None,
     ) -> None:
         super().__init__(rank, size, timeout_s=timeout_s, within=within)
-        self._store, self._one_host, self._device = store, one_host, device or torch.device("cpu")
+        self._store = store
+        self._one_host = one_host
+        self._device = device or torch.device("cpu")
         self._address = address  # at which other hosts reach this one; empty: unknown
         self._exchanges = self._splits = self._gathers_aside = self._side_channels = 0
         self._to_myself: dict[int, deque[Tensor]] = defaultdict(deque)
@@ -92,13 +94,13 @@ class TorchCommunicator(ExternalCommunicator):
 
     @classmethod
     def join_file(cls, path: str | os.PathLike[str], rank: int, size: int, *, timeout_s: float = 60.0) -> Self:
-        """Meet through a file that does not exist yet, in a folder that all ranks (of one host) see; needs no port."""
+        """Join through a new file in a folder that all ranks (of one host) see; this needs no port."""
         folder = Path(path).absolute().parent
         # Without the folder the store would try to open its file for five minutes, hold the interpreter's lock all the
         # while, and accept no deadline in its constructor (torch 2.13).
         if not folder.is_dir():
             raise BadInput(
-                f"transport {cls.transport}: rank {rank} cannot meet the others through the file {os.fspath(path)}, "
+                f"transport {cls.transport}: rank {rank} cannot reach the others through the file {os.fspath(path)}, "
                 "because its folder does not exist. Create the folder; the first rank creates the file."
             )
         device = cls._place(rank)
@@ -112,7 +114,7 @@ class TorchCommunicator(ExternalCommunicator):
 
     @classmethod
     def join_launcher(cls, *, timeout_s: float = 60.0) -> Self:
-        """Meet where the variables of torchrun or srun say, or through an initialised group's store."""
+        """Join as the variables of torchrun or srun specify, or through an initialized group's store."""
         me = rendezvous.this_rank(cls.transport, timeout_s)
         device = cls._place(me.local_rank)
         store, address = rendezvous.meet(me, timeout_s)
@@ -121,11 +123,11 @@ class TorchCommunicator(ExternalCommunicator):
     @classmethod
     @abstractmethod
     def _place(cls, local_rank: int) -> torch.device:
-        """The device on which the backend needs tensors; refuses if it is missing."""
+        """Select the device on which the backend needs tensors; raise `BadInput` if it is missing."""
 
     @abstractmethod
     def _connect(self) -> Any:
-        """The backend for this group."""
+        """Create and connect the backend of this group."""
 
     def _meet(self) -> Any:
         t0 = time.perf_counter()
@@ -133,13 +135,14 @@ class TorchCommunicator(ExternalCommunicator):
             self._store.set(f"here/{self.rank}", "")
             return self._connect()
         except RuntimeError as e:
-            missing, seconds = [], time.perf_counter() - t0
+            missing = []
+            seconds = time.perf_counter() - t0
             with suppress(RuntimeError):  # the store may have ended with rank 0
                 missing = [r for r in range(self.size) if not self._store.check([f"here/{r}"])]
             raise (self._late("join", seconds, missing) if missing else self._not_connected(e, seconds)) from e
 
     def _not_connected(self, e: RuntimeError, seconds: float) -> CommunicationError:
-        """The error for ranks that have all come but could not connect."""
+        """Build the error for ranks that have all arrived but could not connect."""
         return self._error_for(e, "join", seconds)
 
     @property
@@ -199,7 +202,8 @@ class TorchCommunicator(ExternalCommunicator):
 
     def _broadcast(self, x: Tensor, root: int) -> Work:
         options = dist.BroadcastOptions()
-        options.rootRank, options.rootTensor = root, 0
+        options.rootRank = root
+        options.rootTensor = 0
         on_device = x.to(self._device)
         with self._calling("broadcast"):
             works = [self._backend.broadcast([on_device], options)] if x.numel() else []
@@ -215,10 +219,10 @@ class TorchCommunicator(ExternalCommunicator):
 
         The function reduces this rank's own slice of ``x``.
         """
-        cuts = slices(x.numel(), self.size)
-        own_slice = x[slice(*cuts[self.rank])]
+        bounds = slices(x.numel(), self.size)
+        own_slice = x[slice(*bounds[self.rank])]
         parts = [own_slice if p == self.rank else torch.empty_like(own_slice) for p in range(self.size)]
-        works = self._exchange(doing, [x[lo:hi] for lo, hi in cuts], parts)
+        works = self._exchange(doing, [x[lo:hi] for lo, hi in bounds], parts)
         if weight is None:
             return works, lambda: reduce_into(own_slice, parts)
         weights = torch.full((self.size,), weight, dtype=torch.float64, device=x.device)
@@ -274,7 +278,7 @@ class TorchCommunicator(ExternalCommunicator):
         return self._backend.recv_anysource([here], tag) if frm is None else self._backend.recv([here], frm, tag)
 
     def gather_aside(self, value: int, within_s: float) -> list[int]:
-        """See `Communicator.gather_aside`; uses the store."""
+        """Gather every rank's ``value`` through the store."""
         self._gathers_aside += 1
         names = [f"aside/{self._gathers_aside}/{rank}" for rank in range(self.size)]
         self._store.set(names[self.rank], str(value))
@@ -348,7 +352,7 @@ class TorchCommunicator(ExternalCommunicator):
         with self._calling(doing, peer):
             for work in works:
                 left_s = deadline - time.perf_counter()
-                work.wait(timedelta(seconds=max(left_s, 0.001)))  # 0 would mean for ever
+                work.wait(timedelta(seconds=max(left_s, 0.001)))  # 0 would mean forever
 
     @contextmanager
     def _calling(self, doing: str, peer: int | None = None) -> Iterator[None]:
@@ -363,7 +367,7 @@ class TorchCommunicator(ExternalCommunicator):
             raise self._error_for(e, doing, time.perf_counter() - t0, peer) from e
 
     def _error_for(self, e: RuntimeError, doing: str, seconds: float, peer: int | None = None) -> CommunicationError:
-        """This package's error for a backend's message (texts: gloo/transport/tcp, c10d/ProcessGroup*.cpp)."""
+        """Translate a backend's error by its text (see gloo/transport/tcp and c10d/ProcessGroup*.cpp)."""
         text = str(e).lower()
         me = f"rank {self._names[self.rank]}"
         if "pair closure" in text and len(self._errors) > 1:
@@ -391,4 +395,4 @@ def _copy_back(on_device: Tensor, x: Tensor) -> None:
 
 def _check_tag(tag: int) -> None:
     if not 0 <= tag < FIRST_OWN_TAG:
-        raise BadInput(f"tag {tag}: a tag is a whole number from 0 to {FIRST_OWN_TAG - 1}.")
+        raise BadInput(f"tag {tag}: a tag is an integer from 0 to {FIRST_OWN_TAG - 1}.")

@@ -20,7 +20,7 @@ _TAIL = 3
 
 
 def frame(x: Tensor, weight: float, rank: int) -> Tensor:
-    """This rank's summand, in float32 or wider; zeros if its weight is 0, whatever ``x`` holds."""
+    """Build this rank's summand, in float32 or wider; zeros if its weight is 0, whatever ``x`` holds."""
     framed = torch.empty(x.numel() + _TAIL, dtype=x.dtype, device=x.device)
     if weight:
         torch.mul(x, weight, out=framed[:-_TAIL])

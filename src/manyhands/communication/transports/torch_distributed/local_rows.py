@@ -20,12 +20,13 @@ Translate = Callable[[OSError, int], Exception]
 
 @contextlib.contextmanager
 def connected(store: Any, rank: int, size: int, timeout_s: float, translate: Translate) -> Iterator[GatherRows | None]:
-    """A function that gathers rows; None on all ranks if one cannot reach rank 0, as from another host. Collective."""
+    """Provide a gather function, or None on all ranks if one cannot reach rank 0 (another host). Collective."""
     if not hasattr(socket, "AF_UNIX"):  # Windows
         yield None
         return
     with contextlib.ExitStack() as sockets:
-        own, peers = sockets.enter_context(socket.socket(socket.AF_UNIX)), {}
+        own = sockets.enter_context(socket.socket(socket.AF_UNIX))
+        peers = {}
         own.settimeout(timeout_s)
         with tempfile.TemporaryDirectory(prefix="mh-") if rank == 0 else contextlib.nullcontext() as folder:
             reached = False

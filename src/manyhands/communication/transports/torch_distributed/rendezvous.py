@@ -1,8 +1,8 @@
-"""How the ranks of a launcher find each other in a store that may hold the keys of earlier meetings.
+"""The rendezvous of a launcher's ranks, in a store that may hold the keys of earlier rendezvous rounds.
 
-torchrun's store outlives a restart, and a process may join again after it has closed. Ranks cannot number the meetings
-by themselves: one may have died before it came, and ``TORCHELASTIC_RESTART_COUNT`` differs between hosts. So each rank
-draws a new ticket, and rank 0 answers each rank's newest ticket with the number of the meeting. Nobody reads the answer
+torchrun's store outlives a restart, and a process may join again after it has closed. Ranks cannot number the rounds by
+themselves: one may have died before it arrived, and ``TORCHELASTIC_RESTART_COUNT`` differs between hosts. So each rank
+draws a new ticket, and rank 0 answers each rank's newest ticket with the number of the round. Nobody reads the answer
 to the ticket of a dead process.
 """
 
@@ -24,7 +24,7 @@ from manyhands.errors import BadInput, CommunicationError, DeadlineExceeded
 #: Untyped, because its type hints leave out the stores.
 dist: Any = torch.distributed
 
-#: The pauses between two looks at the store. Its own ``wait`` prints a C++ warning at the deadline.
+#: The pauses between two polls of the store. Its own ``wait`` prints a C++ warning at the deadline.
 SHORTEST_PAUSE_S, LONGEST_PAUSE_S = 0.001, 0.1
 
 
@@ -39,13 +39,17 @@ class LaunchedRank(NamedTuple):
 
 
 def this_rank(transport: str, timeout_s: float) -> LaunchedRank:
-    """Connect to the store of an initialised group, or to the one that the variables of torchrun or srun name."""
+    """Connect to the store of an initialized group, or to the one that the variables of torchrun or srun name."""
     missing = [name for name in ("RANK", "WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT") if name not in os.environ]
     task = slurm.this_task() if missing else None
     if dist.is_initialized():
-        store, rank, size = default_store(), dist.get_rank(), dist.get_world_size()
+        store = default_store()
+        rank = dist.get_rank()
+        size = dist.get_world_size()
     elif task is not None:
-        store, rank, size = slurm.store_of(task, timeout_s), task.rank, task.size
+        store = slurm.store_of(task, timeout_s)
+        rank = task.rank
+        size = task.size
     elif missing:
         raise BadInput(
             f"transport {transport}: joining a launcher needs the variables that torchrun sets, and "
@@ -75,26 +79,29 @@ def meet(me: LaunchedRank, timeout_s: float) -> tuple[Any, str]:
 
 
 def arrivals(store: Any, rank: int) -> int:
-    """How often ``rank`` has come to a meeting in the launcher's store."""
+    """Count the rendezvous rounds in the launcher's store that ``rank`` has joined."""
     return int(store.add(f"manyhands/tickets/{rank}", 0))
 
 
 def _host_of(store: Any) -> str:
-    """The host that serves the store; empty for a file, unless ``MASTER_ADDR`` names one."""
+    """Return the host that serves the store; empty for a file, unless ``MASTER_ADDR`` names one."""
     while isinstance(store, dist.PrefixStore):
         store = store.underlying_store
     return str(getattr(store, "host", os.environ.get("MASTER_ADDR", "")))
 
 
 class _Meeting:
-    """One rank's part in one meeting; all its waits share one deadline."""
+    """One rank's side of one rendezvous round; all its waits share one deadline."""
 
     def __init__(self, me: LaunchedRank, timeout_s: float) -> None:
-        self._store, self._rank, self._size = dist.PrefixStore("manyhands", me.store), me.rank, me.size
-        self._began, self._timeout_s = time.monotonic(), timeout_s
+        self._store = dist.PrefixStore("manyhands", me.store)
+        self._rank = me.rank
+        self._size = me.size
+        self._began = time.monotonic()
+        self._timeout_s = timeout_s
 
     def attend(self, address: str) -> tuple[Any, list[str]]:
-        """Return the meeting's part of the store, and the ``address`` of every rank."""
+        """Return this round's namespace in the store, and the ``address`` of every rank."""
         number = ticket = self._store.add(f"tickets/{self._rank}", 1)
         if self._rank != 0:
             answer = f"answers/{self._rank}/{ticket}"
@@ -107,14 +114,14 @@ class _Meeting:
         def missing() -> list[int]:
             return [rank for rank, key in enumerate(keys) if not store.check([key])]
 
-        def all_came() -> bool:
+        def all_arrived() -> bool:
             for rank in missing() if self._rank == 0 else ():
                 newest = self._store.add(f"tickets/{rank}", 0)
-                if not store.check([keys[rank]]):  # if it has come meanwhile, the ticket may be for the next meeting
+                if not store.check([keys[rank]]):  # if it has come meanwhile, the ticket may be for the next round
                     self._store.set(f"answers/{rank}/{newest}", str(number))
             return bool(store.check(keys))
 
-        self._wait(all_came, missing)
+        self._wait(all_arrived, missing)
         return store, [value.decode() for value in store.multi_get(keys)]
 
     def _wait(self, done: Callable[[], bool], missing: Callable[[], list[int]]) -> None:

@@ -1,4 +1,4 @@
-"""Where the tasks of ``srun`` meet. Slurm gives them no address, so each derives the same one from its variables.
+"""The rendezvous of ``srun``'s tasks. Slurm gives them no address, so each derives one from its variables.
 
 Task 0 listens: on loopback if the step has one node, else on all interfaces of the step's first node. ``MASTER_ADDR``
 and ``MASTER_PORT`` replace host and port.
@@ -31,7 +31,7 @@ PORTS_PER_JOB = 64
 
 @dataclass(frozen=True)
 class Task:
-    """One process of ``srun``, and where it meets the others."""
+    """One process of ``srun``, and the address of its rendezvous."""
 
     rank: int
     size: int
@@ -43,12 +43,14 @@ class Task:
 
 
 def this_task() -> Task | None:
-    """What Slurm's variables say of this process; None outside a step."""
+    """Read this process's task from Slurm's variables; return None outside a job step."""
     env = os.environ
     size = env.get("SLURM_STEP_NUM_TASKS", env.get("SLURM_NTASKS"))
     if size is None or "SLURM_PROCID" not in env or "SLURM_STEP_ID" not in env:
         return None
-    rank, job, step = int(env["SLURM_PROCID"]), int(env.get("SLURM_JOB_ID", 0)), int(env["SLURM_STEP_ID"])
+    rank = int(env["SLURM_PROCID"])
+    job = int(env.get("SLURM_JOB_ID", 0))
+    step = int(env["SLURM_STEP_ID"])
     one_host = env.get("SLURM_STEP_NUM_NODES", env.get("SLURM_NNODES")) == "1"
     host = LOOPBACK if one_host else env.get("MASTER_ADDR") or first_host(env.get("SLURM_STEP_NODELIST", ""))
     if not host:
@@ -60,7 +62,7 @@ def this_task() -> Task | None:
 
 
 def first_host(nodes: str) -> str:
-    """The first name in one of Slurm's lists of hosts.
+    """Return the first name in one of Slurm's lists of hosts.
 
     >>> first_host("rack[2-3]-gpu[007,010-012],login")
     'rack2-gpu007'
@@ -69,7 +71,7 @@ def first_host(nodes: str) -> str:
 
 
 def store_of(task: Task, timeout_s: float) -> Any:
-    """A connection to the store of the task's step."""
+    """Connect to the store of the task's job step; task 0 starts it first."""
     if task.rank == 0:
         _serve(task)
     try:

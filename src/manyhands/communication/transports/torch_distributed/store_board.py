@@ -15,13 +15,18 @@ CHECK_S = 0.5
 
 
 class StoreBulletin:
-    """See `communicator.Bulletin`. ``check_peers`` raises if another rank has died."""
+    """A `communicator.Bulletin` in a store; ``check_peers`` raises if another rank has died."""
 
     def __init__(self, store: Any, rank: int, size: int, check_peers: Callable[[], None]) -> None:
-        self._check_peers, self._checked_at = check_peers, time.monotonic()
-        self._store, self._key, self._keys = store, str(rank), [str(p) for p in range(size)]
-        self._value, self._written = 0, -1
-        self._lock, self._closed = threading.Lock(), threading.Event()
+        self._check_peers = check_peers
+        self._checked_at = time.monotonic()
+        self._store = store
+        self._key = str(rank)
+        self._keys = [str(p) for p in range(size)]
+        self._value = 0
+        self._written = -1
+        self._lock = threading.Lock()
+        self._closed = threading.Event()
         self._write()
         self._writer = threading.Thread(target=self._keep_writing, daemon=True, name="bulletin")
         self._writer.start()
