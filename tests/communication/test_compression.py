@@ -344,9 +344,9 @@ OUT_OF_RANGE = {
 }
 
 
-@pytest.mark.parametrize(("text", "said"), OUT_OF_RANGE.items())
-def test_options_out_of_range_are_rejected_with_the_rule(text, said):
-    with pytest.raises(BadInput, match=said):
+@pytest.mark.parametrize(("text", "message"), OUT_OF_RANGE.items())
+def test_options_out_of_range_are_rejected_with_the_rule(text, message):
+    with pytest.raises(BadInput, match=message):
         compressor_from(text)
 
 
@@ -629,8 +629,8 @@ WHOLE = st.lists(st.integers(0, 2**34), max_size=50).map(lambda v: np.array(v, n
 def test_elias_gamma_round_trips_with_the_theoretical_length(values):
     coded = bits.gamma(values + 1)
     assert np.array_equal(bits.from_gamma(coded, values.size), values + 1)
-    said = sum(2 * (int(v) + 1).bit_length() - 1 for v in values)
-    assert coded.size == -(-said // 8)
+    expected_bits = sum(2 * (int(v) + 1).bit_length() - 1 for v in values)
+    assert coded.size == -(-expected_bits // 8)
 
 
 @given(st.lists(st.integers(0, 5000), max_size=50).map(lambda v: np.array(v, np.int64)), st.integers(0, 12))

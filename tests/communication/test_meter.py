@@ -16,7 +16,7 @@ N = 400
 def run_exchanges(comm: Communicator, text: str, steps: int) -> dict:
     """Run some exchanges; return the meter's values and those expected for the one measured exchange."""
     compressor, layout = compressor_from(text), Layout(((20, 20),), torch.float64)
-    state, told = compressor.start(layout, comm.rank, comm.size), {}
+    state, reported = compressor.start(layout, comm.rank, comm.size), {}
     for step in range(steps):
         before = state.tensors["residual"].clone() if compressor.feedback else torch.zeros(N, dtype=torch.float64)
         x = vector(N, 10 * step + comm.rank)
@@ -24,13 +24,13 @@ def run_exchanges(comm: Communicator, text: str, steps: int) -> dict:
         compressor.aggregate(x, comm, state)
         if step == FIRST and compressor.feedback:
             left = state.tensors["residual"]
-            told = {
+            reported = {
                 "error": float(left.norm() / given.norm()),
                 "kept": float((given - left).norm() ** 2 / given.norm() ** 2),
             }
     meter = comm.counters.compression
     return {
-        "told": told,
+        "reported": reported,
         "error": meter.error,
         "kept": meter.kept,
         "ratio": meter.ratio,
@@ -43,8 +43,8 @@ def run_exchanges(comm: Communicator, text: str, steps: int) -> dict:
 @pytest.mark.parametrize("text", ["top_k(ratio=0.1)", "one_bit", "powersgd(rank=2)"])
 def test_error_and_kept_mass_are_those_of_the_measured_exchange(text):
     for result in run_ranks(run_exchanges, 2, on="simulated", args=(text, FIRST + 3)):
-        assert result["error"] == pytest.approx(result["told"]["error"], rel=1e-12)
-        assert result["kept"] == pytest.approx(result["told"]["kept"], rel=1e-9)
+        assert result["error"] == pytest.approx(result["reported"]["error"], rel=1e-12)
+        assert result["kept"] == pytest.approx(result["reported"]["kept"], rel=1e-9)
         assert result["sent_B"] == 0
         assert not result["in_state"]
 

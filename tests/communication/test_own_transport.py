@@ -30,7 +30,7 @@ def test_plan_is_checked_against_the_declared_capabilities():
 
 
 @pytest.mark.parametrize(
-    ("name", "said"),
+    ("name", "message"),
     [("tests.communication.post:Past", "Post"), ("torch:nn", "subclass of"), ("no_such_module:X", "no module")],
 )
 def test_non_transport_is_rejected_before_workers_start(name, message):

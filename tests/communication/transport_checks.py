@@ -329,7 +329,7 @@ def check_bad_arguments_are_rejected(comm: Communicator) -> None:
             call()
         except BadInput:
             continue
-        raise AssertionError(f"call {i} was not refused")
+        raise AssertionError(f"call {i} was not rejected")
     comm.barrier()
 
 
